@@ -4,18 +4,19 @@ use aho_corasick::AhoCorasick;
 use anstream::adapter::WinconBytes;
 use maud::{Markup, html};
 
+/// Renders a log line, and highlights the first match of `search` in each run of one style.
 pub(crate) fn line(text: &str, search: Option<&AhoCorasick>) -> Markup {
     if !text.contains(char::is_control) {
         return marked(text, search);
     }
-    let parts: Vec<_> = WinconBytes::new().extract_next(text.as_bytes()).collect();
+    let styled_runs: Vec<_> = WinconBytes::new().extract_next(text.as_bytes()).collect();
     html! {
-        @for (style, text) in parts {
-            @let color = match style.get_fg_color() {
+        @for (style, text) in styled_runs {
+            @let color_class = match style.get_fg_color() {
                 Some(anstyle::Color::Ansi(color)) => format!("a{}", color.bright(false) as u8),
                 _ => String::new(),
             };
-            span.(color).bold[style.get_effects().contains(anstyle::Effects::BOLD)] {
+            span.(color_class).bold[style.get_effects().contains(anstyle::Effects::BOLD)] {
                 (marked(&text, search))
             }
         }
@@ -23,15 +24,22 @@ pub(crate) fn line(text: &str, search: Option<&AhoCorasick>) -> Markup {
 }
 
 fn marked(text: &str, search: Option<&AhoCorasick>) -> Markup {
-    let Some(found) = search.and_then(|it| it.find(text)) else { return html! { (text) } };
-    html! { (text[..found.start()]) mark { (text[found.range()]) } (text[found.end()..]) }
+    let Some(first_match) = search.and_then(|search| search.find(text)) else {
+        return html! { (text) };
+    };
+    html! {
+        (text[..first_match.start()])
+        mark { (text[first_match.range()]) }
+        (text[first_match.end()..])
+    }
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn colors_are_kept_and_markup_and_links_are_not() {
-        let html = super::line("\x1b[1;91m<b>\x1b[0m\x1b]8;;javascript:x\x07a\x1b[2J", None).0;
+        let html =
+            super::line("\x1b[1;91m<b>\x1b[0m\x1b]8;;javascript:x\x07a\x1b[2J", None).into_string();
         assert_eq!(html, r#"<span class="a1 bold">&lt;b&gt;</span><span class="">a</span>"#);
     }
 }

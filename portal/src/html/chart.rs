@@ -1,4 +1,5 @@
-//! Line charts. `charts.js` draws them; a table has the same series for keyboards and readers.
+//! Line charts. `charts.js` draws them, and a table summarizes each series for users of keyboards
+//! and screen readers.
 
 use super::{color, table};
 use maud::{Markup, html};
@@ -7,13 +8,15 @@ use std::collections::BTreeMap;
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// A chart. `charts.js` reads its fields as JSON.
 #[derive(Default, Serialize)]
 pub(crate) struct Chart {
     pub(crate) title: String,
-    /// Whether x is in seconds since 1970, and not a step.
+    /// Whether x is a time in seconds since 1970. Otherwise it is a training step.
     pub(crate) is_time: bool,
+    /// Whether y is a size in bytes.
     pub(crate) is_bytes: bool,
-    /// Whether each value holds until the next.
+    /// Whether the curve is a step function: each value holds until the next point.
     pub(crate) is_stepped: bool,
     pub(crate) series: Vec<Series>,
     /// Labels of vertical lines, by x.
@@ -34,22 +37,21 @@ impl Series {
         Series { label, x, y }
     }
 
-    /// One curve from the attempts of a task.
+    /// Joins the series of a task's attempts into one curve.
     pub(crate) fn joined<'a>(
         label: String,
         attempts: impl IntoIterator<Item = &'a v1::MetricSeries>,
     ) -> Series {
-        Series::new(
-            label,
-            attempts.into_iter().flat_map(|it| &it.points).map(|it| (it.step, it.value)).collect(),
-        )
+        let points = attempts.into_iter().flat_map(|attempt| &attempt.points);
+        Series::new(label, points.map(|point| (point.step, point.value)).collect())
     }
 }
 
 impl Chart {
-    /// A chart per metric of one task, with a mark where each later attempt begins.
-    pub(crate) fn of_task(all: &[v1::MetricSeries]) -> Vec<Chart> {
-        let chart = |attempts: &[v1::MetricSeries]| {
+    /// One chart per metric of a task, with a mark where each later attempt begins. The series of a
+    /// metric, one per attempt, must be adjacent in `task_series`.
+    pub(crate) fn of_task(task_series: &[v1::MetricSeries]) -> Vec<Chart> {
+        let chart_for_metric = |attempts: &[v1::MetricSeries]| {
             let name = attempts[0].name.as_str();
             let title = match name {
                 "system/cpus" => "CPUs",
@@ -58,7 +60,7 @@ impl Chart {
                 "system/gpu_memory_bytes" => "GPU memory",
                 other => other,
             };
-            let restarts = attempts.iter().filter(|it| it.attempt > 1);
+            let restarts = attempts.iter().filter(|series| series.attempt > 1);
             Chart {
                 title: title.into(),
                 is_time: name.starts_with("system/"),
@@ -66,18 +68,18 @@ impl Chart {
                 is_stepped: false,
                 series: vec![Series::joined(title.into(), attempts)],
                 marks: restarts
-                    .filter_map(|it| {
-                        Some((it.points.first()?.step, format!("attempt {}", it.attempt)))
+                    .filter_map(|series| {
+                        Some((series.points.first()?.step, format!("attempt {}", series.attempt)))
                     })
                     .collect(),
             }
         };
-        all.chunk_by(|a, b| a.name == b.name).map(chart).collect()
+        task_series.chunk_by(|a, b| a.name == b.name).map(chart_for_metric).collect()
     }
 
     fn number(&self, value: Option<f64>) -> String {
-        value.map_or(text::NONE.into(), |it| {
-            if self.is_bytes { text::bytes(it as u64) } else { view::metrics::number(it) }
+        value.map_or(text::NONE.into(), |value| {
+            if self.is_bytes { text::bytes(value as u64) } else { view::metrics::number(value) }
         })
     }
 }
@@ -86,31 +88,36 @@ impl maud::Render for Chart {
     fn render(&self) -> Markup {
         let rows = html! {
             @for series in &self.series {
-                @let y = || series.y.iter().copied();
+                @let values = || series.y.iter().copied();
                 tr {
                     td { (series.label) }
-                    @let (min, max) = (y().reduce(f64::min), y().reduce(f64::max));
-                    @for it in [y().next(), y().last(), min, max] {
-                        td.num { (self.number(it)) }
+                    @let min = values().reduce(f64::min);
+                    @let max = values().reduce(f64::max);
+                    @for value in [values().next(), values().last(), min, max] {
+                        td.num { (self.number(value)) }
                     }
                 }
             }
         };
-        let only = self.series.first().filter(|_| self.series.len() == 1);
-        let has_gaps = self.series.iter().flat_map(|it| &it.y).any(|it| !it.is_finite());
-        let data = serde_json::to_string(self).expect("a chart is JSON");
+        let single_series = self.series.first().filter(|_| self.series.len() == 1);
+        let has_gaps =
+            self.series.iter().flat_map(|series| &series.y).any(|value| !value.is_finite());
+        let chart_json = serde_json::to_string(self).expect("a chart is JSON");
         html! {
             figure.card {
                 figcaption {
                     h2 { (self.title) }
                     @if has_gaps { (super::badge("NaN or infinity")) }
-                    @if let Some(it) = only { strong { (self.number(it.y.last().copied())) } }
+                    @if let Some(series) = single_series {
+                        strong { (self.number(series.y.last().copied())) }
+                    }
                 }
-                div.chart role="img" aria-label={ "Chart of " (self.title) } data-chart=(data) {}
+                div.chart role="img" aria-label={ "Chart of " (self.title) }
+                    data-chart=(chart_json) {}
                 @if self.series.len() > 1 {
                     div.legend {
-                        @for (at, series) in self.series.iter().enumerate() {
-                            span.(color(at)) { (series.label) }
+                        @for (index, series) in self.series.iter().enumerate() {
+                            span.(color(index)) { (series.label) }
                         }
                     }
                 }

@@ -1,4 +1,4 @@
-//! The frame of every page, and the response to a page's request for an update.
+//! The layout that all pages share, and the response when an open page polls for an update.
 
 use super::{banner, prose};
 use crate::app::{VERSION_HEADER, Viewer};
@@ -11,7 +11,7 @@ use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 use yard_present::output::Tone;
 
-/// The address, the name and the icon of each section.
+/// The navigation links: the relative URL, the label and the icon's SVG path of each.
 const SECTIONS: [[&str; 3]; 6] = [
     ["", "Overview", "M3 3h6v8H3zM12 3h5v4h-5zM12 10h5v7h-5zM3 14h6v3H3z"],
     ["jobs", "Jobs", "M7 5h10M7 10h10M7 15h10M3 5h.5M3 10h.5M3 15h.5"],
@@ -21,7 +21,7 @@ const SECTIONS: [[&str; 3]; 6] = [
     ["usage", "Usage", "M3 17h14M5.5 14V9M10 14V3M14.5 14V7"],
 ];
 
-/// The pause between the updates of a page, in milliseconds.
+/// How often an open page polls for an update. The discriminant is the interval in milliseconds.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum Refresh {
     #[default]
@@ -35,6 +35,7 @@ pub(crate) struct Page {
     pub(crate) title: String,
     /// Shown after the title, such as a state.
     pub(crate) subtitle: Markup,
+    /// The buttons next to the title.
     pub(crate) actions: Markup,
     pub(crate) body: Markup,
     pub(crate) refresh: Refresh,
@@ -45,6 +46,8 @@ impl Page {
         Page { title: title.into(), body, ..Default::default() }
     }
 
+    /// Responds with the whole document. If an open page is polling, responds only with the content
+    /// that can change, or with 204 if the page already shows that content.
     pub(crate) fn show(self, viewer: &Viewer) -> Response {
         let content = html! {
             div #live data-refresh=(self.refresh as u32) {
@@ -53,20 +56,23 @@ impl Page {
                 (self.body)
             }
         };
-        if let Some(known) = &viewer.version {
-            return match yard_runtime::digest::hex(&sha256(&content.0)) {
-                version if version == *known => StatusCode::NO_CONTENT.into_response(),
-                version => ([(VERSION_HEADER, version)], Html(content.0)).into_response(),
+        if let Some(shown_version) = &viewer.version {
+            let content = content.into_string();
+            let version = yard_runtime::digest::hex(&sha256(&content));
+            return if version == *shown_version {
+                StatusCode::NO_CONTENT.into_response()
+            } else {
+                ([(VERSION_HEADER, version)], Html(content)).into_response()
             };
         }
-        let flash = std::mem::take(&mut *lock(&viewer.session.flash));
+        let flash_messages = std::mem::take(&mut *lock(&viewer.session.flash));
         let body = html! {
             a.skip href={ "./" (viewer.address) "#main" } { "Skip to content" }
             (navigation(viewer))
             main #main tabindex="-1" {
                 div #status role="status" {
                     p #offline .banner.bad hidden {}
-                    @for (tone, text) in flash { (banner(tone, &text)) }
+                    @for (tone, text) in flash_messages { (banner(tone, &text)) }
                 }
                 (content)
             }
@@ -76,14 +82,14 @@ impl Page {
 }
 
 fn navigation(viewer: &Viewer) -> Markup {
-    let current = viewer.address.split(['/', '?']).next();
+    let current_section = viewer.address.split(['/', '?']).next();
     html! {
         aside {
             a.brand href="./" { img src=(assets::address("icon.svg")) alt=""; "Trainyard" }
             nav aria-label="Main" {
-                @for [address, name, icon] in SECTIONS {
-                    @let is_current = (current == Some(address)).then_some("page");
-                    a href={ "./" (address) } aria-current=[is_current] {
+                @for [url, name, icon] in SECTIONS {
+                    @let aria_current = (current_section == Some(url)).then_some("page");
+                    a href={ "./" (url) } aria-current=[aria_current] {
                         svg viewBox="0 0 20 20" aria-hidden="true" { path d=(icon) {} }
                         (name)
                     }
@@ -98,7 +104,11 @@ fn navigation(viewer: &Viewer) -> Markup {
 /// A page without navigation.
 pub(crate) fn bare_page(site: &Site, title: &str, body: Markup) -> Response {
     let body = html! {
-        main.bare.card.stack { img src=(assets::address("icon.svg")) alt=""; h1 { (title) } (body) }
+        main.bare.card.stack {
+            img src=(assets::address("icon.svg")) alt="";
+            h1 { (title) }
+            (body)
+        }
     };
     document(site, title, body)
 }
@@ -128,5 +138,5 @@ fn document(site: &Site, title: &str, body: Markup) -> Response {
             body { (body) }
         }
     };
-    Html(page.0).into_response()
+    Html(page.into_string()).into_response()
 }

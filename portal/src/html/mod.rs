@@ -8,11 +8,11 @@ pub(crate) mod layout;
 pub(crate) mod parallel;
 
 use crate::input::{segment, with_query};
-use maud::{Markup, Render, html};
+use maud::{Markup, PreEscaped, Render, html};
 use yard_present::output::{Listing, Row, Tone};
 use yard_present::text::{self, NONE};
 
-/// The classes `c0` and up in the style sheet.
+/// The number of colors in the style sheet's palette: the classes `c0` to `c7`.
 pub(crate) const COLORS: usize = 8;
 
 pub(crate) fn color(index: usize) -> String {
@@ -23,7 +23,11 @@ pub(crate) fn percent(fraction: f64) -> String {
     format!("{:.1}%", if fraction.is_nan() { 0.0 } else { 100.0 * fraction.clamp(0.0, 1.0) })
 }
 
-/// The state of a job, task, trial, node or machine.
+pub(crate) fn is_empty(PreEscaped(html): &Markup) -> bool {
+    html.is_empty()
+}
+
+/// A colored label for the state of a job, task, trial, node or machine.
 pub(crate) fn badge(state: &str) -> Markup {
     let class = match state {
         "Succeeded" | "Up" | "Idle" | "Healthy" => "good",
@@ -35,16 +39,16 @@ pub(crate) fn badge(state: &str) -> Markup {
     html! { span.badge.(class) { (state) } }
 }
 
-/// A message of the CLI, whose commands are in backticks.
+/// Renders a message in the CLI's style: text in backticks becomes `<code>`.
 pub(crate) fn prose(text: &str) -> Markup {
     html! {
-        @for (at, part) in text::harmless(text).split('`').enumerate() {
-            @if at % 2 == 1 { code { (part) } } @else { (part) }
+        @for (index, part) in text::harmless(text).split('`').enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (part) }
         }
     }
 }
 
-/// A success, an error, or else a warning.
+/// A message box. Any tone other than `Good` and `Bad` is shown as a warning.
 pub(crate) fn banner(tone: Tone, text: &str) -> Markup {
     let class = match tone {
         Tone::Good => "good",
@@ -58,34 +62,39 @@ pub(crate) fn card(title: &str, body: impl Render) -> Markup {
     html! { section.card { h2 { (title) } (body) } }
 }
 
+/// A message that is shown in place of missing content.
 pub(crate) fn empty(text: &str) -> Markup {
     html! { p.empty { (prose(text)) } }
 }
 
-/// A large number with its label.
+/// A card with one prominent number, its label and a line of detail.
 pub(crate) fn stat(label: &str, value: impl Render, detail: impl Render) -> Markup {
     html! { div.card.stat { span { (label) } strong { (value) } small { (detail) } } }
 }
 
-/// A bar that illustrates a number next to it.
+/// A bar that is filled to `fraction`. Screen readers skip it.
 pub(crate) fn meter(fraction: f64) -> Markup {
     html! { svg.meter aria-hidden="true" { rect width=(percent(fraction)) height="100%" {} } }
 }
 
-/// Names and values, without the empty ones.
-pub(crate) fn facts(list: &[(&str, &dyn Render)]) -> Markup {
-    let all = list.iter().map(|(name, value)| (name, value.render()));
-    let shown = all.filter(|(_, value)| !value.0.is_empty() && value.0 != NONE);
-    html! { dl.facts { @for (name, value) in shown { div { dt { (name) } dd { (value) } } } } }
+/// A list of names and values. Entries without a value are omitted.
+pub(crate) fn facts(entries: &[(&str, &dyn Render)]) -> Markup {
+    let shown_entries = entries
+        .iter()
+        .map(|(name, value)| (name, value.render()))
+        .filter(|(_, PreEscaped(value))| !value.is_empty() && *value != NONE);
+    html! {
+        dl.facts { @for (name, value) in shown_entries { div { dt { (name) } dd { (value) } } } }
+    }
 }
 
-/// A moment, which the script shows in the browser's time zone.
+/// A timestamp, which `portal.js` converts to the browser's time zone.
 pub(crate) fn time(wall_ms: u64) -> Markup {
     html! { time datetime=(text::moment(wall_ms)) { (text::moment(wall_ms)) } }
 }
 
-pub(crate) fn link(address: &str, text: impl Render) -> Markup {
-    html! { a href=(address) { (text) } }
+pub(crate) fn link(url: &str, text: impl Render) -> Markup {
+    html! { a href=(url) { (text) } }
 }
 
 pub(crate) fn node_link(name: &str) -> Markup {
@@ -93,9 +102,8 @@ pub(crate) fn node_link(name: &str) -> Markup {
 }
 
 pub(crate) fn experiment_link(name: &str, workspace: &str) -> Markup {
-    let address =
-        with_query(&format!("experiments/{}", segment(name)), &[("workspace", workspace)]);
-    html! { @if !name.is_empty() { (link(&address, name)) } }
+    let url = with_query(&format!("experiments/{}", segment(name)), &[("workspace", workspace)]);
+    html! { @if !name.is_empty() { (link(&url, name)) } }
 }
 
 /// A table that scrolls sideways on a narrow screen. A title that starts with `>` is right-aligned.
@@ -114,38 +122,43 @@ pub(crate) fn table(label: &str, titles: &[impl AsRef<str>], rows: Markup) -> Ma
     }
 }
 
-/// A table of the CLI. `name` renders the first cell of a row.
-pub(crate) fn listing(listing: &Listing, name: impl Fn(&Row) -> Markup) -> Markup {
-    let columns = || {
-        listing.columns.iter().enumerate().filter(|(_, it)| !it.is_wide() && !it.title().is_empty())
+/// Renders a table that the CLI would print, without its wide-only columns. `render_first_cell`
+/// renders the first cell of each row, usually as a link.
+pub(crate) fn listing(listing: &Listing, render_first_cell: impl Fn(&Row) -> Markup) -> Markup {
+    let shown_columns = || {
+        listing
+            .columns
+            .iter()
+            .enumerate()
+            .filter(|(_, column)| !column.is_wide() && !column.title().is_empty())
     };
-    let title = |(_, column): (_, &yard_present::output::Column)| {
-        let (first, rest) = column.title().split_at(1);
-        let words =
-            format!("{first}{}", rest.to_lowercase()).replace("Gpu", "GPU").replace("Cpu", "CPU");
-        if column.is_right() { format!(">{words}") } else { words }
+    let sentence_case_title = |(_, column): (_, &yard_present::output::Column)| {
+        let (initial, rest) = column.title().split_at(1);
+        let title =
+            format!("{initial}{}", rest.to_lowercase()).replace("Gpu", "GPU").replace("Cpu", "CPU");
+        if column.is_right() { format!(">{title}") } else { title }
     };
     let rows = html! {
         @for row in &listing.rows { tr {
-            @for (at, column) in columns() { td.num[column.is_right()] {
-                @if at == 0 { (name(row)) }
-                @else if column.title() == "STATE" { (badge(&row.cells[at])) }
-                @else { (column.display(&row.cells[at])) }
+            @for (index, column) in shown_columns() { td.num[column.is_right()] {
+                @if index == 0 { (render_first_cell(row)) }
+                @else if column.title() == "STATE" { (badge(&row.cells[index])) }
+                @else { (column.display(&row.cells[index])) }
             } }
         } }
     };
-    table(listing.kind, &columns().map(title).collect::<Vec<_>>(), rows)
+    table(listing.kind, &shown_columns().map(sentence_case_title).collect::<Vec<_>>(), rows)
 }
 
-/// Links to the first and the next page of a list. `next` is empty on the last page.
-pub(crate) fn pager(address: &str, next: &str) -> Markup {
-    let page = |after| with_query(address, &[("after", after)]);
-    let is_first = with_query(address, &[]) == page("");
+/// Links to the first and the next page of the list at `url`. `next_key` is empty on the last page.
+pub(crate) fn pager(url: &str, next_key: &str) -> Markup {
+    let page_url = |after_key| with_query(url, &[("after", after_key)]);
+    let is_first_page = with_query(url, &[]) == page_url("");
     html! {
-        @if !is_first || !next.is_empty() {
+        @if !is_first_page || !next_key.is_empty() {
             div.row.pager {
-                @if !is_first { a.button href=(page("")) { "First page" } }
-                @if !next.is_empty() { a.button href=(page(next)) { "Next page" } }
+                @if !is_first_page { a.button href=(page_url("")) { "First page" } }
+                @if !next_key.is_empty() { a.button href=(page_url(next_key)) { "Next page" } }
             }
         }
     }
@@ -155,7 +168,8 @@ pub(crate) fn input(label: &str, name: &str, value: &str, placeholder: &str) -> 
     html! { label { span { (label) } input name=(name) value=(value) placeholder=(placeholder); } }
 }
 
-/// A choice among values and their labels.
+/// A drop-down list. Each option is a value and its label. A `chosen` value that is not among them
+/// is added.
 pub(crate) fn select(label: &str, name: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
     html! {
         label {
@@ -164,25 +178,34 @@ pub(crate) fn select(label: &str, name: &str, chosen: &str, options: &[(&str, &s
                 @for (value, text) in options {
                     option value=(value) selected[*value == chosen] { (text) }
                 }
-                @if options.iter().all(|it| it.0 != chosen) { option selected { (chosen) } }
+                @if options.iter().all(|(value, _)| *value != chosen) {
+                    option selected { (chosen) }
+                }
             }
         }
     }
 }
 
-/// A button that asks for confirmation, and then posts `fields` to `OBJECT/VERB`.
-pub(crate) fn action(object: &str, name: &str, verb: &str, effect: &str, fields: Markup) -> Markup {
-    let address = format!("{object}/{}", verb.to_lowercase());
+/// A button that opens a confirmation dialog, which posts `fields` to `{object_url}/{verb}`.
+/// `effect` explains the action to the user.
+pub(crate) fn action(
+    object_url: &str,
+    object_name: &str,
+    verb: &str,
+    effect: &str,
+    fields: Markup,
+) -> Markup {
+    let url = format!("{object_url}/{}", verb.to_lowercase());
     let is_dangerous = verb == "Cancel";
     html! {
-        button.danger[is_dangerous] id={ "open-" (address) } data-opens=(address) { (verb) }
-        dialog id=(address) aria-label={ (verb) " " (name) } {
-            form.stack method="post" action=(address) {
-                h2 { (verb) " " (name) "?" }
+        button.danger[is_dangerous] id={ "open-" (url) } data-opens=(url) { (verb) }
+        dialog id=(url) aria-label={ (verb) " " (object_name) } {
+            form.stack method="post" action=(url) {
+                h2 { (verb) " " (object_name) "?" }
                 p { (effect) }
                 (fields)
                 div.row {
-                    button.primary.danger[is_dangerous] { (verb) " " (name) }
+                    button.primary.danger[is_dangerous] { (verb) " " (object_name) }
                     button formmethod="dialog" formnovalidate { "Close" }
                 }
             }

@@ -7,60 +7,75 @@ use yard_present::view::metrics::number;
 
 const TICKS_MAX: usize = 8;
 const LABEL_CHARS_MAX: usize = 16;
-/// An axis of positive numbers is logarithmic if they span this factor, and many are small.
+/// The height in the plot's `viewBox` attribute.
+const VIEW_BOX_HEIGHT: f64 = 300.0;
+/// The most SVG elements over which the gray runs are spread.
+const GRAY_ELEMENTS_MAX: usize = 50;
+/// A plot with more runs gets the style sheet's class `dense`.
+const SPARSE_RUNS_MAX: usize = 200;
+/// An axis of positive numbers is logarithmic if its maximum is at least this many times its
+/// minimum, and at least two fifths of the numbers are below a fifth of the maximum.
 const LOG_RATIO: f64 = 50.0;
 
-/// Positions run from 0 at the bottom to 1 at the top.
+/// One vertical axis. Positions on it range from 0 at the bottom to 1 at the top.
 pub(crate) struct Axis {
     name: String,
+    /// The position of each run's value.
     positions: Vec<f64>,
+    /// The position and the label of each tick.
     ticks: Vec<(f64, String)>,
 }
 
 impl Axis {
-    /// `values` has one entry per run.
+    /// `values` has one entry per run. The axis is numeric if all are finite numbers, and otherwise
+    /// categorical.
     pub(crate) fn new(name: &str, values: &[String]) -> Axis {
-        let numbers: Option<Vec<f64>> =
-            values.iter().map(|it| it.parse().ok().filter(|it: &f64| it.is_finite())).collect();
-        let distinct = Vec::from_iter(values.iter().collect::<BTreeSet<_>>());
-        let scale = |at: f64, span: f64| if span > 0.0 { at / span } else { 0.5 };
+        let parse_finite =
+            |value: &String| value.parse::<f64>().ok().filter(|number| number.is_finite());
+        let numbers: Option<Vec<f64>> = values.iter().map(parse_finite).collect();
+        let distinct_values = Vec::from_iter(values.iter().collect::<BTreeSet<_>>());
+        // If all values are equal, they are drawn in the middle.
+        let normalize = |offset: f64, span: f64| if span > 0.0 { offset / span } else { 0.5 };
         let Some(numbers) = numbers else {
-            let position = |it: &String| {
-                scale(
-                    distinct.partition_point(|other| *other < it) as f64,
-                    distinct.len() as f64 - 1.0,
-                )
+            let position_of = |value: &String| {
+                let index = distinct_values.partition_point(|other| *other < value);
+                normalize(index as f64, distinct_values.len() as f64 - 1.0)
             };
-            let ticks = distinct
+            let ticks = distinct_values
                 .iter()
-                .step_by(distinct.len().div_ceil(TICKS_MAX))
-                .map(|it| (position(it), short(it)));
+                .step_by(distinct_values.len().div_ceil(TICKS_MAX))
+                .map(|value| (position_of(value), short(value)));
             return Axis {
                 name: short(name),
-                positions: values.iter().map(position).collect(),
+                positions: values.iter().map(position_of).collect(),
                 ticks: ticks.collect(),
             };
         };
-        let (min, max) =
-            numbers.iter().fold((f64::MAX, f64::MIN), |(min, max), it| (it.min(min), it.max(max)));
-        let small = numbers.iter().filter(|it| **it < max / 5.0).count();
-        let is_log = min > 0.0 && max / min >= LOG_RATIO && 5 * small >= 2 * numbers.len();
-        let position = |it: f64| {
-            if is_log {
-                scale((it / min).ln(), (max / min).ln())
+        let min = numbers.iter().copied().fold(f64::MAX, |min, number| number.min(min));
+        let max = numbers.iter().copied().fold(f64::MIN, |max, number| number.max(max));
+        let small_count = numbers.iter().filter(|number| **number < max / 5.0).count();
+        let has_many_small_numbers = 5 * small_count >= 2 * numbers.len();
+        let is_logarithmic = min > 0.0 && max / min >= LOG_RATIO && has_many_small_numbers;
+        let position_of = |value: f64| {
+            if is_logarithmic {
+                normalize((value / min).ln(), (max / min).ln())
             } else {
-                scale(it - min, max - min)
+                normalize(value - min, max - min)
             }
         };
-        let ticks = if distinct.len() <= TICKS_MAX / 2 {
-            distinct.iter().filter_map(|it| it.parse().ok()).collect()
+        let tick_values = if distinct_values.len() <= TICKS_MAX / 2 {
+            distinct_values.iter().filter_map(|value| value.parse().ok()).collect()
         } else {
-            vec![min, if is_log { (min * max).sqrt() } else { min.midpoint(max) }, max]
+            let middle = if is_logarithmic { (min * max).sqrt() } else { min.midpoint(max) };
+            vec![min, middle, max]
         };
         Axis {
-            name: short(name) + if is_log { " (log)" } else { "" },
-            positions: numbers.into_iter().map(position).collect(),
-            ticks: ticks.into_iter().map(|it| (position(it), number(it))).collect(),
+            name: short(name) + if is_logarithmic { " (log)" } else { "" },
+            positions: numbers.into_iter().map(position_of).collect(),
+            ticks: tick_values
+                .into_iter()
+                .map(|value| (position_of(value), number(value)))
+                .collect(),
         }
     }
 }
@@ -68,31 +83,40 @@ impl Axis {
 fn short(text: &str) -> String {
     text.char_indices()
         .nth(LABEL_CHARS_MAX)
-        .map_or(text.into(), |(at, _)| format!("{}…", &text[..at]))
+        .map_or(text.into(), |(byte_offset, _)| format!("{}…", &text[..byte_offset]))
 }
 
-/// The runs come best first. The best have the colors of their curves, and the others are gray.
+/// Draws the plot. The runs must be sorted best first. The best runs get the same colors as in the
+/// chart of their curves, and the others are gray.
 pub(crate) fn render(axes: &[Axis]) -> Markup {
-    let last = axes.len() - 1;
-    let count = axes[0].positions.len();
-    let line = |run: usize| {
-        let points = axes
-            .iter()
-            .enumerate()
-            .map(|(x, axis)| format!("{x} {:.0} ", 300.0 * (1.0 - axis.positions[run])));
+    let last_axis_index = axes.len() - 1;
+    let run_count = axes[0].positions.len();
+    let svg_path = |run_index: usize| {
+        let points = axes.iter().enumerate().map(|(x, axis)| {
+            let y = VIEW_BOX_HEIGHT * (1.0 - axis.positions[run_index]);
+            format!("{x} {y:.0} ")
+        });
         format!("M{}", points.collect::<String>())
     };
-    // One element per run would make a large search slow to update.
-    let others: Vec<String> = (COLORS..count).map(line).collect();
+    // Gray runs share SVG elements: one element per run would make a large search slow to update.
+    let gray_paths: Vec<String> = (COLORS..run_count).map(svg_path).collect();
+    let paths_per_element = gray_paths.len() / GRAY_ELEMENTS_MAX + 1;
+    let is_dense = run_count > SPARSE_RUNS_MAX;
     html! {
-        svg.parallel.dense[count > 200] role="img" aria-label="The leaderboard's parameters" {
-            svg viewBox={ "0 0 " (last) " 300" } preserveAspectRatio="none" {
-                @for group in others.chunks(others.len() / 50 + 1) { path d=(group.concat()) {} }
-                @for run in (0..count.min(COLORS)).rev() { path.top.(color(run)) d=(line(run)) {} }
+        svg.parallel.dense[is_dense] role="img" aria-label="The leaderboard's parameters" {
+            svg viewBox={ "0 0 " (last_axis_index) " 300" } preserveAspectRatio="none" {
+                @for paths in gray_paths.chunks(paths_per_element) { path d=(paths.concat()) {} }
+                @for run_index in (0..run_count.min(COLORS)).rev() {
+                    path.top.(color(run_index)) d=(svg_path(run_index)) {}
+                }
             }
-            @for (at, axis) in axes.iter().enumerate() {
-                @let x = percent(at as f64 / last as f64);
-                @let anchor = if at == 0 { "start" } else if at == last { "end" } else { "middle" };
+            @for (index, axis) in axes.iter().enumerate() {
+                @let x = percent(index as f64 / last_axis_index as f64);
+                @let anchor = match index {
+                    0 => "start",
+                    _ if index == last_axis_index => "end",
+                    _ => "middle",
+                };
                 g text-anchor=(anchor) {
                     line x1=(x) x2=(x) y2="100%" {}
                     text.name x=(x) y="-22" { (axis.name) }

@@ -18,25 +18,31 @@ use yard_sdk::inspect::side;
 const POINTS_MAX: u32 = 1_000;
 const CHARTS_MAX: usize = 12;
 
+/// The two jobs or tasks to compare, each as a selector of the CLI, such as `812[3]`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Pair {
+    #[serde(rename = "a")]
     a: String,
+    #[serde(rename = "b")]
     b: String,
 }
 
-pub(super) async fn page(viewer: Viewer, Query(Pair { a, b }): Query<Pair>) -> Response {
-    let content = if a.is_empty() || b.is_empty() {
+pub(super) async fn page(
+    viewer: Viewer,
+    Query(Pair { a: first, b: second }): Query<Pair>,
+) -> Response {
+    let content = if first.is_empty() || second.is_empty() {
         html::empty("Name two jobs or tasks, such as `812`, `812[3]` or `812:best`.")
     } else {
-        comparison(&viewer, a.trim(), b.trim())
+        comparison(&viewer, first.trim(), second.trim())
             .await
             .unwrap_or_else(|error| html::banner(Tone::Bad, &error.line()))
     };
     let body = html! {
         form #filters .filters action="compare" {
-            (html::input("First job", "a", &a, ""))
-            (html::input("Second job", "b", &b, ""))
+            (html::input("First job", "a", &first, ""))
+            (html::input("Second job", "b", &second, ""))
             button { "Compare" }
         }
         (content)
@@ -45,41 +51,47 @@ pub(super) async fn page(viewer: Viewer, Query(Pair { a, b }): Query<Pair>) -> R
 }
 
 async fn curves(viewer: &Viewer, side: &Side) -> Result<Vec<v1::MetricSeries>> {
-    let task = side.task.as_ref().and_then(|it| it.tasks).map_or(0, |it| it.first);
+    let task_range = side.task.as_ref().and_then(|task_run| task_run.tasks);
+    let task = task_range.map_or(0, |range| range.first);
+    // A side without latest values has reported no metrics.
     let Some(job) = side.details.job.as_ref().filter(|_| !side.values.is_empty()) else {
         return Ok(Vec::new());
     };
     queries::series(viewer, job.id, task, &[], POINTS_MAX).await
 }
 
-async fn comparison(viewer: &Viewer, a: &str, b: &str) -> Result<Markup> {
-    let sides: [Side; 2] = tokio::try_join!(side(viewer, a), side(viewer, b))?.into();
-    let all = [curves(viewer, &sides[0]).await?, curves(viewer, &sides[1]).await?];
-    let names: BTreeSet<&String> = all.iter().flatten().map(|it| &it.name).collect();
-    viewer.add_warnings(
-        (names.len() > CHARTS_MAX)
-            .then(|| format!("{CHARTS_MAX} of {} metrics have a chart", names.len())),
-    );
-    let chart = |name: &String| {
-        let series = sides.iter().zip(&all).map(|(side, all)| {
-            Series::joined(side.label.clone(), all.iter().filter(|it| it.name == *name))
+async fn comparison(viewer: &Viewer, first: &str, second: &str) -> Result<Markup> {
+    let sides: [Side; 2] = tokio::try_join!(side(viewer, first), side(viewer, second))?.into();
+    let [first_side, second_side] = &sides;
+    let series_by_side = [curves(viewer, first_side).await?, curves(viewer, second_side).await?];
+    let metrics: BTreeSet<&String> =
+        series_by_side.iter().flatten().map(|series| &series.name).collect();
+    if metrics.len() > CHARTS_MAX {
+        viewer.add_warnings([format!("{CHARTS_MAX} of {} metrics have a chart", metrics.len())]);
+    }
+    let chart_for = |metric: &String| {
+        let series = sides.iter().zip(&series_by_side).map(|(side, side_series)| {
+            let attempts = side_series.iter().filter(|series| series.name == *metric);
+            Series::joined(side.label.clone(), attempts)
         });
-        Chart { title: name.clone(), series: series.collect(), ..Default::default() }
+        Chart { title: metric.clone(), series: series.collect(), ..Default::default() }
     };
     let rows = html! {
-        @for it in diff::compare(&sides) { tr {
-            td { (it.field) }
-            @if let Some(patch) = it.patch { td colspan="2" { pre { (patch) } } }
-            @else { @for value in it.values { td.wrap { (value.unwrap_or("-".into())) } } }
+        @for difference in diff::compare(&sides) { tr {
+            td { (difference.field) }
+            @if let Some(patch) = difference.patch { td colspan="2" { pre { (patch) } } }
+            @else { @for value in difference.values { td.wrap { (value.unwrap_or("-".into())) } } }
         } }
     };
-    let table = if rows.0.is_empty() {
+    let table = if html::is_empty(&rows) {
         html::empty("No differences.")
     } else {
-        html::table("Differences", &["Field", &sides[0].label, &sides[1].label], rows)
+        html::table("Differences", &["Field", &first_side.label, &second_side.label], rows)
     };
     Ok(html! {
-        div #curves .charts { @for name in names.into_iter().take(CHARTS_MAX) { (chart(name)) } }
+        div #curves .charts {
+            @for metric in metrics.into_iter().take(CHARTS_MAX) { (chart_for(metric)) }
+        }
         (card("Differences", table))
     })
 }

@@ -1,4 +1,5 @@
-//! `/experiments`: the jobs that share the job field `experiment`.
+//! `/experiments`: the list of experiments, and the page of each. An experiment is the set of jobs
+//! with the same value in the job field `experiment`.
 
 use super::runs::{self, RunQuery};
 use crate::app::Viewer;
@@ -10,21 +11,28 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::Response;
 use maud::html;
+use yard_present::output::Row;
 use yard_present::view;
 
 const JOBS_MAX: u32 = 1_000;
 
 pub(super) async fn list(viewer: Viewer, Query(paging): Query<Paging>) -> Result<Response> {
-    let found = queries::experiments(&viewer, paging).await?;
-    let listing = view::history::experiments(&found.experiments);
+    let response = queries::experiments(&viewer, paging).await?;
+    let listing = view::history::experiments(&response.experiments);
+    let link_to_experiment = |row: &Row| {
+        let name = &row.cells[0];
+        let workspace = &row.cells[1];
+        html::experiment_link(name, workspace)
+    };
     let body = html! {
         section.card {
             @if listing.rows.is_empty() {
-                (html::empty("No experiments yet. Group jobs with the job field `experiment`."))
+                @let hint = "No experiments yet. Group jobs with the job field `experiment`.";
+                (html::empty(hint))
             } @else {
-                (html::listing(&listing, |it| html::experiment_link(&it.cells[0], &it.cells[1])))
+                (html::listing(&listing, link_to_experiment))
             }
-            (html::pager(&viewer.address, &found.page.unwrap_or_default().next_key))
+            (html::pager(&viewer.address, &response.page.unwrap_or_default().next_key))
         }
     };
     Ok(Page::new("Experiments", body).show(&viewer))
@@ -41,18 +49,18 @@ pub(super) async fn page(
         limit: Some(JOBS_MAX),
         ..Default::default()
     };
-    let found = queries::jobs(&viewer, filter.request()?).await?;
-    if found.jobs.is_empty() {
+    let job_page = queries::jobs(&viewer, filter.request()?).await?;
+    if job_page.jobs.is_empty() {
         return Err(WebError::new(
             StatusCode::NOT_FOUND,
             format!("there is no experiment {name:?}"),
             "",
         ));
     }
-    if !found.next.is_empty() {
+    if !job_page.next.is_empty() {
         viewer.add_warnings(["older jobs may be missing; `yard experiment show` ranks all".into()]);
     }
-    let body = runs::of_jobs(&viewer, &found.jobs, &query).await?;
+    let body = runs::of_jobs(&viewer, &job_page.jobs, &query).await?;
     Ok(Page { subtitle: html! { span.muted { "Experiment" } }, ..Page::new(name, body) }
         .show(&viewer))
 }

@@ -1,4 +1,4 @@
-//! `/jobs/ID`: the explanation, timeline, metrics and ranks of a job; and its spec.
+//! `/jobs/ID`: the status, timeline, metrics and ranks of a job. `/jobs/ID/spec`: its job file.
 
 use super::job_frame::Frame;
 use super::runs::{self, RunQuery};
@@ -23,10 +23,10 @@ const ATTEMPTS_MAX: u32 = 12;
 
 pub(super) async fn page(
     viewer: Viewer,
-    Path(id): Path<u64>,
+    Path(job_id): Path<u64>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load(&viewer, id, query.task).await?;
+    let frame = Frame::load(&viewer, job_id, query.task).await?;
     let content = async {
         if frame.job.is_array && query.task.is_none() {
             runs::of_job(&viewer, &frame, &query).await
@@ -34,10 +34,10 @@ pub(super) async fn page(
             task(&viewer, &frame, &query.metric).await
         }
     };
-    let (why, content, ()) =
+    let (status, content, ()) =
         tokio::join!(why(&viewer, &frame), content, outputs::warn(&viewer, &frame));
     let body = html! {
-        div #summary .split { (card("Status", why)) (card("Details", details(&frame))) }
+        div #summary .split { (card("Status", status)) (card("Details", details(&frame))) }
         (content?)
     };
     Ok(frame.page(&viewer, "", body).show(&viewer))
@@ -45,10 +45,10 @@ pub(super) async fn page(
 
 pub(super) async fn spec(
     viewer: Viewer,
-    Path(id): Path<u64>,
+    Path(job_id): Path<u64>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load(&viewer, id, query.task).await?;
+    let frame = Frame::load(&viewer, job_id, query.task).await?;
     let mut spec = serde_json::from_str(&frame.details.spec).unwrap_or_default();
     view::job::hide_confidential(&mut spec);
     let body =
@@ -56,24 +56,27 @@ pub(super) async fn spec(
     Ok(frame.page(&viewer, "/spec", body).show(&viewer))
 }
 
+/// The content of the Status card: the explanation that `yard why` prints, and for a whole array
+/// its progress. Adds the explanation's warnings to the page.
 async fn why(viewer: &Viewer, Frame { job, details, task }: &Frame) -> Markup {
     viewer.add_warnings(details.leaving.clone());
-    let whole = (job.is_array && task.is_none())
+    let array_summary = (job.is_array && task.is_none())
         .then(|| view::progress::summary(details).unwrap_or_else(|| view::job::counts(job)));
     let report = report(viewer, job, *task).await;
     viewer.add_warnings(report.blocks.iter().filter_map(|block| match block {
         Block::Warning(text) => Some(text.clone()),
         _ => None,
     }));
-    let needs_task = job.state() == v1::JobState::Queued
+    // For a whole array, the explanation of one task is shown only if it adds to the summary.
+    let has_task_to_explain = job.state() == v1::JobState::Queued
         || job.counts.is_some_and(|counts| counts.failed > 0)
         || report.has_start_estimate;
     html! {
-        @if let Some(whole) = &whole {
-            p.lead { (whole) }
+        @if let Some(array_summary) = &array_summary {
+            p.lead { (array_summary) }
             @if let Some(result) = view::progress::result(details) { p { (result) } }
         }
-        @if whole.is_none() || needs_task {
+        @if array_summary.is_none() || has_task_to_explain {
             p.lead { (report.headline) }
             div.why { @for block in &report.blocks { (explanation_block(block)) } }
         }
@@ -81,14 +84,14 @@ async fn why(viewer: &Viewer, Frame { job, details, task }: &Frame) -> Markup {
 }
 
 async fn report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
-    let plain = |headline, blocks| Report { headline, blocks, has_start_estimate: false };
+    let simple_report = |headline, blocks| Report { headline, blocks, has_start_estimate: false };
     if job.archived {
-        let expired = Block::Statement("Its logs, outputs and code have expired.".into());
-        return plain(view::job::summary(job), vec![expired]);
+        let expiry_note = Block::Statement("Its logs, outputs and code have expired.".into());
+        return simple_report(view::job::summary(job), vec![expiry_note]);
     }
     match queries::explain(viewer, job.id, task).await {
-        Ok(answer) => Report::from(&answer),
-        Err(error) => plain(error.line(), Vec::new()),
+        Ok(response) => Report::from(&response),
+        Err(error) => simple_report(error.line(), Vec::new()),
     }
 }
 
@@ -109,8 +112,8 @@ fn explanation_block(block: &Block) -> Markup {
 
 fn details(frame: &Frame) -> Markup {
     let Frame { job, details, task } = frame;
-    let time =
-        |stamp: Option<v1::Stamp>| stamp.map(|it| html::time(it.wall_ms)).unwrap_or_default();
+    let render_time =
+        |stamp: Option<v1::Stamp>| stamp.map(|stamp| html::time(stamp.wall_ms)).unwrap_or_default();
     let parameters = task.map(|task| {
         let spec = yard_common::spec::JobSpec::from_json(&details.spec).ok();
         view::results::parameters(details, spec.as_ref(), task)
@@ -124,56 +127,60 @@ fn details(frame: &Frame) -> Markup {
         ("Queue", &format!("{}, priority {}", job.queue, job.priority)),
         ("Pool", &job.pool),
         ("Experiment", &html::experiment_link(&job.experiment, &job.workspace)),
-        ("Submitted", &time(job.submitted)),
-        ("Finished", &time(job.ended)),
+        ("Submitted", &render_time(job.submitted)),
+        ("Finished", &render_time(job.ended)),
         ("Time left", &view::job::left(job, &frame.now()).unwrap_or_default()),
         ("Code", &details.code.as_ref().map(view::job::code).unwrap_or_default()),
         ("Parameters", &parameters.unwrap_or_default()),
     ])
 }
 
-/// `prefix` selects metrics by the start of their name.
-async fn task(viewer: &Viewer, frame: &Frame, prefix: &str) -> Result<Markup> {
+/// The metrics, timeline and ranks of one task. Only metrics whose name starts with `metric_prefix`
+/// are shown.
+async fn task(viewer: &Viewer, frame: &Frame, metric_prefix: &str) -> Result<Markup> {
     let job_id = frame.job.id;
     let task = frame.task.unwrap_or(0);
-    let pattern = format!("{prefix}*");
+    let pattern = format!("{metric_prefix}*");
     let request = v1::AttemptsRequest {
         job_id,
         tasks: frame.task.map(|first| v1::TaskRange { first, len: 1 }),
         page: Some(v1::Page { size: ATTEMPTS_MAX, ..Default::default() }),
     };
-    let names = [&*pattern, "system/*"];
+    let metric_names = [&*pattern, "system/*"];
     let (attempts, series) = tokio::join!(
         viewer.client.attempts(request),
-        queries::series(viewer, job_id, task, &names, POINTS_MAX)
+        queries::series(viewer, job_id, task, &metric_names, POINTS_MAX)
     );
     let series = series.inspect_err(|error| {
         viewer.add_warnings([format!("cannot show metrics: {}", error.line())])
     });
-    let (resources, curves): (Vec<_>, Vec<_>) =
-        Chart::of_task(&series.unwrap_or_default()).into_iter().partition(|it| it.is_time);
+    // Only the charts of resource use have a time axis.
+    let (resource_charts, metric_charts): (Vec<_>, Vec<_>) =
+        Chart::of_task(&series.unwrap_or_default()).into_iter().partition(|chart| chart.is_time);
     let attempts = attempts?.attempts;
-    let count = format!(
+    let count_text = format!(
         "{} of {}",
-        curves.len().min(CHARTS_MAX),
-        text::count(curves.len() as u64, "metric")
+        metric_charts.len().min(CHARTS_MAX),
+        text::count(metric_charts.len() as u64, "metric")
     );
     Ok(html! {
-        @if curves.len() > CHARTS_MAX || !prefix.is_empty() {
+        @if metric_charts.len() > CHARTS_MAX || !metric_prefix.is_empty() {
             form #filters .filters action={ "jobs/" (job_id) } {
                 input type="hidden" name="task" value=[frame.task];
-                (html::input(&format!("Showing {count}"), "metric", prefix, "Start of a name"))
+                @let label = format!("Showing {count_text}");
+                (html::input(&label, "metric", metric_prefix, "Start of a name"))
                 button { "Filter" }
             }
         }
-        div #curves .charts { @for chart in curves.iter().take(CHARTS_MAX) { (chart) } }
-        @if let Some(last) = attempts.first() {
+        div #curves .charts { @for chart in metric_charts.iter().take(CHARTS_MAX) { (chart) } }
+        @if let Some(latest_attempt) = attempts.first() {
             (card("Timeline", timeline::render(frame, &attempts)))
-            @if !resources.is_empty() && last.shares.len() > 1 {
+            @if !resource_charts.is_empty() && latest_attempt.shares.len() > 1 {
                 h2 { "Resource use on the first node" }
             }
-            div #resources .charts.small { @for chart in resources { (chart) } }
-            (card(&format!("Ranks of attempt {}", last.attempt), timeline::ranks(frame, last)))
+            div #resources .charts.small { @for chart in resource_charts { (chart) } }
+            @let ranks_title = format!("Ranks of attempt {}", latest_attempt.attempt);
+            (card(&ranks_title, timeline::ranks(frame, latest_attempt)))
         }
     })
 }

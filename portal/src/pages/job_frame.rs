@@ -9,11 +9,13 @@ use maud::{Markup, html};
 use yard_present::text;
 use yard_proto::v1::{self, Role};
 
+/// The suffix of the URL, and the label, of each tab.
 const TABS: [(&str, &str); 4] =
     [("", "Summary"), ("/logs", "Logs"), ("/outputs", "Outputs"), ("/spec", "Spec")];
 /// The last logs, metrics and outputs can arrive this long after a job has finished.
 const SETTLE_MS: u64 = 10_000;
 
+/// The job that a page shows, from which the shared title, actions and tabs are rendered.
 pub(super) struct Frame {
     pub(super) job: v1::Job,
     pub(super) details: v1::GetJobResponse,
@@ -21,13 +23,17 @@ pub(super) struct Frame {
     pub(super) task: Option<u32>,
 }
 
-/// A job or a task, as the CLI writes it.
-pub(super) fn selector(job: u64, task: Option<u32>) -> String {
-    task.map_or(job.to_string(), |task| format!("{job}[{task}]"))
+/// The selector of a job or a task in the CLI's syntax, such as `812` or `812[3]`.
+pub(super) fn selector(job_id: u64, task: Option<u32>) -> String {
+    task.map_or(job_id.to_string(), |task| format!("{job_id}[{task}]"))
 }
 
-pub(super) fn address(job: u64, tab: &str, task: Option<u32>) -> String {
-    format!("jobs/{job}{tab}{}", task.map_or(String::new(), |task| format!("?task={task}")))
+/// The relative URL of a tab of a job or a task.
+pub(super) fn address(job_id: u64, tab_suffix: &str, task: Option<u32>) -> String {
+    format!(
+        "jobs/{job_id}{tab_suffix}{}",
+        task.map_or(String::new(), |task| format!("?task={task}"))
+    )
 }
 
 impl Frame {
@@ -36,7 +42,8 @@ impl Frame {
         Ok(Frame { job: details.job.clone().unwrap_or_default(), details, task })
     }
 
-    /// For a page that shows only one task of an array: by default, the first.
+    /// Loads the frame for a page that can show only one task of an array. If `task` is `None`,
+    /// sets it to the array's first task.
     pub(super) async fn load_task(
         viewer: &Viewer,
         job_id: u64,
@@ -45,12 +52,10 @@ impl Frame {
         let frame = Frame::load(viewer, job_id, *task).await?;
         if frame.job.is_array && task.is_none() {
             let page = Some(v1::Page { size: 1, ..Default::default() });
-            let found = viewer
-                .client
-                .tasks(v1::ListTasksRequest { job_id, page, ..Default::default() })
-                .await;
-            // The page itself reports why an archived job has nothing to show.
-            *task = found.ok().and_then(|it| Some(it.runs.first()?.tasks?.first));
+            let request = v1::ListTasksRequest { job_id, page, ..Default::default() };
+            // An archived job has no tasks. The error is ignored here: the page reports its own.
+            let response = viewer.client.tasks(request).await.ok();
+            *task = response.and_then(|response| Some(response.runs.first()?.tasks?.first));
         }
         Ok(Frame { task: *task, ..frame })
     }
@@ -59,17 +64,19 @@ impl Frame {
         self.details.now.unwrap_or_default()
     }
 
-    /// The form fields that choose a task and an attempt.
+    /// The form fields that choose a task and an attempt, where there is a choice. An `attempt` of
+    /// 0 means the latest.
     pub(super) fn choosers(&self, attempt: u32) -> Markup {
-        let number = |it: Option<u32>| it.map(|it| it.to_string()).unwrap_or_default();
-        let attempt = number(Some(attempt).filter(|it| *it > 0));
+        let task = self.task.map(|task| task.to_string()).unwrap_or_default();
+        let attempt = if attempt == 0 { String::new() } else { attempt.to_string() };
         html! {
-            @if self.job.is_array { (html::input("Task", "task", &number(self.task), "First")) }
+            @if self.job.is_array { (html::input("Task", "task", &task, "First")) }
             @if self.job.attempt > 1 { (html::input("Attempt", "attempt", &attempt, "Latest")) }
         }
     }
 
-    pub(super) fn page(&self, viewer: &Viewer, tab: &str, content: Markup) -> Page {
+    /// Wraps the content of one tab in the frame.
+    pub(super) fn page(&self, viewer: &Viewer, current_tab: &str, content: Markup) -> Page {
         let Frame { job, task, .. } = self;
         let subtitle = html! {
             span.muted { "#" (job.id) }
@@ -82,46 +89,54 @@ impl Frame {
                 @if let Some(task) = task {
                     a href={ "jobs/" (job.id) } { "← All tasks" } strong { "Task " (task) }
                 }
-                @for (path, name) in TABS {
-                    @let is_current = (path == tab).then_some("page");
-                    a href=(address(job.id, path, *task)) aria-current=[is_current] { (name) }
+                @for (tab, name) in TABS {
+                    @let aria_current = (tab == current_tab).then_some("page");
+                    a href=(address(job.id, tab, *task)) aria-current=[aria_current] { (name) }
                 }
             }
             (content)
         };
-        let is_settled = job.ended.is_some_and(|it| it.wall_ms + SETTLE_MS < self.now().wall_ms);
-        let refresh = if is_settled { Refresh::Slow } else { Refresh::Fast };
+        let has_all_data =
+            job.ended.is_some_and(|ended| ended.wall_ms + SETTLE_MS < self.now().wall_ms);
+        let refresh = if has_all_data { Refresh::Slow } else { Refresh::Fast };
         Page { title: job.name.clone(), subtitle, actions: self.actions(viewer), body, refresh }
     }
 
     fn actions(&self, viewer: &Viewer) -> Markup {
         let job = &self.job;
-        let whole = if job.is_array { "all of " } else { "" };
-        let object = format!("jobs/{}", job.id);
-        let name = format!("{whole}job {}", job.id);
-        let plain = |verb, effect| action(&object, &name, verb, effect, html! {});
-        let with_reason = |verb, effect| {
-            action(&object, &name, verb, effect, html::input("Reason", "reason", "", "Optional"))
+        let name_prefix = if job.is_array { "all of " } else { "" };
+        let url = format!("jobs/{}", job.id);
+        let name = format!("{name_prefix}job {}", job.id);
+        let simple_action = |verb, effect| action(&url, &name, verb, effect, html! {});
+        let action_with_reason = |verb, effect| {
+            action(&url, &name, verb, effect, html::input("Reason", "reason", "", "Optional"))
         };
-        let role = if job.owner == viewer.user.name { Role::User } else { Role::Operator };
-        let failed = html! {
-            @if job.is_array && job.counts.is_some_and(|it| it.failed > 0) {
+        let required_role = if job.owner == viewer.user.name { Role::User } else { Role::Operator };
+        let rerun_fields = html! {
+            @if job.is_array && job.counts.is_some_and(|counts| counts.failed > 0) {
                 (html::select("Tasks", "failed", "", &[("", "All"), ("true", "Only failed ones")]))
             }
         };
-        let compare = with_query("compare", &[("a", &selector(job.id, self.task))]);
+        let compare_url = with_query("compare", &[("a", &selector(job.id, self.task))]);
         html! {
-            a.button href=(compare) { "Compare" }
+            a.button href=(compare_url) { "Compare" }
             @if job.ended.is_some() && viewer.has_role(Role::User, &job.workspace) {
                 @let effect = "Submits a new job with the same spec and code.";
-                (action(&object, &format!("job {}", job.id), "Rerun", effect, failed))
+                (action(&url, &format!("job {}", job.id), "Rerun", effect, rerun_fields))
             }
-            @if job.ended.is_none() && viewer.has_role(role, &job.workspace) {
-                @if job.held.is_some() { (plain("Release", "Its tasks can start again.")) }
-                @else { (with_reason("Hold", "No further attempt starts. Running ones continue.")) }
-                @if job.suspended.is_some() { (plain("Resume", "The job returns to its queue.")) }
-                @else { (with_reason("Suspend", "Stops the job until you resume it.")) }
-                (with_reason("Cancel", "Stops the job permanently."))
+            @if job.ended.is_none() && viewer.has_role(required_role, &job.workspace) {
+                @if job.held.is_some() {
+                    (simple_action("Release", "Its tasks can start again."))
+                } @else {
+                    @let effect = "No further attempt starts. Running ones continue.";
+                    (action_with_reason("Hold", effect))
+                }
+                @if job.suspended.is_some() {
+                    (simple_action("Resume", "The job returns to its queue."))
+                } @else {
+                    (action_with_reason("Suspend", "Stops the job until you resume it."))
+                }
+                (action_with_reason("Cancel", "Stops the job permanently."))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! `/jobs`: current and past jobs, with the reason why each one waits.
+//! `/jobs`: current and past jobs, with the reason why each queued job waits.
 
 use crate::app::Viewer;
 use crate::error::Result;
@@ -12,6 +12,7 @@ use maud::{Markup, html};
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// The value of the state filter for jobs that hold resources.
 pub(super) const ACTIVE: &str = "preparing,running,stopping";
 const STATES: [(&str, &str); 6] = [
     ("", "All"),
@@ -24,47 +25,55 @@ const STATES: [(&str, &str); 6] = [
 const METRICS_SHOWN: usize = 2;
 
 pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Result<Response> {
-    let (mut found, workspaces, queues) = tokio::try_join!(
+    let (mut job_page, workspaces, queues) = tokio::try_join!(
         queries::jobs(&viewer, filter.clone().request()?),
         queries::workspaces(&viewer),
         queries::queues(&viewer)
     )?;
-    if let (Ok(job_id), "") = (filter.q.trim().trim_start_matches('#').parse(), &*filter.after)
-        && let Ok(answer) = viewer.client.job(v1::GetJobRequest { job_id }).await
+    // If the search text is a job id, that job leads the first page.
+    if filter.after.is_empty()
+        && let Ok(job_id) = filter.q.trim().trim_start_matches('#').parse()
+        && let Ok(response) = viewer.client.job(v1::GetJobRequest { job_id }).await
     {
-        found.jobs.retain(|job| job.id != job_id);
-        found.jobs.splice(0..0, answer.job);
+        job_page.jobs.retain(|job| job.id != job_id);
+        job_page.jobs.splice(0..0, response.job);
     }
-    let table = table(&viewer, &found.jobs, &found.now).await;
-    let workspaces: Vec<_> = [("", "All")]
+    let table = table(&viewer, &job_page.jobs, &job_page.now).await;
+    let workspace_options: Vec<_> = [("", "All")]
         .into_iter()
-        .chain(workspaces.iter().map(|it| (&*it.name, &*it.name)))
+        .chain(workspaces.iter().map(|workspace| (&*workspace.name, &*workspace.name)))
         .collect();
-    let queues: Vec<_> =
-        [("", "All")].into_iter().chain(queues.iter().map(|it| (&*it.name, &*it.name))).collect();
+    let queue_options: Vec<_> = [("", "All")]
+        .into_iter()
+        .chain(queues.iter().map(|queue| (&*queue.name, &*queue.name)))
+        .collect();
     let body = html! {
         form #filters .filters action="jobs" role="search" {
             (input("Search", "q", &filter.q, "Name, experiment, id or label=value"))
             (select("State", "state", &filter.state, &STATES))
             (input("Owner", "owner", &filter.owner, "All"))
-            (select("Workspace", "workspace", &filter.workspace, &workspaces))
-            (select("Queue", "queue", &filter.queue, &queues))
+            (select("Workspace", "workspace", &filter.workspace, &workspace_options))
+            (select("Queue", "queue", &filter.queue, &queue_options))
             button { "Filter" }
         }
         section.card {
-            @if found.jobs.is_empty() { (html::empty("No jobs match.")) } @else { (table) }
-            (html::pager(&viewer.address, &found.next))
+            @if job_page.jobs.is_empty() { (html::empty("No jobs match.")) } @else { (table) }
+            (html::pager(&viewer.address, &job_page.next))
         }
     };
-    let mine = crate::input::with_query("jobs", &[("owner", &viewer.user.name)]);
-    Ok(Page { actions: html! { a.button href=(mine) { "My jobs" } }, ..Page::new("Jobs", body) }
-        .show(&viewer))
+    let my_jobs_url = crate::input::with_query("jobs", &[("owner", &viewer.user.name)]);
+    Ok(Page {
+        actions: html! { a.button href=(my_jobs_url) { "My jobs" } },
+        ..Page::new("Jobs", body)
+    }
+    .show(&viewer))
 }
 
 pub(super) fn name(job: &v1::Job) -> Markup {
     html! { a.job href={ "jobs/" (job.id) } { (job.name) " " span.muted { "#" (job.id) } } }
 }
 
+/// A job's nodes and GPUs, such as `2 nodes, 16 GPUs`.
 pub(super) fn size(job: &v1::Job) -> String {
     let nodes = text::count(job.nodes.into(), "node");
     match text::gpus(job.gpu_parts).as_str() {
@@ -75,17 +84,19 @@ pub(super) fn size(job: &v1::Job) -> String {
 }
 
 pub(super) async fn table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp) -> Markup {
-    let has_metrics = |job: &&v1::Job| {
+    let should_show_metrics = |job: &&v1::Job| {
         !job.is_array && matches!(job.state(), v1::JobState::Running | v1::JobState::Succeeded)
     };
-    let ids: Vec<u64> = jobs.iter().filter(has_metrics).map(|job| job.id).collect();
-    let (reasons, latest) = tokio::join!(
+    let job_ids: Vec<u64> = jobs.iter().filter(should_show_metrics).map(|job| job.id).collect();
+    let (reasons, latest_metrics) = tokio::join!(
         viewer.session.reasons.of(&viewer.client, &viewer.app.explain_turn, jobs),
-        yard_sdk::metrics::latest_or_warn(viewer, &ids),
+        yard_sdk::metrics::latest_or_warn(viewer, &job_ids),
     );
     let rows = html! {
         @for job in jobs {
-            @let metrics = latest.iter().find(|it| it.job_id == job.id && !it.values.is_empty());
+            @let metrics = latest_metrics
+                .iter()
+                .find(|metrics| metrics.job_id == job.id && !metrics.values.is_empty());
             tr id={ "job-" (job.id) } {
                 td { (name(job)) }
                 td { (badge(&text::job_state(job.state))) }
@@ -110,22 +121,22 @@ fn status(
     now: &v1::Stamp,
 ) -> Markup {
     let counts = job.counts.unwrap_or_default();
-    let finished = f64::from(counts.succeeded + counts.failed + counts.cancelled);
+    let finished_count = f64::from(counts.succeeded + counts.failed + counts.cancelled);
     let progress = if job.is_array {
-        Some(finished / f64::from(job.task_count))
+        Some(finished_count / f64::from(job.task_count))
     } else {
-        metrics.and_then(|it| Some(it.step as f64 / it.total_steps? as f64))
+        metrics.and_then(|metrics| Some(metrics.step as f64 / metrics.total_steps? as f64))
     };
-    let why = view::job::why(job, Some(now));
+    let state_reason = view::job::why(job, Some(now));
     html! {
         @if let Some(reason) = reason { (reason.name) p.muted { (reason.detail) } }
-        @else if job.silent_attempts > 0 || job.state() == v1::JobState::Queued { (why) }
+        @else if job.silent_attempts > 0 || job.state() == v1::JobState::Queued { (state_reason) }
         @else if job.is_array { (view::job::counts(job)) }
         @else if let Some(metrics) = metrics { (view::metrics::brief(metrics, METRICS_SHOWN)) }
-        @else if job.ended.is_some() { (why) }
+        @else if job.ended.is_some() { (state_reason) }
         @else { span.muted { "on " (view::job::on(job)) } }
-        @if let (Some(done), v1::JobState::Running) = (progress, job.state()) {
-            (html::meter(done))
+        @if let (Some(fraction), v1::JobState::Running) = (progress, job.state()) {
+            (html::meter(fraction))
         }
     }
 }

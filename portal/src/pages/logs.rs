@@ -1,4 +1,4 @@
-//! `/jobs/ID/logs`: the live end of a log, any earlier part, and a search of all of it.
+//! `/jobs/ID/logs`: the live tail of a log, any earlier part, or the results of a search.
 
 use super::job_frame::{Frame, address};
 use crate::app::Viewer;
@@ -22,17 +22,17 @@ const STREAMS: [(&str, &str); 4] = [
 
 pub(super) async fn page(
     viewer: Viewer,
-    Path(id): Path<u64>,
+    Path(job_id): Path<u64>,
     Query(mut query): Query<LogQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load_task(&viewer, id, &mut query.task).await?;
-    let content = match logs::read(&viewer, id, &query).await {
-        Ok(window) => render(&viewer, id, &query, &window),
+    let frame = Frame::load_task(&viewer, job_id, &mut query.task).await?;
+    let content = match logs::read(&viewer, job_id, &query).await {
+        Ok(window) => render(&viewer, job_id, &query, &window),
         Err(error) => html::empty(&error.line()),
     };
     let default_rank = if query.is_all_ranks() { "all" } else { "0" };
     let body = html! {
-        form #filters .filters action={ "jobs/" (id) "/logs" } role="search" {
+        form #filters .filters action={ "jobs/" (job_id) "/logs" } role="search" {
             (input("Search the whole log", "q", &query.q, "Text"))
             (frame.choosers(query.attempt))
             (input("Rank, or all", "rank", &query.rank, default_rank))
@@ -42,7 +42,9 @@ pub(super) async fn page(
         (content)
     };
     let mut page = frame.page(&viewer, "/logs", body);
-    page.refresh = if query.is_tail() { page.refresh } else { Refresh::Never };
+    if !query.is_tail() {
+        page.refresh = Refresh::Never;
+    }
     Ok(page.show(&viewer))
 }
 
@@ -50,67 +52,69 @@ fn stream(line: &Line) -> &'static str {
     if line.source.stream == LogStream::Stderr { "stderr" } else { "stdout" }
 }
 
-fn render(viewer: &Viewer, id: u64, query: &LogQuery, window: &Window) -> Markup {
+fn render(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window) -> Markup {
     let attempt = window.head.attempt.to_string();
     let is_search = !query.q.is_empty();
-    let is_all = query.is_all_ranks() && window.head.ranks > 1;
-    let end = with_query(&viewer.address, &[("q", ""), ("from", ""), ("before", "")]);
-    let fixed = with_query(&end, &[("attempt", &attempt)]);
-    let near = |line: &Line, key, value: String| {
+    let shows_several_ranks = query.is_all_ranks() && window.head.ranks > 1;
+    let tail_url = with_query(&viewer.address, &[("q", ""), ("from", ""), ("before", "")]);
+    // Positions are valid only within one attempt, so links with a position name the attempt.
+    let attempt_url = with_query(&tail_url, &[("attempt", &attempt)]);
+    // Links to the line's own rank and stream, with one more query parameter.
+    let line_url = |line: &Line, key, value: String| {
         let stream = if query.stream == "prepare" { "prepare" } else { stream(line) };
         with_query(
-            &fixed,
+            &attempt_url,
             &[("rank", &line.source.rank.to_string()), ("stream", stream), (key, &value)],
         )
     };
-    let first_of = |kind| {
-        window
-            .lines
-            .iter()
-            .find(|it| it.source.stream == kind)
-            .filter(|it| it.offset > 0 && !is_search && !is_all)
+    // The window's first line of a stream, if it needs a link to the lines before it.
+    let line_with_earlier_link = |log_stream| {
+        let first_line = window.lines.iter().find(|line| line.source.stream == log_stream);
+        first_line.filter(|line| line.offset > 0 && !is_search && !shows_several_ranks)
     };
-    let file = with_query(
-        &address(id, "/logs", query.task),
+    let earlier_link_lines =
+        [LogStream::Stdout, LogStream::Stderr].into_iter().filter_map(line_with_earlier_link);
+    let download_url = with_query(
+        &address(job_id, "/logs", query.task),
         &[
             ("attempt", &attempt),
             ("rank", query.rank.trim().trim_start_matches("all")),
             ("stream", &query.stream),
         ],
     );
-    let next = with_query(&fixed, &[("q", &query.q), ("from", &window.next())]);
-    let count = text::count(
-        window.lines.iter().filter(|it| !it.is_gap).count() as u64,
+    let next_url = with_query(&attempt_url, &[("q", &query.q), ("from", &window.next())]);
+    let line_count = text::count(
+        window.lines.iter().filter(|line| !line.is_gap).count() as u64,
         if is_search { "matching line" } else { "line" },
     );
     html! {
         div #log-bar .row {
             span.muted.grow {
                 "Attempt " (attempt) " with " (text::count(window.head.ranks.into(), "rank")) " · "
-                @if query.is_tail() { "last " } (count)
+                @if query.is_tail() { "last " } (line_count)
                 @if !query.is_tail() { " up to " (text::bytes(window.position())) }
                 span.paused { " · paused while you scroll or select" }
             }
-            a.button href=(with_query(&fixed, &[("from", "0")])) { "Start" }
-            @for line in [LogStream::Stdout, LogStream::Stderr].into_iter().filter_map(first_of) {
-                a.button href=(near(line, "before", line.offset.to_string())) {
+            a.button href=(with_query(&attempt_url, &[("from", "0")])) { "Start" }
+            @for line in earlier_link_lines {
+                a.button href=(line_url(line, "before", line.offset.to_string())) {
                     "Earlier " (stream(line))
                 }
             }
-            @if window.has_more { a.button href=(next) { "Continue" } }
-            @if !query.is_tail() { a.button href=(end) { "Follow" } }
-            @if !is_all { a.button href={ "api/v1/" (file) } { "Download" } }
+            @if window.has_more { a.button href=(next_url) { "Continue" } }
+            @if !query.is_tail() { a.button href=(tail_url) { "Follow" } }
+            @if !shows_several_ranks { a.button href={ "api/v1/" (download_url) } { "Download" } }
         }
         div #log .log.end[query.from.is_none() && !is_search]
             tabindex="0" role="group" aria-label="Log" {
             @for line in &window.lines {
                 @let position = line.source.at(line.offset);
-                @let id = (!line.is_gap).then(|| format!("at-{position}"));
-                div.(stream(line)).gap[line.is_gap] id=[id] {
+                @let element_id = (!line.is_gap).then(|| format!("at-{position}"));
+                div.(stream(line)).gap[line.is_gap] id=[element_id] {
                     @if is_search {
-                        a href=(near(line, "from", position)) { (text::bytes(line.offset)) }
+                        a href=(line_url(line, "from", position)) { (text::bytes(line.offset)) }
                     }
-                    @if is_all { span.a6 { "[" (line.source.rank) "] " } }
+                    @if shows_several_ranks { span.a6 { "[" (line.source.rank) "] " } }
                     (ansi::line(&line.text, window.search.as_ref()))
                 }
             }

@@ -1,4 +1,4 @@
-//! One module per page.
+//! The web pages and their routes. `job_frame`, `runs` and `timeline` render parts of pages.
 
 mod compare;
 mod experiments;

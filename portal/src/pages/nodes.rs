@@ -1,4 +1,4 @@
-//! `/nodes`: each GPU with its owner, load and health.
+//! `/nodes` and `/nodes/NAME`: the nodes, and the jobs, load and health of each GPU.
 
 use super::jobs;
 use crate::app::Viewer;
@@ -16,6 +16,7 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const NODES_SHOWN: usize = 24;
+/// The most jobs that are fetched to show their names and owners.
 const JOBS_MAX: usize = 200;
 const DEADLINES: [(&str, &str); 4] = [
     ("", "Let them finish"),
@@ -27,27 +28,31 @@ const DEADLINES: [(&str, &str); 4] = [
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeFilter {
+    #[serde(rename = "q")]
     q: String,
+    /// The number of nodes on earlier pages.
+    #[serde(rename = "after")]
     after: usize,
 }
 
 pub(super) async fn list(viewer: Viewer, Query(filter): Query<NodeFilter>) -> Result<Response> {
+    // Only the leader has the nodes' current load.
     viewer.client.prefer_leader().await?;
     let mut nodes = queries::nodes(&viewer).await?;
-    let text = filter.q.trim().to_lowercase();
+    let search_text = filter.q.trim().to_lowercase();
     nodes.retain(|node| {
         [&*node.name, &node.pool, &state(node), model(node)]
             .iter()
-            .any(|it| it.to_lowercase().contains(&text))
+            .any(|field| field.to_lowercase().contains(&search_text))
     });
-    let end = filter.after.saturating_add(NODES_SHOWN);
-    let next = if end < nodes.len() { end.to_string() } else { String::new() };
+    let page_end = filter.after.saturating_add(NODES_SHOWN);
+    let next_key = if page_end < nodes.len() { page_end.to_string() } else { String::new() };
     let nodes: Vec<_> = nodes.into_iter().skip(filter.after).take(NODES_SHOWN).collect();
     let requests: Vec<_> = nodes
         .iter()
-        .map(|it| viewer.client.node(v1::GetNodeRequest { node: it.name.clone() }))
+        .map(|node| viewer.client.node(v1::GetNodeRequest { node: node.name.clone() }))
         .collect();
-    let (details, jobs) = tokio::join!(join_all(requests), jobs_on(&viewer, &nodes));
+    let (responses, jobs) = tokio::join!(join_all(requests), jobs_on(&viewer, &nodes));
     let body = html! {
         form #filters .filters action="nodes" role="search" {
             (html::input("Search", "q", &filter.q, "Name, pool, state or GPU model"))
@@ -55,63 +60,70 @@ pub(super) async fn list(viewer: Viewer, Query(filter): Query<NodeFilter>) -> Re
         }
         @if nodes.is_empty() { (html::empty("No nodes match.")) }
         div.nodes {
-            @for (node, details) in nodes.iter().zip(details) {
-                @let details = details.unwrap_or_default();
+            @for (node, response) in nodes.iter().zip(responses) {
+                @let details = response.unwrap_or_default();
                 @let node = details.node.as_ref().unwrap_or(node);
                 section.card id={ "node-" (node.name) } {
-                    div.row { h2.grow { (html::node_link(&node.name)) } (badge(&state(node))) }
+                    div.row {
+                        h2.grow { (html::node_link(&node.name)) }
+                        (badge(&state(node)))
+                    }
                     (summary(node, details.facts.as_ref(), &jobs))
                 }
             }
         }
-        (html::pager(&viewer.address, &next))
+        (html::pager(&viewer.address, &next_key))
     };
     Ok(Page::new("Nodes", body).show(&viewer))
 }
 
 pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
     viewer.client.prefer_leader().await?;
-    let answer = viewer.client.node(v1::GetNodeRequest { node: name.clone() }).await?;
-    let node = answer.node.clone().unwrap_or_default();
+    let details = viewer.client.node(v1::GetNodeRequest { node: name.clone() }).await?;
+    let node = details.node.clone().unwrap_or_default();
     let jobs = jobs_on(&viewer, std::slice::from_ref(&node)).await;
-    let table = jobs::table(&viewer, &jobs, &answer.now.unwrap_or_default()).await;
-    let object = format!("nodes/{}", segment(&name));
-    let title = format!("node {name}");
-    let fields = html! {
+    let table = jobs::table(&viewer, &jobs, &details.now.unwrap_or_default()).await;
+    let url = format!("nodes/{}", segment(&name));
+    let object_name = format!("node {name}");
+    let drain_fields = html! {
         (html::input("Reason", "reason", "", "Optional"))
         (html::select("Running jobs", "deadline", "", &DEADLINES))
     };
     let actions = html! {
         @if viewer.is_operator() {
             @if node.drain.is_some() || node.cordoned {
-                (action(&object, &title, "Undrain", "The node accepts jobs again.", html! {}))
+                @let effect = "The node accepts jobs again.";
+                (action(&url, &object_name, "Undrain", effect, html! {}))
             }
-            (action(&object, &title, "Drain", "The node accepts no new jobs.", fields))
+            @let effect = "The node accepts no new jobs.";
+            (action(&url, &object_name, "Drain", effect, drain_fields))
         }
     };
     let body = html! {
-        (card("Resources", summary(&node, answer.facts.as_ref(), &jobs)))
+        (card("Resources", summary(&node, details.facts.as_ref(), &jobs)))
         @if !jobs.is_empty() { (card("Jobs", table)) }
-        (card("Inventory", html! { pre { (view::node::details(answer).text) } }))
+        (card("Inventory", html! { pre { (view::node::details(details).text) } }))
     };
     Ok(Page { subtitle: badge(&state(&node)), actions, ..Page::new(name, body) }.show(&viewer))
 }
 
+/// The jobs that hold resources on these nodes, without those that cannot be fetched.
 async fn jobs_on(viewer: &Viewer, nodes: &[v1::Node]) -> Vec<v1::Job> {
-    let ids: BTreeSet<u64> = nodes.iter().flat_map(|node| node.job_ids.clone()).collect();
-    let answers = join_all(
-        ids.into_iter()
+    let job_ids: BTreeSet<u64> = nodes.iter().flat_map(|node| node.job_ids.clone()).collect();
+    let results = join_all(
+        job_ids
+            .into_iter()
             .take(JOBS_MAX)
             .map(|job_id| viewer.client.job(v1::GetJobRequest { job_id })),
     )
     .await;
-    answers.into_iter().filter_map(|answer| answer.ok()?.job).collect()
+    results.into_iter().filter_map(|result| result.ok()?.job).collect()
 }
 
 pub(super) fn state(node: &v1::Node) -> String {
     match node.conditions().next() {
         Some(v1::NodeCondition::Unwell) => "Unhealthy".into(),
-        Some(v1::NodeCondition::Draining) if node.used.is_none_or(|it| it.cpu_milli == 0) => {
+        Some(v1::NodeCondition::Draining) if node.used.is_none_or(|used| used.cpu_milli == 0) => {
             "Drained".into()
         }
         Some(condition) => text::node_condition(condition.into()),
@@ -120,86 +132,98 @@ pub(super) fn state(node: &v1::Node) -> String {
     }
 }
 
+/// Why a node or some of its GPUs are drained, cordoned or unhealthy, on one line.
 pub(super) fn reasons(node: &v1::Node) -> String {
-    let given =
-        node.drain.iter().map(|it| &*it.reason).chain(node.cordon.iter().map(|it| &*it.reason));
-    let all = given
-        .chain(node.health.iter().map(|it| &*it.why))
-        .chain(node.held_back.iter().map(|it| &*it.reason));
-    all.filter(|it| !it.is_empty()).collect::<Vec<_>>().join("; ")
+    let drain_reason = node.drain.iter().map(|drain| &*drain.reason);
+    let cordon_reason = node.cordon.iter().map(|cordon| &*cordon.reason);
+    let health_reasons = node.health.iter().map(|condition| &*condition.why);
+    let gpu_drain_reasons = node.held_back.iter().map(|gpu| &*gpu.reason);
+    let reasons = drain_reason.chain(cordon_reason).chain(health_reasons).chain(gpu_drain_reasons);
+    reasons.filter(|reason| !reason.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
 fn model(node: &v1::Node) -> &str {
     node.gpus.first().map_or("", |gpu| &gpu.model)
 }
 
+/// The ids of the jobs that use a GPU, or that reserve it on a spare node.
 fn holders<'a>(node: &'a v1::Node, gpu: &'a v1::GpuDevice) -> impl Iterator<Item = u64> {
     node.shares
         .iter()
         .chain(&node.spares)
-        .filter(|it| it.gpu_uuids.contains(&gpu.uuid))
-        .map(|it| it.job_id)
+        .filter(|assignment| assignment.gpu_uuids.contains(&gpu.uuid))
+        .map(|assignment| assignment.job_id)
 }
 
+/// The CSS class of a GPU's square: its job's color, or else its state.
 fn class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
     match holders(node, gpu).next() {
         _ if !gpu.healthy => "broken".into(),
-        Some(job) => html::color(job as usize),
+        Some(job_id) => html::color(job_id as usize),
         None if gpu.parts_used > 0 => "taken".into(),
         None if gpu.held_back || !node.conditions.is_empty() => "closed".into(),
         None => "free".into(),
     }
 }
 
-/// A node with a square per GPU, in the color of its job.
+/// A node's tile in the overview: a square per GPU in the color of its job, or else a CPU meter.
 pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
     let used = node.used.unwrap_or_default();
-    let all = node.amounts.unwrap_or_default();
+    let capacity = node.amounts.unwrap_or_default();
     html! {
         a.tile href={ "nodes/" (segment(&node.name)) } {
             span { (node.name) " " small.muted { (model(node)) } }
             span.gpus {
                 @for gpu in &node.gpus {
-                    @let job = jobs.iter().find(|job| holders(node, gpu).any(|id| id == job.id));
+                    @let job =
+                        jobs.iter().find(|job| holders(node, gpu).any(|id| id == job.id));
                     i.(class(node, gpu))
-                        title=[job.map(|it| format!("{} ({})", it.name, it.owner))] {}
+                        title=[job.map(|job| format!("{} ({})", job.name, job.owner))] {}
                 }
             }
-            @if node.gpus.is_empty() { (meter(used.cpu_milli as f64 / all.cpu_milli as f64)) }
+            @if node.gpus.is_empty() {
+                (meter(used.cpu_milli as f64 / capacity.cpu_milli as f64))
+            }
         }
     }
 }
 
-fn summary(node: &v1::Node, facts: Option<&v1::NodeFacts>, jobs: &[v1::Job]) -> Markup {
+fn summary(node: &v1::Node, inventory: Option<&v1::NodeFacts>, jobs: &[v1::Job]) -> Markup {
     let used = node.used.unwrap_or_default();
-    let all = node.amounts.unwrap_or_default();
-    let share =
-        |used: u64, all: u64, unit: fn(u64) -> String| html! { (unit(used)) " / " (unit(all)) };
+    let capacity = node.amounts.unwrap_or_default();
+    let ratio = |used: u64, total: u64, format: fn(u64) -> String| {
+        html! { (format(used)) " / " (format(total)) }
+    };
+    let allocated_cpus = ratio(used.cpu_milli, capacity.cpu_milli, text::cpus);
+    let allocated_memory = ratio(used.memory_bytes, capacity.memory_bytes, text::bytes);
     let rows = html! {
         @for (index, gpu) in node.gpus.iter().enumerate() {
-            @let load = facts.iter().flat_map(|it| &it.gpus).find(|it| it.uuid == gpu.uuid);
+            @let load = inventory
+                .iter()
+                .flat_map(|inventory| &inventory.gpus)
+                .find(|load| load.uuid == gpu.uuid);
             tr {
                 td { i.(class(node, gpu)) {} " " (index) }
                 td.wrap {
-                    @for id in holders(node, gpu) {
-                        @if let Some(job) = jobs.iter().find(|job| job.id == id) {
+                    @for job_id in holders(node, gpu) {
+                        @if let Some(job) = jobs.iter().find(|job| job.id == job_id) {
                             p { (jobs::name(job)) " " (job.owner) }
-                        } @else { p { a href={ "jobs/" (id) } { "#" (id) } } }
+                        } @else { p { a href={ "jobs/" (job_id) } { "#" (job_id) } } }
                     }
                     @if holders(node, gpu).next().is_none() {
                         span.muted { @if gpu.parts_used > 0 { "In use" } @else { "Free" } }
                     }
                 }
                 td.num {
-                    @if let Some(it) = load {
-                        (it.busy_percent) "% · " (text::bytes(it.memory_used_bytes))
-                        (meter(f64::from(it.busy_percent) / 100.0))
+                    @if let Some(load) = load {
+                        (load.busy_percent) "% · " (text::bytes(load.memory_used_bytes))
+                        (meter(f64::from(load.busy_percent) / 100.0))
                     } @else { (text::NONE) }
                 }
                 td {
                     @if !gpu.healthy { (badge("Unhealthy")) }
                     @else if gpu.held_back { (badge("Drained")) }
-                    @else { "OK" @if let Some(it) = load { " · " (it.temperature_c) " °C" } }
+                    @else { "OK" @if let Some(load) = load { " · " (load.temperature_c) " °C" } }
                 }
             }
         }
@@ -208,8 +232,8 @@ fn summary(node: &v1::Node, facts: Option<&v1::NodeFacts>, jobs: &[v1::Job]) -> 
         (html::facts(&[
             ("Pool", &super::pools::link(&node.pool)),
             ("GPU model", &model(node)),
-            ("CPUs allocated", &share(used.cpu_milli, all.cpu_milli, text::cpus)),
-            ("Memory allocated", &share(used.memory_bytes, all.memory_bytes, text::bytes)),
+            ("CPUs allocated", &allocated_cpus),
+            ("Memory allocated", &allocated_memory),
             ("Reason", &reasons(node)),
         ]))
         @if !node.gpus.is_empty() {

@@ -14,26 +14,26 @@ use yard_common::spec::JobSpec;
 use yard_present::{text, view};
 use yard_proto::v1;
 
-/// How long the summary of a job waits for its nodes.
+/// How long a page waits for a job's nodes when it checks the outputs for warnings.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn page(
     viewer: Viewer,
-    Path(id): Path<u64>,
+    Path(job_id): Path<u64>,
     Query(mut query): Query<FileQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load_task(&viewer, id, &mut query.task).await?;
+    let frame = Frame::load_task(&viewer, job_id, &mut query.task).await?;
     warn(&viewer, &frame).await;
     let content = if query.path.is_empty() {
         outputs(&viewer, &frame, &query).await
     } else {
-        directory(&viewer, id, &query).await
+        directory(&viewer, job_id, &query).await
     };
-    let choosers = frame.choosers(query.attempt);
+    let filter_fields = frame.choosers(query.attempt);
     let body = html! {
-        @if !choosers.0.is_empty() {
-            form #filters .filters action={ "jobs/" (id) "/outputs" } {
-                (choosers) button { "Show" }
+        @if !html::is_empty(&filter_fields) {
+            form #filters .filters action={ "jobs/" (job_id) "/outputs" } {
+                (filter_fields) button { "Show" }
             }
         }
         (content.unwrap_or_else(|error| html::empty(&error.line())))
@@ -41,28 +41,40 @@ pub(super) async fn page(
     Ok(frame.page(&viewer, "/outputs", body).show(&viewer))
 }
 
-/// Warns about empty or lost outputs and undeclared files of a finished job.
+/// Adds warnings about the empty or lost outputs and the undeclared files of a finished job.
 pub(super) async fn warn(viewer: &Viewer, Frame { job, details, .. }: &Frame) {
-    let spec = (job.ended.is_some() && !job.archived).then(|| JobSpec::from_json(&details.spec));
-    let Some(Ok(spec)) = spec else { return };
-    let found = yard_sdk::inspect::outputs(viewer, job, &details.spec, Duration::ZERO);
-    let text = match tokio::time::timeout(CHECK_TIMEOUT, found).await {
-        Ok(found) => view::output_warnings::render(job, &spec, &found),
+    if job.ended.is_none() || job.archived {
+        return;
+    }
+    let Ok(spec) = JobSpec::from_json(&details.spec) else { return };
+    let list_outputs = yard_sdk::inspect::outputs(viewer, job, &details.spec, Duration::ZERO);
+    let warning = match tokio::time::timeout(CHECK_TIMEOUT, list_outputs).await {
+        Ok(response) => view::output_warnings::render(job, &spec, &response),
         Err(_) => "cannot check the job's outputs: a node does not respond".into(),
     };
-    viewer.add_warnings((!text.is_empty()).then(|| text.trim().into()));
+    if !warning.is_empty() {
+        viewer.add_warnings([warning.trim().into()]);
+    }
 }
 
-/// The addresses that browse and that download a path.
-fn addresses(id: u64, query: &FileQuery, node: &str, path: &str) -> [String; 2] {
+/// The relative URLs for one path in an output.
+struct PathUrls {
+    browse: String,
+    download: String,
+}
+
+fn addresses(job_id: u64, query: &FileQuery, node: &str, path: &str) -> PathUrls {
     let attempt = if query.attempt == 0 { String::new() } else { query.attempt.to_string() };
-    let with = |tab| {
+    let url_with_suffix = |suffix| {
         with_query(
-            &address(id, tab, query.task),
+            &address(job_id, suffix, query.task),
             &[("attempt", &attempt), ("node", node), ("path", path)],
         )
     };
-    [with("/outputs"), format!("api/v1/{}", with("/download"))]
+    PathUrls {
+        browse: url_with_suffix("/outputs"),
+        download: format!("api/v1/{}", url_with_suffix("/download")),
+    }
 }
 
 async fn outputs(
@@ -76,33 +88,45 @@ async fn outputs(
         attempt: query.attempt,
         warnings_only: false,
     };
-    let found = viewer.client.outputs(request).await?;
-    let all = || found.outputs.iter().chain(&found.undeclared);
+    let response = viewer.client.outputs(request).await?;
+    let all_outputs = || response.outputs.iter().chain(&response.undeclared);
     let rows = html! {
-        @for it in all() {
-            @let [browse, download] = addresses(job.id, query, &it.node, &it.name);
-            @let until = it.node_until_wall_ms.max(it.copies_until_wall_ms);
+        @for output in all_outputs() {
+            @let urls = addresses(job.id, query, &output.node, &output.name);
+            @let expires_wall_ms = output.node_until_wall_ms.max(output.copies_until_wall_ms);
+            // A row without a name stands for a node whose outputs are unknown.
+            @let is_known = !output.name.is_empty();
             tr {
-                td { @if !it.name.is_empty() { a href=(browse) { (it.name) } } @else { "Unknown" } }
-                td { (it.node) }
-                td.num { @if !it.name.is_empty() { (it.files) } }
-                td.num { @if !it.name.is_empty() { (text::bytes(it.size_bytes)) } }
-                td { @if let Some(until) = until { (html::time(until)) } }
-                td.wrap { @for note in [&it.problem, &it.note, &it.copy_problem] { p { (note) } } }
-                td { @if it.files > 0 { a href=(download) { (it.name) ".tar" } } }
+                td { @if is_known { a href=(urls.browse) { (output.name) } } @else { "Unknown" } }
+                td { (output.node) }
+                td.num { @if is_known { (output.files) } }
+                td.num { @if is_known { (text::bytes(output.size_bytes)) } }
+                td { @if let Some(wall_ms) = expires_wall_ms { (html::time(wall_ms)) } }
+                td.wrap {
+                    @for note in [&output.problem, &output.note, &output.copy_problem] {
+                        p { (note) }
+                    }
+                }
+                td { @if output.files > 0 { a href=(urls.download) { (output.name) ".tar" } } }
             }
         }
     };
     let titles = ["Output", "Node", ">Files", ">Size", "Kept until", "Notes", "Download"];
     let spec = JobSpec::from_json(&details.spec).ok();
-    let elsewhere =
-        spec.iter().flat_map(|it| it.outputs.0.iter()).filter(|(_, it)| !it.is_stored());
+    let unstored_outputs = spec
+        .iter()
+        .flat_map(|spec| spec.outputs.0.iter())
+        .filter(|(_, output)| !output.is_stored());
+    let spans_several_nodes =
+        all_outputs().zip(all_outputs().skip(1)).any(|(a, b)| a.node != b.node);
     let body = html! {
-        @if all().count() > 0 { (html::table("Outputs", &titles, rows)) }
+        @if all_outputs().count() > 0 { (html::table("Outputs", &titles, rows)) }
         @else { (html::empty("No stored outputs. Declare them in the job field `outputs`.")) }
-        @for (name, _) in elsewhere { p { (name.as_str()) " is written to the path in the spec." } }
-        @if !found.busy_nodes.is_empty() { p.muted { "The files may still change." } }
-        @if job.is_array || all().zip(all().skip(1)).any(|(a, b)| a.node != b.node) {
+        @for (name, _) in unstored_outputs {
+            p { (name.as_str()) " is written to the path in the spec." }
+        }
+        @if !response.busy_nodes.is_empty() { p.muted { "The files may still change." } }
+        @if job.is_array || spans_several_nodes {
             p.muted {
                 "Each download has the files of one task on one node. "
                 code { "yard files get " (job.id) } " downloads all of them."
@@ -112,19 +136,23 @@ async fn outputs(
     Ok(card("Outputs", body))
 }
 
-async fn directory(viewer: &Viewer, id: u64, query: &FileQuery) -> Result<Markup> {
-    let found = files::list(viewer, id, query).await?;
-    let at = |path: &str| addresses(id, query, &query.node, path);
+async fn directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Result<Markup> {
+    let response = files::list(viewer, job_id, query).await?;
+    let urls_of = |path: &str| addresses(job_id, query, &query.node, path);
     let rows = html! {
-        @for entry in &found.entries {
-            @let [browse, download] = at(&format!("{}/{}", query.path, entry.name));
+        @for entry in &response.entries {
+            @let urls = urls_of(&format!("{}/{}", query.path, entry.name));
+            @let has_utf8_name = !entry.not_utf8;
             tr {
                 td.wrap {
-                    @match (entry.kind(), entry.not_utf8) {
-                        (v1::FileKind::Directory, false) => a href=(browse) { (entry.name) "/" },
-                        (v1::FileKind::File, false) => a href=(download) { (entry.name) },
-                        (v1::FileKind::Link, _) => { (entry.name) " → " (entry.link_target) },
-                        _ => { (entry.name) span.muted { " (cannot be downloaded)" } },
+                    @if entry.kind() == v1::FileKind::Directory && has_utf8_name {
+                        a href=(urls.browse) { (entry.name) "/" }
+                    } @else if entry.kind() == v1::FileKind::File && has_utf8_name {
+                        a href=(urls.download) { (entry.name) }
+                    } @else if entry.kind() == v1::FileKind::Link {
+                        (entry.name) " → " (entry.link_target)
+                    } @else {
+                        (entry.name) span.muted { " (cannot be downloaded)" }
                     }
                 }
                 td.num {
@@ -134,13 +162,14 @@ async fn directory(viewer: &Viewer, id: u64, query: &FileQuery) -> Result<Markup
             }
         }
     };
+    let (parent_path, _name) = query.path.rsplit_once('/').unwrap_or_default();
     let body = html! {
         div.row {
-            a.button href=(at(query.path.rsplit_once('/').unwrap_or_default().0)[0]) { "Up" }
-            a.button href=(at(&query.path)[1]) { "Download as tar" }
+            a.button href=(urls_of(parent_path).browse) { "Up" }
+            a.button href=(urls_of(&query.path).download) { "Download as tar" }
         }
         (html::table("Files", &["Name", ">Size", "Modified"], rows))
-        (html::pager(&viewer.address, &found.page.unwrap_or_default().next_key))
+        (html::pager(&viewer.address, &response.page.unwrap_or_default().next_key))
     };
     Ok(card(format!("{} on {}", query.path, query.node).trim_end_matches(" on "), body))
 }

@@ -1,4 +1,4 @@
-//! `/`: GPUs in use, the queue, and what needs attention.
+//! `/`: the GPUs in use, the running and queued jobs, and the problems that need attention.
 
 use super::{jobs, nodes};
 use crate::app::Viewer;
@@ -13,6 +13,7 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const JOBS_SHOWN: usize = 6;
+/// The most running jobs, and the most queued jobs, that are fetched. A full count shows a `+`.
 const JOBS_COUNTED: u32 = 200;
 const FAILURES_SHOWN: u32 = 3;
 const PROBLEMS_SHOWN: usize = 8;
@@ -23,107 +24,116 @@ pub(super) async fn page(viewer: Viewer) -> Result<Response> {
         let body = empty("You have no role in any workspace. Ask an admin for one.");
         return Ok(Page::new("Overview", body).show(&viewer));
     }
-    let queued =
+    let queued_request =
         v1::ListJobsRequest { newest_first: false, ..queries::in_states("queued", JOBS_COUNTED)? };
-    let failed = v1::ListJobsRequest {
+    let failed_request = v1::ListJobsRequest {
         history: false,
         ended_within_ms: Some(DAY_MS),
         ..queries::in_states("failed", FAILURES_SHOWN)?
     };
-    let (nodes, pools, running, queued, failed, status) = tokio::try_join!(
+    let (nodes, pools, running_jobs, queued_jobs, failed_jobs, status) = tokio::try_join!(
         queries::nodes(&viewer),
         queries::pools(&viewer),
         queries::jobs(&viewer, queries::in_states(jobs::ACTIVE, JOBS_COUNTED)?),
-        queries::jobs(&viewer, queued),
-        queries::jobs(&viewer, failed),
+        queries::jobs(&viewer, queued_request),
+        queries::jobs(&viewer, failed_request),
         async { Ok(viewer.client.status(v1::StatusRequest { brief: true }).await?) },
     )?;
+    // Only the nodes that get a tile are fetched with their assignments.
     let page = Some(v1::Page { size: NODES_SHOWN, ..Default::default() });
-    let shown = viewer
-        .client
-        .nodes(v1::ListNodesRequest { page, shares: true, ..Default::default() })
-        .await?
-        .nodes;
-    let map = map(&shown, nodes.len(), &running.jobs);
+    let request = v1::ListNodesRequest { page, shares: true, ..Default::default() };
+    let shown_nodes = viewer.client.nodes(request).await?.nodes;
+    let node_tiles = map(&shown_nodes, nodes.len(), &running_jobs.jobs);
     let mut problems = cluster_problems(&status, &nodes, &pools);
-    let stalled = running.jobs.iter().filter(|job| job.silent_attempts > 0);
-    problems.extend(stalled.chain(&failed.jobs).map(|job| {
+    let stalled_jobs = running_jobs.jobs.iter().filter(|job| job.silent_attempts > 0);
+    problems.extend(stalled_jobs.chain(&failed_jobs.jobs).map(|job| {
         let state = if job.ended.is_some() { "Failed" } else { "Stalled" };
-        problem(
-            state,
-            jobs::name(job),
-            &format!("{} · {}", view::job::why(job, Some(&failed.now)), job.owner),
-        )
+        let detail = format!("{} · {}", view::job::why(job, Some(&failed_jobs.now)), job.owner);
+        problem(state, jobs::name(job), &detail)
     }));
-    let attention = html! {
+    let problem_list = html! {
         @if problems.is_empty() { (empty("Nothing needs attention.")) }
-        ul.problems { @for one in problems.iter().take(PROBLEMS_SHOWN) { (one) } }
+        ul.problems { @for item in problems.iter().take(PROBLEMS_SHOWN) { (item) } }
         @if problems.len() > PROBLEMS_SHOWN {
             p.muted { (problems.len() - PROBLEMS_SHOWN) " more are on the other pages." }
         }
     };
-    let (running_list, queued_list) =
-        tokio::join!(list(&viewer, &running, jobs::ACTIVE), list(&viewer, &queued, "queued"));
+    let (running_list, queued_list) = tokio::join!(
+        list(&viewer, &running_jobs, jobs::ACTIVE),
+        list(&viewer, &queued_jobs, "queued")
+    );
     let body = html! {
-        (stats(&nodes, &running, &queued))
-        div.split { (card("Allocation", map)) (card("Needs attention", attention)) }
+        (stats(&nodes, &running_jobs, &queued_jobs))
+        div.split { (card("Allocation", node_tiles)) (card("Needs attention", problem_list)) }
         (card("Running", running_list))
         (card("Queue", queued_list))
     };
     Ok(Page::new("Overview", body).show(&viewer))
 }
 
-fn stats(nodes: &[v1::Node], running: &Jobs, queued: &Jobs) -> Markup {
-    let up = || nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
-    let gpus = || up().flat_map(|node| &node.gpus);
-    let cpus = |of: fn(&v1::Node) -> Option<v1::ResourceAmounts>| {
-        up().filter_map(of).map(|it| it.cpu_milli).sum::<u64>() as f64 / 1e3
+fn stats(nodes: &[v1::Node], running_jobs: &Jobs, queued_jobs: &Jobs) -> Markup {
+    let up_nodes = || nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
+    let gpus = || up_nodes().flat_map(|node| &node.gpus);
+    let sum_cpus = |amounts_of: fn(&v1::Node) -> Option<v1::ResourceAmounts>| {
+        up_nodes().filter_map(amounts_of).map(|amounts| amounts.cpu_milli).sum::<u64>() as f64 / 1e3
     };
-    let (label, used, all) = match gpus().count() {
-        0 => ("CPUs in use", cpus(|it| it.used), cpus(|it| it.amounts)),
-        all => ("GPUs in use", gpus().filter(|it| it.parts_used > 0).count() as f64, all as f64),
+    let gpu_count = gpus().count();
+    let (label, used, total) = if gpu_count == 0 {
+        ("CPUs in use", sum_cpus(|node| node.used), sum_cpus(|node| node.amounts))
+    } else {
+        let used_gpu_count = gpus().filter(|gpu| gpu.parts_used > 0).count();
+        ("GPUs in use", used_gpu_count as f64, gpu_count as f64)
     };
-    let count = |list: &Jobs| {
-        format!(
-            "{}{}",
-            list.jobs.len(),
-            if list.jobs.len() < JOBS_COUNTED as usize { "" } else { "+" }
-        )
+    let job_count = |job_page: &Jobs| {
+        let count = job_page.jobs.len();
+        format!("{count}{}", if count < JOBS_COUNTED as usize { "" } else { "+" })
     };
-    let oldest =
-        queued.jobs.first().map(|job| format!("oldest: {}", view::job::age(job, &queued.now)));
-    let open = up().filter(|node| node.conditions.is_empty()).count();
-    let busy = up().filter(|node| node.used.is_some_and(|it| it.cpu_milli > 0)).count() as u64;
+    let longest_wait = queued_jobs
+        .jobs
+        .first()
+        .map(|job| format!("oldest: {}", view::job::age(job, &queued_jobs.now)));
+    let schedulable_count = up_nodes().filter(|node| node.conditions.is_empty()).count();
+    let busy_count =
+        up_nodes().filter(|node| node.used.is_some_and(|used| used.cpu_milli > 0)).count() as u64;
     let ratio = |part: f64, whole: f64| html! { (part) small { " / " (whole) } };
+    let busy_nodes = text::count(busy_count, "busy node");
+    let longest_wait = longest_wait.unwrap_or("no waiting".into());
+    let schedulable_ratio = ratio(schedulable_count as f64, nodes.len() as f64);
     html! {
         div.stats {
-            (stat(label, ratio(used, all), html::meter(used / all)))
-            (stat("Running jobs", count(running), text::count(busy, "busy node")))
-            (stat("Queued jobs", count(queued), oldest.unwrap_or("no waiting".into())))
-            (stat("Nodes", ratio(open as f64, nodes.len() as f64), "accept new jobs"))
+            (stat(label, ratio(used, total), html::meter(used / total)))
+            (stat("Running jobs", job_count(running_jobs), busy_nodes))
+            (stat("Queued jobs", job_count(queued_jobs), longest_wait))
+            (stat("Nodes", schedulable_ratio, "accept new jobs"))
         }
     }
 }
 
-fn map(nodes: &[v1::Node], count: usize, running: &[v1::Job]) -> Markup {
-    let with_gpus = running.iter().filter(|job| job.gpu_parts > 0);
+/// A tile for each of `nodes`, and a legend of job colors. `node_count` includes the nodes that are
+/// not shown.
+fn map(nodes: &[v1::Node], node_count: usize, running_jobs: &[v1::Job]) -> Markup {
+    let gpu_jobs = running_jobs.iter().filter(|job| job.gpu_parts > 0);
     html! {
         @if nodes.is_empty() { (empty("No nodes yet. Add one with `yard node invite`.")) }
-        div.map { @for node in nodes { (nodes::tile(node, running)) } }
+        div.map { @for node in nodes { (nodes::tile(node, running_jobs)) } }
         div.legend {
-            @for job in with_gpus.take(html::COLORS) {
+            @for job in gpu_jobs.take(html::COLORS) {
                 span.(html::color(job.id as usize)) { (job.name) }
             }
-            @if count > nodes.len() { (link("nodes", format!("All {count} nodes"))) }
+            @if node_count > nodes.len() { (link("nodes", format!("All {node_count} nodes"))) }
         }
     }
 }
 
-async fn list(viewer: &Viewer, all: &Jobs, states: &str) -> Markup {
-    let table = jobs::table(viewer, &all.jobs[..all.jobs.len().min(JOBS_SHOWN)], &all.now).await;
+/// The first few jobs, and a link to all jobs in `states`.
+async fn list(viewer: &Viewer, job_page: &Jobs, states: &str) -> Markup {
+    let shown_jobs = &job_page.jobs[..job_page.jobs.len().min(JOBS_SHOWN)];
+    let table = jobs::table(viewer, shown_jobs, &job_page.now).await;
     html! {
-        @if all.jobs.is_empty() { (empty("No jobs.")) } @else { (table) }
-        @if all.jobs.len() > JOBS_SHOWN { (link(&format!("jobs?state={states}"), "Show all")) }
+        @if job_page.jobs.is_empty() { (empty("No jobs.")) } @else { (table) }
+        @if job_page.jobs.len() > JOBS_SHOWN {
+            (link(&format!("jobs?state={states}"), "Show all"))
+        }
     }
 }
 
@@ -137,18 +147,23 @@ fn cluster_problems(
     pools: &[v1::Pool],
 ) -> Vec<Markup> {
     let alarms = status.alarms.iter().map(doctor::of_alarm);
-    let mut all: Vec<_> = alarms.map(|it| problem("Alarm", prose(&it.problem), &it.fix)).collect();
+    let mut problems: Vec<_> =
+        alarms.map(|alarm| problem("Alarm", prose(&alarm.problem), &alarm.fix)).collect();
     for pool in pools {
-        for (cause, _) in pool.managed.iter().flat_map(|it| managed_pool::obstacles(&pool.name, it))
-        {
-            all.push(problem("Pool", super::pools::link(&pool.name), &cause));
+        let obstacles =
+            pool.managed.iter().flat_map(|managed| managed_pool::obstacles(&pool.name, managed));
+        for (cause, _fix) in obstacles {
+            problems.push(problem("Pool", super::pools::link(&pool.name), &cause));
         }
     }
-    for node in nodes
-        .iter()
-        .filter(|it| !it.conditions.is_empty() || !it.health.is_empty() || it.gpus_bad > 0)
-    {
-        all.push(problem(&nodes::state(node), html::node_link(&node.name), &nodes::reasons(node)));
+    for node in nodes {
+        if !node.conditions.is_empty() || !node.health.is_empty() || node.gpus_bad > 0 {
+            problems.push(problem(
+                &nodes::state(node),
+                html::node_link(&node.name),
+                &nodes::reasons(node),
+            ));
+        }
     }
-    all
+    problems
 }

@@ -1,4 +1,4 @@
-//! `/pools`: size over time, pending VMs, errors and cost.
+//! `/pools` and `/pools/NAME`: each pool's size over time, pending VMs, errors and cost.
 
 use crate::app::Viewer;
 use crate::error::Result;
@@ -17,6 +17,9 @@ use yard_proto::v1::{self, MachineState};
 use yard_sdk::pages::Rows;
 
 const MACHINES_SHOWN: usize = 100;
+const HOUR_MS: f64 = 3.6e6;
+/// A size chart starts this long before the first VM, so that its curve rises from zero.
+const CHART_LEAD_MS: u64 = 10_000;
 const RUNNING: [(&str, &str); 3] =
     [("requeue", "Requeue them"), ("wait", "Let them finish"), ("terminate", "Cancel them")];
 
@@ -25,8 +28,10 @@ pub(super) fn link(name: &str) -> Markup {
 }
 
 pub(super) async fn list(viewer: Viewer) -> Result<Response> {
+    let include_deleted = true;
     let (mut pools, machines) =
-        tokio::try_join!(queries::pools(&viewer), queries::machines(&viewer, true))?;
+        tokio::try_join!(queries::pools(&viewer), queries::machines(&viewer, include_deleted))?;
+    // Managed pools come first.
     pools.sort_by_key(|pool| pool.managed.is_none());
     let body = html! {
         @for pool in &pools {
@@ -40,43 +45,47 @@ pub(super) async fn list(viewer: Viewer) -> Result<Response> {
 }
 
 pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
-    let pool = viewer
-        .client
-        .pool(v1::GetPoolRequest { pool: name.clone() })
-        .await?
-        .pool
-        .unwrap_or_default();
-    let machines = queries::machines(&viewer, true).await?;
-    let mut live: Vec<_> = machines
+    let response = viewer.client.pool(v1::GetPoolRequest { pool: name.clone() }).await?;
+    let pool = response.pool.unwrap_or_default();
+    let include_deleted = true;
+    let machines = queries::machines(&viewer, include_deleted).await?;
+    let mut live_machines: Vec<_> = machines
         .rows
         .iter()
-        .filter(|it| it.pool == name && it.deleted_wall_ms.is_none())
+        .filter(|machine| machine.pool == name && machine.deleted_wall_ms.is_none())
         .cloned()
         .collect();
-    live.sort_by_key(|it| matches!(it.state(), MachineState::Idle | MachineState::Busy));
-    let title = format!("VMs ({} of {})", live.len().min(MACHINES_SHOWN), live.len());
-    live.truncate(MACHINES_SHOWN);
-    let table = html::listing(&vm::listing(&live, &machines.now), |row| {
-        if live.iter().any(|it| it.name == row.name && it.has_node) {
+    // Machines that are not in service come first.
+    live_machines
+        .sort_by_key(|machine| matches!(machine.state(), MachineState::Idle | MachineState::Busy));
+    let title =
+        format!("VMs ({} of {})", live_machines.len().min(MACHINES_SHOWN), live_machines.len());
+    live_machines.truncate(MACHINES_SHOWN);
+    let table = html::listing(&vm::listing(&live_machines, &machines.now), |row| {
+        if live_machines.iter().any(|machine| machine.name == row.name && machine.has_node) {
             html::node_link(&row.name)
         } else {
             html! { (row.name) }
         }
     });
-    let body = html! { (summary(&pool, &machines)) @if !live.is_empty() { (card(&title, table)) } };
+    let body = html! {
+        (summary(&pool, &machines))
+        @if !live_machines.is_empty() { (card(&title, table)) }
+    };
     let subtitle = html! { span.muted { "Pool" } };
     Ok(Page { subtitle, actions: resize(&viewer, &pool), ..Page::new(name, body) }.show(&viewer))
 }
 
+/// Empty unless the pool is managed and the user is an operator.
 fn resize(viewer: &Viewer, pool: &v1::Pool) -> Markup {
-    let settings = pool.managed.as_ref().and_then(|it| it.settings.as_ref());
+    let settings = pool.managed.as_ref().and_then(|managed| managed.settings.as_ref());
     let Some(settings) = settings.filter(|_| viewer.is_operator()) else { return html! {} };
-    let running =
+    let policy =
         settings.running().as_str_name().trim_start_matches("RUNNING_JOBS_").to_lowercase();
     let fields = html! {
         (html::input("Minimum VMs", "min", &settings.min.to_string(), ""))
         (html::input("Maximum VMs", "max", &settings.max.to_string(), ""))
-        (html::select("Jobs on VMs above the maximum", "running", &running, &RUNNING))
+        (html::select("Jobs on VMs above the maximum", "running", &policy, &RUNNING))
     };
     let effect = "The pool scales with demand between these limits.";
     html::action(
@@ -89,35 +98,39 @@ fn resize(viewer: &Viewer, pool: &v1::Pool) -> Markup {
 }
 
 fn summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
-    let nodes = html::link(
+    let nodes_link = html::link(
         &with_query("nodes", &[("q", &pool.name)]),
         text::count(pool.nodes.into(), "node"),
     );
     let Some(managed) = &pool.managed else {
         return html! {
-            div.card { p { (nodes) ", added by an operator. This pool does not scale." } }
+            div.card { p { (nodes_link) ", added by an operator. This pool does not scale." } }
         };
     };
     let settings = managed.settings.clone().unwrap_or_default();
-    let time = managed.time.unwrap_or_default();
-    let pending = managed_pool::count(managed, |it| {
-        matches!(it, MachineState::Requested | MachineState::Booting | MachineState::Setup)
+    let machine_time = managed.time.unwrap_or_default();
+    let pending_count = managed_pool::count(managed, |state| {
+        matches!(state, MachineState::Requested | MachineState::Booting | MachineState::Setup)
     });
-    let has_price = managed.hourly_micros > 0 || time.cost_micros > 0;
-    let money = |micros| if has_price { text::cost(micros) } else { text::NONE.into() };
-    let unpriced = if time.unpriced_ms > 0 { "; some have no price" } else { "" };
-    let hours = format!("{:.1} VM-hours{unpriced}", time.total_ms as f64 / 3.6e6);
-    let own: Vec<_> = machines.rows.iter().filter(|it| it.pool == pool.name).collect();
-    let series = |label: &str, start| {
-        Series::new(label.into(), size_over_time(&own, start, machines.now.wall_ms))
+    let has_price = managed.hourly_micros > 0 || machine_time.cost_micros > 0;
+    let format_cost = |micros| if has_price { text::cost(micros) } else { text::NONE.into() };
+    let unpriced_note = if machine_time.unpriced_ms > 0 { "; some have no price" } else { "" };
+    let hours = format!("{:.1} VM-hours{unpriced_note}", machine_time.total_ms as f64 / HOUR_MS);
+    let pool_machines: Vec<_> =
+        machines.rows.iter().filter(|machine| machine.pool == pool.name).collect();
+    let series = |label: &str, start_wall_ms_of| {
+        Series::new(
+            label.into(),
+            size_over_time(&pool_machines, start_wall_ms_of, machines.now.wall_ms),
+        )
     };
     let chart = Chart {
         title: "VMs in the last 24 hours".into(),
         is_time: true,
         is_stepped: true,
         series: vec![
-            series("ordered", |it| Some(it.ordered_wall_ms)),
-            series("ready", |it| it.ready_wall_ms),
+            series("ordered", |machine| Some(machine.ordered_wall_ms)),
+            series("ready", |machine| machine.ready_wall_ms),
         ],
         ..Default::default()
     };
@@ -127,38 +140,45 @@ fn summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
             (banner(Tone::Plain, &format!("{problem}; {fix}")))
         }
         div.stats {
-            (stat("VMs", managed_pool::count(managed, |_| true), managed_pool::size(&settings)))
-            (stat("Pending VMs", pending, managed_pool::machines(managed)))
-            (stat("Cost per hour", money(managed.hourly_micros), nodes))
-            (stat("Total cost", money(time.cost_micros), hours))
+            @let machine_count = managed_pool::count(managed, |_| true);
+            (stat("VMs", machine_count, managed_pool::size(&settings)))
+            (stat("Pending VMs", pending_count, managed_pool::machines(managed)))
+            (stat("Cost per hour", format_cost(managed.hourly_micros), nodes_link))
+            (stat("Total cost", format_cost(machine_time.cost_micros), hours))
         }
         (chart)
         @if !managed.errors.is_empty() { (card("Recent errors", errors)) }
     }
 }
 
-/// The number of VMs by second. The cluster keeps the record of a deleted VM for a day.
+/// The number of VMs at each time that it changed in the last day, by seconds since 1970. A VM
+/// counts from `start_wall_ms_of` until its deletion. The cluster keeps the record of a deleted VM
+/// for a day.
 fn size_over_time(
     machines: &[&v1::Machine],
-    start: fn(&v1::Machine) -> Option<u64>,
+    start_wall_ms_of: fn(&v1::Machine) -> Option<u64>,
     now_wall_ms: u64,
 ) -> BTreeMap<u64, f64> {
-    let first_ms = machines.iter().map(|it| it.ordered_wall_ms).min().unwrap_or(now_wall_ms);
-    let second = |wall_ms: u64| wall_ms.max(now_wall_ms.saturating_sub(DAY_MS)) / 1_000;
-    let mut sizes = BTreeMap::from([
-        (second(first_ms.saturating_sub(10_000)), 0.0),
-        (second(now_wall_ms), 0.0),
+    let first_order_wall_ms =
+        machines.iter().map(|machine| machine.ordered_wall_ms).min().unwrap_or(now_wall_ms);
+    // Events before the last day are moved to its start.
+    let to_second = |wall_ms: u64| wall_ms.max(now_wall_ms.saturating_sub(DAY_MS)) / 1_000;
+    let mut change_by_second = BTreeMap::from([
+        (to_second(first_order_wall_ms.saturating_sub(CHART_LEAD_MS)), 0.0),
+        (to_second(now_wall_ms), 0.0),
     ]);
-    for (machine, start_ms) in machines.iter().filter_map(|it| Some((it, start(it)?))) {
-        *sizes.entry(second(start_ms)).or_default() += 1.0;
-        if let Some(end_ms) = machine.deleted_wall_ms {
-            *sizes.entry(second(end_ms)).or_default() -= 1.0;
+    for machine in machines {
+        let Some(start_wall_ms) = start_wall_ms_of(machine) else { continue };
+        *change_by_second.entry(to_second(start_wall_ms)).or_default() += 1.0;
+        if let Some(deleted_wall_ms) = machine.deleted_wall_ms {
+            *change_by_second.entry(to_second(deleted_wall_ms)).or_default() -= 1.0;
         }
     }
-    let mut total = 0.0;
-    for size in sizes.values_mut() {
-        total += *size;
-        *size = total;
+    let mut size = 0.0;
+    let mut size_by_second = BTreeMap::new();
+    for (second, change) in change_by_second {
+        size += change;
+        size_by_second.insert(second, size);
     }
-    sizes
+    size_by_second
 }

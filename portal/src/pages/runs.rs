@@ -1,4 +1,5 @@
-//! The runs of a search, a sweep or an experiment: leaderboard, curves and parallel coordinates.
+//! The runs of a search, a sweep or an experiment: leaderboard, curves and parallel coordinates. A
+//! run is one task of an array, or a job that is not an array.
 
 use super::job_frame::{Frame, address, selector};
 use crate::app::Viewer;
@@ -19,18 +20,22 @@ const RUNS_MAX: usize = 2_000;
 const POINTS_MAX: u32 = 500;
 const METRICS_SHOWN: usize = 4;
 const AXES_MAX: usize = 8;
-/// A metric with one of these in its name is ranked highest first, unless the user chooses.
+/// By default, a metric whose name contains one of these is ranked highest first.
 const SCORES: [&str; 7] = ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
 
+/// The query of the page of a job or an experiment.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RunQuery {
     pub(super) task: Option<u32>,
     pub(super) workspace: String,
+    /// The metric to rank by. On the page of a single task, a prefix of the metrics to show.
     pub(super) metric: String,
-    /// `min` or `max`.
+    /// `min` or `max`: which value of the metric is best. Empty: chosen automatically.
     goal: String,
     state: String,
+    /// The number of runs on earlier pages.
+    #[serde(rename = "after")]
     after: usize,
 }
 
@@ -41,12 +46,13 @@ struct Run {
     state: String,
     step: u64,
     parameters: BTreeMap<String, String>,
+    /// The latest value of each metric.
     values: BTreeMap<String, f64>,
 }
 
 impl Run {
     fn value(&self, metric: &str) -> Option<f64> {
-        self.values.get(metric).copied().filter(|it| it.is_finite())
+        self.values.get(metric).copied().filter(|value| value.is_finite())
     }
 }
 
@@ -54,7 +60,7 @@ pub(super) async fn of_job(viewer: &Viewer, frame: &Frame, query: &RunQuery) -> 
     let Some(search) = &frame.details.search else {
         return of_jobs(viewer, std::slice::from_ref(&frame.job), query).await;
     };
-    let run = |trial: &v1::Trial| Run {
+    let to_run = |trial: &v1::Trial| Run {
         job: trial.job_id,
         task: Some(trial.task),
         label: selector(trial.job_id, Some(trial.task)),
@@ -63,7 +69,7 @@ pub(super) async fn of_job(viewer: &Viewer, frame: &Frame, query: &RunQuery) -> 
         parameters: search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
         values: trial.value.map(|value| (search.metric.clone(), value)).into_iter().collect(),
     };
-    render(viewer, search.trials.iter().map(run).collect(), Some(search), query).await
+    render(viewer, search.trials.iter().map(to_run).collect(), Some(search), query).await
 }
 
 pub(super) async fn of_jobs(viewer: &Viewer, jobs: &[v1::Job], query: &RunQuery) -> Result<Markup> {
@@ -92,33 +98,59 @@ pub(super) async fn of_jobs(viewer: &Viewer, jobs: &[v1::Job], query: &RunQuery)
     render(viewer, runs, None, query).await
 }
 
-/// Adds the latest values, without reading the tasks of a large array that are not shown.
+/// Fills in each run's latest step and metric values. Stops reading a job at its first task that is
+/// not in `runs`, so that a large array is not read in full.
 async fn add_values(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
     let job_ids = Vec::from_iter(runs.iter().map(|run| run.job).collect::<BTreeSet<_>>());
-    let mut by_task: BTreeMap<_, _> =
+    let mut run_by_task: BTreeMap<_, _> =
         runs.iter_mut().map(|run| ((run.job, run.task.unwrap_or(0)), run)).collect();
     let mut request = v1::LatestMetricsRequest {
         job_ids,
         page: Some(v1::Page { size: 1_000, ..Default::default() }),
     };
     while !request.job_ids.is_empty() {
-        let answer = viewer.client.latest_metrics(request.clone()).await?;
+        let response = viewer.client.latest_metrics(request.clone()).await?;
         viewer.add_warnings(
-            answer.warnings.into_iter().chain(view::metrics::warnings(&answer.tasks)),
+            response.warnings.into_iter().chain(view::metrics::warnings(&response.tasks)),
         );
-        for task in answer.tasks {
-            match by_task.get_mut(&(task.job_id, task.task)) {
+        for task in response.tasks {
+            match run_by_task.get_mut(&(task.job_id, task.task)) {
                 Some(run) => {
                     run.step = task.step;
-                    run.values.extend(task.values.into_iter().map(|it| (it.name, it.value)));
+                    run.values
+                        .extend(task.values.into_iter().map(|metric| (metric.name, metric.value)));
                 }
                 None => request.job_ids.retain(|id| *id != task.job_id),
             }
         }
-        let Some(info) = answer.page.filter(|it| !it.next_key.is_empty()) else { break };
-        request.page.get_or_insert_default().after_key = info.next_key;
+        let Some(page_info) = response.page.filter(|page| !page.next_key.is_empty()) else { break };
+        request.page.get_or_insert_default().after_key = page_info.next_key;
     }
     Ok(())
+}
+
+/// The metric to rank by: the user's choice, the search's metric, a loss, or else the first one.
+fn ranking_metric<'a>(
+    query: &'a RunQuery,
+    search: Option<&'a v1::SearchStatus>,
+    metric_names: &'a [String],
+) -> &'a str {
+    if !query.metric.is_empty() {
+        return &query.metric;
+    }
+    let search_metric = search.map(|search| &search.metric);
+    let loss_metric = metric_names.iter().rfind(|name| name.contains("loss"));
+    search_metric.or(loss_metric).or(metric_names.first()).map_or("", String::as_str)
+}
+
+/// Sorts the runs best first. Those without a finite value of the metric come last.
+fn sort_best_first(runs: &mut [Run], metric: &str, is_higher_better: bool) {
+    let sort_key = |run: &Run| match run.value(metric) {
+        Some(value) if is_higher_better => -value,
+        Some(value) => value,
+        None => f64::INFINITY,
+    };
+    runs.sort_by(|a, b| sort_key(a).total_cmp(&sort_key(b)));
 }
 
 async fn render(
@@ -128,133 +160,144 @@ async fn render(
     query: &RunQuery,
 ) -> Result<Markup> {
     add_values(viewer, &mut runs).await?;
-    let names: Vec<String> = runs
-        .iter()
-        .flat_map(|run| run.values.keys())
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .cloned()
-        .collect();
+    let metric_names: BTreeSet<&String> = runs.iter().flat_map(|run| run.values.keys()).collect();
+    let metric_names: Vec<String> = metric_names.into_iter().cloned().collect();
     let states: BTreeSet<String> = runs.iter().map(|run| run.state.clone()).collect();
-    let usual = search
-        .map(|it| &it.metric)
-        .or(names.iter().rfind(|it| it.contains("loss")))
-        .or(names.first());
-    let metric =
-        Some(&query.metric).filter(|it| !it.is_empty()).or(usual).map_or("", String::as_str);
-    let search = search.filter(|it| it.metric == metric && query.goal.is_empty());
-    let maximizes = match &*query.goal {
-        "" => search
-            .map_or(SCORES.iter().any(|it| metric.to_lowercase().contains(it)), |it| it.maximizes),
-        goal => goal == "max",
+    let metric = ranking_metric(query, search, &metric_names);
+    // The trials of a search arrive in its own ranking, which also counts the rungs that they have
+    // passed. That order is kept, unless the user chooses another metric or a goal.
+    let ranking_search = search.filter(|search| search.metric == metric && query.goal.is_empty());
+    let is_higher_better = if !query.goal.is_empty() {
+        query.goal == "max"
+    } else if let Some(search) = ranking_search {
+        search.maximizes
+    } else {
+        SCORES.iter().any(|keyword| metric.to_lowercase().contains(keyword))
     };
     runs.retain(|run| query.state.is_empty() || run.state == query.state);
-    // A search's own ranking also counts the rungs that a trial has passed.
-    if search.is_none() {
-        let key = |run: &Run| {
-            run.value(metric).map_or(f64::INFINITY, |it| if maximizes { -it } else { it })
-        };
-        runs.sort_by(|a, b| key(a).total_cmp(&key(b)));
+    if ranking_search.is_none() {
+        sort_best_first(&mut runs, metric, is_higher_better);
     }
-    let scored: Vec<&Run> = runs.iter().filter(|run| run.value(metric).is_some()).collect();
-    let curves = curves(viewer, &scored, metric).await?;
-    let automatic = if maximizes { "Automatic: highest" } else { "Automatic: lowest" };
-    let goals = [
-        ("", if query.goal.is_empty() { automatic } else { "Automatic" }),
+    let scored_runs: Vec<&Run> = runs.iter().filter(|run| run.value(metric).is_some()).collect();
+    let chart = curves(viewer, &scored_runs, metric).await?;
+    let automatic_label = if is_higher_better { "Automatic: highest" } else { "Automatic: lowest" };
+    let goal_options = [
+        ("", if query.goal.is_empty() { automatic_label } else { "Automatic" }),
         ("min", "Lowest"),
         ("max", "Highest"),
     ];
-    let metrics: Vec<_> = names.iter().map(|it| (&**it, &**it)).collect();
-    let states: Vec<_> =
-        [("", "All")].into_iter().chain(states.iter().map(|it| (&**it, &**it))).collect();
-    let mut shown: Vec<&str> = names.iter().map(String::as_str).collect();
-    shown.sort_by_key(|name| *name != metric);
-    shown.truncate(METRICS_SHOWN);
-    let end = query.after.saturating_add(ROWS as usize);
-    let next = if end < runs.len() { end.to_string() } else { String::new() };
+    let metric_options: Vec<_> =
+        metric_names.iter().map(|name| (name.as_str(), name.as_str())).collect();
+    let state_options: Vec<_> = [("", "All")]
+        .into_iter()
+        .chain(states.iter().map(|state| (state.as_str(), state.as_str())))
+        .collect();
+    // The ranking metric gets the first column.
+    let mut shown_metrics: Vec<&str> = metric_names.iter().map(String::as_str).collect();
+    shown_metrics.sort_by_key(|name| *name != metric);
+    shown_metrics.truncate(METRICS_SHOWN);
+    let page_end = query.after.saturating_add(ROWS as usize);
+    let next_key = if page_end < runs.len() { page_end.to_string() } else { String::new() };
     Ok(html! {
-        div #curves .charts { @if !scored.is_empty() { (curves) (coordinates(&scored, metric)) } }
+        div #curves .charts {
+            @if !scored_runs.is_empty() {
+                (chart)
+                (coordinates(&scored_runs, metric))
+            }
+        }
         section #leaderboard .card {
-            h2 { @if names.is_empty() { "Tasks" } @else { "Leaderboard" } " (" (runs.len()) ")" }
+            h2 {
+                @if metric_names.is_empty() { "Tasks" } @else { "Leaderboard" }
+                " (" (runs.len()) ")"
+            }
             form #filters .filters action=[viewer.address.split('?').next()] {
                 input type="hidden" name="workspace" value=(query.workspace);
-                @if !names.is_empty() {
-                    (select("Metric", "metric", metric, &metrics))
-                    (select("Best value", "goal", &query.goal, &goals))
+                @if !metric_names.is_empty() {
+                    (select("Metric", "metric", metric, &metric_options))
+                    (select("Best value", "goal", &query.goal, &goal_options))
                 }
-                (select("State", "state", &query.state, &states))
+                (select("State", "state", &query.state, &state_options))
                 button { "Apply" }
             }
-            (leaderboard(&runs, query.after, &shown))
-            (html::pager(&viewer.address, &next))
+            (leaderboard(&runs, query.after, &shown_metrics))
+            (html::pager(&viewer.address, &next_key))
         }
     })
 }
 
-async fn curves(viewer: &Viewer, scored: &[&Run], metric: &str) -> Result<Chart> {
-    let best = &scored[..scored.len().min(COLORS)];
+async fn curves(viewer: &Viewer, scored_runs: &[&Run], metric: &str) -> Result<Chart> {
+    let best_runs = &scored_runs[..scored_runs.len().min(COLORS)];
     let names = [metric];
     let mut reads = Vec::new();
-    for run in best {
+    for run in best_runs {
         reads.push(queries::series(viewer, run.job, run.task.unwrap_or(0), &names, POINTS_MAX));
     }
-    let all = try_join_all(reads).await?;
-    let series = best
+    let attempts_by_run = try_join_all(reads).await?;
+    let series = best_runs
         .iter()
-        .zip(&all)
+        .zip(&attempts_by_run)
         .map(|(run, attempts)| Series::joined(run.label.clone(), attempts))
         .collect();
     Ok(Chart {
-        title: format!("{metric} of the best {}", text::count(best.len() as u64, "run")),
+        title: format!("{metric} of the best {}", text::count(best_runs.len() as u64, "run")),
         series,
         ..Default::default()
     })
 }
 
-fn coordinates(scored: &[&Run], metric: &str) -> Markup {
-    let names: BTreeSet<&String> = scored.iter().flat_map(|run| run.parameters.keys()).collect();
-    let axis = |name: &str, of: &dyn Fn(&Run) -> Option<String>| {
-        Axis::new(name, &scored.iter().map(|run| of(run).unwrap_or_default()).collect::<Vec<_>>())
+fn coordinates(scored_runs: &[&Run], metric: &str) -> Markup {
+    let parameter_names: BTreeSet<&String> =
+        scored_runs.iter().flat_map(|run| run.parameters.keys()).collect();
+    let new_axis = |name: &str, value_of: &dyn Fn(&Run) -> Option<String>| {
+        Axis::new(
+            name,
+            &scored_runs.iter().map(|run| value_of(run).unwrap_or_default()).collect::<Vec<_>>(),
+        )
     };
-    let mut axes: Vec<_> = names
+    let mut axes: Vec<_> = parameter_names
         .iter()
         .take(AXES_MAX)
-        .map(|name| axis(name, &|run| run.parameters.get(*name).cloned()))
+        .map(|name| new_axis(name, &|run| run.parameters.get(*name).cloned()))
         .collect();
-    axes.push(axis(metric, &|run| run.value(metric).map(|it| it.to_string())));
-    let title = if names.len() > AXES_MAX {
-        format!("{AXES_MAX} of {} parameters", names.len())
+    axes.push(new_axis(metric, &|run| run.value(metric).map(|value| value.to_string())));
+    let title = if parameter_names.len() > AXES_MAX {
+        format!("{AXES_MAX} of {} parameters", parameter_names.len())
     } else {
         "Parameters".into()
     };
-    html! { @if !names.is_empty() { (card(&title, parallel::render(&axes))) } }
+    html! { @if !parameter_names.is_empty() { (card(&title, parallel::render(&axes))) } }
 }
 
-fn leaderboard(runs: &[Run], skipped: usize, metrics: &[&str]) -> Markup {
-    let page = || runs.iter().enumerate().skip(skipped).take(ROWS as usize);
-    let parameters: BTreeSet<&String> = page().flat_map(|(_, run)| run.parameters.keys()).collect();
-    let numbers = metrics.iter().copied().chain((!metrics.is_empty()).then_some("Step"));
+fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
+    let shown_runs = || runs.iter().enumerate().skip(offset).take(ROWS as usize);
+    let parameters: BTreeSet<&String> =
+        shown_runs().flat_map(|(_, run)| run.parameters.keys()).collect();
+    let metric_titles = metrics.iter().copied().chain((!metrics.is_empty()).then_some("Step"));
+    let parameter_titles = parameters.iter().map(|name| name.as_str());
     let mut titles = Vec::from(["#", "Run", "State"].map(String::from));
-    titles.extend(numbers.chain(parameters.iter().map(|it| &***it)).map(|name| format!(">{name}")));
+    titles.extend(metric_titles.chain(parameter_titles).map(|name| format!(">{name}")));
     titles.push(">Compare".into());
-    let compare = |run: &Run| {
-        let [a, b] = [&runs[0], run].map(|it| selector(it.job, it.task));
-        crate::input::with_query("compare", &[("a", &a), ("b", &b)])
+    let compare_with_best_url = |run: &Run| {
+        let best_run = &runs[0];
+        let best_selector = selector(best_run.job, best_run.task);
+        let run_selector = selector(run.job, run.task);
+        crate::input::with_query("compare", &[("a", &best_selector), ("b", &run_selector)])
     };
     let rows = html! {
-        @for (at, run) in page() {
+        @for (index, run) in shown_runs() {
             tr id={ "run-" (run.job) "-" (run.task.unwrap_or(0)) } {
-                td.muted { (at + 1) }
+                td.muted { (index + 1) }
                 td { a href=(address(run.job, "", run.task)) { (run.label) } }
                 td { (html::badge(&run.state)) }
                 @for name in metrics {
-                    td.num { (run.values.get(*name).map_or(text::NONE.into(), |it| number(*it))) }
+                    @let value = run.values.get(*name).copied();
+                    td.num { (value.map_or(text::NONE.into(), number)) }
                 }
                 @if !metrics.is_empty() { td.num { (run.step) } }
                 @for name in &parameters {
-                    td.num { (run.parameters.get(*name).map_or("", |it| it)) }
+                    td.num { (run.parameters.get(*name).map_or("", String::as_str)) }
                 }
-                td.num { @if at > 0 { a href=(compare(run)) { "with #1" } } }
+                td.num { @if index > 0 { a href=(compare_with_best_url(run)) { "with #1" } } }
             }
         }
     };

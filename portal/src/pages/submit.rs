@@ -1,4 +1,4 @@
-//! `/submit`: a job from a form or from YAML, with each problem at its field or line.
+//! `/submit`: submits a job from a form or from YAML, and shows each problem at its field or line.
 
 use crate::actions::Outcome;
 use crate::app::Viewer;
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use yard_common::spec::Draft;
 use yard_present::output::{self, Tone};
 
-/// The path, the label and the placeholder of each field.
+/// For each input of the form: the path of its job field, its label and its placeholder.
 const FIELDS: [[&str; 3]; 15] = [
     ["command", "Command", "python train.py --lr 3e-4"],
     ["name", "Name", "From the command"],
@@ -34,23 +34,27 @@ const FIELDS: [[&str; 3]; 15] = [
     ["experiment", "Experiment", "None"],
     ["priority", "Priority", "0"],
 ];
+/// The index of the command in [`FIELDS`].
+const COMMAND_INDEX: usize = 0;
 const EXAMPLE: &str = "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
 
+/// The values of the form, by the name of their input.
 #[derive(serde::Deserialize)]
 #[serde(transparent)]
 pub(super) struct Form(BTreeMap<String, String>);
 
 impl Form {
-    /// Browsers send line ends as CRLF, which would break a script.
+    /// The value of an input, or an empty string. Converts the browser's CRLF line breaks, which
+    /// would break a script.
     fn get(&self, name: &str) -> String {
-        self.0.get(name).map_or(String::new(), |it| it.replace("\r\n", "\n"))
+        self.0.get(name).map_or(String::new(), |value| value.replace("\r\n", "\n"))
     }
 
     fn is_yaml(&self) -> bool {
         self.get("mode") == "yaml"
     }
 
-    /// The job file. It is YAML, or JSON from the fields.
+    /// The job file: the editor's YAML text, or JSON that is built from the inputs.
     fn spec(&self) -> Result<String> {
         if self.is_yaml() {
             return Ok(self.get("spec"));
@@ -68,7 +72,8 @@ impl Form {
     async fn send(&self, viewer: &Viewer) -> Result<Outcome> {
         let spec = self.spec()?;
         let workspace = self.get("workspace").trim().to_string();
-        // A double click submits one job, but an edited form submits another.
+        // The request id includes the content: a double click submits only one job, but an edited
+        // form submits another.
         let request_id = self.0.get("request").map(|id| format!("{id} {workspace} {spec}"));
         let dry_run = self.get("action") == "check";
         submit::submit(
@@ -80,7 +85,8 @@ impl Form {
 
     fn convert_to_yaml(&mut self) -> Result<Outcome> {
         let mut spec: serde_json::Value = serde_json::from_str(&self.spec()?).unwrap_or_default();
-        // The canonical form leaves out `default`, which may not be this user's default.
+        // The canonical JSON omits the workspace `default`, which may not be this user's default
+        // workspace. So keep the workspace that was entered.
         if let Some(workspace) = self.0.get("workspace") {
             spec["workspace"] = workspace.trim().into();
         }
@@ -90,41 +96,45 @@ impl Form {
 }
 
 pub(super) async fn page(viewer: Viewer, Query(form): Query<Form>) -> Response {
-    // A link must not be able to fill in a command.
+    // Only the mode is taken from the query: a link must not be able to fill in a command.
     let form = Form([("mode".into(), form.get("mode")), ("spec".into(), EXAMPLE.into())].into());
     render(&viewer, &form, Ok(Outcome::default())).await
 }
 
 pub(super) async fn post(viewer: Viewer, body: Bytes) -> Result<Response> {
     let mut form: Form = input::form(&body)?;
-    let converts = form.get("action") == "yaml" && !form.is_yaml();
-    Ok(match if converts { form.convert_to_yaml() } else { form.send(&viewer).await } {
+    let should_convert = form.get("action") == "yaml" && !form.is_yaml();
+    let result = if should_convert { form.convert_to_yaml() } else { form.send(&viewer).await };
+    Ok(match result {
         Ok(outcome) if !outcome.job_ids.is_empty() => {
-            viewer.app.site.redirect(&outcome.flash(&viewer.session).unwrap_or_default())
+            let job_url = outcome.flash(&viewer.session).unwrap_or_default();
+            viewer.app.site.redirect(&job_url)
         }
         result => render(&viewer, &form, result).await,
     })
 }
 
 async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Response {
-    // Without suggestions the form still works, and keeps what the user has typed.
+    // Errors are ignored: without suggestions, the form still works and keeps the user's input.
     let (workspaces, queues, pools) =
         tokio::join!(queries::workspaces(viewer), queries::queues(viewer), queries::pools(viewer));
     let suggestions: [(&str, Vec<String>); 4] = [
-        ("workspace", workspaces.into_iter().flatten().map(|it| it.name).collect()),
-        ("queue", queues.into_iter().flatten().map(|it| it.name).collect()),
-        ("pool", pools.into_iter().flatten().map(|it| it.name).collect()),
+        ("workspace", workspaces.into_iter().flatten().map(|workspace| workspace.name).collect()),
+        ("queue", queues.into_iter().flatten().map(|queue| queue.name).collect()),
+        ("pool", pools.into_iter().flatten().map(|pool| pool.name).collect()),
         ("launch", ["plain", "torch", "mpi", "jax", "tensorflow"].map(String::from).into()),
     ];
     let problems = result.as_ref().err().map_or(&[][..], |error| &error.problems);
-    let current = |is_yaml| (form.is_yaml() == is_yaml).then_some("page");
+    let aria_current = |is_selected: bool| is_selected.then_some("page");
     let body = html! {
         nav.tabs aria-label="Editor" {
-            a href="submit" aria-current=[current(false)] { "Form" }
-            a href="submit?mode=yaml" aria-current=[current(true)] { "YAML" }
+            a href="submit" aria-current=[aria_current(!form.is_yaml())] { "Form" }
+            a href="submit?mode=yaml" aria-current=[aria_current(form.is_yaml())] { "YAML" }
         }
         @match &result {
-            Ok(it) => @if !it.message.is_empty() { (banner(Tone::Good, &it.message)) },
+            Ok(outcome) => @if !outcome.message.is_empty() {
+                (banner(Tone::Good, &outcome.message))
+            },
             Err(WebError { problems, .. }) if !problems.is_empty() => {
                 (banner(Tone::Bad, "The job was not submitted. Correct the problems below."))
             },
@@ -153,28 +163,39 @@ fn describe(Problem { field, message, fix, .. }: &Problem) -> Markup {
 }
 
 fn fields(form: &Form, problems: &[Problem]) -> Markup {
-    let field_of =
-        |it: &Problem| FIELDS.iter().position(|[path, ..]| it.field.starts_with(path)).unwrap_or(0);
-    let first = problems.iter().map(field_of).min();
+    // A problem of a job field that has no input is shown at the command.
+    let input_index_of = |problem: &Problem| {
+        FIELDS
+            .iter()
+            .position(|[path, ..]| problem.field.starts_with(path))
+            .unwrap_or(COMMAND_INDEX)
+    };
+    let first_invalid_index = problems.iter().map(input_index_of).min();
     html! {
         div.fields {
-            @for (at, [path, label, hint]) in FIELDS.into_iter().enumerate() {
-                @let own: Vec<_> = problems.iter().filter(|it| field_of(it) == at).collect();
-                @let (id, is_invalid) = (format!("problems-{at}"), !own.is_empty());
+            @for (index, [path, label, placeholder]) in FIELDS.into_iter().enumerate() {
+                @let input_problems: Vec<_> =
+                    problems.iter().filter(|problem| input_index_of(problem) == index).collect();
+                @let problems_id = format!("problems-{index}");
+                @let is_invalid = !input_problems.is_empty();
+                @let has_focus = first_invalid_index == Some(index);
                 div {
                     label {
                         span { (label) }
-                        @if at == 0 {
-                            textarea name=(path) rows="3" placeholder=(hint) spellcheck="false"
-                                aria-invalid=(is_invalid) aria-describedby=(id)
-                                autofocus[first == Some(at)] { (form.get(path)) }
+                        @if index == COMMAND_INDEX {
+                            textarea name=(path) rows="3" placeholder=(placeholder)
+                                spellcheck="false" aria-invalid=(is_invalid)
+                                aria-describedby=(problems_id)
+                                autofocus[has_focus] { (form.get(path)) }
                         } @else {
-                            input name=(path) value=(form.get(path)) placeholder=(hint)
-                                aria-invalid=(is_invalid) aria-describedby=(id)
-                                autofocus[first == Some(at)] list={ "list-" (path) };
+                            input name=(path) value=(form.get(path)) placeholder=(placeholder)
+                                aria-invalid=(is_invalid) aria-describedby=(problems_id)
+                                autofocus[has_focus] list={ "list-" (path) };
                         }
                     }
-                    div id=(id) { @for problem in own { (describe(problem)) } }
+                    div id=(problems_id) {
+                        @for problem in input_problems { (describe(problem)) }
+                    }
                 }
             }
         }
@@ -185,12 +206,13 @@ fn editor(spec: &str, problems: &[Problem]) -> Markup {
     html! {
         label {
             span { "Job file" }
-            // The parser of HTML drops one leading newline.
+            // HTML parsers drop one leading newline in a `textarea`, so add one for them to drop.
             textarea #spec name="spec" rows="16" spellcheck="false" aria-describedby="problems"
                 aria-invalid=(!problems.is_empty()) { "\n" (spec) }
         }
         div #problems .stack {
             @for problem in problems { div {
+                // Lines count from 1. An unknown line is 0, which wraps around and matches none.
                 @if let Some(line) = spec.lines().nth(problem.line.wrapping_sub(1)) {
                     button.line type="button" data-line=(problem.line) {
                         "Line " (problem.line) ": " (line.trim())

@@ -10,43 +10,48 @@ use yard_proto::v1;
 const PHASES: [&str; 3] = ["waiting", "preparing", "running"];
 const NODES_SHOWN: usize = 128;
 
-/// `attempts` come newest first.
+/// Renders the phases of each attempt as a bar. `attempts` must be sorted newest first, and must
+/// not be empty.
 pub(super) fn render(frame: &Frame, attempts: &[v1::Attempt]) -> Markup {
-    let ms = |stamp: Option<v1::Stamp>| stamp.map(|it| it.cluster_ms);
-    let end_ms = ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
-    let is_complete = attempts.last().is_some_and(|it| it.attempt <= 1);
-    let mut previous = ms(frame.job.submitted).filter(|_| is_complete);
-    let bounds = |attempt: &v1::Attempt| {
-        let ended = ms(attempt.ended).unwrap_or(end_ms);
-        let granted = ms(attempt.granted).or(attempt.granted_cluster_ms).unwrap_or(ended);
-        [
-            previous.replace(ended).unwrap_or(granted),
-            granted,
-            ms(attempt.started).unwrap_or(ended),
-            ended,
-        ]
-    };
-    let rows: Vec<[u64; 4]> = attempts.iter().rev().map(bounds).collect();
-    let first = rows[0][0];
-    let last = rows[rows.len() - 1][3];
-    let width = |from: u64, to: u64| {
-        percent(to.saturating_sub(from) as f64 / last.saturating_sub(first) as f64)
-    };
-    let logs = address(frame.job.id, "/logs", frame.task);
+    let cluster_ms = |stamp: Option<v1::Stamp>| stamp.map(|stamp| stamp.cluster_ms);
+    let job_end_at_ms = cluster_ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
+    let has_first_attempt = attempts.last().is_some_and(|oldest| oldest.attempt <= 1);
+    // An attempt waits from the end of the previous one, or from the job's submission.
+    let mut waiting_since_at_ms = cluster_ms(frame.job.submitted).filter(|_| has_first_attempt);
+    // For each attempt, oldest first: when each of the `PHASES` starts, and when the last one ends.
+    let mut bounds_by_attempt: Vec<[u64; 4]> = Vec::new();
+    for attempt in attempts.iter().rev() {
+        let ended_at_ms = cluster_ms(attempt.ended).unwrap_or(job_end_at_ms);
+        let granted_at_ms =
+            cluster_ms(attempt.granted).or(attempt.granted_cluster_ms).unwrap_or(ended_at_ms);
+        let queued_at_ms = waiting_since_at_ms.unwrap_or(granted_at_ms);
+        let started_at_ms = cluster_ms(attempt.started).unwrap_or(ended_at_ms);
+        bounds_by_attempt.push([queued_at_ms, granted_at_ms, started_at_ms, ended_at_ms]);
+        waiting_since_at_ms = Some(ended_at_ms);
+    }
+    let [axis_start_at_ms, ..] = bounds_by_attempt[0];
+    let [.., axis_end_at_ms] = bounds_by_attempt[bounds_by_attempt.len() - 1];
+    let axis_ms = axis_end_at_ms.saturating_sub(axis_start_at_ms);
+    let axis_percent = |duration_ms: u64| percent(duration_ms as f64 / axis_ms as f64);
+    let logs_url = address(frame.job.id, "/logs", frame.task);
     let rows = html! {
-        @for (attempt, bounds) in attempts.iter().rev().zip(&rows) {
+        @for (attempt, bounds) in attempts.iter().rev().zip(&bounds_by_attempt) {
             @let number = attempt.attempt.to_string();
             @let state = text::attempt_state(attempt.state);
+            @let phase_bounds = || bounds.iter().zip(&bounds[1..]);
             tr {
-                td { a href=(with_query(&logs, &[("attempt", &number)])) { "Attempt " (number) } }
+                td {
+                    a href=(with_query(&logs_url, &[("attempt", &number)])) { "Attempt " (number) }
+                }
                 td.wide { svg.timeline aria-hidden="true" {
-                    @for (phase, it) in PHASES.iter().zip(bounds.windows(2)) {
-                        rect.(phase) x=(width(first, it[0])) width=(width(it[0], it[1]))
+                    @for (phase, (start, end)) in PHASES.iter().zip(phase_bounds()) {
+                        rect.(phase) x=(axis_percent(start.saturating_sub(axis_start_at_ms)))
+                            width=(axis_percent(end.saturating_sub(*start)))
                             height="100%" rx="3" {}
                     }
                 } }
-                @for it in bounds.windows(2) {
-                    td.num { (text::span(it[1].saturating_sub(it[0]))) }
+                @for (start, end) in phase_bounds() {
+                    td.num { (text::span(end.saturating_sub(*start))) }
                 }
                 td { (attempt.cause.as_ref().map_or(state, text::cause)) }
             }
@@ -57,39 +62,50 @@ pub(super) fn render(frame: &Frame, attempts: &[v1::Attempt]) -> Markup {
         (html::table("Attempts", &titles, rows))
         div.legend {
             @for phase in PHASES { span.(phase) { (phase) } }
-            @if !is_complete { "Earlier attempts: yard show " (frame.job.id) " --attempts" }
+            @if !has_first_attempt { "Earlier attempts: yard show " (frame.job.id) " --attempts" }
         }
     }
 }
 
+/// A table of an attempt's assignments, with the ranks on each node.
 pub(super) fn ranks(frame: &Frame, attempt: &v1::Attempt) -> Markup {
     // The record of a finished attempt has neither the resources nor the exit of each node.
-    let is_live = attempt.shares.iter().any(|it| it.amounts.is_some_and(|it| it.cpu_milli > 0));
-    let logs = address(frame.job.id, "/logs", frame.task);
+    let has_node_details = attempt
+        .shares
+        .iter()
+        .any(|assignment| assignment.amounts.is_some_and(|amounts| amounts.cpu_milli > 0));
+    let logs_url = address(frame.job.id, "/logs", frame.task);
     let rows = html! {
-        @for share in attempt.shares.iter().take(NODES_SHOWN) {
-            @let (first, amounts) = (share.first_rank, share.amounts.unwrap_or_default());
+        @for assignment in attempt.shares.iter().take(NODES_SHOWN) {
+            @let first_rank = assignment.first_rank;
+            @let amounts = assignment.amounts.unwrap_or_default();
             tr {
-                td { (html::node_link(&share.node)) }
-                td { (first) @if share.ranks > 1 { "–" (first + share.ranks - 1) } }
-                @if is_live {
+                td { (html::node_link(&assignment.node)) }
+                td {
+                    (first_rank)
+                    @if assignment.ranks > 1 { "–" (first_rank + assignment.ranks - 1) }
+                }
+                @if has_node_details {
                     td {
-                        @if let Some(exit) = &share.exit { (text::cause(exit)) }
-                        @else if share.silent_cluster_ms.is_some() { (html::badge("Stalled")) }
-                        @else { (html::badge(&text::assignment_state(share.state))) }
+                        @if let Some(exit) = &assignment.exit { (text::cause(exit)) }
+                        @else if assignment.silent_cluster_ms.is_some() { (html::badge("Stalled")) }
+                        @else { (html::badge(&text::assignment_state(assignment.state))) }
                     }
-                    td.num { (share.gpu_uuids.len()) }
+                    td.num { (assignment.gpu_uuids.len()) }
                     td.num { (text::cpus(amounts.cpu_milli)) }
                     td.num { (text::bytes(amounts.memory_bytes)) }
                 }
                 td {
-                    a href=(with_query(&logs, &[("rank", &first.to_string())])) { "Rank " (first) }
+                    a href=(with_query(&logs_url, &[("rank", &first_rank.to_string())])) {
+                        "Rank " (first_rank)
+                    }
                 }
             }
         }
     };
-    let live: &[&str] = if is_live { &["State", ">GPUs", ">CPUs", ">Memory"] } else { &[] };
-    let titles = [&["Node", "Ranks"], live, &["Log"]].concat();
+    let detail_titles: &[&str] =
+        if has_node_details { &["State", ">GPUs", ">CPUs", ">Memory"] } else { &[] };
+    let titles = [&["Node", "Ranks"], detail_titles, &["Log"]].concat();
     html! {
         (html::table("Ranks", &titles, rows))
         @if attempt.shares.len() > NODES_SHOWN {

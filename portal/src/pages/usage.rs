@@ -1,4 +1,4 @@
-//! `/usage`: GPU-hours, CPU-hours and cost by team.
+//! `/usage`: GPU-hours, CPU-hours and cost, by workspace, owner, queue, pool or experiment.
 
 use crate::app::Viewer;
 use crate::error::Result;
@@ -18,34 +18,46 @@ const ROWS_SHOWN: usize = 200;
 
 pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> Result<Response> {
     let report = queries::usage(&viewer, &filter).await?;
-    let sum = |of: fn(UsageAmounts) -> f64| {
-        report.rows.iter().filter_map(|it| it.amounts).map(of).fold(0.0, |a, b| a + b)
+    let sum = |amount_of: fn(UsageAmounts) -> f64| {
+        report
+            .rows
+            .iter()
+            .filter_map(|row| row.amounts)
+            .map(amount_of)
+            .fold(0.0, |sum, amount| sum + amount)
     };
-    let total = |label, of, detail| stat(label, format!("{:.2}", sum(of)), detail);
-    let (key, whole) = match sum(|it| it.gpu_hours) {
-        0.0 => ("cpu_hours", sum(|it| it.cpu_hours)),
-        hours => ("gpu_hours", hours),
+    let total_card =
+        |label, amount_of, detail| stat(label, format!("{:.2}", sum(amount_of)), detail);
+    // Each row's bar shows its fraction of the GPU-hours, or of the CPU-hours if there are none.
+    let (bar_key, total_hours) = match sum(|usage| usage.gpu_hours) {
+        0.0 => ("cpu_hours", sum(|usage| usage.cpu_hours)),
+        gpu_hours => ("gpu_hours", gpu_hours),
     };
     let mut listing = history::usage(&filter.by, &report.rows, Format::Table);
-    viewer.add_warnings(
-        (listing.rows.len() > ROWS_SHOWN)
-            .then(|| format!("only the {ROWS_SHOWN} largest rows are shown")),
-    );
+    if listing.rows.len() > ROWS_SHOWN {
+        viewer.add_warnings([format!("only the {ROWS_SHOWN} largest rows are shown")]);
+    }
     listing.rows.truncate(ROWS_SHOWN);
     let table = html::listing(&listing, |row| {
-        html! { (row.cells[0]) (html::meter(row.value[key].as_f64().unwrap_or(0.0) / whole)) }
+        let group_name = &row.cells[0];
+        let hours = row.value[bar_key].as_f64().unwrap_or(0.0);
+        html! { (group_name) (html::meter(hours / total_hours)) }
     });
     let body = html! {
         form #filters .filters action="usage" {
-            (select("Group by", "by", &filter.by, &USAGE_GROUPS.map(|it| (it, it))))
+            (select("Group by", "by", &filter.by, &USAGE_GROUPS.map(|group| (group, group))))
             (select("Period", "days", &filter.days.to_string(), &PERIODS))
             button { "Apply" }
         }
         div.stats {
-            (total("GPU-hours", |it| it.gpu_hours, "allocated to jobs"))
-            (total("CPU-hours", |it| it.cpu_hours, "allocated to jobs"))
-            (total("Lost GPU-hours", |it| it.lost_gpu_hours, "after the last checkpoint"))
-            (total("Cost", |it| it.cost, "on VMs with a price"))
+            (total_card("GPU-hours", |usage| usage.gpu_hours, "allocated to jobs"))
+            (total_card("CPU-hours", |usage| usage.cpu_hours, "allocated to jobs"))
+            (total_card(
+                "Lost GPU-hours",
+                |usage| usage.lost_gpu_hours,
+                "after the last checkpoint",
+            ))
+            (total_card("Cost", |usage| usage.cost, "on VMs with a price"))
         }
         section.card.usage {
             @if listing.rows.is_empty() { (html::empty("No usage in this period.")) }
