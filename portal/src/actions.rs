@@ -1,4 +1,6 @@
-//! The changes that forms and the REST API can make.
+//! The actions on jobs, nodes and pools that HTML forms and the REST API share.
+//!
+//! The `schemars(rename)` attributes fix the schema names in the published OpenAPI document.
 
 use crate::app::Viewer;
 use crate::error::{Result, WebError};
@@ -23,16 +25,20 @@ pub(crate) struct Outcome {
     pub(crate) warnings: Vec<String>,
 }
 
+/// An outcome with this message, the request's warnings and no submitted jobs.
 pub(crate) fn done(viewer: &Viewer, message: String) -> Outcome {
     Outcome { message, job_ids: Vec::new(), warnings: viewer.warnings() }
 }
 
+// The body or query of a request that takes no parameters. Any parameter is an error.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Nothing")]
 pub(crate) struct Nothing {}
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(rename = "Reason")]
 pub(crate) struct Reason {
     /// Shown to the job's owner.
     reason: String,
@@ -43,10 +49,10 @@ pub(crate) async fn cancel(
     job_id: u64,
     Reason { reason }: Reason,
 ) -> Result<Outcome> {
-    let changed =
+    let response =
         viewer.client.cancel(v1::CancelRequest { job_id, reason, ..Default::default() }).await?;
-    let result = if changed.tasks == 0 { "had no tasks left to cancel" } else { "canceled" };
-    Ok(done(&viewer, format!("job {job_id} {result}")))
+    let verdict = if response.tasks == 0 { "had no tasks left to cancel" } else { "canceled" };
+    Ok(done(&viewer, format!("job {job_id} {verdict}")))
 }
 
 pub(crate) async fn hold(
@@ -79,33 +85,34 @@ pub(crate) async fn resume(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Ou
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(rename = "Rerun")]
 pub(crate) struct Rerun {
     /// Runs only the tasks that failed.
+    #[serde(rename = "failed")]
     failed: bool,
 }
 
-pub(crate) async fn rerun(viewer: Viewer, job_id: u64, Rerun { failed }: Rerun) -> Result<Outcome> {
-    let mut new = Vec::new();
+pub(crate) async fn rerun(viewer: Viewer, job_id: u64, body: Rerun) -> Result<Outcome> {
+    let mut new_jobs = Vec::new();
     let result = retry::retry(
         &viewer,
-        &Retry { job: job_id.to_string(), failed, ..Default::default() },
-        |it| new.push(it),
+        &Retry { job: job_id.to_string(), failed: body.failed, ..Default::default() },
+        |new_job| new_jobs.push(new_job),
     )
     .await;
     match result {
-        Err(error) if new.is_empty() => return Err(error.into()),
+        Err(error) if new_jobs.is_empty() => return Err(error.into()),
         Err(error) => viewer.add_warnings([format!("the other tasks were not submitted: {error}")]),
         Ok(()) => {}
     }
-    let message = new.iter().map(|it| &*it.summary).collect::<Vec<_>>().join("; ");
-    Ok(Outcome {
-        job_ids: new.iter().map(|it| it.response.job_id).collect(),
-        ..done(&viewer, message)
-    })
+    let message = new_jobs.iter().map(|job| &*job.summary).collect::<Vec<_>>().join("; ");
+    let job_ids = new_jobs.iter().map(|job| job.response.job_id).collect();
+    Ok(Outcome { job_ids, ..done(&viewer, message) })
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(rename = "Drain")]
 pub(crate) struct Drain {
     reason: String,
     /// Stops and requeues running jobs after this time, such as `0s` or `1h`; by default, never.
@@ -117,36 +124,36 @@ pub(crate) async fn drain(
     node: String,
     Drain { reason, deadline }: Drain,
 ) -> Result<Outcome> {
-    let parse = |text: &str| {
-        let invalid = |fix: String| WebError::invalid(format!("invalid deadline {text:?}"), &fix);
-        text.parse().map(DurationMs::ms).map_err(invalid)
+    let parse_duration_ms = |text: &str| {
+        let invalid_deadline =
+            |fix: String| WebError::invalid(format!("invalid deadline {text:?}"), &fix);
+        text.parse().map(DurationMs::ms).map_err(invalid_deadline)
     };
-    let deadline_ms = deadline.as_deref().map(parse).transpose()?;
-    let jobs = viewer
-        .client
-        .node(v1::GetNodeRequest { node: node.clone() })
-        .await?
-        .node
-        .unwrap_or_default()
-        .job_ids;
-    viewer
-        .client
-        .drain(v1::DrainRequest { node: node.clone(), reason, deadline_ms, ..Default::default() })
-        .await?;
-    let fate = deadline.map_or("finish first".into(), |it| format!("be requeued after {it}"));
-    viewer.add_warnings((!jobs.is_empty()).then(|| format!("{} will {fate}", vm::jobs(&jobs))));
+    let deadline_ms = deadline.as_deref().map(parse_duration_ms).transpose()?;
+    let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
+    let job_ids = node_details.node.unwrap_or_default().job_ids;
+    let request =
+        v1::DrainRequest { node: node.clone(), reason, deadline_ms, ..Default::default() };
+    viewer.client.drain(request).await?;
+    let effect_on_jobs =
+        deadline.map_or("finish first".into(), |delay| format!("be requeued after {delay}"));
+    if !job_ids.is_empty() {
+        viewer.add_warnings([format!("{} will {effect_on_jobs}", vm::jobs(&job_ids))]);
+    }
     Ok(done(&viewer, format!("node {node} accepts no new jobs")))
 }
 
 pub(crate) async fn undrain(viewer: Viewer, node: String, _: Nothing) -> Result<Outcome> {
     viewer.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
-    viewer
-        .add_warnings(viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?.leaving);
+    let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
+    // The node may still be about to leave service, for example because of a cloud's notice.
+    viewer.add_warnings(node_details.leaving);
     Ok(done(&viewer, format!("node {node} undrained")))
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Resize")]
 pub(crate) struct Resize {
     /// The number of VMs to keep even without jobs.
     min: u32,
@@ -157,6 +164,7 @@ pub(crate) struct Resize {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "Running")]
 enum Running {
     Requeue,
     Wait,
@@ -168,9 +176,9 @@ pub(crate) async fn resize(
     pool: String,
     Resize { min, max, running }: Resize,
 ) -> Result<Outcome> {
-    let found = viewer.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
-    let managed = found.pool.and_then(|it| it.managed).unwrap_or_default();
-    let Some(old) = managed.settings.clone() else {
+    let response = viewer.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
+    let managed = response.pool.and_then(|pool| pool.managed).unwrap_or_default();
+    let Some(old_settings) = managed.settings.clone() else {
         let message = format!("cannot resize pool {pool}: it has no provider");
         return Err(WebError::new(
             StatusCode::CONFLICT,
@@ -178,13 +186,14 @@ pub(crate) async fn resize(
             "add nodes with `yard node invite`",
         ));
     };
-    let running = match running {
+    let running_jobs_policy = match running {
         Some(Running::Requeue) => v1::RunningJobs::Requeue,
         Some(Running::Wait) => v1::RunningJobs::Wait,
         Some(Running::Terminate) => v1::RunningJobs::Terminate,
-        None => old.running(),
+        None => old_settings.running(),
     };
-    let settings = v1::Provisioning { min, max, running: running.into(), ..old };
+    let settings =
+        v1::Provisioning { min, max, running: running_jobs_policy.into(), ..old_settings };
     let message = format!("pool {pool} is now {}", managed_pool::size(&settings));
     viewer
         .client
@@ -201,7 +210,8 @@ pub(crate) async fn resize(
 }
 
 impl Outcome {
-    /// Keeps the messages for the session's next page. Returns the page of a new job.
+    /// Stores the message and the warnings as the session's flash messages, which its next page
+    /// shows. Returns the relative URL of the first submitted job, if there is one.
     pub(crate) fn flash(self, session: &Session) -> Option<String> {
         let warnings = self.warnings.into_iter().map(|text| (Tone::Plain, text));
         *lock(&session.flash) = [(Tone::Good, self.message)].into_iter().chain(warnings).collect();

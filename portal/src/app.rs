@@ -1,4 +1,4 @@
-//! What all requests share, and the user of one request.
+//! The state that all requests share, and the authentication of each request's user.
 
 use crate::error::{Result, WebError};
 use crate::oidc::Oidc;
@@ -17,26 +17,31 @@ use yard_runtime::identity::{Credential, Identity};
 use yard_sdk::{Cluster, ConnectOptions, Notice};
 
 pub(crate) const SESSION_COOKIE: &str = "session";
-/// Marks the request of a page for its own update. The value is the version that it has.
+/// The header with which an open page polls for an update. Its value is the hash of the content
+/// that the page currently shows.
 pub(crate) const VERSION_HEADER: &str = "yard-version";
 
+/// The state that all requests share.
 pub(crate) struct App {
     pub(crate) site: Site,
     pub(crate) mode: Mode,
     pub(crate) sessions: Arc<Sessions>,
+    /// Lets the whole portal fetch only one explanation of a queued job at a time.
     pub(crate) explain_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 pub(crate) enum Mode {
-    /// `yard ui`: anyone who has the token acts as its user. Its cookie is sent to `home`, and
-    /// accepted only there.
+    /// `yard ui`: anyone who has the token acts as the user who started the program. The session
+    /// cookie is limited to `signed_in_site`, and is accepted only there.
     Local { token: String, session: Arc<Session>, home: Site },
-    /// `yard portal`.
+    /// `yard portal`: a service for many users, each with their own certificate.
     Shared(Box<Shared>),
 }
 
+/// The state that only `yard portal` has.
 pub(crate) struct Shared {
-    /// Returns the service's current certificate and coordinators.
+    /// Returns the options with which the portal service itself connects: its current certificate
+    /// and the coordinators' addresses.
     pub(crate) service: Box<dyn Fn() -> Result<Options> + Send + Sync>,
     pub(crate) oidc: Option<Oidc>,
     pub(crate) session_ms: u64,
@@ -47,32 +52,32 @@ impl App {
         Arc::new(App { site, mode, sessions: Arc::default(), explain_turn: Arc::default() })
     }
 
-    /// Where signed-in browsers are served. Its path may be a secret.
+    /// The site that serves signed-in browsers. With `yard ui`, its path is a secret.
     pub(crate) fn home(&self) -> &Site {
         match &self.mode {
-            Mode::Local { home, .. } => home,
+            Mode::Local { home: signed_in_site, .. } => signed_in_site,
             Mode::Shared(_) => &self.site,
         }
     }
 
     /// The session cookie of a request, if this site accepts one.
     pub(crate) fn session_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<Secret<'a>> {
-        let is_home = self.site.base() == self.home().base();
-        self.site.cookie(headers, SESSION_COOKIE).filter(|_| is_home).map(Secret::Cookie)
+        let is_signed_in_site = self.site.base() == self.home().base();
+        self.site.cookie(headers, SESSION_COOKIE).filter(|_| is_signed_in_site).map(Secret::Cookie)
     }
 
-    /// The session of a bearer token. The coordinators have not accepted it yet.
+    /// The session for a bearer token. The caller must still check that the coordinators accept it.
     pub(crate) fn session_of(&self, secret: &str) -> Result<Arc<Session>> {
-        let invalid = |fix| WebError::unauthenticated("the token is not valid", fix);
+        let invalid_token = |fix| WebError::unauthenticated("the token is not valid", fix);
         match &self.mode {
             Mode::Local { token, session, .. } if sha256(token) == sha256(secret) => {
                 Ok(Arc::clone(session))
             }
-            Mode::Local { .. } => Err(invalid("use the one that `yard ui` printed")),
+            Mode::Local { .. } => Err(invalid_token("use the one that `yard ui` printed")),
             Mode::Shared(shared) => {
                 // The addresses in a credential are ignored: they could name any host.
                 let credential = Credential::parse(secret)
-                    .map_err(|_| invalid("create one with `yard portal token`"))?;
+                    .map_err(|_| invalid_token("create one with `yard portal token`"))?;
                 shared.session(credential.identity)
             }
         }
@@ -80,13 +85,15 @@ impl App {
 }
 
 impl Shared {
+    /// Creates a session that calls the coordinators with a user's certificate.
     pub(crate) fn session(&self, identity: Identity) -> Result<Arc<Session>> {
-        let service = (self.service)()?;
+        let service_options = (self.service)()?;
         let peer = identity.peer().clone();
-        let is_ours = identity.trust().fingerprint() == service.identity.trust().fingerprint();
-        let client = Client::connect(&Options { identity, members_index: 0, ..service })
+        let is_same_cluster =
+            identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
+        let client = Client::connect(&Options { identity, members_index: 0, ..service_options })
             .ok()
-            .filter(|_| is_ours);
+            .filter(|_| is_same_cluster);
         let message = "the token has expired, or belongs to another cluster";
         let client =
             client.ok_or_else(|| WebError::unauthenticated(message, "create a new one"))?;
@@ -94,7 +101,8 @@ impl Shared {
     }
 }
 
-/// The user of a request, with a connection that has their certificate.
+/// The authenticated user of a request, whatever their role, with a connection that uses their
+/// certificate.
 pub(crate) struct Viewer {
     cluster: Cluster,
     pub(crate) app: Arc<App>,
@@ -102,7 +110,7 @@ pub(crate) struct Viewer {
     pub(crate) user: v1::User,
     /// The requested path and query, relative to the site.
     pub(crate) address: String,
-    /// See [`VERSION_HEADER`].
+    /// Set if an open page polls for an update; see [`PAGE_VERSION_HEADER`].
     pub(crate) version: Option<String>,
     warnings: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -129,12 +137,16 @@ impl Viewer {
         role_in(&self.user.grants, workspace) >= role
     }
 
+    /// Whether the user is at least an operator of the whole cluster, not only of a workspace.
     pub(crate) fn is_operator(&self) -> bool {
-        self.user.grants.iter().any(|it| it.workspace.is_empty() && it.role() >= Role::Operator)
+        self.user
+            .grants
+            .iter()
+            .any(|grant| grant.workspace.is_empty() && grant.role() >= Role::Operator)
     }
 
     pub(crate) fn can_submit(&self) -> bool {
-        self.user.grants.iter().any(|it| it.role() >= Role::User)
+        self.user.grants.iter().any(|grant| grant.role() >= Role::User)
     }
 }
 
@@ -142,27 +154,27 @@ impl FromRequestParts<Arc<App>> for Viewer {
     type Rejection = WebError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Viewer> {
-        let signed_out = || WebError::unauthenticated("you are not signed in", "");
+        let not_signed_in = || WebError::unauthenticated("you are not signed in", "");
         let bearer = site::bearer(&parts.headers).map(Secret::Bearer);
-        let secret = bearer.or(app.session_cookie(&parts.headers)).ok_or_else(signed_out)?;
-        let (session, is_new) = match (app.sessions.get(secret), secret) {
+        let secret = bearer.or(app.session_cookie(&parts.headers)).ok_or_else(not_signed_in)?;
+        let (session, is_new_session) = match (app.sessions.get(secret), secret) {
             (Some(session), _) => (session, false),
             (None, Secret::Bearer(token)) => (app.session_of(token)?, true),
-            (None, Secret::Cookie(_)) => return Err(signed_out()),
+            (None, Secret::Cookie(_)) => return Err(not_signed_in()),
         };
         let user = authenticate(&session).await.inspect_err(|error| {
             if error.status == StatusCode::UNAUTHORIZED {
                 app.sessions.remove(secret);
             }
         })?;
-        if is_new {
+        if is_new_session {
             app.sessions.insert(secret, Arc::clone(&session));
         }
         let warnings = Arc::<Mutex<BTreeSet<String>>>::default();
-        let sink = Arc::clone(&warnings);
+        let shared_warnings = Arc::clone(&warnings);
         let on_notice = Arc::new(move |notice| {
             if let Notice::Note(text) | Notice::Warning(text) = notice {
-                lock(&sink).insert(text);
+                lock(&shared_warnings).insert(text);
             }
         });
         Ok(Viewer {
@@ -180,13 +192,14 @@ impl FromRequestParts<Arc<App>> for Viewer {
     }
 }
 
-/// Asks on every request, so that disabling a user or changing a role takes effect immediately.
+/// Asks the coordinators who the session's user is. Every request does so, so that disabling a user
+/// or changing a role takes effect immediately.
 async fn authenticate(session: &Session) -> Result<v1::User> {
     if session.expires_wall_ms <= yard_sdk::now_wall_ms() {
         return Err(WebError::unauthenticated("your sign-in has expired", ""));
     }
     match session.client.who_am_i(v1::WhoAmIRequest {}).await {
         Err(ClientError::Denied(refusal)) => Err(WebError::unauthenticated(refusal.message, "")),
-        answer => Ok(answer?.user.unwrap_or_default()),
+        result => Ok(result?.user.unwrap_or_default()),
     }
 }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-/// Several source files that are served as one.
+/// A served file: the concatenation of one or more source files.
 struct Asset {
     name: &'static str,
     content_type: &'static str,
@@ -40,21 +40,27 @@ static ASSETS: [Asset; 3] = [
     asset!("icon.svg", "image/svg+xml", ["icon.svg"]),
 ];
 
-/// The address of an asset. It changes with the content, so browsers can cache it forever.
+/// The relative URL of an asset. It changes with the content, so browsers can cache it forever.
 pub(crate) fn address(name: &str) -> String {
-    static VERSION: LazyLock<String> = LazyLock::new(|| {
-        let all: String = ASSETS.iter().map(|asset| asset.content).collect();
-        yard_runtime::digest::hex(&sha256(all))
+    const VERSION_CHARS: usize = 12;
+    static CONTENT_HASH: LazyLock<String> = LazyLock::new(|| {
+        let contents: String = ASSETS.iter().map(|asset| asset.content).collect();
+        yard_runtime::digest::hex(&sha256(contents))
     });
-    let version = if development_directory().is_some() { "development" } else { &VERSION[..12] };
+    let version = if development_directory().is_some() {
+        "development"
+    } else {
+        &CONTENT_HASH[..VERSION_CHARS]
+    };
     format!("assets/{version}/{name}")
 }
 
-pub(crate) async fn serve(Path((_, name)): Path<(String, String)>) -> Response {
+pub(crate) async fn serve(Path((_version, name)): Path<(String, String)>) -> Response {
     let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
         return StatusCode::NOT_FOUND.into_response();
     };
-    let headers = |caching| [(CONTENT_TYPE, asset.content_type), (CACHE_CONTROL, caching)];
+    let headers =
+        |cache_control| [(CONTENT_TYPE, asset.content_type), (CACHE_CONTROL, cache_control)];
     let Some(directory) = development_directory() else {
         return (headers("max-age=31536000, immutable"), asset.content).into_response();
     };

@@ -22,18 +22,20 @@ const SECRET_BYTES_MAX: usize = 4_096;
 /// The configuration of the portal service.
 #[derive(Debug)]
 pub struct Config {
-    /// The address that users open.
+    /// The URL that users open.
     pub url: PublicUrl,
     /// The directory for the service's identity.
     pub directory: PathBuf,
-    /// Coordinators to try in addition to those that it has learned.
+    /// Coordinators to try in addition to those that the portal has learned from the cluster.
     pub coordinators: Vec<String>,
-    /// The file with the token for the first start.
+    /// The file with the token with which the portal joins the cluster at its first start.
     pub token_file: Option<PathBuf>,
     pub(crate) listen: SocketAddr,
+    /// Host names to accept in addition to that of `url`.
     pub(crate) hosts: Vec<String>,
     pub(crate) limits: Limits,
     pub(crate) tls: bool,
+    /// The certificate chain and its private key. `None`: a self-signed certificate.
     pub(crate) certificate: Option<[PathBuf; 2]>,
     pub(crate) session_ms: u64,
     pub(crate) oidc: Option<OidcConfig>,
@@ -50,10 +52,12 @@ pub(crate) struct OidcConfig {
     pub(crate) groups_claim: String,
     pub(crate) unix_claim: Option<String>,
     pub(crate) require_verified_email: bool,
+    /// The lifetime of a certificate from `yard login`.
     pub(crate) login_ms: u64,
     pub(crate) groups: Vec<Group>,
 }
 
+/// A group at the identity provider, and the roles that its members get.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) name: String,
@@ -67,6 +71,7 @@ pub(crate) struct WebhookConfig {
     pub(crate) url_file: Option<PathBuf>,
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) is_slack: bool,
+    /// The workspaces whose jobs may use the webhook. Empty: all.
     pub(crate) workspaces: Vec<String>,
     pub(crate) per_minute: u32,
 }
@@ -86,42 +91,49 @@ impl Config {
         config::settings(Config::build)
     }
 
-    /// The workspaces that groups and webhooks name, each with one setting that does.
+    /// The workspaces that groups and webhooks name, each with the key of one setting that names
+    /// it.
     pub(crate) fn workspaces(&self) -> Vec<ConfiguredWorkspace> {
-        let mut settings = BTreeMap::new();
+        let mut setting_by_workspace = BTreeMap::new();
         for webhook in &self.webhooks {
             for name in &webhook.workspaces {
-                settings.insert(name.clone(), format!("webhooks.{}.workspaces", webhook.name));
+                setting_by_workspace
+                    .insert(name.clone(), format!("webhooks.{}.workspaces", webhook.name));
             }
         }
         for group in self.oidc.iter().flat_map(|oidc| &oidc.groups) {
             for grant in group.grants.iter().filter(|grant| !grant.workspace.is_empty()) {
-                settings
+                setting_by_workspace
                     .insert(grant.workspace.clone(), format!("oidc.groups.{}.roles", group.name));
             }
         }
-        settings.into_iter().map(|(name, setting)| ConfiguredWorkspace { name, setting }).collect()
+        setting_by_workspace
+            .into_iter()
+            .map(|(name, setting)| ConfiguredWorkspace { name, setting })
+            .collect()
     }
 
     pub(crate) fn build(root: &mut Section<'_>) -> Option<Config> {
         let url: Option<PublicUrl> =
             root.about("The address that users open").required("url", "a URL");
         root.about("Where to listen; by default on all addresses, at the port of url or else 8443");
-        let listen: Option<SocketAddr> = root.optional("listen", "\"address:port\"");
-        let tls =
+        let listen_address: Option<SocketAddr> = root.optional("listen", "\"address:port\"");
+        let serves_tls =
             root.about("false: plain HTTP, for a reverse proxy on this host").flag("tls", true);
-        let address = if tls { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
-        let listen = listen
-            .unwrap_or((address, url.as_ref().and_then(|it| it.0.port()).unwrap_or(PORT)).into());
-        if !tls && !listen.ip().is_loopback() {
+        let default_ip = if serves_tls { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
+        let default_port = url.as_ref().and_then(|PublicUrl(url)| url.port()).unwrap_or(PORT);
+        let listen_address = listen_address.unwrap_or((default_ip, default_port).into());
+        if !serves_tls && !listen_address.ip().is_loopback() {
             root.refuse(
                 "listen",
-                &listen.to_string(),
+                &listen_address.to_string(),
                 "tls = false needs a loopback address",
                 "use 127.0.0.1",
             );
         }
-        if let Some(url) = url.as_ref().filter(|it| tls && it.0.scheme() == "http") {
+        if let Some(url) =
+            url.as_ref().filter(|PublicUrl(url)| serves_tls && url.scheme() == "http")
+        {
             root.refuse(
                 "url",
                 &url.to_string(),
@@ -129,12 +141,12 @@ impl Config {
                 "write https://, or set tls = false",
             );
         }
-        let certificate = certificate(root);
-        let hosts = root
+        let certificate_paths = certificate(root);
+        let extra_hosts = root
             .about("Host names to accept in addition to that of url")
             .list("hosts", LIST_MAX, "names");
-        let limits = limits(root, tls);
-        let session_ms =
+        let limits = limits(root, serves_tls);
+        let session_lifetime_ms =
             lifetime(root.about("How long a browser stays signed in"), "session_life", "12h");
         let directory = root
             .about("Data directory, for the service's identity")
@@ -158,12 +170,12 @@ impl Config {
             directory,
             coordinators,
             token_file,
-            listen,
-            hosts,
+            listen: listen_address,
+            hosts: extra_hosts,
             limits,
-            tls,
-            certificate,
-            session_ms,
+            tls: serves_tls,
+            certificate: certificate_paths,
+            session_ms: session_lifetime_ms,
             oidc,
             webhooks,
         })
@@ -181,13 +193,15 @@ fn certificate(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
     chain.zip(key).map(Into::into)
 }
 
-fn limits(root: &mut Section<'_>, tls: bool) -> Limits {
+fn limits(root: &mut Section<'_>, serves_tls: bool) -> Limits {
     root.about("Most connections from one IPv4 address or IPv6 /64");
-    let range = 1..=PROXY_CONNECTIONS_MAX as u64;
-    let per_address = root.number("connections_per_address", ADDRESS_CONNECTIONS_MAX as u64, range);
+    let valid_range = 1..=PROXY_CONNECTIONS_MAX as u64;
+    let per_address =
+        root.number("connections_per_address", ADDRESS_CONNECTIONS_MAX as u64, valid_range);
     root.about("Reverse proxies, which get a higher limit; with tls = false, by default this host");
-    let default = if tls { Vec::new() } else { Limits::behind_local_proxy().proxies };
-    let proxies: Vec<IpAddr> = root.list_or("proxies", default, LIST_MAX, "IP addresses");
+    let default_proxies =
+        if serves_tls { Vec::new() } else { Limits::behind_local_proxy().proxies };
+    let proxies: Vec<IpAddr> = root.list_or("proxies", default_proxies, LIST_MAX, "IP addresses");
     let proxies = proxies.iter().map(IpAddr::to_canonical).collect();
     Limits { per_address: per_address as usize, proxies }
 }
@@ -199,8 +213,9 @@ fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
     let client_secret_file = section
         .about("File with the client secret, if there is one")
         .optional("client_secret_file", "a path");
-    let scopes = ["openid", "profile", "email"].map(String::from).into();
-    let scopes = section.about("Scopes to request").list_or("scopes", scopes, LIST_MAX, "scopes");
+    let default_scopes = ["openid", "profile", "email"].map(String::from).into();
+    let scopes =
+        section.about("Scopes to request").list_or("scopes", default_scopes, LIST_MAX, "scopes");
     let name_claim = section.about("Claim with the user name").value(
         "name_claim",
         "preferred_username".into(),
@@ -215,10 +230,14 @@ fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
     let unix_claim = section.optional("unix_claim", "a claim");
     section.about("false: accept the claim email from a provider that sends no email_verified");
     let require_verified_email = section.flag("require_verified_email", true);
-    let login_ms = lifetime(section.about("How long `yard login` lasts"), "login_life", "7d");
+    let login_lifetime_ms =
+        lifetime(section.about("How long `yard login` lasts"), "login_life", "7d");
     let groups = section.named("groups", LIST_MAX, |name, group| {
         let roles = group.list::<GroupRole>("roles", LIST_MAX, "\"WORKSPACE:ROLE\"");
-        Group { name: name.into(), grants: roles.into_iter().map(|role| role.0).collect() }
+        Group {
+            name: name.into(),
+            grants: roles.into_iter().map(|GroupRole(grant)| grant).collect(),
+        }
     });
     if issuer.is_some() != client_id.is_some() || issuer.is_none() && !groups.is_empty() {
         section.refuse("issuer", "", "single sign-on needs issuer and client_id", "set both");
@@ -236,7 +255,7 @@ fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
         groups_claim,
         unix_claim,
         require_verified_email,
-        login_ms,
+        login_ms: login_lifetime_ms,
         groups,
     })
 }
@@ -262,9 +281,8 @@ fn webhook(name: &str, section: &mut Section<'_>) -> WebhookConfig {
         let fix = "name a file with the output of: openssl rand -base64 32";
         section.refuse("secret_file", "", "only Slack webhooks work without a secret", fix);
     }
-    for name in
-        config.workspaces.iter().chain([&config.name]).filter(|it| !yard_common::name::is_name(it))
-    {
+    let names = config.workspaces.iter().chain([&config.name]);
+    for name in names.filter(|name| !yard_common::name::is_name(name)) {
         let key = if *name == config.name { "name" } else { "workspaces" };
         section.refuse(key, name, "invalid name", "use lowercase letters, digits and dashes");
     }
@@ -272,12 +290,17 @@ fn webhook(name: &str, section: &mut Section<'_>) -> WebhookConfig {
 }
 
 fn lifetime(section: &mut Section<'_>, key: &'static str, default: &str) -> u64 {
-    let life: DurationMs =
+    let duration: DurationMs =
         section.value(key, default.parse().expect("the default is a duration"), "a duration");
-    if !SESSION_LIFE_MS.contains(&life.ms()) {
-        section.refuse(key, &life.to_string(), "out of range", "write a duration from 1m to 30d");
+    if !SESSION_LIFE_MS.contains(&duration.ms()) {
+        section.refuse(
+            key,
+            &duration.to_string(),
+            "out of range",
+            "write a duration from 1m to 30d",
+        );
     }
-    life.ms()
+    duration.ms()
 }
 
 /// `WORKSPACE:ROLE`, where the workspace `*` is the whole cluster.
@@ -289,7 +312,7 @@ impl FromStr for GroupRole {
     fn from_str(text: &str) -> Result<GroupRole, &'static str> {
         let (workspace, role) = text
             .split_once(':')
-            .filter(|it| !it.0.is_empty())
+            .filter(|(workspace, _)| !workspace.is_empty())
             .ok_or("name a workspace, or * for the cluster")?;
         match Role::from_str_name(&format!("ROLE_{}", role.to_uppercase())) {
             None | Some(Role::Unspecified) => Err("the roles are viewer, user, operator and admin"),
@@ -304,7 +327,8 @@ impl FromStr for GroupRole {
     }
 }
 
-/// Reads a file that only the service's account can access.
+/// Reads a secret, without a byte order mark or surrounding whitespace. Fails if other accounts can
+/// access the file.
 pub(crate) fn read_secret(path: &Path) -> Result<String, String> {
     let text = files::read_private(path, SECRET_BYTES_MAX)
         .map_err(|error| yard_sdk::error::chain(&error))?;

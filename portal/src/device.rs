@@ -1,4 +1,5 @@
-//! The CLI's side of the device flow (RFC 8628). The portal relays it to the identity provider.
+//! The CLI's side of the device flow (RFC 8628), which `yard login` uses. The portal relays its
+//! requests to the identity provider.
 
 use crate::error::WebError;
 use crate::outbound;
@@ -11,7 +12,7 @@ use yard_sdk::{Error, ErrorKind};
 /// The default polling interval, and its increase after `slow_down`.
 const INTERVAL_S: u64 = 5;
 
-/// Where the user confirms a login.
+/// The device authorization response: the code and the page with which the user confirms a login.
 #[derive(Serialize, Deserialize)]
 pub struct Prompt {
     device_code: String,
@@ -22,22 +23,25 @@ pub struct Prompt {
     pub verification_uri: String,
     /// The same page with the code filled in.
     pub verification_uri_complete: Option<String>,
+    /// The lifetime of the codes, in seconds.
     expires_in: u64,
+    /// The polling interval, in seconds.
     interval: Option<u64>,
 }
 
-/// A token for the user's certificate.
+/// A successful sign-in: a token that can be redeemed for the user's certificate.
 #[derive(Serialize, Deserialize)]
 pub struct Approval {
     /// A login token.
     pub token: String,
-    /// Where to redeem it.
+    /// The addresses of the coordinators that redeem the token.
     pub coordinators: Vec<String>,
-    /// The parts of the sign-in that had no effect.
+    /// Warnings about parts of the sign-in that the cluster did not apply.
     #[serde(default)]
     pub warnings: Vec<String>,
 }
 
+/// The portal's response when the CLI polls for the result of a login.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
 pub(crate) enum Poll {
@@ -50,20 +54,20 @@ pub(crate) enum Poll {
 ///
 /// # Errors
 /// If the portal has no single sign-on, or the login is denied or expires.
-pub async fn authorize(portal: &PublicUrl, show: impl FnOnce(&Prompt)) -> Result<Approval, Error> {
-    let http = outbound::client().map_err(|why| Error::new(ErrorKind::Local, why, ""))?;
+pub async fn authorize(
+    portal: &PublicUrl,
+    show_prompt: impl FnOnce(&Prompt),
+) -> Result<Approval, Error> {
+    let http = outbound::client().map_err(|reason| Error::new(ErrorKind::Local, reason, ""))?;
     let prompt: Prompt = call(portal, http.post(format!("{portal}auth/device"))).await?;
-    show(&prompt);
-    let began = Instant::now();
+    show_prompt(&prompt);
+    let started_at = Instant::now();
     let mut interval_s = prompt.interval.unwrap_or(INTERVAL_S).clamp(1, 60);
-    while began.elapsed().as_secs() < prompt.expires_in {
+    while started_at.elapsed().as_secs() < prompt.expires_in {
         tokio::time::sleep(Duration::from_secs(interval_s)).await;
-        match call(
-            portal,
-            http.post(format!("{portal}auth/device/token")).body(prompt.device_code.clone()),
-        )
-        .await?
-        {
+        let poll_request =
+            http.post(format!("{portal}auth/device/token")).body(prompt.device_code.clone());
+        match call(portal, poll_request).await? {
             Poll::Pending => {}
             Poll::SlowDown => interval_s += INTERVAL_S,
             Poll::Approved(approval) => return Ok(approval),
@@ -78,18 +82,20 @@ async fn call<T: DeserializeOwned>(
 ) -> Result<T, Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Answer<T> {
-        Done(T),
+    enum PortalResponse<T> {
+        Success(T),
         Refused(WebError),
     }
     match outbound::json(request).await {
-        Ok(Answer::Done(answer)) => Ok(answer),
-        Ok(Answer::Refused(error)) => Err(Error::new(ErrorKind::Denied, error.message, error.fix)),
-        Err(why) => {
+        Ok(PortalResponse::Success(response)) => Ok(response),
+        Ok(PortalResponse::Refused(error)) => {
+            Err(Error::new(ErrorKind::Denied, error.message, error.fix))
+        }
+        Err(reason) => {
             let fix = "check the portal's address; for a private CA, set SSL_CERT_FILE";
             Err(Error::new(
                 ErrorKind::Unreachable,
-                format!("cannot log in at {portal}: {why}"),
+                format!("cannot log in at {portal}: {reason}"),
                 fix,
             ))
         }

@@ -61,7 +61,7 @@ impl WebError {
         WebError::new(StatusCode::UNAUTHORIZED, message, fix)
     }
 
-    /// The message and the fix.
+    /// The message and the fix, on one line.
     pub(crate) fn line(&self) -> String {
         if self.fix.is_empty() {
             self.message.clone()
@@ -104,7 +104,7 @@ impl From<Error> for WebError {
 impl From<ClientError> for WebError {
     fn from(error: ClientError) -> WebError {
         let is_invalid =
-            matches!(&error, ClientError::Refused(it) if it.status == INVALID_ARGUMENT);
+            matches!(&error, ClientError::Refused(refusal) if refusal.status == INVALID_ARGUMENT);
         let error = WebError::from(Error::from(error));
         WebError {
             status: if is_invalid { StatusCode::BAD_REQUEST } else { error.status },
@@ -113,7 +113,8 @@ impl From<ClientError> for WebError {
     }
 }
 
-/// The router turns it into a page or into JSON.
+/// The response has no body yet. It carries the error as an extension, which the middleware in
+/// `routes` renders as a page or as JSON.
 impl IntoResponse for WebError {
     fn into_response(self) -> Response {
         (self.status, Extension(self)).into_response()

@@ -21,11 +21,13 @@ use yard_proto::v1;
 use yard_runtime::download::join;
 
 const PAGE_SIZE: u32 = 500;
-/// Pages of a directory that are searched for a symlink. Beyond them, its download is `Forbidden`.
+/// The most pages of a directory listing that are searched for a symlink. If the symlink is on a
+/// later page, a download through it fails with `Forbidden` instead of a more helpful error.
 const SEARCHED_PAGES_MAX: usize = 100;
 const BLOCK_BYTES: u64 = 512;
 
-/// An error aborts the response, so that an incomplete download never looks complete.
+/// Sends the body of a download. Sending an error aborts the response, so that an incomplete
+/// download never looks complete.
 pub(crate) type Sink = mpsc::Sender<io::Result<Bytes>>;
 
 #[derive(Clone, Default, Deserialize, JsonSchema)]
@@ -44,14 +46,15 @@ pub(crate) struct FileQuery {
 }
 
 impl FileQuery {
+    /// The location of the requested path. If the query names no node, finds the node that has it.
     async fn place(&self, viewer: &Viewer, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
         crate::queries::require_task(viewer, job_id, task).await?;
         if node.is_empty() || path.is_empty() {
             let request = v1::ListOutputsRequest { job_id, task, attempt, warnings_only: false };
-            let name = path.split('/').next().unwrap_or_default();
-            node = only_node(&viewer.client.outputs(request).await?, name, &node)?;
+            let output_name = path.split('/').next().unwrap_or_default();
+            node = only_node(&viewer.client.outputs(request).await?, output_name, &node)?;
         }
         Ok(v1::FilePlace {
             job_id,
@@ -65,32 +68,41 @@ impl FileQuery {
     }
 }
 
-/// The node that has all of the requested files. An empty `output` or `node` stands for any.
-fn only_node(all: &v1::ListOutputsResponse, output: &str, node: &str) -> Result<String> {
+/// The name of the one node that has the requested files. Fails if several nodes have some, or if
+/// all outputs are requested and they are missing or may be incomplete.
+///
+/// An empty `output_name` or `node` matches any. The result is empty if no node has the named
+/// output.
+fn only_node(response: &v1::ListOutputsResponse, output_name: &str, node: &str) -> Result<String> {
     let rows = || {
-        all.outputs.iter().chain(&all.undeclared).filter(|it| node.is_empty() || it.node == node)
+        let all_rows = response.outputs.iter().chain(&response.undeclared);
+        all_rows.filter(|row| node.is_empty() || row.node == node)
     };
-    let may_have = |it: &&v1::JobOutput| {
-        it.name.is_empty() || it.files > 0 && (output.is_empty() || it.name == output)
+    // A row without a name stands for a node whose outputs are unknown.
+    let may_have_files = |row: &&v1::JobOutput| {
+        row.name.is_empty() || row.files > 0 && (output_name.is_empty() || row.name == output_name)
     };
-    let nodes: BTreeSet<&str> = rows().filter(may_have).map(|it| &*it.node).collect();
-    let names = Vec::from_iter(nodes.clone()).join(", ");
-    match rows().find(|it| !it.problem.is_empty()) {
-        _ if nodes.len() > 1 => Err(WebError::invalid(
-            format!("several nodes have files of this output: {names}"),
+    let nodes: BTreeSet<&str> = rows().filter(may_have_files).map(|row| &*row.node).collect();
+    if nodes.len() > 1 {
+        let node_names = Vec::from_iter(nodes).join(", ");
+        return Err(WebError::invalid(
+            format!("several nodes have files of this output: {node_names}"),
             "request each with node=NAME",
-        )),
-        _ if !output.is_empty() => Ok(names),
-        Some(row) => Err(WebError::new(
-            StatusCode::CONFLICT,
-            format!("the outputs of node {} may be incomplete: {}", row.node, row.problem),
-            "request each output with path=NAME",
-        )),
-        None if nodes.is_empty() => {
-            Err(WebError::new(StatusCode::NOT_FOUND, "there are no output files", ""))
-        }
-        None => Ok(names),
+        ));
     }
+    if output_name.is_empty() {
+        if let Some(row) = rows().find(|row| !row.problem.is_empty()) {
+            return Err(WebError::new(
+                StatusCode::CONFLICT,
+                format!("the outputs of node {} may be incomplete: {}", row.node, row.problem),
+                "request each output with path=NAME",
+            ));
+        }
+        if nodes.is_empty() {
+            return Err(WebError::new(StatusCode::NOT_FOUND, "there are no output files", ""));
+        }
+    }
+    Ok(nodes.first().copied().unwrap_or_default().to_string())
 }
 
 pub(crate) async fn list(
@@ -98,10 +110,8 @@ pub(crate) async fn list(
     job_id: u64,
     query: &FileQuery,
 ) -> Result<v1::ListFilesResponse> {
-    Ok(viewer
-        .client
-        .list_files(listing(query.place(viewer, job_id).await?, query.after.clone()))
-        .await?)
+    let place = query.place(viewer, job_id).await?;
+    Ok(viewer.client.list_files(listing(place, query.after.clone())).await?)
 }
 
 fn listing(place: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
@@ -111,32 +121,34 @@ fn listing(place: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
     }
 }
 
-/// A file, or a directory as a tar archive.
+/// Downloads a file, or a directory as a tar archive.
 pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Response> {
     let place = query.place(&viewer, job_id).await?;
     let client = viewer.client.clone();
-    let name = place.path.rsplit('/').find(|it| !it.is_empty()).unwrap_or("outputs").to_string();
-    let error = match client.list_files(listing(place.clone(), String::new())).await {
+    let name =
+        place.path.rsplit('/').find(|segment| !segment.is_empty()).unwrap_or("outputs").to_string();
+    let list_error = match client.list_files(listing(place.clone(), String::new())).await {
         Ok(_) => {
-            return Ok(attachment(&format!("{name}.tar"), |sink| {
-                archive(client, place, name, sink)
+            return Ok(attachment(&format!("{name}.tar"), |sender| {
+                archive(client, place, name, sender)
             }));
         }
         Err(error) => yard_sdk::Error::from(error),
     };
-    if error.kind == yard_sdk::ErrorKind::Denied && crosses_symlink(&client, &place).await {
-        return Err(WebError::invalid(error.message, "request its target, or its directory"));
+    if list_error.kind == yard_sdk::ErrorKind::Denied && crosses_symlink(&client, &place).await {
+        return Err(WebError::invalid(list_error.message, "request its target, or its directory"));
     }
-    if error.kind != yard_sdk::ErrorKind::NotFound {
-        return Err(error.into());
+    if list_error.kind != yard_sdk::ErrorKind::NotFound {
+        return Err(list_error.into());
     }
+    // Listing a regular file fails with `NotFound`, so try to read the path as a file.
     let mut file =
         client.read_file(v1::ReadFileRequest { place: Some(place), ..Default::default() });
     let v1::ReadFileResponse { data, size_bytes, .. } = file.next().await?.unwrap_or_default();
-    let response = attachment(&name, move |sink| async move {
+    let response = attachment(&name, move |sender| async move {
         let offset = data.len() as u64;
-        send(&sink, data).await?;
-        copy(file, offset, size_bytes, &sink).await
+        send(&sender, data).await?;
+        copy(file, offset, size_bytes, &sender).await
     });
     Ok(([(CONTENT_LENGTH, size_bytes)], response).into_response())
 }
@@ -155,7 +167,8 @@ async fn crosses_symlink(client: &Client, place: &v1::FilePlace) -> bool {
     false
 }
 
-/// None if the directory cannot be listed, or its first pages lack the name.
+/// The directory's entry with this name. `None` if the directory cannot be listed, or if the name
+/// is not in its first [`SEARCHED_PAGES_MAX`] pages.
 async fn find_entry(
     client: &Client,
     directory: v1::FilePlace,
@@ -163,27 +176,29 @@ async fn find_entry(
 ) -> Option<v1::FileEntry> {
     let mut after_key = String::new();
     for _ in 0..SEARCHED_PAGES_MAX {
-        let answer = client.list_files(listing(directory.clone(), after_key)).await.ok()?;
-        if let Some(entry) = answer.entries.into_iter().find(|entry| entry.name == name) {
+        let response = client.list_files(listing(directory.clone(), after_key)).await.ok()?;
+        if let Some(entry) = response.entries.into_iter().find(|entry| entry.name == name) {
             return Some(entry);
         }
-        after_key = answer.page.map(|page| page.next_key).filter(|key| !key.is_empty())?;
+        after_key = response.page.map(|page| page.next_key).filter(|key| !key.is_empty())?;
     }
     None
 }
 
-/// A download of what `write` sends.
-pub(crate) fn attachment<F>(name: &str, write: impl FnOnce(Sink) -> F) -> Response
+/// A response that the browser saves as the file `name`. `write_body` produces the body in a
+/// background Tokio task, which stops when the client disconnects.
+pub(crate) fn attachment<F>(name: &str, write_body: impl FnOnce(Sink) -> F) -> Response
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let (sink, mut source) = mpsc::channel(2);
-    let writing = write(sink.clone());
+    let (sender, mut receiver) = mpsc::channel(2);
+    let body_writer = write_body(sender.clone());
     tokio::spawn(async move {
-        let result = tokio::select! { result = writing => result, () = sink.closed() => Ok(()) };
+        let result =
+            tokio::select! { result = body_writer => result, () = sender.closed() => Ok(()) };
         if let Err(error) = result {
             tracing::warn!(%error, "download aborted");
-            let _ = sink.send(Err(error)).await;
+            let _ = sender.send(Err(error)).await;
         }
     });
     let disposition = format!("attachment; filename*=UTF-8''{}", segment(name));
@@ -192,67 +207,74 @@ where
         (CONTENT_DISPOSITION, &disposition),
         (CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox"),
     ];
-    (headers, Body::from_stream(stream::poll_fn(move |context| source.poll_recv(context))))
+    (headers, Body::from_stream(stream::poll_fn(move |context| receiver.poll_recv(context))))
         .into_response()
 }
 
-pub(crate) async fn send(sink: &Sink, bytes: impl Into<Bytes>) -> io::Result<()> {
-    sink.send(Ok(bytes.into())).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+pub(crate) async fn send(sender: &Sink, bytes: impl Into<Bytes>) -> io::Result<()> {
+    sender.send(Ok(bytes.into())).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
-/// Sends a file up to `len`, even if it has grown since.
-async fn copy(mut file: FileBytes, mut offset: u64, len: u64, sink: &Sink) -> io::Result<()> {
-    while offset < len {
-        let piece =
-            file.next().await.map_err(io::Error::other)?.filter(|piece| piece.offset == offset);
+/// Sends a file from `offset` up to `size_bytes`, even if the file has grown beyond that size.
+async fn copy(
+    mut file: FileBytes,
+    mut offset: u64,
+    size_bytes: u64,
+    sender: &Sink,
+) -> io::Result<()> {
+    while offset < size_bytes {
+        let chunk =
+            file.next().await.map_err(io::Error::other)?.filter(|chunk| chunk.offset == offset);
         let mut data =
-            piece.ok_or_else(|| io::Error::other("a file changed during the download"))?.data;
-        data.truncate((len - offset) as usize);
+            chunk.ok_or_else(|| io::Error::other("a file changed during the download"))?.data;
+        data.truncate((size_bytes - offset) as usize);
         offset += data.len() as u64;
-        send(sink, data).await?;
+        send(sender, data).await?;
     }
     Ok(())
 }
 
-async fn archive(client: Client, root: v1::FilePlace, name: String, sink: Sink) -> io::Result<()> {
-    let place = |path: &str| v1::FilePlace { path: join(&root.path, path), ..root.clone() };
-    let mut pending = vec![(String::new(), String::new())];
-    while let Some((directory, after)) = pending.pop() {
-        let page =
-            client.list_files(listing(place(&directory), after)).await.map_err(io::Error::other)?;
-        pending.extend(
-            page.page
-                .filter(|it| !it.next_key.is_empty())
-                .map(|it| (directory.clone(), it.next_key)),
-        );
-        for entry in page.entries {
+/// Sends the directory `root` as a tar archive, with all entries below `root_name`.
+async fn archive(
+    client: Client,
+    root: v1::FilePlace,
+    root_name: String,
+    sender: Sink,
+) -> io::Result<()> {
+    let place_of = |path: &str| v1::FilePlace { path: join(&root.path, path), ..root.clone() };
+    // Each is a directory relative to `root`, and the key after which its listing continues.
+    let mut pending_listings = vec![(String::new(), String::new())];
+    while let Some((directory, after_key)) = pending_listings.pop() {
+        let request = listing(place_of(&directory), after_key);
+        let response = client.list_files(request).await.map_err(io::Error::other)?;
+        if let Some(page) = response.page.filter(|page| !page.next_key.is_empty()) {
+            pending_listings.push((directory.clone(), page.next_key));
+        }
+        for entry in response.entries {
             let path = join(&directory, &entry.name);
-            let len = entry.size_bytes;
-            send(&sink, header(&join(&name, &path), &entry)?).await?;
+            let size_bytes = entry.size_bytes;
+            send(&sender, header(&join(&root_name, &path), &entry)?).await?;
             match entry.kind() {
-                v1::FileKind::Directory if !entry.not_utf8 => pending.push((path, String::new())),
+                v1::FileKind::Directory if !entry.not_utf8 => {
+                    pending_listings.push((path, String::new()))
+                }
                 v1::FileKind::File if !entry.not_utf8 => {
-                    copy(
-                        client.read_file(v1::ReadFileRequest {
-                            place: Some(place(&path)),
-                            ..Default::default()
-                        }),
-                        0,
-                        len,
-                        &sink,
-                    )
-                    .await?;
-                    send(&sink, vec![0; (len.next_multiple_of(BLOCK_BYTES) - len) as usize])
-                        .await?;
+                    let request =
+                        v1::ReadFileRequest { place: Some(place_of(&path)), ..Default::default() };
+                    copy(client.read_file(request), 0, size_bytes, &sender).await?;
+                    let padding_bytes = size_bytes.next_multiple_of(BLOCK_BYTES) - size_bytes;
+                    send(&sender, vec![0; padding_bytes as usize]).await?;
                 }
                 _ => {}
             }
         }
     }
-    send(&sink, vec![0; 2 * BLOCK_BYTES as usize]).await
+    // Two zero blocks end a tar archive.
+    send(&sender, vec![0; 2 * BLOCK_BYTES as usize]).await
 }
 
-/// The header of an archive entry, or a note in place of an entry that cannot be read.
+/// The tar header of an entry. An entry that cannot be downloaded is replaced by a short text file,
+/// whose content is included.
 fn header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
@@ -265,16 +287,17 @@ fn header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
     } else {
         0o644
     });
-    match (entry.kind(), entry.not_utf8) {
-        (v1::FileKind::File, false) => {
+    let has_utf8_name = !entry.not_utf8;
+    match entry.kind() {
+        v1::FileKind::File if has_utf8_name => {
             header.set_size(entry.size_bytes);
             archive.append_data(&mut header, path, io::empty())?;
         }
-        (v1::FileKind::Directory, false) => {
+        v1::FileKind::Directory if has_utf8_name => {
             header.set_entry_type(tar::EntryType::Directory);
             archive.append_data(&mut header, path, io::empty())?;
         }
-        (v1::FileKind::Link, false) if !entry.link_target.is_empty() => {
+        v1::FileKind::Link if has_utf8_name && !entry.link_target.is_empty() => {
             header.set_entry_type(tar::EntryType::Symlink);
             archive.append_link(&mut header, path, &entry.link_target)?;
         }
@@ -284,6 +307,7 @@ fn header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
             archive.append_data(&mut header, format!("{path}.MISSING.txt"), note.as_bytes())?;
         }
     }
+    // Take the bytes before the builder is dropped, which would append the end of the archive.
     Ok(std::mem::take(archive.get_mut()))
 }
 
@@ -293,13 +317,16 @@ mod tests {
 
     #[test]
     fn the_copies_of_a_lost_node_are_not_presented_as_all_of_its_outputs() {
-        let copy =
+        let copied_output =
             v1::JobOutput { name: "m".into(), node: "n".into(), files: 1, ..Default::default() };
-        let unknown =
+        let unknown_outputs =
             v1::JobOutput { node: "n".into(), problem: "lost".into(), ..Default::default() };
-        let all = v1::ListOutputsResponse { outputs: vec![copy, unknown], ..Default::default() };
-        assert_eq!(only_node(&all, "m", "").unwrap(), "n");
-        assert_eq!(only_node(&all, "", "n").unwrap_err().status, StatusCode::CONFLICT);
-        assert_eq!(only_node(&all, "", "other").unwrap_err().status, StatusCode::NOT_FOUND);
+        let response = v1::ListOutputsResponse {
+            outputs: vec![copied_output, unknown_outputs],
+            ..Default::default()
+        };
+        assert_eq!(only_node(&response, "m", "").unwrap(), "n");
+        assert_eq!(only_node(&response, "", "n").unwrap_err().status, StatusCode::CONFLICT);
+        assert_eq!(only_node(&response, "", "other").unwrap_err().status, StatusCode::NOT_FOUND);
     }
 }

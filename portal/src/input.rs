@@ -1,4 +1,4 @@
-//! Query strings, forms and JSON bodies, with errors that name the field.
+//! Parses query strings, forms and JSON bodies, with errors that name the field. Also builds URLs.
 
 use crate::error::{Result, WebError};
 use axum::extract::FromRequestParts;
@@ -19,32 +19,33 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
 
 /// Parses a form. A field that was left empty counts as absent.
 pub(crate) fn form<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    let filled = form_urlencoded::parse(bytes).filter(|(_, value)| !value.trim().is_empty());
-    let text = form_urlencoded::Serializer::new(String::new()).extend_pairs(filled).finish();
+    let filled_fields = form_urlencoded::parse(bytes).filter(|(_, value)| !value.trim().is_empty());
+    let text = form_urlencoded::Serializer::new(String::new()).extend_pairs(filled_fields).finish();
     parse(serde_urlencoded::Deserializer::new(form_urlencoded::parse(text.as_bytes())))
 }
 
 /// Parses a JSON object. An empty body counts as `{}`.
 pub(crate) fn json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let object = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { bytes });
-    let invalid =
+    let invalid_body =
         |error| WebError::invalid(format!("invalid request body: {error}"), "send a JSON object");
-    parse(serde_json::Value::Object(object.map_err(invalid)?))
+    parse(serde_json::Value::Object(object.map_err(invalid_body)?))
 }
 
-fn parse<'a, T: DeserializeOwned>(from: impl Deserializer<'a>) -> Result<T> {
-    serde_path_to_error::deserialize(from)
+fn parse<'a, T: DeserializeOwned>(deserializer: impl Deserializer<'a>) -> Result<T> {
+    serde_path_to_error::deserialize(deserializer)
         .map_err(|error| WebError::invalid(format!("invalid request: {error}"), ""))
 }
 
-/// An address with some of its query parameters replaced. An empty value removes a parameter.
-pub(crate) fn with_query(address: &str, changes: &[(&str, &str)]) -> String {
-    let (path, query) = address.split_once('?').unwrap_or((address, ""));
-    let kept = form_urlencoded::parse(query.as_bytes())
-        .filter(|(key, _)| changes.iter().all(|it| it.0 != key));
-    let all = kept.chain(changes.iter().map(|&(key, value)| (key.into(), value.into())));
+/// A URL with some of its query parameters replaced. An empty value removes a parameter.
+pub(crate) fn with_query(url: &str, changes: &[(&str, &str)]) -> String {
+    let (path, query) = url.split_once('?').unwrap_or((url, ""));
+    let unchanged_pairs = form_urlencoded::parse(query.as_bytes())
+        .filter(|(key, _)| changes.iter().all(|(changed_key, _)| *changed_key != *key));
+    let pairs =
+        unchanged_pairs.chain(changes.iter().map(|&(key, value)| (key.into(), value.into())));
     let query = form_urlencoded::Serializer::new(String::new())
-        .extend_pairs(all.filter(|it| !it.1.is_empty()))
+        .extend_pairs(pairs.filter(|(_, value)| !value.is_empty()))
         .finish();
     if query.is_empty() { path.into() } else { format!("{path}?{query}") }
 }

@@ -1,17 +1,20 @@
 //! The web portal and the REST API: `yard ui` for one user, and `yard portal` for a team.
 //!
-//! Every request reaches the coordinators with its own user's certificate. Roles only decide here
-//! which buttons are shown (docs/adr/0076).
+//! Every request calls the coordinators with the certificate of its own user, so the coordinators
+//! authorize it. The portal uses roles only to choose which buttons to show (docs/adr/0076).
 //!
-//! - `local`, `service`, `config`: the two ways to run; `server`, `tls`: connections
-//! - `routes`: the addresses, and the checks of every request; `site`: hosts, origins and cookies
-//! - `app`, `sessions`: the user of a request; `sign_in`, `oidc`, `device`: how they sign in
-//! - `pages`, `html`, `assets`: the browser's side; `api`: the REST API and its description
-//! - `queries`, `actions`, `submit`, `logs`, `files`: what both of them read and change
+//! - `local`: `yard ui`; `service`, `config`: `yard portal`
+//! - `server`, `tls`: incoming connections; `outbound`: outgoing HTTP requests
+//! - `routes`: the router, and the checks of every request; `site`: hosts, origins and cookies
+//! - `input`, `error`: request parameters, and errors with their HTTP status
+//! - `app`, `sessions`: the user of a request; `sign_in`, `oidc`, `device`: signing in
+//! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
+//! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
+//! - `reasons`: cached explanations of queued jobs
 //! - `notify`: webhooks
 
 #![forbid(unsafe_code)]
-// Only Linux has the shared service.
+// `yard portal` runs only on Linux, so the code that only it uses is dead on other systems.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 mod actions;

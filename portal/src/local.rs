@@ -1,10 +1,11 @@
 //! `yard ui`: the portal on loopback, with one user's own certificate.
 //!
-//! Browsers send a cookie to every port of its host, and a job may serve one of them through
-//! `yard forward`. So signed-in pages are below a random path, to which the cookie is limited.
+//! Browsers send a cookie to every port of its host, and a job may serve one of those ports through
+//! `yard forward`. So signed-in pages are below a secret random path, to which the cookie is
+//! limited.
 //!
-//! **Invariant.** Only a request that has the token, or that path already, learns the path. The
-//! public site serves all other requests, and accepts no cookie.
+//! **Invariant.** The secret path is revealed only to a request that has the token or already uses
+//! the path. The public site serves all other requests, and accepts no cookie.
 
 use crate::app::{App, Mode};
 use crate::server::Limits;
@@ -20,12 +21,13 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use yard_sdk::{Cluster, Error};
 
-/// Begins the secret path segment. No page's address begins with it.
+/// The prefix of the secret path segment. No route begins with it.
 const HOME_PREFIX: &str = "ui-";
-/// Used if it is free, so that SSH tunnels keep working.
+/// The port that is tried first. It is fixed, so that SSH tunnels keep working after a restart.
 const PORT: u16 = 7180;
 
-/// Starts to listen. Returns the address with its token, and the future that serves it.
+/// Binds the port. Returns the sign-in URL, which includes the token, and the future that serves
+/// requests.
 ///
 /// # Errors
 /// If the port is in use.
@@ -38,59 +40,69 @@ pub async fn listen(
         Err(_) if port.is_none() && url.is_none() => {
             TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await
         }
-        bound => bound,
+        bind_result => bind_result,
     };
-    let failed = |error| {
+    let listen_error = |error| {
         Error::invalid(
             format!("cannot listen on port {}: {error}", port.unwrap_or(PORT)),
             "choose another --port",
         )
     };
-    let listener = listener.map_err(failed)?;
-    let own = format!("http://{}", listener.local_addr().map_err(failed)?);
-    let url = url.unwrap_or_else(|| own.parse().expect("a loopback address is a valid URL"));
+    let listener = listener.map_err(listen_error)?;
+    let loopback_url = format!("http://{}", listener.local_addr().map_err(listen_error)?);
+    let url =
+        url.unwrap_or_else(|| loopback_url.parse().expect("a loopback address is a valid URL"));
     let token = new_secret();
-    let address = format!("{url}?token={token}");
-    let session = Session::new(cluster.client.clone(), 0, u64::MAX);
+    let sign_in_url = format!("{url}?token={token}");
+    // All browsers share this one session, which never expires and needs no real user id.
+    let user_id = 0;
+    let expires_wall_ms = u64::MAX;
+    let session = Session::new(cluster.client.clone(), user_id, expires_wall_ms);
     let router = router(Site { url, hosts: Vec::new() }, &token, &session);
-    Ok((address, server::serve(listener, None, Limits::behind_local_proxy(), router)))
+    Ok((sign_in_url, server::serve(listener, None, Limits::behind_local_proxy(), router)))
 }
 
-fn router(public: Site, token: &str, session: &Arc<Session>) -> Router {
-    let segment = format!("{HOME_PREFIX}{:032x}", rand::random::<u128>());
-    let home = public.below(&segment);
-    let mode =
-        || Mode::Local { token: token.into(), session: Arc::clone(session), home: home.clone() };
-    let entrance = App::new(public.clone(), mode());
-    let signed_in = Arc::new(App {
-        site: home.clone(),
+/// Serves the public site and the signed-in site, each with its own `App`.
+fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
+    let secret_segment = format!("{HOME_PREFIX}{:032x}", rand::random::<u128>());
+    let signed_in_site = public_site.below(&secret_segment);
+    let mode = || Mode::Local {
+        token: token.into(),
+        session: Arc::clone(session),
+        home: signed_in_site.clone(),
+    };
+    let public_app = App::new(public_site.clone(), mode());
+    let signed_in_app = Arc::new(App {
+        site: signed_in_site.clone(),
         mode: mode(),
-        sessions: Arc::clone(&entrance.sessions),
-        explain_turn: Arc::clone(&entrance.explain_turn),
+        sessions: Arc::clone(&public_app.sessions),
+        explain_turn: Arc::clone(&public_app.explain_turn),
     });
-    let choose = move |mut request: Request| {
+    let rewrite_uri = move |mut request: Request| {
         let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
-        let target = internal_target(public.relative(target), &segment);
+        let target = internal_target(public_site.relative(target), &secret_segment);
         let mut parts = request.uri().clone().into_parts();
         parts.path_and_query = target.parse().ok();
         *request.uri_mut() = parts.try_into().unwrap_or_default();
         std::future::ready(request)
     };
     let sites = Router::new()
-        .nest_service("/public", routes::router(entrance))
-        .nest_service("/home", routes::router(signed_in));
-    // The outer router lets `choose` rewrite the address before a site is chosen.
-    Router::new().fallback_service(sites).layer(map_request(choose))
+        .nest_service("/public", routes::router(public_app))
+        .nest_service("/home", routes::router(signed_in_app));
+    // The outer router makes `rewrite_uri` run before the request is routed to a site.
+    Router::new().fallback_service(sites).layer(map_request(rewrite_uri))
 }
 
-/// Puts an address below `/home` if it begins with the secret segment, and otherwise below
-/// `/public`. The segment of an earlier run is removed too, so an old tab asks for the new token.
-fn internal_target(address: &str, segment: &str) -> String {
-    let (first, rest) = address.split_at(address.find(['/', '?']).unwrap_or(address.len()));
-    if !first.starts_with(HOME_PREFIX) {
-        return format!("/public/{address}");
+/// Rewrites a relative URL to one below `/home`, the signed-in site, if it begins with the secret
+/// segment, and otherwise to one below `/public`. The segment of an earlier `yard ui` process is
+/// removed too, so that an old browser tab shows the sign-in page.
+fn internal_target(relative_url: &str, secret_segment: &str) -> String {
+    let (first_segment, rest) =
+        relative_url.split_at(relative_url.find(['/', '?']).unwrap_or(relative_url.len()));
+    if !first_segment.starts_with(HOME_PREFIX) {
+        return format!("/public/{relative_url}");
     }
-    // Hashes are compared, so that the time reveals nothing.
-    let site = if sha256(first) == sha256(segment) { "home" } else { "public" };
+    // Compare hashes, so that the comparison's timing does not reveal the secret.
+    let site = if sha256(first_segment) == sha256(secret_segment) { "home" } else { "public" };
     format!("/{site}/{}", rest.trim_start_matches('/'))
 }

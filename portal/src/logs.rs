@@ -1,4 +1,6 @@
-//! Reads a window of a log of any size in constant memory: its end, a part, or a search's matches.
+//! Reads one window of a log in constant memory, whatever the log's size. A window is the log's
+//! tail, the lines before or after a position, or the lines that match a search. Also downloads
+//! logs.
 
 use crate::app::Viewer;
 use crate::error::{Result, WebError};
@@ -20,23 +22,31 @@ pub(crate) const LINES_MAX: usize = 500;
 const LINE_BYTES_MAX: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 256 << 10;
 const SEARCH_BYTES_MAX: usize = 256;
-/// How far one step back in a log reads.
+/// How many bytes are read to fill a window that ends at [`LogQuery::end_offset`].
 const BACK_BYTES: u64 = 128 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first byte of an ANSI escape sequence.
+const ESCAPE: u8 = 0x1b;
 
-/// Which part of a log to show. Without `q`, `from` and `before`, that is its end.
+/// Which part of a log to show. Without a search, start positions or an end offset: its tail.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct LogQuery {
     pub(crate) task: Option<u32>,
+    /// 0: the latest.
     pub(crate) attempt: u32,
-    /// A number, or `all`.
+    /// A rank, or `all`. Empty: all ranks for a search, and otherwise rank 0.
     pub(crate) rank: String,
+    /// `stdout`, `stderr` or `prepare`. Empty: stdout and stderr.
     pub(crate) stream: String,
+    #[serde(rename = "q")]
     pub(crate) q: String,
-    /// Positions as `RANK.STREAM.OFFSET`, separated by dashes.
+    /// Where the window starts in each stream: `RANK.STREAM.OFFSET`, separated by dashes. `0` is
+    /// the start of the log.
+    #[serde(rename = "from")]
     pub(crate) from: Option<String>,
-    /// An offset in the selected rank and stream.
+    /// The byte offset at which the window ends, in the selected rank and stream.
+    #[serde(rename = "before")]
     pub(crate) before: Option<u64>,
 }
 
@@ -50,20 +60,22 @@ impl LogQuery {
     }
 
     fn request(&self, job_id: u64) -> Result<v1::LogsRequest> {
-        let invalid =
+        let invalid_field =
             |field, value: &str, fix| WebError::invalid(format!("invalid {field} {value:?}"), fix);
         let ranks = match self.rank.trim() {
             _ if self.is_all_ranks() => Vec::new(),
             "" => vec![0],
-            rank => vec![rank.parse().map_err(|_| invalid("rank", rank, "use a number, or all"))?],
+            rank => vec![
+                rank.parse().map_err(|_| invalid_field("rank", rank, "use a number, or all"))?,
+            ],
         };
         let stream = match self.stream.as_str() {
             "" | "prepare" => LogStream::Unspecified,
             "stdout" => LogStream::Stdout,
             "stderr" => LogStream::Stderr,
-            other => return Err(invalid("stream", other, "use stdout, stderr or prepare")),
+            other => return Err(invalid_field("stream", other, "use stdout, stderr or prepare")),
         };
-        let position = |text: &str| {
+        let parse_position = |text: &str| {
             let mut parts = text.split('.');
             Some(v1::LogPosition {
                 rank: parts.next()?.parse().ok()?,
@@ -71,8 +83,9 @@ impl LogQuery {
                 offset: parts.next()?.parse().ok()?,
             })
         };
-        let from = self.from.as_deref().filter(|it| *it != "0").unwrap_or_default();
-        let positions = from.split_terminator('-').map(position).collect::<Option<_>>();
+        let positions_text = self.from.as_deref().filter(|text| *text != "0").unwrap_or_default();
+        let positions =
+            positions_text.split_terminator('-').map(parse_position).collect::<Option<_>>();
         Ok(v1::LogsRequest {
             job_id,
             task: self.task,
@@ -80,7 +93,8 @@ impl LogQuery {
             ranks,
             stream: stream.into(),
             prepare: self.stream == "prepare",
-            positions: positions.ok_or_else(|| invalid("from", from, "use 0 for the start"))?,
+            positions: positions
+                .ok_or_else(|| invalid_field("from", positions_text, "use 0 for the start"))?,
             offset: self.before.unwrap_or(0).saturating_sub(BACK_BYTES),
             tail_lines: if self.is_tail() { LINES_MAX as u32 } else { 0 },
             ..Default::default()
@@ -88,6 +102,7 @@ impl LogQuery {
     }
 }
 
+/// One stream of one rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Source {
     pub(crate) rank: u32,
@@ -95,7 +110,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// A value of [`LogQuery::from`].
+    /// Formats a position in this stream for [`LogQuery::start_positions`].
     pub(crate) fn at(self, offset: u64) -> String {
         format!("{}.{}.{offset}", self.rank, self.stream as i32)
     }
@@ -105,112 +120,130 @@ pub(crate) struct Line {
     pub(crate) source: Source,
     pub(crate) offset: u64,
     pub(crate) text: String,
-    /// Whether the text explains missing bytes.
+    /// Whether this is a notice about missing bytes, instead of a line of the log.
     pub(crate) is_gap: bool,
 }
 
-/// The bytes of a stream that are not a complete line yet.
+/// The received bytes of a stream that no line has consumed yet.
 #[derive(Default)]
 struct Rest {
+    /// The offset in the stream of the first of `bytes`.
     offset: u64,
     bytes: Vec<u8>,
 }
 
+/// The lines of a log that one page shows.
 #[derive(Default)]
 pub(crate) struct Window {
+    /// The attempt's number and its count of ranks.
     pub(crate) head: v1::LogHead,
     pub(crate) lines: VecDeque<Line>,
     pub(crate) search: Option<AhoCorasick>,
-    /// Whether the log has more after this window.
+    /// Whether the log continues after this window. Once it is set, no more lines are added.
     pub(crate) has_more: bool,
-    /// Whether a full window drops its first lines, instead of ending.
+    /// Whether a full window drops its oldest lines to accept new ones. Otherwise it ends.
     keeps_last: bool,
+    /// Lines that start at or after this offset are outside the window.
     end: u64,
+    /// The total size of the text in `lines`.
     bytes: usize,
     rests: BTreeMap<Source, Rest>,
 }
 
 impl Window {
     fn new(query: &LogQuery) -> Result<Window> {
-        let search = || {
-            let built = (query.q.len() <= SEARCH_BYTES_MAX)
-                .then(|| AhoCorasick::builder().ascii_case_insensitive(true).build([&query.q]));
-            built.and_then(std::result::Result::ok).ok_or_else(|| {
-                WebError::invalid("the search text is too long", "use at most 256 bytes")
-            })
+        let build_matcher = || {
+            let too_long =
+                || WebError::invalid("the search text is too long", "use at most 256 bytes");
+            if query.q.len() > SEARCH_BYTES_MAX {
+                return Err(too_long());
+            }
+            AhoCorasick::builder()
+                .ascii_case_insensitive(true)
+                .build([&query.q])
+                .map_err(|_| too_long())
         };
         Ok(Window {
-            search: (!query.q.is_empty()).then(search).transpose()?,
+            search: (!query.q.is_empty()).then(build_matcher).transpose()?,
             keeps_last: query.is_tail() || query.before.is_some(),
             end: query.before.unwrap_or(u64::MAX),
             ..Default::default()
         })
     }
 
-    /// Where the next window starts.
+    /// Where the next window starts, as a value of [`LogQuery::start_positions`].
     pub(crate) fn next(&self) -> String {
-        self.rests.iter().map(|(source, rest)| source.at(rest.offset)).collect::<Vec<_>>().join("-")
+        let positions = self.rests.iter().map(|(source, buffer)| source.at(buffer.offset));
+        positions.collect::<Vec<_>>().join("-")
     }
 
-    /// The bytes before the next window.
+    /// The number of bytes before the next window, summed over all streams.
     pub(crate) fn position(&self) -> u64 {
-        self.rests.values().fold(0, |sum, rest| sum.saturating_add(rest.offset))
+        self.rests.values().fold(0, |sum, buffer| sum.saturating_add(buffer.offset))
     }
 
-    /// Adds the complete lines. `is_last`: no more of the last line follows.
-    fn feed(&mut self, source: Source, offset: u64, data: &[u8], is_last: bool) {
-        let mut rest = self
+    /// Buffers `data`, which starts at `offset` in its stream, and adds the complete lines to the
+    /// window. With `flush_partial_line`, a last line without a line break is added too.
+    fn feed(&mut self, source: Source, offset: u64, data: &[u8], flush_partial_line: bool) {
+        let mut buffer = self
             .rests
             .remove(&source)
-            .filter(|it| !it.bytes.is_empty())
+            .filter(|buffer| !buffer.bytes.is_empty())
             .unwrap_or(Rest { offset, bytes: Vec::new() });
-        rest.bytes.extend_from_slice(data);
-        // A color can change within a match, so such lines are searched one by one.
-        let mut used = 0;
-        let has_escapes = rest.bytes.contains(&0x1b);
+        buffer.bytes.extend_from_slice(data);
+        let mut consumed_len = 0;
+        // An escape sequence inside a match hides it from a search of the raw bytes. In that case
+        // no bytes are skipped, and each line is searched without its escape sequences.
+        let has_escapes = buffer.bytes.contains(&ESCAPE);
         while !self.has_more {
             if let Some(search) = self.search.as_ref().filter(|_| !has_escapes) {
-                // Skips to the line of the next match, or of a match that later bytes may complete.
-                let left = &rest.bytes[used..];
-                let at = search.find(left).map_or(left.len(), |found| found.start());
-                let floor = at.saturating_sub(LINE_BYTES_MAX / 2);
-                used += floor
-                    + left[floor..at]
-                        .iter()
-                        .rposition(|it| b"\n\r".contains(it))
-                        .map_or(0, |it| it + 1);
+                consumed_len += skippable_len(search, &buffer.bytes[consumed_len..]);
             }
-            let left = &rest.bytes[used..rest.bytes.len().min(used + LINE_BYTES_MAX)];
-            let ends = |it: &u8| *it == b'\n' || *it == b'\r' && self.search.is_some();
-            let len = match left.iter().position(ends) {
-                Some(at) => at + 1,
-                None if left.len() == LINE_BYTES_MAX || is_last && !left.is_empty() => left.len(),
+            let scan_end = buffer.bytes.len().min(consumed_len + LINE_BYTES_MAX);
+            let unread = &buffer.bytes[consumed_len..scan_end];
+            // A search treats each state of a progress bar as a line.
+            let ends_line = |byte: &u8| *byte == b'\n' || *byte == b'\r' && self.search.is_some();
+            let line_len = match unread.iter().position(ends_line) {
+                Some(index) => index + 1,
+                None if unread.len() == LINE_BYTES_MAX => unread.len(),
+                None if flush_partial_line && !unread.is_empty() => unread.len(),
                 None => break,
             };
-            if self
+            let line = &unread[..line_len];
+            let is_shown = self
                 .search
                 .as_ref()
-                .is_none_or(|it| it.is_match(&strip_bytes(&left[..len]).into_vec()))
-            {
-                // A progress bar overwrites itself after each carriage return.
-                let shown = left[..len].rsplit(|it| b"\n\r".contains(it)).find(|it| !it.is_empty());
-                let text = String::from_utf8_lossy(shown.unwrap_or_default()).into();
-                self.push(Line { source, offset: rest.offset + used as u64, text, is_gap: false });
+                .is_none_or(|search| search.is_match(&strip_bytes(line).into_vec()));
+            if is_shown {
+                // A progress bar overwrites itself after each carriage return, so show only its
+                // last state.
+                let last_state = line.rsplit(is_line_break).find(|part| !part.is_empty());
+                let text = String::from_utf8_lossy(last_state.unwrap_or_default()).into();
+                let offset = buffer.offset + consumed_len as u64;
+                self.push(Line { source, offset, text, is_gap: false });
             }
-            used += if self.has_more { 0 } else { len };
+            // A line that did not fit belongs to the next window.
+            if !self.has_more {
+                consumed_len += line_len;
+            }
         }
-        self.rests.insert(
-            source,
-            Rest { offset: rest.offset + used as u64, bytes: rest.bytes.split_off(used) },
-        );
+        let offset = buffer.offset + consumed_len as u64;
+        self.rests.insert(source, Rest { offset, bytes: buffer.bytes.split_off(consumed_len) });
     }
 
+    /// Adds a stream's last partial line, because the stream ends or has a gap at `offset`.
+    fn flush_stream(&mut self, source: Source, offset: u64) {
+        let flush_partial_line = true;
+        self.feed(source, offset, &[], flush_partial_line);
+    }
+
+    /// Adds a line, or sets `has_more` if the line belongs to a later window.
     fn push(&mut self, line: Line) {
         let is_full =
             |window: &Window| window.lines.len() >= LINES_MAX || window.bytes >= WINDOW_BYTES_MAX;
         self.has_more |= line.offset >= self.end || is_full(self) && !self.keeps_last;
         while !self.has_more && is_full(self) {
-            self.bytes -= self.lines.pop_front().map_or(0, |it| it.text.len());
+            self.bytes -= self.lines.pop_front().map_or(0, |dropped| dropped.text.len());
         }
         if !self.has_more {
             self.bytes += line.text.len();
@@ -219,18 +252,34 @@ impl Window {
     }
 }
 
+/// How many of `bytes` a search can skip: those before the line of the first match. Without a
+/// match, the last partial line is kept, because later bytes may complete a match in it.
+fn skippable_len(search: &AhoCorasick, bytes: &[u8]) -> usize {
+    let match_start = search.find(bytes).map_or(bytes.len(), |first_match| first_match.start());
+    // Keep at most half of the line limit before the match, so that a long line is not split there.
+    let earliest_start = match_start.saturating_sub(LINE_BYTES_MAX / 2);
+    let last_break = bytes[earliest_start..match_start].iter().rposition(is_line_break);
+    earliest_start + last_break.map_or(0, |index| index + 1)
+}
+
+fn is_line_break(byte: &u8) -> bool {
+    b"\n\r".contains(byte)
+}
+
 pub(crate) async fn read(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Result<Window> {
     let request = query.request(job_id)?;
     let mut window = Window::new(query)?;
+    // Record the start positions, so that a stream without new bytes keeps its position.
     for start in &request.positions {
-        window.feed(Source { rank: start.rank, stream: start.stream() }, start.offset, &[], false);
+        let source = Source { rank: start.rank, stream: start.stream() };
+        window.rests.insert(source, Rest { offset: start.offset, bytes: Vec::new() });
     }
     let mut logs = viewer.client.logs(request);
     let deadline = Instant::now() + READ_TIMEOUT;
     while !window.has_more {
-        let Some(item) =
-            timeout_at(deadline, logs.next()).await.ok().filter(|_| Instant::now() < deadline)
-        else {
+        // `timeout_at` returns an item that is ready even after the deadline, so check it again.
+        let item = timeout_at(deadline, logs.next()).await.ok();
+        let Some(item) = item.filter(|_| Instant::now() < deadline) else {
             viewer
                 .add_warnings(["reading the log stopped after 10 seconds, before its end".into()]);
             window.has_more = true;
@@ -238,18 +287,17 @@ pub(crate) async fn read(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Resu
         };
         match item? {
             Some(LogItem::Head(head)) => window.head = head,
-            Some(LogItem::Chunk(it)) => window.feed(
-                Source { rank: it.rank, stream: it.stream() },
-                it.offset,
-                &it.data,
-                false,
-            ),
-            Some(LogItem::End(it)) => {
-                window.feed(Source { rank: it.rank, stream: it.stream() }, it.offset, &[], true)
+            Some(LogItem::Chunk(chunk)) => {
+                let source = Source { rank: chunk.rank, stream: chunk.stream() };
+                let flush_partial_line = false;
+                window.feed(source, chunk.offset, &chunk.data, flush_partial_line);
+            }
+            Some(LogItem::End(end)) => {
+                window.flush_stream(Source { rank: end.rank, stream: end.stream() }, end.offset);
             }
             Some(LogItem::Gap(gap)) => {
                 let source = Source { rank: gap.rank, stream: gap.stream() };
-                window.feed(source, gap.offset, &[], true);
+                window.flush_stream(source, gap.offset);
                 window.push(Line {
                     source,
                     offset: gap.offset,
@@ -284,20 +332,21 @@ pub(crate) struct LogFile {
     follow: bool,
 }
 
-/// The log of one rank, as it was written.
-pub(crate) async fn download(viewer: Viewer, job_id: u64, file: LogFile) -> Result<Response> {
-    let LogFile { task, attempt, rank, stream, tail, follow } = file;
+/// Downloads the log of one rank as it was written, with a notice in place of any missing bytes.
+pub(crate) async fn download(viewer: Viewer, job_id: u64, query: LogFile) -> Result<Response> {
+    let LogFile { task, attempt, rank, stream, tail, follow } = query;
     crate::queries::require_task(&viewer, job_id, task).await?;
     let request = LogQuery { task, attempt, rank: rank.to_string(), stream, ..Default::default() }
         .request(job_id)?;
     let mut logs = viewer.client.logs(v1::LogsRequest { tail_lines: tail, follow, ..request });
-    // The first item is the head. An error here can still become the response's status.
+    // Read the first item, which has only metadata, before responding: an error at this point can
+    // still set the HTTP status.
     logs.next().await?;
-    Ok(attachment(&format!("job-{job_id}-rank-{rank}.log"), |sink| async move {
+    Ok(attachment(&format!("job-{job_id}-rank-{rank}.log"), |sender| async move {
         while let Some(item) = logs.next().await.map_err(std::io::Error::other)? {
             match item {
-                LogItem::Chunk(chunk) => send(&sink, chunk.data).await?,
-                LogItem::Gap(gap) => send(&sink, format!("\n{}\n", describe(&gap))).await?,
+                LogItem::Chunk(chunk) => send(&sender, chunk.data).await?,
+                LogItem::Gap(gap) => send(&sender, format!("\n{}\n", describe(&gap))).await?,
                 LogItem::Head(_) | LogItem::End(_) => {}
             }
         }
@@ -311,24 +360,26 @@ mod tests {
 
     const SOURCE: Source = Source { rank: 0, stream: LogStream::Stdout };
 
-    /// The lines of all windows of a log that arrives in chunks of one size.
-    fn paged(log: &str, q: &str, chunk: usize) -> Vec<String> {
+    /// The lines of all windows of a log that arrives in chunks of `chunk_bytes`.
+    fn paged(log: &str, search_text: &str, chunk_bytes: usize) -> Vec<String> {
         let mut lines = Vec::new();
-        let mut start = 0;
+        let mut window_start = 0;
         loop {
             let mut window = Window::new(&LogQuery {
-                q: q.into(),
+                q: search_text.into(),
                 from: Some("0".into()),
                 ..Default::default()
             })
             .unwrap();
-            for at in (start..log.len()).step_by(chunk) {
-                let end = log.len().min(at + chunk);
+            for chunk_start in (window_start..log.len()).step_by(chunk_bytes) {
+                let chunk_end = log.len().min(chunk_start + chunk_bytes);
                 if !window.has_more {
-                    window.feed(SOURCE, at as u64, &log.as_bytes()[at..end], end == log.len());
+                    let is_last_chunk = chunk_end == log.len();
+                    let chunk = &log.as_bytes()[chunk_start..chunk_end];
+                    window.feed(SOURCE, chunk_start as u64, chunk, is_last_chunk);
                 }
             }
-            start = window.position() as usize;
+            window_start = window.position() as usize;
             lines.extend(window.lines.into_iter().map(|line| line.text));
             if !window.has_more {
                 return lines;
@@ -338,11 +389,15 @@ mod tests {
 
     #[test]
     fn pages_have_every_line_once_however_the_bytes_arrive() {
-        let log = (0..1_300).map(|n| format!("Step {n} é")).collect::<Vec<_>>().join("\r\n");
-        for (q, chunk) in [("", 1), ("", 4_096), ("step", 7), ("STEP 12", 3), ("none", 100)] {
-            let expected: Vec<_> =
-                log.lines().filter(|it| it.to_lowercase().contains(&q.to_lowercase())).collect();
-            assert_eq!(paged(&log, q, chunk), expected);
+        let log = (0..1_300).map(|step| format!("Step {step} é")).collect::<Vec<_>>().join("\r\n");
+        for (search_text, chunk_bytes) in
+            [("", 1), ("", 4_096), ("step", 7), ("STEP 12", 3), ("none", 100)]
+        {
+            let expected: Vec<_> = log
+                .lines()
+                .filter(|line| line.to_lowercase().contains(&search_text.to_lowercase()))
+                .collect();
+            assert_eq!(paged(&log, search_text, chunk_bytes), expected);
         }
     }
 
@@ -351,10 +406,10 @@ mod tests {
         assert_eq!(paged("1%\r2%\r3%\n", "", 2), ["3%"]);
         assert_eq!(paged("1%\r2%\r3%\n", "2", 2), ["2%"]);
         assert_eq!(paged("a\n\x1b[31mERROR\x1b[0m: disk\n", "error: d", 3).len(), 1);
-        let endless = format!("{0}needle{0}", "x".repeat(4 * LINE_BYTES_MAX - 3));
-        let found = paged(&endless, "needle", LINE_BYTES_MAX);
+        let overlong_line = format!("{0}needle{0}", "x".repeat(4 * LINE_BYTES_MAX - 3));
+        let lines = paged(&overlong_line, "needle", LINE_BYTES_MAX);
         assert!(
-            found.len() == 1 && found[0].contains("needle") && found[0].len() <= LINE_BYTES_MAX
+            lines.len() == 1 && lines[0].contains("needle") && lines[0].len() <= LINE_BYTES_MAX
         );
     }
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// A client that follows no redirects: they could lead to a host that the operator has not named.
+/// Creates a client that follows no redirects, since they could lead to a host that the operator
+/// has not configured.
 pub(crate) fn client() -> Result<Client, String> {
-    // An error means that it is installed already.
+    // An error only means that a crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT);
     let client = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION"))).build();
@@ -18,12 +19,12 @@ pub(crate) fn client() -> Result<Client, String> {
     })
 }
 
-/// An error without its URL, which may be a secret.
+/// The text of an error without its URL, which may contain a secret.
 pub(crate) fn describe(error: reqwest::Error) -> String {
     yard_sdk::error::chain(&error.without_url())
 }
 
-/// Sends a request, and parses the response, whatever its status.
+/// Sends a request, and parses the response as JSON, whatever its HTTP status.
 pub(crate) async fn json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, String> {
     let mut response =
         request.header("accept", "application/json").send().await.map_err(describe)?;

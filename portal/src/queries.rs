@@ -1,4 +1,4 @@
-//! The reads that pages and the REST API share.
+//! The read-only calls that pages and the REST API share.
 
 use crate::app::Viewer;
 use crate::error::{Result, WebError};
@@ -10,14 +10,16 @@ use yard_sdk::{Notice, inspect};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 pub(crate) const ROWS: u32 = 50;
-const ROWS_MAX: u32 = 1_000;
-/// A coordinator scans a limited number of jobs per call, and so may return an empty page.
+const PAGE_SIZE_MAX: u32 = 1_000;
+/// The most calls that one listing of jobs makes. A coordinator scans a limited number of jobs per
+/// call, so a page may be empty even though later ones are not.
 const SCANS_MAX: usize = 16;
 
 #[derive(Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct JobFilter {
     /// Text in the name or the experiment, or a label as `KEY=VALUE`.
+    #[serde(rename = "q")]
     pub(crate) q: String,
     /// States separated by commas, such as `queued,running`.
     pub(crate) state: String,
@@ -28,16 +30,17 @@ pub(crate) struct JobFilter {
     /// The `next` value of the previous page.
     pub(crate) after: String,
     /// Jobs per page; by default 50.
-    #[schemars(range(min = 1, max = ROWS_MAX))]
+    #[schemars(range(min = 1, max = PAGE_SIZE_MAX))]
     pub(crate) limit: Option<u32>,
 }
 
 impl JobFilter {
     /// The request for current and past jobs, newest first.
     pub(crate) fn request(self) -> Result<v1::ListJobsRequest> {
-        let JobFilter { q, state, owner, workspace, queue, experiment, after, limit } = self;
+        let JobFilter { q: search_text, state, owner, workspace, queue, experiment, after, limit } =
+            self;
         let size = limit.unwrap_or(ROWS);
-        if !(1..=ROWS_MAX).contains(&size) {
+        if !(1..=PAGE_SIZE_MAX).contains(&size) {
             return Err(WebError::invalid(format!("invalid limit {size}"), "use 1 to 1000"));
         }
         let states: Vec<i32> = state
@@ -47,11 +50,12 @@ impl JobFilter {
         let has_ended = |&state: &i32| {
             yard_present::view::state::has_ended(&v1::Job { state, ..Default::default() })
         };
-        let (q, is_label) = (q.trim().to_string(), q.contains('='));
+        let search_text = search_text.trim().to_string();
+        let is_label = search_text.contains('=');
         Ok(v1::ListJobsRequest {
             page: Some(v1::Page { size, after_key: after, applied_index: 0 }),
-            labels: is_label.then(|| q.clone()).into_iter().collect(),
-            search: if is_label { String::new() } else { q },
+            labels: if is_label { vec![search_text.clone()] } else { Vec::new() },
+            search: if is_label { String::new() } else { search_text },
             history: states.is_empty() || states.iter().any(has_ended),
             newest_first: true,
             owner: owner.trim().into(),
@@ -64,32 +68,38 @@ impl JobFilter {
     }
 }
 
+/// One page of a list of jobs.
 #[derive(Default)]
 pub(crate) struct Jobs {
     pub(crate) jobs: Vec<v1::Job>,
+    /// The coordinator's time of the response.
     pub(crate) now: v1::Stamp,
-    /// Empty: this is the last page.
+    /// The key that requests the next page. Empty on the last page.
     pub(crate) next: String,
 }
 
+/// The first page that has matching jobs, or an empty one after [`SCANS_MAX`] calls.
 pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<Jobs> {
-    let mut found = Jobs::default();
-    let text = request.search.to_ascii_lowercase();
+    let mut job_page = Jobs::default();
+    let search_text = request.search.to_ascii_lowercase();
     for _ in 0..SCANS_MAX {
-        let answer = viewer.client.jobs(request.clone()).await?;
-        viewer.add_warnings(answer.warnings);
-        let page = answer.page.unwrap_or_default();
-        found = Jobs { jobs: answer.jobs, now: page.now.unwrap_or_default(), next: page.next_key };
+        let response = viewer.client.jobs(request.clone()).await?;
+        viewer.add_warnings(response.warnings);
+        let page = response.page.unwrap_or_default();
+        job_page =
+            Jobs { jobs: response.jobs, now: page.now.unwrap_or_default(), next: page.next_key };
         // Coordinators before 0.8.0 ignore the search.
-        found.jobs.retain(|job| {
-            [&job.name, &job.experiment].iter().any(|it| it.to_ascii_lowercase().contains(&text))
+        job_page.jobs.retain(|job| {
+            [&job.name, &job.experiment]
+                .iter()
+                .any(|field| field.to_ascii_lowercase().contains(&search_text))
         });
-        if !found.jobs.is_empty() || found.next.is_empty() {
+        if !job_page.jobs.is_empty() || job_page.next.is_empty() {
             break;
         }
-        request.page.get_or_insert_default().after_key.clone_from(&found.next);
+        request.page.get_or_insert_default().after_key.clone_from(&job_page.next);
     }
-    Ok(found)
+    Ok(job_page)
 }
 
 /// The request for the newest jobs in some states.
@@ -97,72 +107,66 @@ pub(crate) fn in_states(states: &str, limit: u32) -> Result<v1::ListJobsRequest>
     JobFilter { state: states.into(), limit: Some(limit), ..Default::default() }.request()
 }
 
+/// Explains the state of a job or a task. For a failure, adds the SDK's hints.
 pub(crate) async fn explain(
     viewer: &Viewer,
     job_id: u64,
     task_index: Option<u32>,
 ) -> Result<v1::ExplainResponse> {
-    let mut answer = viewer.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
-    if answer.explanation.as_ref().is_some_and(|it| it.failure.is_some()) {
-        yard_sdk::hints::add(viewer, &mut answer).await;
+    let mut response = viewer.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
+    if response.explanation.as_ref().is_some_and(|explanation| explanation.failure.is_some()) {
+        yard_sdk::hints::add(viewer, &mut response).await;
     }
-    Ok(answer)
+    Ok(response)
 }
 
+/// A callback that adds a notice of the SDK to the response's warnings.
 fn warn(viewer: &Viewer) -> impl FnOnce(Notice) {
     |notice| viewer.add_warnings([notice.to_string()])
 }
 
 pub(crate) async fn nodes(viewer: &Viewer) -> Result<Vec<v1::Node>> {
-    let page = |page| async move {
-        let answer = viewer
-            .client
-            .nodes(v1::ListNodesRequest { page: Some(page), ..Default::default() })
-            .await?;
-        Ok((answer.nodes, answer.page))
+    let fetch_page = |page| async move {
+        let request = v1::ListNodesRequest { page: Some(page), ..Default::default() };
+        viewer.client.nodes(request).await.map(|response| (response.nodes, response.page))
     };
-    Ok(all_pages(warn(viewer), page).await?.rows)
+    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
 }
 
 pub(crate) async fn pools(viewer: &Viewer) -> Result<Vec<v1::Pool>> {
-    let page = |page| async move {
-        viewer
-            .client
-            .pools(v1::ListPoolsRequest { page: Some(page) })
-            .await
-            .map(|it| (it.pools, it.page))
+    let fetch_page = |page| async move {
+        let request = v1::ListPoolsRequest { page: Some(page) };
+        viewer.client.pools(request).await.map(|response| (response.pools, response.page))
     };
-    Ok(all_pages(warn(viewer), page).await?.rows)
+    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
 }
 
 pub(crate) async fn queues(viewer: &Viewer) -> Result<Vec<v1::Queue>> {
-    let page = |page| async move {
-        viewer
-            .client
-            .queues(v1::ListQueuesRequest { page: Some(page) })
-            .await
-            .map(|it| (it.queues, it.page))
+    let fetch_page = |page| async move {
+        let request = v1::ListQueuesRequest { page: Some(page) };
+        viewer.client.queues(request).await.map(|response| (response.queues, response.page))
     };
-    Ok(all_pages(warn(viewer), page).await?.rows)
+    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
 }
 
 pub(crate) async fn workspaces(viewer: &Viewer) -> Result<Vec<v1::Workspace>> {
-    let page = |page| async move {
-        viewer
-            .client
-            .workspaces(v1::ListWorkspacesRequest { page: Some(page) })
-            .await
-            .map(|it| (it.workspaces, it.page))
+    let fetch_page = |page| async move {
+        let request = v1::ListWorkspacesRequest { page: Some(page) };
+        viewer.client.workspaces(request).await.map(|response| (response.workspaces, response.page))
     };
-    Ok(all_pages(warn(viewer), page).await?.rows)
+    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
 }
 
-pub(crate) async fn machines(viewer: &Viewer, deleted: bool) -> Result<Rows<v1::Machine>> {
-    let page = |page| async move {
-        let request = v1::ListMachinesRequest { page: Some(page), pool: String::new(), deleted };
-        viewer.client.machines(request).await.map(|it| (it.machines, it.page))
+pub(crate) async fn machines(viewer: &Viewer, include_deleted: bool) -> Result<Rows<v1::Machine>> {
+    let fetch_page = |page| async move {
+        let request = v1::ListMachinesRequest {
+            page: Some(page),
+            pool: String::new(),
+            deleted: include_deleted,
+        };
+        viewer.client.machines(request).await.map(|response| (response.machines, response.page))
     };
-    Ok(all_pages(warn(viewer), page).await?)
+    Ok(all_pages(warn(viewer), fetch_page).await?)
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -177,12 +181,12 @@ pub(crate) async fn experiments(
     paging: Paging,
 ) -> Result<v1::ExperimentsResponse> {
     let page = Some(v1::Page { size: ROWS, after_key: paging.after, applied_index: 0 });
-    let answer = viewer
+    let response = viewer
         .client
         .experiment_summaries(v1::ExperimentsRequest { page, workspace: String::new() })
         .await?;
-    viewer.add_warnings(answer.warnings.clone());
-    Ok(answer)
+    viewer.add_warnings(response.warnings.clone());
+    Ok(response)
 }
 
 pub(crate) const USAGE_GROUPS: [&str; 5] = ["workspace", "owner", "queue", "pool", "experiment"];
@@ -192,6 +196,7 @@ pub(crate) const USAGE_GROUPS: [&str; 5] = ["workspace", "owner", "queue", "pool
 pub(crate) struct UsageFilter {
     /// What to sum by.
     #[schemars(extend("enum" = USAGE_GROUPS))]
+    #[serde(rename = "by")]
     pub(crate) by: String,
     /// Days in UTC, including today.
     pub(crate) days: u16,
@@ -205,28 +210,28 @@ impl Default for UsageFilter {
 
 pub(crate) async fn usage(
     viewer: &Viewer,
-    UsageFilter { by, days }: &UsageFilter,
+    UsageFilter { by: group_by, days }: &UsageFilter,
 ) -> Result<v1::UsageReportResponse> {
-    let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", by.to_uppercase()));
-    let invalid = || {
+    let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", group_by.to_uppercase()));
+    let invalid_group = || {
         WebError::invalid(
-            format!("cannot sum by {by:?}"),
+            format!("cannot sum by {group_by:?}"),
             &format!("use one of: {}", USAGE_GROUPS.join(", ")),
         )
     };
     let since_wall_ms =
         yard_sdk::now_wall_ms().saturating_sub(u64::from(days.saturating_sub(1)) * DAY_MS);
     let request = v1::UsageReportRequest {
-        group: group.ok_or_else(invalid)?.into(),
+        group: group.ok_or_else(invalid_group)?.into(),
         since_wall_ms,
         ..Default::default()
     };
-    let answer = viewer.client.usage_report(request).await?;
-    viewer.add_warnings(answer.warnings.clone());
-    Ok(answer)
+    let response = viewer.client.usage_report(request).await?;
+    viewer.add_warnings(response.warnings.clone());
+    Ok(response)
 }
 
-/// The series of one task. `names` are as in the request.
+/// The metric series of one task. Each of `names` is a metric name, or a prefix followed by `*`.
 pub(crate) async fn series(
     viewer: &Viewer,
     job_id: u64,
@@ -236,19 +241,21 @@ pub(crate) async fn series(
 ) -> Result<Vec<v1::MetricSeries>> {
     let tasks = Some(v1::TaskRange { first: task, len: 1 });
     let names = names.iter().map(ToString::to_string).collect();
-    let answer = viewer
+    let response = viewer
         .client
         .metrics(v1::ReadMetricsRequest { job_id, tasks, names, points_max, ..Default::default() })
         .await?;
-    viewer.add_warnings(answer.warnings);
-    Ok(answer.series)
+    viewer.add_warnings(response.warnings);
+    Ok(response.series)
 }
 
-/// Refuses to choose silently among the tasks of an array.
+/// Fails if the job is an array and no task is given, instead of choosing a task silently.
 pub(crate) async fn require_task(viewer: &Viewer, job_id: u64, task: Option<u32>) -> Result<()> {
-    if task.is_none()
-        && viewer.client.job(v1::GetJobRequest { job_id }).await?.job.is_some_and(|it| it.is_array)
-    {
+    if task.is_some() {
+        return Ok(());
+    }
+    let response = viewer.client.job(v1::GetJobRequest { job_id }).await?;
+    if response.job.is_some_and(|job| job.is_array) {
         return Err(WebError::invalid(
             format!("job {job_id} is an array"),
             "request each task with task=INDEX",

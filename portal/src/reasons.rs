@@ -1,7 +1,7 @@
-//! Why the jobs of a list are waiting.
+//! Fetches and caches the reasons why the queued jobs in a list are waiting.
 //!
-//! An explanation costs the coordinator a scheduling round. So they are fetched in the background,
-//! one at a time for the whole portal, and a page shows those that have arrived.
+//! Each explanation costs the coordinator a scheduling round. So explanations are fetched in the
+//! background, one at a time for the whole portal, and a page shows those that have arrived.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,86 +13,99 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const DETAIL_LINES_MAX: usize = 2;
+/// A cached reason that is older is fetched again, but is still shown in the meantime.
 const FRESH: Duration = Duration::from_secs(3);
+/// A cached reason is dropped at this age.
 const KEPT: Duration = Duration::from_secs(60);
 /// How long a page waits for explanations.
 const WAIT: Duration = Duration::from_millis(30);
-/// The pause after an explanation is this many times as long as it took.
+/// The pause after fetching an explanation, as a multiple of the time that the fetch took.
 const REST: u32 = 3;
 
+/// Why a job is waiting.
 #[derive(Clone)]
 pub(crate) struct Reason {
     /// Such as `Resources`.
     pub(crate) name: String,
     pub(crate) detail: String,
-    /// The reason that the list had. If that changes, the explanation is outdated.
+    /// The job's `reason` code in the list of jobs when this was fetched. If that code changes,
+    /// this explanation is outdated.
     listed: i32,
     at: Instant,
 }
 
-/// The explanations of one session.
+/// The cached reasons of one session.
 #[derive(Default)]
 pub(crate) struct Reasons {
     known: Mutex<HashMap<u64, Reason>>,
+    /// Held by the Tokio task that refreshes this cache, so that only one runs.
     refreshing: Arc<Mutex<()>>,
 }
 
 impl Reasons {
-    /// `turn` is shared by all sessions.
+    /// Returns the cached reasons of the queued `jobs`, by job id. Starts a background refresh of
+    /// those that are missing or stale, and waits briefly for it. All sessions share
+    /// `explain_lock`.
     pub(crate) async fn of(
         self: &Arc<Self>,
         client: &Client,
-        turn: &Arc<Mutex<()>>,
+        explain_lock: &Arc<Mutex<()>>,
         jobs: &[v1::Job],
     ) -> HashMap<u64, Reason> {
-        let queued = || jobs.iter().filter(|job| job.state() == v1::JobState::Queued);
-        let mut known = self.known.lock().await;
-        known.retain(|_, reason| reason.at.elapsed() < KEPT);
+        let queued_jobs = || jobs.iter().filter(|job| job.state() == v1::JobState::Queued);
+        let mut reason_by_job = self.known.lock().await;
+        reason_by_job.retain(|_, reason| reason.at.elapsed() < KEPT);
         let is_stale = |job: &&v1::Job| {
-            known.get(&job.id).is_none_or(|it| it.listed != job.reason || it.at.elapsed() > FRESH)
+            reason_by_job
+                .get(&job.id)
+                .is_none_or(|reason| reason.listed != job.reason || reason.at.elapsed() > FRESH)
         };
-        let stale: Vec<v1::Job> = queued().filter(is_stale).cloned().collect();
-        drop(known);
-        if let (false, Ok(guard)) =
-            (stale.is_empty(), Arc::clone(&self.refreshing).try_lock_owned())
+        let stale_jobs: Vec<v1::Job> = queued_jobs().filter(is_stale).cloned().collect();
+        drop(reason_by_job);
+        if !stale_jobs.is_empty()
+            && let Ok(refresh_guard) = Arc::clone(&self.refreshing).try_lock_owned()
         {
-            let reasons = Arc::clone(self);
+            let cache = Arc::clone(self);
             let client = client.clone();
-            let turn = Arc::clone(turn);
+            let explain_lock = Arc::clone(explain_lock);
             let refresh = tokio::spawn(async move {
-                let _guard = guard;
-                for job in stale {
-                    let _turn = turn.lock().await;
-                    let began = Instant::now();
-                    // The list still shows its own, shorter reason.
+                let _refresh_guard = refresh_guard;
+                for job in stale_jobs {
+                    let _explain_guard = explain_lock.lock().await;
+                    let started_at = Instant::now();
+                    // After a failure, the page shows the shorter reason from the list of jobs.
                     let Some(reason) = explain(&client, &job).await else { break };
-                    reasons.known.lock().await.insert(job.id, reason);
-                    sleep(began.elapsed() * REST).await;
+                    cache.known.lock().await.insert(job.id, reason);
+                    sleep(started_at.elapsed() * REST).await;
                 }
             });
             let _ = timeout(WAIT, refresh).await;
         }
-        let known = self.known.lock().await;
-        let current = |job: &v1::Job| {
-            Some((job.id, known.get(&job.id).filter(|it| it.listed == job.reason)?.clone()))
+        let reason_by_job = self.known.lock().await;
+        let current_reason = |job: &v1::Job| {
+            let reason = reason_by_job.get(&job.id).filter(|reason| reason.listed == job.reason)?;
+            Some((job.id, reason.clone()))
         };
-        queued().filter_map(current).collect()
+        queued_jobs().filter_map(current_reason).collect()
     }
 }
 
 async fn explain(client: &Client, job: &v1::Job) -> Option<Reason> {
-    let answer =
+    let response =
         client.explain(v1::ExplainRequest { job_id: job.id, task_index: None }).await.ok()?;
-    let explanation = answer.explanation?;
-    let now_ms = answer.now?.cluster_ms;
-    // Why a job can never start may be in any line.
-    let lines = if explanation.reason() == v1::PendingReason::Unsatisfiable {
+    let explanation = response.explanation?;
+    let now_ms = response.now?.cluster_ms;
+    // If a job can never start, the cause may be in any line, so keep them all.
+    let lines_max = if explanation.reason() == v1::PendingReason::Unsatisfiable {
         usize::MAX
     } else {
         DETAIL_LINES_MAX
     };
-    let detail = explanation.constraints.first().map(|it| view::constraint::text(it, now_ms));
-    let detail = detail.map(|text| text.lines().take(lines).collect::<Vec<_>>().join("; "));
+    let detail = explanation
+        .constraints
+        .first()
+        .map(|constraint| view::constraint::text(constraint, now_ms));
+    let detail = detail.map(|text| text.lines().take(lines_max).collect::<Vec<_>>().join("; "));
     let name = match explanation.outlook() {
         v1::Outlook::Waits => text::reason(explanation.reason),
         _ => view::job::why(job, None),

@@ -1,4 +1,5 @@
-//! All addresses, and the checks and headers of every request.
+//! The router, and the middleware that checks every request, renders errors and adds security
+//! headers.
 
 use crate::app::{App, Mode, VERSION_HEADER};
 use crate::error::{Result, WebError};
@@ -15,10 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 
-/// The time until a response begins, including the upload of the request.
+/// The time limit until a response begins, including the upload of the request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; form-action 'self'; base-uri 'self'; frame-ancestors 'none'";
+/// Added to every response that does not set them itself.
 const HEADERS: [(&str, &str); 6] = [
     ("content-security-policy", POLICY),
     ("x-content-type-options", "nosniff"),
@@ -37,26 +39,32 @@ pub(crate) fn router(app: Arc<App>) -> Router {
         .route("/assets/{version}/{name}", get(assets::serve))
         .route("/healthz", get("ok\n"))
         .with_state(Arc::clone(&app));
-    // The outer router lets `handle` remove the path prefix before a route is chosen.
+    // The outer router lets `handle_request` remove the path prefix before a route is chosen.
     Router::new().fallback_service(routes).layer(from_fn_with_state(app, handle))
 }
 
+/// The middleware around every route. Renders errors as JSON or as a page, and adds the headers.
 async fn handle(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    let target = request.uri().path_and_query().map_or("/", |it| it.as_str());
-    let address = app.site.relative(target).to_string();
-    let wants_json = ["api/", "auth/device"].iter().any(|it| address.starts_with(it))
-        || request.headers().contains_key(VERSION_HEADER);
-    let back =
-        if request.method().is_safe() && !address.starts_with("auth/") { &address } else { "" };
-    let mut allow = None;
-    let answer = run(&app, &address, request, next).await.and_then(|mut response| {
-        allow = response.headers_mut().remove(ALLOW);
+    let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
+    let relative_url = app.site.relative(target).to_string();
+    let should_send_json =
+        ["api/", "auth/device"].iter().any(|prefix| relative_url.starts_with(prefix))
+            || request.headers().contains_key(VERSION_HEADER);
+    let url_after_sign_in = if request.method().is_safe() && !relative_url.starts_with("auth/") {
+        &relative_url
+    } else {
+        ""
+    };
+    // An error response is built again, and must keep the router's `Allow` header.
+    let mut allowed_methods = None;
+    let result = run(&app, &relative_url, request, next).await.and_then(|mut response| {
+        allowed_methods = response.headers_mut().remove(ALLOW);
         error_of(&mut response).map_or(Ok(response), Err)
     });
-    let mut response = answer.unwrap_or_else(|error| {
+    let mut response = result.unwrap_or_else(|error| {
         let mut response = match error.status {
-            _ if wants_json => api::json(&error),
-            StatusCode::UNAUTHORIZED => sign_in::page(&app, back, &error.line()),
+            _ if should_send_json => api::json(&error),
+            StatusCode::UNAUTHORIZED => sign_in::page(&app, url_after_sign_in, &error.line()),
             _ => layout::error_page(&app.site, &error),
         };
         *response.status_mut() = error.status;
@@ -65,22 +73,24 @@ async fn handle(State(app): State<Arc<App>>, request: Request, next: Next) -> Re
     if response.status() == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
-    response.headers_mut().extend(allow.map(|methods| (ALLOW, methods)));
+    response.headers_mut().extend(allowed_methods.map(|methods| (ALLOW, methods)));
     for (name, value) in HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
 }
 
-async fn run(app: &App, address: &str, mut request: Request, next: Next) -> Result<Response> {
+/// Checks the host and the origin, and then passes the request to its route without the path
+/// prefix.
+async fn run(app: &App, relative_url: &str, mut request: Request, next: Next) -> Result<Response> {
     let headers = request.headers();
     let host = request
         .uri()
         .authority()
-        .map(|it| it.as_str())
+        .map(|authority| authority.as_str())
         .or(site::header(headers, "host"))
         .unwrap_or_default();
-    if address != "healthz" && !app.site.accepts_host(host) {
+    if relative_url != "healthz" && !app.site.accepts_host(host) {
         let fix = "add it to `hosts` in the portal's configuration, or pass --url to `yard ui`";
         return Err(WebError::new(
             StatusCode::MISDIRECTED_REQUEST,
@@ -88,7 +98,7 @@ async fn run(app: &App, address: &str, mut request: Request, next: Next) -> Resu
             fix,
         ));
     }
-    let changes_sign_in = address.starts_with("login") || address.starts_with("logout");
+    let changes_sign_in = relative_url.starts_with("login") || relative_url.starts_with("logout");
     let uses_cookie = site::bearer(headers).is_none() && app.session_cookie(headers).is_some();
     if !request.method().is_safe()
         && (changes_sign_in || uses_cookie)
@@ -97,17 +107,17 @@ async fn run(app: &App, address: &str, mut request: Request, next: Next) -> Resu
         let message = "the request did not come from a page of this portal";
         return Err(WebError::new(StatusCode::FORBIDDEN, message, "programs use a bearer token"));
     }
-    if let (Mode::Local { .. }, Some(token)) = (&app.mode, address.strip_prefix("?token=")) {
+    if let (Mode::Local { .. }, Some(token)) = (&app.mode, relative_url.strip_prefix("?token=")) {
         return sign_in::with_token(app, token, "", Vec::new()).await;
     }
     *request.uri_mut() =
-        format!("/{address}").parse().map_err(|_| WebError::invalid("invalid address", ""))?;
+        format!("/{relative_url}").parse().map_err(|_| WebError::invalid("invalid address", ""))?;
     let message = "the cluster did not answer in time";
-    let timed_out = |_| WebError::new(StatusCode::GATEWAY_TIMEOUT, message, "try again");
-    tokio::time::timeout(TIMEOUT, next.run(request)).await.map_err(timed_out)
+    let timeout_error = |_| WebError::new(StatusCode::GATEWAY_TIMEOUT, message, "try again");
+    tokio::time::timeout(TIMEOUT, next.run(request)).await.map_err(timeout_error)
 }
 
-/// A handler's error, or the router's own refusal.
+/// Takes a handler's error out of the response, or creates one if axum itself rejected the request.
 fn error_of(response: &mut Response) -> Option<WebError> {
     response.extensions_mut().remove().or_else(|| {
         let message = match response.status() {

@@ -1,4 +1,4 @@
-//! Accepts connections, with limits on their number, in all and per address, and on idle time.
+//! Accepts connections. Limits their total number, their number per address, and their idle time.
 
 use crate::sessions::lock;
 use crate::tls::Tls;
@@ -22,21 +22,23 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 const CONNECTIONS_MAX: usize = 4_096;
-/// The default number of connections from one address. Further ones are closed.
+/// The default limit on connections from one address. Further ones are closed.
 pub(crate) const ADDRESS_CONNECTIONS_MAX: usize = 256;
-/// The same for a reverse proxy, which carries the requests of many clients.
+/// The limit on connections from a reverse proxy, which carries the requests of many clients.
 pub(crate) const PROXY_CONNECTIONS_MAX: usize = 3_072;
 const _: () = assert!(PROXY_CONNECTIONS_MAX < CONNECTIONS_MAX);
 const STREAMS_MAX: u32 = 64;
 /// The time limit of a handshake, of the header of a request, and of an idle connection.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How often refused connections are logged.
+/// The minimum time between two log lines about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// How many connections each client may have.
 #[derive(Clone, Debug)]
 pub(crate) struct Limits {
     pub(crate) per_address: usize,
+    /// The addresses of reverse proxies, whose limit is [`PROXY_CONNECTIONS_MAX`].
     pub(crate) proxies: Vec<IpAddr>,
 }
 
@@ -47,7 +49,8 @@ impl Limits {
         Limits { per_address: ADDRESS_CONNECTIONS_MAX, proxies }
     }
 
-    /// The client that an address belongs to, and its limit. One host can use a whole IPv6 /64.
+    /// The address under which a peer's connections are counted, and their limit. An IPv6 /64
+    /// counts as one client, because one host can use all of its addresses.
     fn of(&self, address: IpAddr) -> (IpAddr, usize) {
         match address.to_canonical() {
             proxy if self.proxies.contains(&proxy) => (proxy, PROXY_CONNECTIONS_MAX),
@@ -67,32 +70,32 @@ pub(crate) async fn serve(
 ) -> Infallible {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let counts = Counts::default();
-    let mut warned = None::<Instant>;
+    let mut last_warning_at = None::<Instant>;
     loop {
         let permit = Arc::clone(&permits).acquire_owned().await;
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                sleep(Duration::from_millis(250)).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         let (client, limit) = limits.of(peer.ip());
         let Some(slot) = Slot::take(&counts, client, limit) else {
-            if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-                warned = Some(Instant::now());
+            if last_warning_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+                last_warning_at = Some(Instant::now());
                 let fix = "list a reverse proxy in `proxies`, or raise connections_per_address";
                 tracing::warn!(address = %peer.ip(), limit, fix, "too many connections");
             }
             continue;
         };
-        // A connection without the option is only slower.
+        // An error is ignored: without `TCP_NODELAY`, the connection is only slower.
         let _ = stream.set_nodelay(true);
         let acceptor = tls.as_mut().map(Tls::acceptor);
         let router = router.clone();
         tokio::spawn(async move {
-            let _held = (permit, slot);
+            let _guards = (permit, slot);
             let Some(acceptor) = acceptor else { return answer(stream, router, TIMEOUT).await };
             if let Ok(Ok(stream)) = timeout(TIMEOUT, acceptor.accept(stream)).await {
                 answer(stream, router, TIMEOUT).await;
@@ -104,7 +107,7 @@ pub(crate) async fn serve(
 /// The number of open connections of each client that has any.
 type Counts = Arc<Mutex<HashMap<IpAddr, usize>>>;
 
-/// One of a client's connections, until it is dropped.
+/// Counts as one of a client's connections until it is dropped.
 struct Slot {
     counts: Counts,
     client: IpAddr,
@@ -112,8 +115,8 @@ struct Slot {
 
 impl Slot {
     fn take(counts: &Counts, client: IpAddr, limit: usize) -> Option<Slot> {
-        let mut all = lock(counts);
-        let count = all.entry(client).or_default();
+        let mut count_by_client = lock(counts);
+        let count = count_by_client.entry(client).or_default();
         (*count < limit).then(|| {
             *count += 1;
             Slot { counts: Arc::clone(counts), client }
@@ -123,31 +126,34 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut all = lock(&self.counts);
-        if let Some(others) = all.remove(&self.client).map(|count| count - 1).filter(|n| *n > 0) {
-            all.insert(self.client, others);
+        let mut count_by_client = lock(&self.counts);
+        if let Some(remaining_count) =
+            count_by_client.remove(&self.client).map(|count| count - 1).filter(|count| *count > 0)
+        {
+            count_by_client.insert(self.client, remaining_count);
         }
     }
 }
 
-/// Counts a request of a connection as in progress, until it is dropped.
+/// Counts one request of a connection as in progress until it is dropped.
 struct InProgress(watch::Sender<usize>);
 
 impl InProgress {
-    fn begin(requests: &watch::Sender<usize>) -> InProgress {
-        requests.send_modify(|count| *count += 1);
-        InProgress(requests.clone())
+    fn begin(request_count: &watch::Sender<usize>) -> InProgress {
+        request_count.send_modify(|count| *count += 1);
+        InProgress(request_count.clone())
     }
 
-    /// Keeps a streamed response in progress, such as a followed log that is quiet for hours.
-    /// Only signed-in users get those, so others cannot hold a connection by not reading.
+    /// Keeps the request in progress until a streamed response has been sent, such as a followed
+    /// log that is quiet for hours. Only signed-in users get streamed responses, so an anonymous
+    /// client cannot keep a connection open by not reading.
     fn until_sent(self, response: Response) -> Response {
         if response.body().size_hint().exact().is_some() {
             return response;
         }
         response.map(|body| {
             Body::from_stream(body.into_data_stream().inspect(move |_| {
-                let _held = &self;
+                let _guard = &self;
             }))
         })
     }
@@ -159,10 +165,11 @@ impl Drop for InProgress {
     }
 }
 
+/// Serves HTTP/1 or HTTP/2 on a connection, until the client closes it or it is idle.
 async fn answer(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
-    idle_max: Duration,
+    idle_timeout: Duration,
 ) {
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(TIMEOUT);
@@ -171,29 +178,30 @@ async fn answer(
         .timer(TokioTimer::new())
         .keep_alive_interval(TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX);
-    let (requests, mut watched) = watch::channel(0);
+    let (request_count_tx, mut request_count_rx) = watch::channel(0);
     let router = router.layer(from_fn(move |request: Request, next: Next| {
-        let progress = InProgress::begin(&requests);
-        async move { progress.until_sent(next.run(request).await) }
+        let guard = InProgress::begin(&request_count_tx);
+        async move { guard.until_sent(next.run(request).await) }
     }));
     let service = TowerToHyperService::new(router);
     let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         _ = &mut connection => return,
-        () = idle(&mut watched, idle_max) => {}
+        () = idle(&mut request_count_rx, idle_timeout) => {}
     }
-    // A slow client may still be reading, or may just have sent a request.
+    // Shut down gracefully, and wait once more: a slow client may still be reading a response, or
+    // may just have sent a request.
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = connection => {}
-        () = idle(&mut watched, idle_max) => {}
+        () = idle(&mut request_count_rx, idle_timeout) => {}
     }
 }
 
-/// Waits until no request has been in progress for this long.
-async fn idle(requests: &mut watch::Receiver<usize>, duration: Duration) {
-    while requests.wait_for(|count| *count == 0).await.is_ok() {
-        if timeout(duration, requests.changed()).await.is_err() {
+/// Waits until no request has been in progress for `duration`.
+async fn idle(request_count: &mut watch::Receiver<usize>, duration: Duration) {
+    while request_count.wait_for(|count| *count == 0).await.is_ok() {
+        if timeout(duration, request_count.changed()).await.is_err() {
             return;
         }
     }
@@ -208,13 +216,14 @@ mod tests {
 
     const IDLE_MAX: Duration = Duration::from_millis(200);
 
-    /// All that a client receives after an HTTP/2 `GET /`, until the server closes the connection.
+    /// Sends an HTTP/2 `GET /`, and returns all that the server sends until it closes the
+    /// connection.
     async fn received(router: Router) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 16);
-        let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-        let headers = [0, 0, 6, 1, 5, 0, 0, 0, 1, 0x82, 0x86, 0x84, 1, 1, b'a'];
+        let settings_frame = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        let headers_frame = [0, 0, 6, 1, 5, 0, 0, 0, 1, 0x82, 0x86, 0x84, 1, 1, b'a'];
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice();
-        client.write_all(&[preface, &settings, &headers].concat()).await.unwrap();
+        client.write_all(&[preface, &settings_frame, &headers_frame].concat()).await.unwrap();
         tokio::spawn(answer(server, router, IDLE_MAX));
         let mut bytes = Vec::new();
         timeout(TIMEOUT / 2, client.read_to_end(&mut bytes)).await.unwrap().unwrap();
@@ -224,19 +233,22 @@ mod tests {
     #[tokio::test]
     async fn an_idle_connection_is_closed_but_a_quiet_stream_is_not() {
         assert!(received(Router::new().route("/", get("healthy"))).await.contains("healthy"));
-        let late = async || {
+        let delayed_line = async || {
             sleep(3 * IDLE_MAX).await;
             Ok::<_, Infallible>("late line")
         };
-        let follow = move || std::future::ready(Body::from_stream(stream::once(late())));
-        assert!(received(Router::new().route("/", get(follow))).await.contains("late line"));
+        let stream_handler =
+            move || std::future::ready(Body::from_stream(stream::once(delayed_line())));
+        assert!(
+            received(Router::new().route("/", get(stream_handler))).await.contains("late line")
+        );
     }
 
     #[test]
     fn each_client_has_its_own_limit_and_a_proxy_a_higher_one() {
         let limits = Limits { per_address: 2, proxies: vec![[192, 0, 2, 9].into()] };
         let counts = Counts::default();
-        let take = |address: &str| {
+        let try_connect = |address: &str| {
             let (client, limit) = limits.of(address.parse().unwrap());
             Slot::take(&counts, client, limit)
         };
@@ -244,14 +256,15 @@ mod tests {
             ["192.0.2.1", "::ffff:192.0.2.1", "192.0.2.1"],
             ["2001:db8::1", "2001:db8::2", "2001:db8::3"],
         ] {
-            let held = [take(first).unwrap(), take(second).unwrap()];
-            assert!(take(third).is_none() && take("192.0.2.2").is_some());
-            drop(held);
-            assert!(take(third).is_some());
+            let slots = [try_connect(first).unwrap(), try_connect(second).unwrap()];
+            assert!(try_connect(third).is_none() && try_connect("192.0.2.2").is_some());
+            drop(slots);
+            assert!(try_connect(third).is_some());
         }
-        let proxied: Vec<Slot> = std::iter::from_fn(|| take("::ffff:192.0.2.9")).collect();
-        assert_eq!(proxied.len(), PROXY_CONNECTIONS_MAX);
-        drop(proxied);
+        let proxy_slots: Vec<Slot> =
+            std::iter::from_fn(|| try_connect("::ffff:192.0.2.9")).collect();
+        assert_eq!(proxy_slots.len(), PROXY_CONNECTIONS_MAX);
+        drop(proxy_slots);
         assert!(lock(&counts).is_empty());
     }
 }

@@ -1,4 +1,5 @@
-//! `yard portal`. Every instance serves pages, and the active one sends notifications.
+//! `yard portal`. Every instance serves pages, and the one that the leader makes active also sends
+//! notifications.
 
 use crate::app::{App, Mode, Shared};
 use crate::config::Config;
@@ -33,8 +34,11 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     });
     let tls = tls.transpose().map_err(Refused)?;
     let http = outbound::client().map_err(Refused)?;
-    let oidc =
-        config.oidc.map(|it| Oidc::new(it, &url, http.clone())).transpose().map_err(Refused)?;
+    let oidc = config
+        .oidc
+        .map(|oidc_config| Oidc::new(oidc_config, &url, http.clone()))
+        .transpose()
+        .map_err(Refused)?;
     let notifier = notify::Notifier::new(config.webhooks, url.clone(), http).map_err(Refused)?;
     let listener = TcpListener::bind(listen)
         .await
@@ -45,14 +49,18 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let hello =
         PortalHello { host, version: version.into(), url: url.to_string(), issuer, workspaces };
     let message = "the portal has not joined its cluster yet";
-    let starting = move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, message, "see its log");
-    let shared =
-        Shared { service: Box::new(move || options.client().map_err(starting)), oidc, session_ms };
+    let not_joined_error =
+        move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, message, "see its log");
+    let shared = Shared {
+        service: Box::new(move || options.client().map_err(not_joined_error)),
+        oidc,
+        session_ms,
+    };
     let app = App::new(Site { url, hosts }, Mode::Shared(Box::new(shared)));
-    let (active, work) = watch::channel(None);
+    let (active_tx, active_rx) = watch::channel(None);
     tokio::select! {
-        result = service.run(hello.encode_to_vec().into(), &active) => result,
+        result = service.run(hello.encode_to_vec().into(), &active_tx) => result,
         never = server::serve(listener, tls, limits, routes::router(app)) => match never {},
-        never = notifier.run(work) => match never {},
+        never = notifier.run(active_rx) => match never {},
     }
 }

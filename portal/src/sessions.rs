@@ -1,4 +1,4 @@
-//! Signed-in browsers and API clients. Their keys exist only in memory.
+//! The sessions of signed-in browsers and API clients. Their private keys exist only in memory.
 
 use crate::reasons::Reasons;
 use data_encoding::BASE64URL_NOPAD;
@@ -9,24 +9,26 @@ use yard_client::Client;
 use yard_present::output::Tone;
 use yard_runtime::digest::{Hash, Sha256};
 
-/// Each session has a connection, and a coordinator accepts 1,000 from one address.
+/// Each session has its own connection, and a coordinator accepts 1,000 connections from one
+/// address.
 const SESSIONS_MAX: usize = 800;
 const USER_SESSIONS_MAX: usize = 16;
 
 pub(crate) struct Session {
+    /// Calls the coordinators with the user's certificate.
     pub(crate) client: Client,
     pub(crate) user: u64,
     pub(crate) expires_wall_ms: u64,
     pub(crate) reasons: Arc<Reasons>,
-    /// The result of the last action, for the next page.
+    /// Messages about the last action, which the next page shows once.
     pub(crate) flash: Mutex<Vec<(Tone, String)>>,
 }
 
 impl Session {
-    pub(crate) fn new(client: Client, user: u64, expires_wall_ms: u64) -> Arc<Session> {
+    pub(crate) fn new(client: Client, user_id: u64, expires_wall_ms: u64) -> Arc<Session> {
         Arc::new(Session {
             client,
-            user,
+            user: user_id,
             expires_wall_ms,
             reasons: Arc::default(),
             flash: Mutex::default(),
@@ -34,8 +36,8 @@ impl Session {
     }
 }
 
-/// The secret of a request. A cookie is never accepted as a bearer token, nor the reverse: only a
-/// request with a cookie has its origin checked.
+/// The secret that identifies a request's session. A cookie is never accepted as a bearer token,
+/// nor the reverse, because the origin check against CSRF applies only to requests with a cookie.
 #[derive(Clone, Copy)]
 pub(crate) enum Secret<'a> {
     Cookie(&'a str),
@@ -51,7 +53,7 @@ impl Secret<'_> {
     }
 }
 
-/// Sessions by the hash of their secret, so that the time of a lookup reveals nothing.
+/// Sessions by the hash of their secret, so that the timing of a lookup does not reveal a secret.
 #[derive(Default)]
 pub(crate) struct Sessions(Mutex<HashMap<Hash, Entry>>);
 
@@ -61,27 +63,31 @@ struct Entry {
 }
 
 impl Sessions {
+    /// Looks up a session, and marks it as recently used.
     pub(crate) fn get(&self, secret: Secret<'_>) -> Option<Arc<Session>> {
-        let mut all = lock(&self.0);
-        let entry = all.get_mut(&secret.hash())?;
+        let mut entries = lock(&self.0);
+        let entry = entries.get_mut(&secret.hash())?;
         entry.used = Instant::now();
         Some(Arc::clone(&entry.session))
     }
 
-    /// Adds a session. At a limit, it replaces the least recently used one.
+    /// Adds a session, and removes expired ones. At the user's limit, evicts that user's least
+    /// recently used session; at the total limit, that of any user.
     pub(crate) fn insert(&self, secret: Secret<'_>, session: Arc<Session>) {
-        let mut all = lock(&self.0);
+        let mut entries = lock(&self.0);
         let now_wall_ms = yard_sdk::now_wall_ms();
-        all.retain(|_, entry| entry.session.expires_wall_ms > now_wall_ms);
-        let is_own = |entry: &Entry| entry.session.user == session.user;
-        let user_is_full = all.values().filter(|it| is_own(it)).count() >= USER_SESSIONS_MAX;
-        let may_go =
-            |entry: &Entry| if user_is_full { is_own(entry) } else { all.len() >= SESSIONS_MAX };
-        if let Some((&oldest, _)) = all.iter().filter(|it| may_go(it.1)).min_by_key(|it| it.1.used)
-        {
-            all.remove(&oldest);
+        entries.retain(|_, entry| entry.session.expires_wall_ms > now_wall_ms);
+        let is_same_user = |entry: &Entry| entry.session.user == session.user;
+        let user_session_count = entries.values().filter(|entry| is_same_user(entry)).count();
+        let is_user_at_limit = user_session_count >= USER_SESSIONS_MAX;
+        let is_portal_at_limit = entries.len() >= SESSIONS_MAX;
+        let can_evict =
+            |entry: &Entry| if is_user_at_limit { is_same_user(entry) } else { is_portal_at_limit };
+        let candidates = entries.iter().filter(|(_, entry)| can_evict(entry));
+        if let Some((&oldest_hash, _)) = candidates.min_by_key(|(_, entry)| entry.used) {
+            entries.remove(&oldest_hash);
         }
-        all.insert(secret.hash(), Entry { session, used: Instant::now() });
+        entries.insert(secret.hash(), Entry { session, used: Instant::now() });
     }
 
     pub(crate) fn remove(&self, secret: Secret<'_>) {
@@ -94,13 +100,14 @@ pub(crate) fn new_secret() -> String {
     BASE64URL_NOPAD.encode(&rand::random::<[u8; 32]>())
 }
 
-pub(crate) fn sha256(text: impl AsRef<[u8]>) -> Hash {
-    let mut hash = Sha256::default();
-    hash.update(text.as_ref());
-    hash.finish()
+pub(crate) fn sha256(bytes: impl AsRef<[u8]>) -> Hash {
+    let mut hasher = Sha256::default();
+    hasher.update(bytes.as_ref());
+    hasher.finish()
 }
 
-/// No critical section of this crate leaves its data half changed.
+/// Locks a mutex, even if it is poisoned: no critical section in this crate leaves its data half
+/// changed.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! Signing in and out. Every way of signing in ends with a token that becomes a session.
+//! Signing in and out. Every way of signing in produces a token, which a browser exchanges for a
+//! session and the CLI for a certificate.
 
 use crate::api;
 use crate::app::{App, Mode, SESSION_COOKIE, Shared};
@@ -25,15 +26,18 @@ use yard_present::output::Tone;
 use yard_proto::v1;
 use yard_runtime::identity::{Token, TokenError, TokenKind};
 
+/// The cookie that holds the state of a single sign-on while the user is at the identity provider.
 const FLOW_COOKIE: &str = "sign-in";
 const FLOW_LIFE_MS: u64 = 900_000;
 const BODY_BYTES_MAX: usize = 16 << 10;
 
+/// The fields of the sign-in form, and the query parameters of the provider's callback.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Fields {
     token: String,
-    /// The page to open afterwards.
+    /// The relative URL to open after the sign-in.
+    #[serde(rename = "next")]
     next: String,
     state: String,
     code: String,
@@ -52,18 +56,18 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
-/// The sign-in page. The script copies the token of a link from its fragment into the form, so
-/// neither a proxy's log nor a chat's link preview gets to use it.
-pub(crate) fn page(app: &App, next: &str, problem: &str) -> Response {
+/// The sign-in page. A sign-in link has its token in the URL's fragment, and `portal.js` copies it
+/// into the form. So the token reaches neither a proxy's log nor a chat program's link preview.
+pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
     let command =
         if matches!(app.mode, Mode::Local { .. }) { "yard ui" } else { "yard portal link" };
     let has_sso = sso(app).is_ok();
-    let start = with_query("auth/start", &[("next", next)]);
+    let sso_url = with_query("auth/start", &[("next", next_url)]);
     let body = html! {
         @if !problem.is_empty() { (html::banner(Tone::Plain, problem)) }
-        @if has_sso { a.button.primary href=(start) { "Sign in with single sign-on" } }
+        @if has_sso { a.button.primary href=(sso_url) { "Sign in with single sign-on" } }
         form.stack method="post" action="login" {
-            input type="hidden" name="next" value=(next);
+            input type="hidden" name="next" value=(next_url);
             label {
                 span { "Link or token from " code { (command) } }
                 input #token type="password" name="token" required autocomplete="off";
@@ -74,24 +78,26 @@ pub(crate) fn page(app: &App, next: &str, problem: &str) -> Response {
     layout::bare_page(&app.site, "Sign in to Trainyard", body)
 }
 
-async fn show(State(app): State<Arc<App>>, Query(fields): Query<Fields>) -> Response {
-    page(&app, &fields.next, "")
+async fn show(State(app): State<Arc<App>>, Query(parameters): Query<Fields>) -> Response {
+    page(&app, &parameters.next, "")
 }
 
 async fn submit(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
-    let Fields { token, next, .. } = input::form(&body)?;
+    let Fields { token, next: next_url, .. } = input::form(&body)?;
+    // The user may have pasted a whole link, which ends with the token.
     let token = token.trim().rsplit(['#', '=']).next().unwrap_or_default();
     match Token::parse_for(TokenKind::Sso, token) {
         Ok(_) => confirm_link(&app, token).await,
         Err(error @ (TokenError::Parts(_) | TokenError::Damaged(_))) => {
             Err(WebError::unauthenticated(error.to_string(), ""))
         }
-        Err(_) => with_token(&app, token, &next, Vec::new()).await,
+        Err(_) => with_token(&app, token, &next_url, Vec::new()).await,
     }
 }
 
-/// Starts a sign-in that redeems a link from `yard user sso`. It takes a second click, because the
-/// content security policy lets no form lead to the identity provider.
+/// Starts a sign-in with a token from `yard user sso`, which links a provider account to an
+/// existing user. The user must click once more, because the content security policy does not let a
+/// form redirect to the identity provider.
 async fn confirm_link(app: &App, token: &str) -> Result<Response> {
     let (cookie, url) = begin_flow(app, "", token).await?;
     let body = html! {
@@ -105,14 +111,14 @@ async fn confirm_link(app: &App, token: &str) -> Result<Response> {
     Ok(([(SET_COOKIE, cookie)], page).into_response())
 }
 
-/// Signs a browser in. Its first page shows the warnings.
+/// Exchanges a token for a browser session, and redirects to `next_url`, which shows `warnings`.
 pub(crate) async fn with_token(
     app: &App,
     token: &str,
-    next: &str,
+    next_url: &str,
     warnings: Vec<String>,
 ) -> Result<Response> {
-    let (session, life_ms) = match &app.mode {
+    let (session, lifetime_ms) = match &app.mode {
         Mode::Local { .. } => (app.session_of(token)?, *SESSION_LIFE_MS.end()),
         Mode::Shared(shared) => {
             let login = yard_client::login_at_any(&(shared.service)()?.addresses, token).await;
@@ -123,94 +129,104 @@ pub(crate) async fn with_token(
             })?;
             tracing::info!(user = login.name, "user signed in");
             let mut session = shared.session(login.identity)?;
-            let own = Arc::get_mut(&mut session).expect("the session is new");
-            own.expires_wall_ms =
-                own.expires_wall_ms.min(yard_sdk::now_wall_ms() + shared.session_ms);
+            let new_session = Arc::get_mut(&mut session).expect("the session is new");
+            new_session.expires_wall_ms =
+                new_session.expires_wall_ms.min(yard_sdk::now_wall_ms() + shared.session_ms);
             (session, shared.session_ms)
         }
     };
     lock(&session.flash).extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
     let secret = new_secret();
     app.sessions.insert(Secret::Cookie(&secret), session);
-    let cookie = app.home().set_cookie(SESSION_COOKIE, &secret, life_ms);
-    Ok(([(SET_COOKIE, cookie)], app.home().redirect(next)).into_response())
+    let cookie = app.home().set_cookie(SESSION_COOKIE, &secret, lifetime_ms);
+    Ok(([(SET_COOKIE, cookie)], app.home().redirect(next_url)).into_response())
 }
 
 async fn sign_out(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
     if let Some(secret) = app.session_cookie(&headers) {
         app.sessions.remove(secret);
     }
-    ([(SET_COOKIE, app.site.set_cookie(SESSION_COOKIE, "", 0))], app.site.redirect("login"))
-        .into_response()
+    let expired_cookie = app.site.set_cookie(SESSION_COOKIE, "", 0);
+    ([(SET_COOKIE, expired_cookie)], app.site.redirect("login")).into_response()
 }
 
-async fn start(State(app): State<Arc<App>>, Query(fields): Query<Fields>) -> Result<Response> {
-    let (cookie, url) = begin_flow(&app, &fields.next, "").await?;
+async fn start(State(app): State<Arc<App>>, Query(parameters): Query<Fields>) -> Result<Response> {
+    let (cookie, url) = begin_flow(&app, &parameters.next, "").await?;
     Ok(([(SET_COOKIE, cookie)], Redirect::to(&url)).into_response())
 }
 
-/// The cookie of a new sign-in, and the provider's page for it. The cookie holds a random value,
-/// the page to open afterwards, and the token of any link.
-async fn begin_flow(app: &App, next: &str, link_token: &str) -> Result<(String, String)> {
-    let seed = format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next.as_bytes()));
-    let url = sso(app)?.1.authorization_url(&Flow::new(&seed)).await?;
+/// Starts a single sign-on. Returns the `Set-Cookie` value and the provider's authorization URL.
+/// The cookie holds a random value, `next_url` and `link_token`, which may be empty.
+async fn begin_flow(app: &App, next_url: &str, link_token: &str) -> Result<(String, String)> {
+    let seed =
+        format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next_url.as_bytes()));
+    let (_, oidc) = sso(app)?;
+    let url = oidc.authorization_url(&Flow::new(&seed)).await?;
     Ok((app.site.set_cookie(FLOW_COOKIE, &seed, FLOW_LIFE_MS), url))
 }
 
+/// Completes a single sign-on when the identity provider redirects the browser back.
 async fn callback(
     State(app): State<Arc<App>>,
     headers: HeaderMap,
-    Query(fields): Query<Fields>,
+    Query(parameters): Query<Fields>,
 ) -> Result<Response> {
     let (shared, oidc) = sso(&app)?;
     let seed = app
         .site
         .cookie(&headers, FLOW_COOKIE)
-        .filter(|seed| sha256(Flow::new(seed).state) == sha256(&fields.state));
+        .filter(|seed| sha256(Flow::new(seed).state) == sha256(&parameters.state));
     let seed = seed.ok_or_else(|| {
         refused("the sign-in took too long, or began elsewhere; try again".into())
     })?;
-    if let Some(error) = fields.error {
-        return Grant::Refused { error, error_description: fields.error_description }.issued();
+    if let Some(error) = parameters.error {
+        return Grant::Refused { error, error_description: parameters.error_description }.issued();
     }
-    let user = oidc.redeem_code(&Flow::new(seed), &fields.code).await?;
+    let request = oidc.redeem_code(&Flow::new(seed), &parameters.code).await?;
+    // The seed has three parts; see `begin_flow`.
     let mut parts = seed.splitn(3, '.').skip(1);
-    let next = BASE64URL_NOPAD.decode(parts.next().unwrap_or_default().as_bytes());
+    let next_url = BASE64URL_NOPAD.decode(parts.next().unwrap_or_default().as_bytes());
     let link_token =
         parts.next().filter(|text| !text.is_empty()).map(|text| v1::Secret { text: text.into() });
-    let user = v1::SignInRequest { link_token, ..user };
-    let Approval { token, warnings, .. } = approve(shared, user, shared.session_ms).await?;
-    with_token(&app, &token, &String::from_utf8_lossy(&next.unwrap_or_default()), warnings).await
+    let request = v1::SignInRequest { link_token, ..request };
+    let Approval { token, warnings, .. } = approve(shared, request, shared.session_ms).await?;
+    with_token(&app, &token, &String::from_utf8_lossy(&next_url.unwrap_or_default()), warnings)
+        .await
 }
 
 async fn start_device(State(app): State<Arc<App>>) -> Result<Response> {
-    Ok(api::json(&sso(&app)?.1.start_device().await?))
+    let (_, oidc) = sso(&app)?;
+    Ok(api::json(&oidc.start_device().await?))
 }
 
-async fn poll_device(State(app): State<Arc<App>>, code: String) -> Result<Response> {
+async fn poll_device(State(app): State<Arc<App>>, device_code: String) -> Result<Response> {
     let (shared, oidc) = sso(&app)?;
-    let answer = match oidc.poll_device(&code).await? {
+    let poll_response = match oidc.poll_device(&device_code).await? {
         Grant::Refused { error, .. } if error == "authorization_pending" => Poll::Pending,
         Grant::Refused { error, .. } if error == "slow_down" => Poll::SlowDown,
-        grant => {
-            let user = oidc.identify(grant.issued()?, None).await?;
-            Poll::Approved(approve(shared, user, oidc.config.login_ms).await?)
+        response => {
+            let request = oidc.identify(response.issued()?, None).await?;
+            Poll::Approved(approve(shared, request, oidc.config.login_ms).await?)
         }
     };
-    Ok(api::json(&answer))
+    Ok(api::json(&poll_response))
 }
 
-/// Has the cluster find or create the user, and issue their token.
-async fn approve(shared: &Shared, user: v1::SignInRequest, life_ms: u64) -> Result<Approval> {
-    let service = (shared.service)()?;
-    let request = v1::SignInRequest { life_ms, ..user };
-    let answer = Client::connect(&service)?.sign_in(request.clone()).await;
-    let answer = answer.map_err(|error| refused(explain(&request, &error)))?;
-    for problem in &answer.warnings {
+/// Asks the cluster to find or create the user, and to issue a token for their certificate.
+async fn approve(
+    shared: &Shared,
+    request: v1::SignInRequest,
+    lifetime_ms: u64,
+) -> Result<Approval> {
+    let service_options = (shared.service)()?;
+    let request = v1::SignInRequest { life_ms: lifetime_ms, ..request };
+    let result = Client::connect(&service_options)?.sign_in(request.clone()).await;
+    let response = result.map_err(|error| refused(explain(&request, &error)))?;
+    for problem in &response.warnings {
         tracing::warn!(subject = request.subject, problem, "part of a sign-in had no effect");
     }
-    let token = answer.token.unwrap_or_default().text;
-    Ok(Approval { token, coordinators: service.addresses, warnings: answer.warnings })
+    let token = response.token.unwrap_or_default().text;
+    Ok(Approval { token, coordinators: service_options.addresses, warnings: response.warnings })
 }
 
 /// Why the cluster refused a sign-in, with the subject that an admin needs to link the account.
@@ -228,6 +244,7 @@ fn explain(request: &v1::SignInRequest, error: &ClientError) -> String {
     }
 }
 
+/// Fails if this portal has no single sign-on.
 fn sso(app: &App) -> Result<(&Shared, &Oidc)> {
     if let Mode::Shared(shared) = &app.mode
         && let Some(oidc) = &shared.oidc

@@ -1,4 +1,4 @@
-//! The addresses under which the portal answers, and the requests that may use its cookies.
+//! The portal's URL and host names, its cookies, and the check of a request's origin.
 
 use axum::http::header::{COOKIE, LOCATION, ORIGIN};
 use axum::http::uri::Authority;
@@ -10,7 +10,8 @@ use std::str::FromStr;
 use url::Url;
 
 const URL_BYTES_MAX: usize = 512;
-/// A proxy may or may not remove the path prefix, so the prefix must not look like a route.
+/// The first path segments of the routes. A proxy may or may not remove the portal's path prefix,
+/// so the prefix must not begin with one of these.
 const ROUTES: [&str; 12] = [
     "api",
     "assets",
@@ -26,7 +27,7 @@ const ROUTES: [&str; 12] = [
     "usage",
 ];
 
-/// The address that users open. It ends with a slash.
+/// The URL that users open. It ends with a slash.
 #[derive(Clone, Debug)]
 pub struct PublicUrl(pub(crate) Url);
 
@@ -35,17 +36,23 @@ impl FromStr for PublicUrl {
 
     fn from_str(text: &str) -> Result<PublicUrl, String> {
         let url = secure_url(&format!("{}/", text.trim().trim_end_matches('/')))?;
-        let is_plain =
-            url.path().bytes().all(|it| it.is_ascii_alphanumeric() || b"/-_.~".contains(&it));
-        let has_more =
+        let has_plain_path =
+            url.path().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte));
+        let has_extra_parts =
             url.query().is_some() || url.fragment().is_some() || !url.username().is_empty();
-        if has_more || !is_plain || url.path().contains("//") || text.len() > URL_BYTES_MAX {
+        if has_extra_parts
+            || !has_plain_path
+            || url.path().contains("//")
+            || text.len() > URL_BYTES_MAX
+        {
             return Err(
                 "write only a host, a port and a path, as in https://example.com/yard".into()
             );
         }
-        match url.path().split('/').nth(1).filter(|first| ROUTES.contains(first)) {
-            Some(first) => Err(format!("/{first} is a page of the portal; give its base address")),
+        match url.path().split('/').nth(1).filter(|first_segment| ROUTES.contains(first_segment)) {
+            Some(first_segment) => {
+                Err(format!("/{first_segment} is a page of the portal; give its base address"))
+            }
             None => Ok(PublicUrl(url)),
         }
     }
@@ -57,7 +64,7 @@ impl fmt::Display for PublicUrl {
     }
 }
 
-/// Parses a URL to which secrets may be sent.
+/// Parses a URL to which secrets may be sent: HTTPS, or HTTP on loopback.
 pub(crate) fn secure_url(text: &str) -> Result<Url, String> {
     let is_secure = |url: &Url| {
         url.scheme() == "https" || url.scheme() == "http" && url.host_str().is_some_and(is_loopback)
@@ -70,7 +77,10 @@ pub(crate) fn secure_url(text: &str) -> Result<Url, String> {
 
 fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost")
-        || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|it| it.is_loopback())
+        || host
+            .trim_matches(['[', ']'])
+            .parse::<IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
 }
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -83,10 +93,11 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
 
+/// The base URL and the host names under which pages are served.
 #[derive(Clone, Debug)]
 pub(crate) struct Site {
     pub(crate) url: PublicUrl,
-    /// Further names that the `Host` header may have.
+    /// Host names that the `Host` header may have, in addition to that of `url`.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -96,24 +107,26 @@ impl Site {
         self.url.0.path()
     }
 
-    /// The same site under a further path segment.
+    /// The same site, with `segment` appended to its path prefix.
     pub(crate) fn below(&self, segment: &str) -> Site {
         let mut site = self.clone();
         site.url.0.set_path(&format!("{}{segment}/", self.base()));
         site
     }
 
-    /// Refuses the names that DNS rebinding would use. An SSH tunnel can have any port.
+    /// Whether a `Host` header names this site or loopback, which prevents DNS rebinding. The port
+    /// is ignored, because an SSH tunnel can use any.
     pub(crate) fn accepts_host(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return false };
-        let mut known = self.hosts.iter().map(String::as_str).chain(self.url.0.host_str());
-        is_loopback(authority.host()) || known.any(|it| it.eq_ignore_ascii_case(authority.host()))
+        let mut known_hosts = self.hosts.iter().map(String::as_str).chain(self.url.0.host_str());
+        is_loopback(authority.host())
+            || known_hosts.any(|known_host| known_host.eq_ignore_ascii_case(authority.host()))
     }
 
-    /// Whether the browser says that one of our own pages sent the request.
+    /// Whether the browser reports that a page of this site sent the request.
     pub(crate) fn is_same_origin(&self, headers: &HeaderMap, host: &str) -> bool {
         match (header(headers, "sec-fetch-site"), header(headers, ORIGIN.as_str())) {
-            (Some(site), _) => site == "same-origin",
+            (Some(fetch_site), _) => fetch_site == "same-origin",
             (None, Some(origin)) => {
                 origin == self.url.0.origin().ascii_serialization()
                     || origin == format!("{}://{host}", self.url.0.scheme())
@@ -125,39 +138,43 @@ impl Site {
     /// The path and query of a request without the prefix, and without leading slashes.
     pub(crate) fn relative<'a>(&self, target: &'a str) -> &'a str {
         let rest = target.strip_prefix(self.base().trim_end_matches('/'));
-        rest.filter(|it| it.is_empty() || it.starts_with(['/', '?']))
+        rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
             .unwrap_or(target)
             .trim_start_matches('/')
     }
 
-    /// Redirects to a page of this site, whatever `address` contains.
-    pub(crate) fn redirect(&self, address: &str) -> Response {
-        let is_safe = !address.starts_with(['/', '.'])
-            && address.bytes().all(|it| it.is_ascii_graphic() && it != b'\\');
-        let location = format!("{}{}", self.base(), if is_safe { address } else { "" });
+    /// Redirects to a relative URL of this site. A URL that could lead to another site, or that is
+    /// not a safe header value, is replaced by the start page.
+    pub(crate) fn redirect(&self, relative_url: &str) -> Response {
+        let is_safe = !relative_url.starts_with(['/', '.'])
+            && relative_url.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+        let location = format!("{}{}", self.base(), if is_safe { relative_url } else { "" });
         (StatusCode::SEE_OTHER, [(LOCATION, location)]).into_response()
     }
 
     pub(crate) fn cookie<'a>(&self, headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-        let start = format!("{}=", self.cookie_name(name));
-        let lines = headers
+        let name_prefix = format!("{}=", self.cookie_name(name));
+        let header_values = headers
             .get_all(COOKIE)
             .into_iter()
-            .filter_map(|it| std::str::from_utf8(it.as_bytes()).ok());
-        lines.flat_map(|line| line.split(';')).find_map(|pair| pair.trim().strip_prefix(&start))
+            .filter_map(|value| std::str::from_utf8(value.as_bytes()).ok());
+        header_values
+            .flat_map(|header_value| header_value.split(';'))
+            .find_map(|pair| pair.trim().strip_prefix(&name_prefix))
     }
 
-    /// The value of a `Set-Cookie` header.
-    pub(crate) fn set_cookie(&self, name: &str, value: &str, life_ms: u64) -> String {
+    /// The value of a `Set-Cookie` header. A lifetime of 0 deletes the cookie.
+    pub(crate) fn set_cookie(&self, name: &str, value: &str, lifetime_ms: u64) -> String {
         let secure = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
-        let path =
-            Some(self.base().trim_end_matches('/')).filter(|it| !it.is_empty()).unwrap_or("/");
+        let prefix = self.base().trim_end_matches('/');
+        let path = if prefix.is_empty() { "/" } else { prefix };
         let name = self.cookie_name(name);
-        let seconds = life_ms / 1_000;
-        format!("{name}={value}; Path={path}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
+        let max_age_s = lifetime_ms / 1_000;
+        format!("{name}={value}; Path={path}; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{secure}")
     }
 
-    /// Browsers share cookies between the ports of a host, so the name has the port.
+    /// The full name of a cookie. It includes the port, because browsers share cookies between the
+    /// ports of a host.
     fn cookie_name(&self, name: &str) -> String {
         let prefix = match (self.url.0.scheme(), self.base()) {
             ("https", "/") => "__Host-",
@@ -190,18 +207,20 @@ mod tests {
     #[test]
     fn the_prefix_is_optional() {
         let site = site("https://example.com/j");
-        let found = ["/j/jobs?a", "/jobs?a", "/j", "/j?a"].map(|it| site.relative(it));
-        assert_eq!(found, ["jobs?a", "jobs?a", "", "?a"]);
-        for bad in ["https://example.com/jobs", "http://example.com", "example.com", "https://a/?b"]
+        let relative_urls =
+            ["/j/jobs?a", "/jobs?a", "/j", "/j?a"].map(|target| site.relative(target));
+        assert_eq!(relative_urls, ["jobs?a", "jobs?a", "", "?a"]);
+        for invalid_url in
+            ["https://example.com/jobs", "http://example.com", "example.com", "https://a/?b"]
         {
-            assert!(bad.parse::<PublicUrl>().is_err(), "{bad}");
+            assert!(invalid_url.parse::<PublicUrl>().is_err(), "{invalid_url}");
         }
     }
 
     #[test]
     fn redirects_stay_on_the_site() {
-        for next in ["/other.example", "\\other.example", "\t/other.example", "a\r\nb: c"] {
-            assert_eq!(site("https://example.com").redirect(next).headers()[LOCATION], "/");
+        for unsafe_url in ["/other.example", "\\other.example", "\t/other.example", "a\r\nb: c"] {
+            assert_eq!(site("https://example.com").redirect(unsafe_url).headers()[LOCATION], "/");
         }
     }
 }

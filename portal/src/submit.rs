@@ -1,4 +1,5 @@
-//! Submits a job from text. The portal never reads a file or a variable of its own host for it.
+//! Submits a job from the text of a job file. Unlike the CLI, the portal never reads a local file
+//! or an environment variable for a job.
 
 use crate::actions::{Outcome, done};
 use crate::app::Viewer;
@@ -10,6 +11,8 @@ use serde_json::{Map, Value};
 use yard_common::spec::{Draft, Features, JobSpec};
 use yard_present::{problems, view};
 use yard_proto::v1;
+
+const REQUEST_ID_BYTES: usize = 16;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -40,36 +43,40 @@ pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Ou
         Spec::Text(text) => text,
         Spec::Fields(fields) => Value::Object(fields).to_string(),
     };
-    if let Some(code) = &validate(&Draft::read(spec.as_bytes(), None))?.code {
+    if let Some(code_directory) = &validate(&Draft::read(spec.as_bytes(), None))?.code {
         return Err(invalid(vec![Problem {
             field: "code".into(),
-            line: spec.lines().position(|line| line.starts_with("code:")).map_or(0, |at| at + 1),
-            value: code.as_str().into(),
+            line: spec
+                .lines()
+                .position(|line| line.starts_with("code:"))
+                .map_or(0, |index| index + 1),
+            value: code_directory.as_str().into(),
             message: "the portal cannot upload a directory".into(),
             fix: "use `yard submit`, or run code from an image or a volume".into(),
         }]));
     }
-    let request_id = request_id.map(|text| sha256(text)[..16].to_vec()).unwrap_or_default().into();
-    let answer = viewer
+    let request_id =
+        request_id.map(|text| sha256(text)[..REQUEST_ID_BYTES].to_vec()).unwrap_or_default().into();
+    let response = viewer
         .client
         .submit(v1::SubmitRequest { request_id, workspace, spec, dry_run, ..Default::default() })
         .await?;
-    viewer.add_warnings(view::price::notes(&answer.prices));
-    viewer.add_warnings(answer.warnings.iter().map(view::submission::warning));
+    viewer.add_warnings(view::price::notes(&response.prices));
+    viewer.add_warnings(response.warnings.iter().map(view::submission::warning));
     Ok(if dry_run {
         done(viewer, "the job is valid; it was not submitted".into())
     } else {
         Outcome {
-            job_ids: vec![answer.job_id],
-            ..done(viewer, format!("job {} submitted", answer.job_id))
+            job_ids: vec![response.job_id],
+            ..done(viewer, format!("job {} submitted", response.job_id))
         }
     })
 }
 
 pub(crate) fn validate(draft: &Draft) -> Result<JobSpec> {
-    draft
-        .validate(&Features::all())
-        .map_err(|all| invalid(problems::from_parser(&all).into_iter().map(Into::into).collect()))
+    draft.validate(&Features::all()).map_err(|parser_problems| {
+        invalid(problems::from_parser(&parser_problems).into_iter().map(Into::into).collect())
+    })
 }
 
 fn invalid(problems: Vec<Problem>) -> WebError {

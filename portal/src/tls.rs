@@ -10,9 +10,11 @@ use tokio_rustls::TlsAcceptor;
 use yard_runtime::files;
 use yard_sdk::error::chain;
 
+/// A TLS acceptor, and the files that it was built from.
 pub(crate) struct Tls {
     /// The certificate chain and the key.
     paths: [PathBuf; 2],
+    /// The modification times of `paths` when they were last read.
     modified: [Option<SystemTime>; 2],
     acceptor: TlsAcceptor,
 }
@@ -22,30 +24,33 @@ impl Tls {
         Ok(Tls { modified: modified(&paths), acceptor: read(&paths)?, paths })
     }
 
-    /// Loads the self-signed certificate for a host, and creates it at the first start.
+    /// Loads the self-signed certificate for a host from `directory`, after creating it if
+    /// necessary.
     pub(crate) fn self_signed(directory: &Path, host: &str) -> Result<Tls, String> {
         let host = host.trim_matches(['[', ']']);
-        let [certificate, key] = ["crt", "key"].map(|end| directory.join(format!("{host}.{end}")));
-        if !certificate.exists() {
-            let new =
-                rcgen::generate_simple_self_signed([host.to_string()]).map_err(|it| chain(&it))?;
-            let write = |path, text: String, mode| {
-                files::write_durably(path, text.as_bytes(), mode).map_err(|it| chain(&it))
+        let [certificate_path, key_path] =
+            ["crt", "key"].map(|extension| directory.join(format!("{host}.{extension}")));
+        if !certificate_path.exists() {
+            let generated = rcgen::generate_simple_self_signed([host.to_string()])
+                .map_err(|error| chain(&error))?;
+            let write_file = |path, text: String, mode| {
+                files::write_durably(path, text.as_bytes(), mode).map_err(|error| chain(&error))
             };
-            write(&key, new.signing_key.serialize_pem(), files::PRIVATE)?;
-            write(&certificate, new.cert.pem(), files::PUBLIC)?;
+            write_file(&key_path, generated.signing_key.serialize_pem(), files::PRIVATE)?;
+            write_file(&certificate_path, generated.cert.pem(), files::PUBLIC)?;
         }
-        let file = certificate.display().to_string();
+        let file = certificate_path.display().to_string();
         tracing::warn!(file, "browsers will not trust the self-signed certificate; set cert_file");
-        Tls::load([certificate, key])
+        Tls::load([certificate_path, key_path])
     }
 
+    /// The acceptor for a new connection. Reloads the certificate first if its files have changed.
     pub(crate) fn acceptor(&mut self) -> TlsAcceptor {
-        let now = modified(&self.paths);
-        if std::mem::replace(&mut self.modified, now) != now {
+        let current_times = modified(&self.paths);
+        if std::mem::replace(&mut self.modified, current_times) != current_times {
             match read(&self.paths) {
                 Ok(acceptor) => self.acceptor = acceptor,
-                Err(why) => tracing::warn!(why, "keeping the previous TLS certificate"),
+                Err(reason) => tracing::warn!(why = reason, "keeping the previous TLS certificate"),
             }
         }
         self.acceptor.clone()
@@ -53,19 +58,20 @@ impl Tls {
 }
 
 fn modified(paths: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
-    paths.each_ref().map(|path| path.metadata().and_then(|it| it.modified()).ok())
+    paths.each_ref().map(|path| path.metadata().and_then(|metadata| metadata.modified()).ok())
 }
 
-fn read([certificate, key]: &[PathBuf; 2]) -> Result<TlsAcceptor, String> {
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
-    let chain = chain
-        .map_err(|error| format!("cannot read cert_file {}: {error}", certificate.display()))?;
-    let key = PrivateKeyDer::from_pem_file(key)
-        .map_err(|error| format!("cannot read key_file {}: {error}", key.display()))?;
+fn read([certificate_path, key_path]: &[PathBuf; 2]) -> Result<TlsAcceptor, String> {
+    let certificates = CertificateDer::pem_file_iter(certificate_path).and_then(Iterator::collect);
+    let certificates = certificates.map_err(|error| {
+        format!("cannot read cert_file {}: {error}", certificate_path.display())
+    })?;
+    let key = PrivateKeyDer::from_pem_file(key_path)
+        .map_err(|error| format!("cannot read key_file {}: {error}", key_path.display()))?;
     let mut config =
         ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, key))
             .map_err(|error| format!("cannot use cert_file with key_file: {error}"))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config).into())

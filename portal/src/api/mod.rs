@@ -3,7 +3,7 @@
 mod openapi;
 mod reads;
 
-use crate::actions::{self, Outcome};
+use crate::actions::{self, Nothing, Outcome};
 use crate::app::{App, Viewer};
 use crate::error::Result;
 use crate::input::{self, Query};
@@ -33,12 +33,13 @@ pub(crate) fn json(value: &impl Serialize) -> Response {
 pub(crate) fn routes() -> Router<Arc<App>> {
     let Api { router, openapi } = operations();
     let document = Arc::new(openapi.finish());
-    let describe = move |State(app): State<Arc<App>>| {
+    let serve_document = move |State(app): State<Arc<App>>| {
         let mut document = (*document).clone();
-        document["servers"] = json!([{"url": format!("{}{}", app.site.base(), &ROOT[1..])}]);
+        let server_url = format!("{}{}", app.site.base(), ROOT.trim_start_matches('/'));
+        document["servers"] = json!([{"url": server_url}]);
         std::future::ready(json(&document))
     };
-    router.route(&format!("{ROOT}/openapi.json"), get(describe))
+    router.route(&format!("{ROOT}/openapi.json"), get(serve_document))
 }
 
 fn operations() -> Api {
@@ -65,74 +66,89 @@ fn operations() -> Api {
 trait Input: DeserializeOwned + JsonSchema + Send + 'static {}
 impl<T: DeserializeOwned + JsonSchema + Send + 'static> Input for T {}
 
+/// The routes and the OpenAPI description of the operations that were registered so far.
 struct Api {
     router: Router<Arc<App>>,
     openapi: OpenApi,
 }
 
 impl Api {
-    /// The response's schema is that of the type that `run` returns.
+    /// Registers a GET that returns JSON. `P` is its path parameter, `Q` its query and `R` its
+    /// response.
     fn get<P: Input, Q: Input, R, F>(
         &mut self,
         path: &str,
         summary: &str,
-        run: fn(Viewer, P, Q) -> F,
+        operation: fn(Viewer, P, Q) -> F,
     ) where
         R: Serialize + JsonSchema + 'static,
         F: Future<Output = Result<R>> + Send + 'static,
     {
         let handler = move |viewer, Path(id), Query(query)| async move {
-            run(viewer, id, query).await.map(|response| json(&to_value(response)))
+            operation(viewer, id, query).await.map(|response| json(&to_value(response)))
         };
         self.route(&format!("{ROOT}{path}"), get(handler));
         let content = self.openapi.json_response::<R>();
         self.openapi.get::<P, Q>(path, summary, content);
     }
 
+    /// Registers a GET that returns a file.
     fn download<P: Input, Q: Input, F>(
         &mut self,
         path: &str,
         summary: &str,
-        run: fn(Viewer, P, Q) -> F,
+        operation: fn(Viewer, P, Q) -> F,
     ) where
         F: Future<Output = Result<Response>> + Send + 'static,
     {
-        let handler = move |viewer, Path(id), Query(query)| run(viewer, id, query);
+        let handler = move |viewer, Path(id), Query(query)| operation(viewer, id, query);
         self.route(&format!("{ROOT}{path}"), get(handler));
         self.openapi.get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
     }
 
-    fn post<P: Input, B: Input, F>(&mut self, path: &str, summary: &str, run: fn(Viewer, P, B) -> F)
-    where
+    /// Registers a POST with the JSON body `B`.
+    fn post<P: Input, B: Input, F>(
+        &mut self,
+        path: &str,
+        summary: &str,
+        operation: fn(Viewer, P, B) -> F,
+    ) where
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
-        // A parameter such as `?dry_run=true` must not be ignored.
-        let handler = move |viewer, Path(id), Query(actions::Nothing {}), body: Bytes| async move {
-            run(viewer, id, input::json(&body)?).await.map(|outcome| json(&outcome))
+        // Any query is rejected, so that a parameter such as `?dry_run=true` is not silently
+        // ignored.
+        let handler = move |viewer, Path(id), _: Query<Nothing>, body: Bytes| async move {
+            operation(viewer, id, input::json(&body)?).await.map(|outcome| json(&outcome))
         };
         self.route(&format!("{ROOT}{path}"), post(handler));
         self.openapi.post::<P, B, Outcome>(path, summary);
     }
 
-    /// Also accepts the action from a form, and returns to the page of its object.
+    /// Registers a POST of the REST API, and the same action for HTML forms, without the API's path
+    /// prefix. A form is redirected to the page of the action's object, or of a new job.
     fn action<P: Input, B: Input, F>(
         &mut self,
         path: &str,
         summary: &str,
-        run: fn(Viewer, P, B) -> F,
+        operation: fn(Viewer, P, B) -> F,
     ) where
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
-        self.post(path, summary, run);
+        self.post(path, summary, operation);
         let handler = move |viewer: Viewer, Path(id), body: Bytes| async move {
             let app = Arc::clone(&viewer.app);
             let session = Arc::clone(&viewer.session);
-            let page = viewer.address.rsplit_once('/').unwrap_or_default().0.to_string();
-            match async { run(viewer, id, input::form(&body)?).await }.await {
-                Ok(outcome) => app.site.redirect(&outcome.flash(&session).unwrap_or(page)),
+            let (object_url, _verb) = viewer.address.rsplit_once('/').unwrap_or_default();
+            let object_url = object_url.to_string();
+            let result = async { operation(viewer, id, input::form(&body)?).await }.await;
+            match result {
+                Ok(outcome) => {
+                    let new_job_url = outcome.flash(&session);
+                    app.site.redirect(&new_job_url.unwrap_or(object_url))
+                }
                 Err(error) => {
                     *crate::sessions::lock(&session.flash) = vec![(Tone::Bad, error.line())];
-                    app.site.redirect(&page)
+                    app.site.redirect(&object_url)
                 }
             }
         };
@@ -154,11 +170,13 @@ mod tests {
         let content = &document["paths"]["/jobs"]["get"]["responses"]["200"]["content"];
         assert_eq!(content["application/json"]["schema"]["$ref"], "#/components/schemas/JobPage");
         let schemas = &document["components"]["schemas"];
-        let held = &schemas["Job"]["properties"]["held"];
-        assert_eq!(held["type"], json!(["string", "null"]));
-        assert!(held["description"].is_string());
-        let required = schemas["JobDetailsObject"]["required"].as_array().unwrap();
-        assert!(required.contains(&json!("held")) && !required.contains(&json!("search")));
+        let held_schema = &schemas["Job"]["properties"]["held"];
+        assert_eq!(held_schema["type"], json!(["string", "null"]));
+        assert!(held_schema["description"].is_string());
+        let required_keys = schemas["JobDetailsObject"]["required"].as_array().unwrap();
+        assert!(
+            required_keys.contains(&json!("held")) && !required_keys.contains(&json!("search"))
+        );
         for reference in document.to_string().split("\"$ref\":\"#").skip(1) {
             let (pointer, _) = reference.split_once('"').unwrap();
             assert!(document.pointer(pointer).is_some(), "{pointer} does not exist");

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 /// The operations that were described so far, and the named schemas that they refer to.
 pub(super) struct OpenApi {
     paths: Value,
-    /// In a request, a field with a default is optional; a response always has it.
+    /// Requests and responses have separate generators, because a field with a default is optional
+    /// in a request, but always present in a response.
     requests: SchemaGenerator,
     responses: SchemaGenerator,
 }
@@ -51,8 +52,9 @@ impl OpenApi {
         let content = self.json_response::<R>();
         let parameters = Vec::from_iter(path_parameter::<P>(path));
         let mut operation = self.operation(summary, parameters, content);
+        let has_required_fields = inline_schema::<B>()["required"].is_array();
         operation["requestBody"] = json!({
-            "required": inline_schema::<B>()["required"].is_array(),
+            "required": has_required_fields,
             "content": {"application/json": {"schema": self.requests.subschema_for::<B>()}},
         });
         self.paths[path]["post"] = operation;
@@ -60,7 +62,7 @@ impl OpenApi {
 
     /// The document, without `servers`.
     pub(super) fn finish(mut self) -> Value {
-        // No operation returns them, but the receivers of webhooks need their schemas.
+        // No operation returns the webhook payloads, but their receivers need the schemas.
         self.responses.subschema_for::<Payload<JobEvent>>();
         self.responses.subschema_for::<Payload<BudgetEvent>>();
         let mut schemas = self.responses.take_definitions(true);
@@ -80,11 +82,12 @@ impl OpenApi {
         })
     }
 
+    /// An OpenAPI operation object. Its id is the summary in snake case, without articles.
     fn operation(&mut self, summary: &str, parameters: Vec<Value>, content: Value) -> Value {
-        let words = summary.split(' ').filter(|word| !["a", "an", "the"].contains(word));
+        let id_words = summary.split(' ').filter(|word| !["a", "an", "the"].contains(word));
         json!({
             "summary": summary,
-            "operationId": words.collect::<Vec<_>>().join("_").to_lowercase(),
+            "operationId": id_words.collect::<Vec<_>>().join("_").to_lowercase(),
             "parameters": parameters,
             "responses": {
                 "200": {"description": "Success", "content": content},
@@ -94,22 +97,25 @@ impl OpenApi {
     }
 }
 
+/// Describes the `{name}` in a path, if it has one.
 fn path_parameter<P: JsonSchema>(path: &str) -> Option<Value> {
     let name = path.split(['{', '}']).nth(1)?;
     Some(json!({"name": name, "in": "path", "required": true, "schema": inline_schema::<P>()}))
 }
 
 fn query_parameters<Q: JsonSchema>() -> Vec<Value> {
-    let parameter = |(name, schema): (&String, &Value)| {
+    let describe_parameter = |(name, schema): (&String, &Value)| {
         let mut schema = schema.clone();
-        // A query has no null; an optional parameter is left out.
+        // An `Option` has the type `[T, "null"]`. A query cannot express null, so keep only `T`,
+        // and drop the null default.
         if schema["type"].is_array() {
             schema["type"] = schema["type"][0].take();
             schema.as_object_mut().and_then(|keywords| keywords.remove("default"));
         }
         json!({"name": name, "in": "query", "schema": schema})
     };
-    inline_schema::<Q>()["properties"].as_object().into_iter().flatten().map(parameter).collect()
+    let query_schema = inline_schema::<Q>();
+    query_schema["properties"].as_object().into_iter().flatten().map(describe_parameter).collect()
 }
 
 /// A schema without references.

@@ -1,4 +1,7 @@
-//! The reading operations. Each returns what its CLI command prints with `-o json`.
+//! The read-only operations of the REST API. Each returns the JSON that the matching CLI command
+//! prints with `-o json`.
+//!
+//! Each handler takes the user, the path parameter or `()`, and the query.
 
 use super::Api;
 use crate::actions::Nothing;
@@ -13,6 +16,7 @@ use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::inspect;
 
+/// The default number of points to which a metric series is downsampled.
 const POINTS_MAX: u32 = 1_000;
 
 pub(super) fn register(api: &mut Api) {
@@ -48,13 +52,13 @@ struct Page<T> {
 }
 
 impl<T> Page<T> {
-    /// The only page of a list. `kind` is that of an item.
+    /// A page without a next page. `kind` names the type of the items, such as `Job`.
     fn new(viewer: &Viewer, kind: &str, items: Vec<T>) -> Self {
         Page { list: List::new(kind, items), next: String::new(), warnings: viewer.warnings() }
     }
 
-    fn with_next(self, info: Option<v1::PageInfo>) -> Self {
-        Page { next: info.unwrap_or_default().next_key, ..self }
+    fn with_next(self, page_info: Option<v1::PageInfo>) -> Self {
+        Page { next: page_info.unwrap_or_default().next_key, ..self }
     }
 }
 
@@ -63,12 +67,12 @@ async fn user(viewer: Viewer, (): (), _: Nothing) -> Result<Object<json::User>> 
 }
 
 async fn jobs(viewer: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
-    let found = queries::jobs(&viewer, filter.request()?).await?;
-    Ok(Page { next: found.next, ..Page::new(&viewer, "Job", all(&found.jobs)) })
+    let job_page = queries::jobs(&viewer, filter.request()?).await?;
+    Ok(Page { next: job_page.next, ..Page::new(&viewer, "Job", all(&job_page.jobs)) })
 }
 
-async fn job(viewer: Viewer, id: u64, _: Nothing) -> Result<Object<json::JobDetails>> {
-    let mut details = inspect::typed_details(&viewer, id).await?;
+async fn job(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Object<json::JobDetails>> {
+    let mut details = inspect::typed_details(&viewer, job_id).await?;
     details.warnings.extend(viewer.warnings());
     Ok(Object::new("Job", details))
 }
@@ -80,9 +84,13 @@ struct Task {
     task: Option<u32>,
 }
 
-async fn why(viewer: Viewer, id: u64, Task { task }: Task) -> Result<Object<json::Explanation>> {
-    let answer = queries::explain(&viewer, id, task).await?;
-    Ok(Object::new("Explanation", (&answer).into()))
+async fn why(
+    viewer: Viewer,
+    job_id: u64,
+    Task { task }: Task,
+) -> Result<Object<json::Explanation>> {
+    let response = queries::explain(&viewer, job_id, task).await?;
+    Ok(Object::new("Explanation", (&response).into()))
 }
 
 fn after(paging: Paging) -> Option<v1::Page> {
@@ -90,19 +98,19 @@ fn after(paging: Paging) -> Option<v1::Page> {
 }
 
 async fn tasks(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::TaskRun>> {
-    let answer = viewer
+    let response = viewer
         .client
         .tasks(v1::ListTasksRequest { job_id, page: after(paging), ..Default::default() })
         .await?;
-    Ok(Page::new(&viewer, "TaskRun", all(&answer.runs)).with_next(answer.page))
+    Ok(Page::new(&viewer, "TaskRun", all(&response.runs)).with_next(response.page))
 }
 
 async fn attempts(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::Attempt>> {
-    let answer = viewer
+    let response = viewer
         .client
         .attempts(v1::AttemptsRequest { job_id, page: after(paging), tasks: None })
         .await?;
-    Ok(Page::new(&viewer, "Attempt", all(&answer.attempts)).with_next(answer.page))
+    Ok(Page::new(&viewer, "Attempt", all(&response.attempts)).with_next(response.page))
 }
 
 async fn trials(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Page<json::TrialWithMetrics>> {
@@ -110,11 +118,11 @@ async fn trials(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Page<json::Tr
     let message = format!("job {job_id} is not a hyperparameter search");
     let mut search = search
         .ok_or_else(|| crate::error::WebError::invalid(message, "list its tasks and metrics"))?;
-    let latest = yard_sdk::metrics::latest_or_warn(&viewer, &[job_id]).await;
-    view::search::update(&mut search, &latest);
+    let latest_metrics = yard_sdk::metrics::latest_or_warn(&viewer, &[job_id]).await;
+    view::search::update(&mut search, &latest_metrics);
     let with_metrics = |trial: &v1::Trial| json::TrialWithMetrics {
         trial: json::Trial::new(&search, trial),
-        latest: latest.iter().find(|metrics| metrics.task == trial.task).into(),
+        latest: latest_metrics.iter().find(|metrics| metrics.task == trial.task).into(),
     };
     Ok(Page::new(&viewer, "Trial", search.trials.iter().map(with_metrics).collect()))
 }
@@ -145,31 +153,32 @@ async fn metrics(
         page: Some(v1::Page { size: 1, after_key: filter.after, applied_index: 0 }),
         ..Default::default()
     };
-    let answer = viewer.client.metrics(request).await?;
-    if answer.series.is_empty() && filter.task.is_some() {
-        // Fails if there is no such task.
+    let response = viewer.client.metrics(request).await?;
+    if response.series.is_empty() && filter.task.is_some() {
+        // The result is unused: the call turns an unknown task into an error instead of an empty
+        // list.
         queries::explain(&viewer, job_id, filter.task).await?;
     }
-    let reduced = answer
+    let downsampling_warnings = response
         .series
         .iter()
-        .filter(|it| it.downsampled)
-        .map(|it| format!("{} is downsampled", it.name));
-    viewer.add_warnings(reduced.chain(answer.warnings));
-    let points = answer.series.iter().flat_map(|series| {
+        .filter(|series| series.downsampled)
+        .map(|series| format!("{} is downsampled", series.name));
+    viewer.add_warnings(downsampling_warnings.chain(response.warnings));
+    let points = response.series.iter().flat_map(|series| {
         series.points.iter().map(move |point| json::MetricPoint::new(series, point))
     });
-    Ok(Page::new(&viewer, "MetricPoint", points.collect()).with_next(answer.page))
+    Ok(Page::new(&viewer, "MetricPoint", points.collect()).with_next(response.page))
 }
 
-async fn outputs(viewer: Viewer, id: u64, query: FileQuery) -> Result<Page<json::File>> {
-    let answer = files::list(&viewer, id, &query).await?;
-    Ok(Page::new(&viewer, "File", all(&answer.entries)).with_next(answer.page))
+async fn outputs(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
+    let response = files::list(&viewer, job_id, &query).await?;
+    Ok(Page::new(&viewer, "File", all(&response.entries)).with_next(response.page))
 }
 
 async fn experiments(viewer: Viewer, (): (), paging: Paging) -> Result<Page<json::Experiment>> {
-    let answer = queries::experiments(&viewer, paging).await?;
-    Ok(Page::new(&viewer, "Experiment", all(&answer.experiments)).with_next(answer.page))
+    let response = queries::experiments(&viewer, paging).await?;
+    Ok(Page::new(&viewer, "Experiment", all(&response.experiments)).with_next(response.page))
 }
 
 async fn nodes(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Node>> {
@@ -179,8 +188,8 @@ async fn nodes(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Node>> {
 
 async fn node(viewer: Viewer, node: String, _: Nothing) -> Result<Object<json::NodeDetails>> {
     viewer.client.prefer_leader().await?;
-    let answer = viewer.client.node(v1::GetNodeRequest { node }).await?;
-    Ok(Object::new("Node", (&answer).into()))
+    let response = viewer.client.node(v1::GetNodeRequest { node }).await?;
+    Ok(Object::new("Node", (&response).into()))
 }
 
 async fn pools(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Pool>> {
@@ -189,8 +198,9 @@ async fn pools(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Pool>> {
 }
 
 async fn machines(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Machine>> {
-    let found = queries::machines(&viewer, false).await?;
-    Ok(Page::new(&viewer, "Machine", all(&found.rows)))
+    let include_deleted = false;
+    let machines = queries::machines(&viewer, include_deleted).await?;
+    Ok(Page::new(&viewer, "Machine", all(&machines.rows)))
 }
 
 async fn queues(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Queue>> {

@@ -1,7 +1,7 @@
-//! Delivers the cluster's outbox, one notification at a time per webhook.
+//! Delivers the notifications in the cluster's outbox, one at a time per webhook.
 //!
 //! A notification stays in the replicated state until its delivery is reported, so a restart can
-//! repeat one but cannot lose it.
+//! repeat a notification but cannot lose one.
 
 pub(crate) mod payload;
 mod webhook;
@@ -21,10 +21,11 @@ use yard_proto::internal::{
 };
 use yard_service::Active;
 
-/// The cluster refuses longer reasons.
+/// The cluster refuses a longer description of a failed delivery.
 const FAILURE_BYTES_MAX: usize = 512;
 
 pub(crate) struct Notifier {
+    /// The webhooks' names and workspaces, as they are reported to the leader.
     names: WebhookList,
     webhooks: BTreeMap<String, Arc<Mutex<Webhook>>>,
 }
@@ -32,49 +33,60 @@ pub(crate) struct Notifier {
 impl Notifier {
     pub(crate) fn new(
         configs: Vec<WebhookConfig>,
-        portal: PublicUrl,
+        portal_url: PublicUrl,
         http: reqwest::Client,
     ) -> Result<Notifier, String> {
-        let mut names = WebhookList::default();
+        let mut webhook_list = WebhookList::default();
         let mut webhooks = BTreeMap::new();
         for config in configs {
             let name = config.name.clone();
-            names
+            webhook_list
                 .webhooks
                 .push(WebhookName { name: name.clone(), workspaces: config.workspaces.clone() });
-            let webhook = Webhook::new(config, portal.clone(), http.clone())
-                .map_err(|why| format!("webhooks.{name}: {why}"))?;
+            let webhook = Webhook::new(config, portal_url.clone(), http.clone())
+                .map_err(|reason| format!("webhooks.{name}: {reason}"))?;
             webhooks.insert(name, Arc::new(Mutex::new(webhook)));
         }
-        Ok(Notifier { names, webhooks })
+        Ok(Notifier { names: webhook_list, webhooks })
     }
 
-    pub(crate) async fn run(&self, mut work: watch::Receiver<Option<Active>>) -> Infallible {
-        let mut current = None::<Active>;
-        let mut started = BTreeMap::new();
-        let mut tasks = JoinSet::new();
-        while work.changed().await.is_ok() {
-            let next = work.borrow_and_update().clone();
-            if !current.zip(next.as_ref()).is_some_and(|(old, new)| old.is_same_session(new)) {
-                // Another instance may have taken over, and reports may have been lost.
-                tasks.shutdown().await;
-                started.clear();
-                next.iter().for_each(|active| report(active, What::Webhooks(self.names.clone())));
+    /// Delivers notifications while this instance of the portal is the active one. `active_rx` has
+    /// the leader's latest outbox, or `None` while the instance is not active.
+    pub(crate) async fn run(&self, mut active_rx: watch::Receiver<Option<Active>>) -> Infallible {
+        let mut current_active = None::<Active>;
+        // The notification that each webhook is delivering, until it leaves the outbox.
+        let mut key_by_webhook = BTreeMap::new();
+        let mut deliveries = JoinSet::new();
+        while active_rx.changed().await.is_ok() {
+            let new_active = active_rx.borrow_and_update().clone();
+            let is_same_session = current_active
+                .zip(new_active.as_ref())
+                .is_some_and(|(old, new)| old.is_same_session(new));
+            if !is_same_session {
+                // The stream to the leader has changed. Another instance may have taken over in
+                // between, and reports may have been lost, so start again from the outbox.
+                deliveries.shutdown().await;
+                key_by_webhook.clear();
+                if let Some(active) = &new_active {
+                    report(active, What::Webhooks(self.names.clone()));
+                }
             }
-            current = next;
-            let Some(active) = &current else { continue };
-            let Ok(work) = PortalWork::decode(active.work.clone()) else {
+            current_active = new_active;
+            let Some(active) = &current_active else { continue };
+            let Ok(outbox) = PortalWork::decode(active.work.clone()) else {
                 tracing::error!("cannot read the notifications from the leader");
                 continue;
             };
-            let notifications = [work.budget_alerts, work.notifications].concat();
-            while tasks.try_join_next().is_some() {}
-            started.retain(|_, key| notifications.iter().any(|it| it.key == *key));
+            let notifications = [outbox.budget_alerts, outbox.notifications].concat();
+            // Reap the finished deliveries.
+            while deliveries.try_join_next().is_some() {}
+            key_by_webhook
+                .retain(|_, key| notifications.iter().any(|notification| notification.key == *key));
             for notification in notifications {
-                if !started.contains_key(&notification.webhook) {
-                    started.insert(notification.webhook.clone(), notification.key);
+                if !key_by_webhook.contains_key(&notification.webhook) {
+                    key_by_webhook.insert(notification.webhook.clone(), notification.key);
                     let webhook = self.webhooks.get(&notification.webhook).cloned();
-                    tasks.spawn(deliver(webhook, notification, active.clone()));
+                    deliveries.spawn(deliver(webhook, notification, active.clone()));
                 }
             }
         }
@@ -83,20 +95,25 @@ impl Notifier {
 }
 
 async fn deliver(webhook: Option<Arc<Mutex<Webhook>>>, notification: Notification, active: Active) {
-    let sent = match webhook {
+    let result = match webhook {
         Some(webhook) => webhook.lock().await.deliver(&notification).await,
         None => Err("it is no longer in the portal's configuration".into()),
     };
     let Notification { key, webhook, event, .. } = notification;
-    let failure = sent.err().map(|why| {
-        tracing::error!(webhook, job = key.map(|it| it.job_id), why, "notification dropped");
-        let mut text = format!("webhook {webhook} did not receive the event `{event}`: {why}");
+    let failure = result.err().map(|reason| {
+        tracing::error!(
+            webhook,
+            job = key.map(|key| key.job_id),
+            why = reason,
+            "notification dropped"
+        );
+        let mut text = format!("webhook {webhook} did not receive the event `{event}`: {reason}");
         text.truncate(text.floor_char_boundary(FAILURE_BYTES_MAX));
         text
     });
     report(&active, What::Delivery(Delivery { key, failure }));
 }
 
-fn report(active: &Active, what: What) {
-    active.report(PortalReport { what: Some(what) }.encode_to_vec().into());
+fn report(active: &Active, content: What) {
+    active.report(PortalReport { what: Some(content) }.encode_to_vec().into());
 }

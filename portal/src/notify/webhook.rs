@@ -19,6 +19,7 @@ use yard_sdk::now_wall_ms;
 
 /// A notification is retried until it is this old.
 const AGE_MS_MAX: u64 = 3_600_000;
+const RETRY_DELAY_MS_MIN: u64 = 1_000;
 const DELAY_MS_MAX: u64 = 300_000;
 const SECRET_BYTES_MIN: usize = 24;
 
@@ -28,82 +29,96 @@ pub(super) struct Webhook {
     key: Option<hmac::Key>,
     portal: PublicUrl,
     http: reqwest::Client,
+    /// The earliest time of the next request, which enforces the rate limit and the backoff.
     next_request: Instant,
 }
 
 impl Webhook {
     pub(super) fn new(
         config: WebhookConfig,
-        portal: PublicUrl,
+        portal_url: PublicUrl,
         http: reqwest::Client,
     ) -> Result<Webhook, String> {
         let url = config.url_file.as_deref().map(read_secret).transpose()?.or(config.url.clone());
         let url = url
-            .and_then(|it| Url::parse(&it).ok())
-            .filter(|it| ["http", "https"].contains(&it.scheme()));
+            .and_then(|text| Url::parse(&text).ok())
+            .filter(|url| ["http", "https"].contains(&url.scheme()));
         let url = url.ok_or("the address must be an https:// or http:// URL")?;
-        let key = config
+        let signing_key = config
             .secret_file
             .as_deref()
             .map(|path| signing_key(&read_secret(path)?))
             .transpose()?;
-        Ok(Webhook { config, url, key, portal, http, next_request: Instant::now() })
+        Ok(Webhook {
+            config,
+            url,
+            key: signing_key,
+            portal: portal_url,
+            http,
+            next_request: Instant::now(),
+        })
     }
 
+    /// Sends a notification, and retries temporary failures. Returns the reason if it is dropped.
     pub(super) async fn deliver(&mut self, notification: &Notification) -> Result<(), String> {
-        let allowed = &self.config.workspaces;
+        let allowed_workspaces = &self.config.workspaces;
         let job = notification.job.as_ref();
-        // Only operators name a webhook for a budget.
-        if !allowed.is_empty() && job.is_some_and(|job| !allowed.contains(&job.workspace)) {
+        // A budget alert has no job, and needs no check: only operators can choose its webhook.
+        if !allowed_workspaces.is_empty()
+            && job.is_some_and(|job| !allowed_workspaces.contains(&job.workspace))
+        {
             return Err("the job's workspace may no longer use it".into());
         }
-        let mut backoff = Backoff::new(1_000, DELAY_MS_MAX);
+        let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, DELAY_MS_MAX);
         loop {
             sleep_until(self.next_request).await;
-            let answer = self.request(notification).send().await;
+            let result = self.request(notification).send().await;
             self.next_request = Instant::now() + Duration::from_secs(60) / self.config.per_minute;
-            let (why, after_s) = match answer {
+            let (reason, retry_after_s) = match result {
                 Ok(response) if response.status().is_success() => return Ok(()),
                 Ok(response) => {
-                    let why = format!("HTTP status {}", response.status());
-                    if !matches!(response.status().as_u16(), 408 | 429 | 500..) {
-                        return Err(why);
+                    let reason = format!("HTTP status {}", response.status());
+                    let is_temporary = matches!(response.status().as_u16(), 408 | 429 | 500..);
+                    if !is_temporary {
+                        return Err(reason);
                     }
-                    (
-                        why,
-                        site::header(response.headers(), "retry-after")
-                            .and_then(|it| it.parse().ok()),
-                    )
+                    let retry_after = site::header(response.headers(), "retry-after");
+                    (reason, retry_after.and_then(|seconds| seconds.parse().ok()))
                 }
                 Err(error) => (outbound::describe(error), None),
             };
             if now_wall_ms().saturating_sub(notification.wall_ms) > AGE_MS_MAX {
-                return Err(why);
+                return Err(reason);
             }
-            tracing::warn!(webhook = self.config.name, why, "cannot send a notification; retrying");
-            let requested = Duration::from_secs(after_s.unwrap_or(0).min(DELAY_MS_MAX / 1_000));
-            self.next_request += backoff.next(rand::random()).max(requested);
+            tracing::warn!(
+                webhook = self.config.name,
+                why = reason,
+                "cannot send a notification; retrying"
+            );
+            let requested_delay =
+                Duration::from_secs(retry_after_s.unwrap_or(0).min(DELAY_MS_MAX / 1_000));
+            self.next_request += backoff.next(rand::random()).max(requested_delay);
         }
     }
 
     fn request(&self, notification: &Notification) -> reqwest::RequestBuilder {
         let key = notification.key.unwrap_or_default();
-        // Log indexes start again after a restore, but times do not.
+        // The id includes the time, because log indexes can repeat after a restore from a backup.
         let wall_ms = notification.wall_ms;
-        let id = match key.alert {
-            Some(number) => format!("msg_budget_{wall_ms}_{number}"),
+        let message_id = match key.alert {
+            Some(alert_number) => format!("msg_budget_{wall_ms}_{alert_number}"),
             None => format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.index, key.position),
         };
         let body = payload(notification, &self.portal, self.config.is_slack).to_string();
         let now_s = now_wall_ms() / 1_000;
         let mut request =
             self.http.post(self.url.clone()).header("content-type", "application/json");
-        if let Some(key) = &self.key {
-            let tag = hmac::sign(key, format!("{id}.{now_s}.{body}").as_bytes());
+        if let Some(signing_key) = &self.key {
+            let tag = hmac::sign(signing_key, format!("{message_id}.{now_s}.{body}").as_bytes());
             request =
                 request.header("webhook-signature", format!("v1,{}", BASE64.encode(tag.as_ref())));
         }
-        request.header("webhook-id", id).header("webhook-timestamp", now_s).body(body)
+        request.header("webhook-id", message_id).header("webhook-timestamp", now_s).body(body)
     }
 }
 
@@ -111,18 +126,18 @@ fn signing_key(secret: &str) -> Result<hmac::Key, String> {
     let bytes = BASE64
         .decode(secret.trim_start_matches("whsec_").as_bytes())
         .ok()
-        .filter(|it| it.len() >= SECRET_BYTES_MIN);
+        .filter(|bytes| bytes.len() >= SECRET_BYTES_MIN);
     let fix = "secret_file needs at least 24 bytes in Base64: openssl rand -base64 32";
     Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes.ok_or(fix)?))
 }
 
-fn payload(notification: &Notification, portal: &PublicUrl, is_slack: bool) -> Value {
+fn payload(notification: &Notification, portal_url: &PublicUrl, is_slack: bool) -> Value {
     if let Some(change) = &notification.budget {
-        return budget_payload(notification, change, portal, is_slack);
+        return budget_payload(notification, change, portal_url, is_slack);
     }
     let job = notification.job.clone().unwrap_or_default();
     let event = notification.event.as_str();
-    let url = format!("{portal}jobs/{}", job.id);
+    let url = format!("{portal_url}jobs/{}", job.id);
     let title = format!("Job {} ({})", job.id, job.name);
     let cause = job.cause.as_ref().filter(|_| matches!(event, "failed" | "retried"));
     let cause = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
@@ -131,35 +146,35 @@ fn payload(notification: &Notification, portal: &PublicUrl, is_slack: bool) -> V
         "cancelled" => "was canceled",
         other => other,
     };
-    let rest = format!("of {} {verb}{cause}", job.owner);
+    let description = format!("of {} {verb}{cause}", job.owner);
     if is_slack {
         return to_value(SlackMessage {
-            text: format!("<{url}|{}> {}", for_slack(&title), for_slack(&rest)),
+            text: format!("<{url}|{}> {}", for_slack(&title), for_slack(&description)),
         });
     }
     to_value(Payload {
         event: format!("job.{event}"),
         timestamp: text::moment(notification.wall_ms),
-        data: JobEvent { url, text: format!("{title} {rest}"), job: (&job).into() },
+        data: JobEvent { url, text: format!("{title} {description}"), job: (&job).into() },
     })
 }
 
 fn budget_payload(
     notification: &Notification,
     change: &BudgetChanged,
-    portal: &PublicUrl,
+    portal_url: &PublicUrl,
     is_slack: bool,
 ) -> Value {
     let message = view::budget::change(change);
     if is_slack {
         return to_value(SlackMessage {
-            text: format!("<{portal}|Trainyard>: {}", for_slack(&message)),
+            text: format!("<{portal_url}|Trainyard>: {}", for_slack(&message)),
         });
     }
     to_value(Payload {
         event: format!("budget.{}", notification.event),
         timestamp: text::moment(notification.wall_ms),
-        data: BudgetEvent { url: portal.to_string(), text: message, budget: change.into() },
+        data: BudgetEvent { url: portal_url.to_string(), text: message, budget: change.into() },
     })
 }
 

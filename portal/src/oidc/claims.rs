@@ -1,4 +1,7 @@
-//! Maps claims to a user name and roles. The sources are the ID token, and then UserInfo.
+//! Maps claims to a user name and roles.
+//!
+//! Each function's `sources` are the claims of the ID token, followed by those of the UserInfo
+//! endpoint if they were fetched. The first source that has a claim provides its value.
 
 use crate::config::OidcConfig;
 use serde_json::Value;
@@ -15,31 +18,37 @@ pub(crate) const UNVERIFIED: &str = "the identity provider has not confirmed tha
     address is verified; if it never sends email_verified and users cannot choose their address, \
     an operator can set oidc.require_verified_email = false";
 
+/// Whether the sources have all configured claims, and any required verification of the email
+/// address. If not, the UserInfo endpoint may supply the rest.
 pub(super) fn are_complete(config: &OidcConfig, sources: &[Value]) -> bool {
     used(config).all(|name| claim(sources, name).is_some()) && !lacks_verification(config, sources)
 }
 
-/// The settings with which users may be able to choose their own Unix account or roles.
+/// The settings that name a claim that users may be able to edit, and so choose their own Unix
+/// account or roles. Yields the key of each setting, and the claim.
 pub(super) fn editable(config: &OidcConfig) -> impl Iterator<Item = (&'static str, &str)> {
-    let unix = config.unix_claim.as_deref().map(|name| ("oidc.unix_claim", name));
-    let groups =
+    let unix_setting = config.unix_claim.as_deref().map(|name| ("oidc.unix_claim", name));
+    let groups_setting =
         Some(("oidc.groups_claim", &*config.groups_claim)).filter(|(_, name)| *name != EMAIL);
-    unix.into_iter().chain(groups).filter(|(_, name)| EDITABLE.contains(name))
+    unix_setting.into_iter().chain(groups_setting).filter(|(_, name)| EDITABLE.contains(name))
 }
 
-/// The user that the claims describe. The name is empty if it is an address that is not known to
-/// be verified: a linked user needs no name, and no user can be created without one.
+/// The sign-in request for the user that the claims describe.
+///
+/// The user name is left empty if it is an email address that is not known to be verified. An
+/// already linked user can then still sign in, but no new user can be created.
 pub(super) fn user(config: &OidcConfig, sources: &[Value]) -> Result<v1::SignInRequest, String> {
-    let text = |name: &str| {
-        let missing = || format!("the identity provider sent no claim {name}; check oidc.scopes");
-        let value = claim(sources, name).ok_or_else(missing)?;
+    let string_claim = |name: &str| {
+        let missing_error =
+            || format!("the identity provider sent no claim {name}; check oidc.scopes");
+        let value = claim(sources, name).ok_or_else(missing_error)?;
         value.as_str().ok_or_else(|| format!("the claim {name} is {value}, but must be a string"))
     };
-    if text(&config.name_claim)?.is_empty() {
+    if string_claim(&config.name_claim)?.is_empty() {
         return Err(format!("the claim {} is empty", config.name_claim));
     }
-    let is_denied = |source: &Value| is_flag(&source[EMAIL_VERIFIED], false);
-    if used(config).any(|name| name == EMAIL) && sources.iter().any(is_denied) {
+    let reports_unverified_email = |source: &Value| is_flag(&source[EMAIL_VERIFIED], false);
+    if used(config).any(|name| name == EMAIL) && sources.iter().any(reports_unverified_email) {
         return Err("your email address is not verified".into());
     }
     let is_unverified = lacks_verification(config, sources);
@@ -48,10 +57,10 @@ pub(super) fn user(config: &OidcConfig, sources: &[Value]) -> Result<v1::SignInR
     {
         return Err(UNVERIFIED.into());
     }
-    let groups = match claim(sources, &config.groups_claim) {
+    let claimed_groups = match claim(sources, &config.groups_claim) {
         Some(Value::Array(groups)) => groups.as_slice(),
         Some(group) => std::slice::from_ref(group),
-        // Microsoft Entra ID sends a reference instead of a long list.
+        // If the list of groups is long, Microsoft Entra ID puts only a reference in the ID token.
         None if !sources[0]["_claim_names"][&config.groups_claim].is_null() => {
             return Err(
                 "you are in too many groups for a token; an operator can use app roles".into()
@@ -59,22 +68,28 @@ pub(super) fn user(config: &OidcConfig, sources: &[Value]) -> Result<v1::SignInR
         }
         None => &[],
     };
-    let own = config.groups.iter().filter(|group| groups.iter().any(|it| *it == group.name));
-    let mut roles = BTreeMap::<String, i32>::new();
-    for grant in own.flat_map(|group| &group.grants) {
-        let role = roles.entry(grant.workspace.clone()).or_default();
+    let matching_groups = config
+        .groups
+        .iter()
+        .filter(|group| claimed_groups.iter().any(|claimed_group| *claimed_group == group.name));
+    let mut role_by_workspace = BTreeMap::<String, i32>::new();
+    for grant in matching_groups.flat_map(|group| &group.grants) {
+        let role = role_by_workspace.entry(grant.workspace.clone()).or_default();
         *role = grant.role.max(*role);
     }
-    let name = text(&config.name_claim)?;
-    if roles.is_empty() {
-        let groups = Value::from(groups);
+    let name = string_claim(&config.name_claim)?;
+    if role_by_workspace.is_empty() {
+        let groups = Value::from(claimed_groups);
         tracing::info!(user = name, %groups, "none of this user's groups is in oidc.groups");
     }
     Ok(v1::SignInRequest {
-        subject: format!("{} {}", text("iss")?, text("sub")?),
+        subject: format!("{} {}", string_claim("iss")?, string_claim("sub")?),
         user: if is_unverified { String::new() } else { name.to_ascii_lowercase() },
-        unix_login: config.unix_claim.as_deref().map_or(Ok(""), text)?.into(),
-        grants: roles.into_iter().map(|(workspace, role)| v1::Grant { workspace, role }).collect(),
+        unix_login: config.unix_claim.as_deref().map_or(Ok(""), string_claim)?.into(),
+        grants: role_by_workspace
+            .into_iter()
+            .map(|(workspace, role)| v1::Grant { workspace, role })
+            .collect(),
         ..Default::default()
     })
 }
@@ -84,24 +99,27 @@ fn used(config: &OidcConfig) -> impl Iterator<Item = &String> {
     [&config.name_claim, &config.groups_claim].into_iter().chain(&config.unix_claim)
 }
 
-/// Whether the address is used, and no source says that this very address is verified.
+/// Whether the configuration uses the email address and requires its verification, but no source
+/// reports that this same address is verified.
 fn lacks_verification(config: &OidcConfig, sources: &[Value]) -> bool {
-    let confirms = |source: &Value| {
+    let confirms_email = |source: &Value| {
         source.get(EMAIL) == claim(sources, EMAIL) && is_flag(&source[EMAIL_VERIFIED], true)
     };
     config.require_verified_email
         && used(config).any(|name| name == EMAIL)
-        && !sources.iter().any(confirms)
+        && !sources.iter().any(confirms_email)
 }
 
-/// Some providers send booleans as strings.
+/// Whether a claim has this boolean value. Some providers send booleans as strings.
 fn is_flag(value: &Value, expected: bool) -> bool {
     *value == expected || value.as_str().is_some_and(|text| text.parse() == Ok(expected))
 }
 
 /// A claim by its name, or by a path such as `realm_access.roles`.
 fn claim<'a>(sources: &'a [Value], name: &str) -> Option<&'a Value> {
-    sources.iter().find_map(|it| it.get(name).or_else(|| name.split('.').try_fold(it, Value::get)))
+    sources.iter().find_map(|source| {
+        source.get(name).or_else(|| name.split('.').try_fold(source, Value::get))
+    })
 }
 
 #[cfg(test)]
@@ -118,11 +136,11 @@ mod tests {
         let config = yard_runtime::config::parse(text, "", Config::build).unwrap().oidc.unwrap();
         let token =
             json!({"iss": "i", "sub": "s", "email": "Ann@example.com", "email_verified": true});
-        let found =
+        let request =
             user(&config, &[token.clone(), json!({"realm": {"roles": ["a", "b"]}})]).unwrap();
-        assert_eq!((&*found.user, &*found.subject), ("ann@example.com", "i s"));
+        assert_eq!((&*request.user, &*request.subject), ("ann@example.com", "i s"));
         assert_eq!(
-            found.grants,
+            request.grants,
             [v1::Grant { workspace: "x".into(), role: v1::Role::Operator.into() }]
         );
     }
@@ -138,25 +156,30 @@ mod tests {
         let token = json!({
             "iss": "i", "sub": "s", "email": "a@x", "preferred_username": "a", "groups": [],
         });
-        let name = |settings: &str, info: Value| {
-            user(&config(settings), &[token.clone(), info]).map(|request| request.user).ok()
+        let user_name = |settings: &str, user_info: Value| {
+            user(&config(settings), &[token.clone(), user_info]).map(|request| request.user).ok()
         };
         let by_email = "name_claim = 'email'";
-        let trusting = "name_claim = 'email'\nrequire_verified_email = false";
+        let by_unverified_email = "name_claim = 'email'\nrequire_verified_email = false";
         assert!(!are_complete(&config(by_email), std::slice::from_ref(&token)));
-        for (settings, info, expected) in [
+        // An expected name of `None` means that the sign-in is refused.
+        for (settings, user_info, expected_name) in [
             (by_email, json!({"email": "a@x", "email_verified": "true"}), Some("a@x")),
             (by_email, json!({}), Some("")),
             (by_email, json!({"email": "a@x", "email_verified": null}), Some("")),
             (by_email, json!({"email": "b@x", "email_verified": true}), Some("")),
             (by_email, json!({"email_verified": false}), None),
-            (trusting, json!({}), Some("a@x")),
-            (trusting, json!({"email_verified": "false"}), None),
+            (by_unverified_email, json!({}), Some("a@x")),
+            (by_unverified_email, json!({"email_verified": "false"}), None),
             ("groups_claim = 'email'", json!({}), None),
             ("unix_claim = 'email'", json!({}), None),
             ("", json!({"email_verified": false}), Some("a")),
         ] {
-            assert_eq!(name(settings, info.clone()).as_deref(), expected, "{settings}: {info}");
+            assert_eq!(
+                user_name(settings, user_info.clone()).as_deref(),
+                expected_name,
+                "{settings}: {user_info}"
+            );
         }
     }
 }

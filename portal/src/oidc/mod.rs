@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::sync::{OnceCell, Semaphore};
 use yard_proto::v1;
 
-/// Concurrent requests to the provider. Users who are not signed in can cause them.
+/// The limit on concurrent requests to the provider, which even anonymous users can trigger.
 const REQUESTS_MAX: usize = 4;
 
 pub(crate) struct Oidc {
@@ -28,11 +28,12 @@ pub(crate) struct Oidc {
     secret: Option<String>,
     redirect_uri: String,
     http: reqwest::Client,
-    /// Fetched at the first sign-in, so that the portal starts while the provider is down.
+    /// Fetched at the first sign-in, so that the portal can start even if the provider is down.
     endpoints: OnceCell<Endpoints>,
     requests: Semaphore,
 }
 
+/// The fields of the provider's discovery document that the portal uses.
 #[derive(Deserialize)]
 struct Endpoints {
     issuer: String,
@@ -50,7 +51,7 @@ pub(crate) struct Tokens {
     access_token: String,
 }
 
-/// The provider's response to a grant.
+/// The provider's response to a request for tokens or for a device code.
 #[derive(Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Grant<T> {
@@ -61,19 +62,21 @@ pub(crate) enum Grant<T> {
 impl<T> Grant<T> {
     pub(crate) fn issued(self) -> Result<T> {
         match self {
-            Grant::Issued(it) => Ok(it),
+            Grant::Issued(value) => Ok(value),
             Grant::Refused { error, error_description } => {
-                let detail = error_description.map_or(String::new(), |it| format!(" ({it})"));
+                let detail = error_description
+                    .map_or(String::new(), |description| format!(" ({description})"));
                 Err(refused(format!("the identity provider answered {error}{detail}")))
             }
         }
     }
 }
 
-/// The secrets of one browser's sign-in, all derived from the seed in its cookie.
+/// The secrets of one browser's authorization code flow, all derived from the seed in its cookie.
 pub(crate) struct Flow {
     pub(crate) state: String,
     nonce: String,
+    /// The PKCE code verifier.
     verifier: String,
 }
 
@@ -87,17 +90,24 @@ impl Flow {
 impl Oidc {
     pub(crate) fn new(
         config: OidcConfig,
-        url: &PublicUrl,
+        portal_url: &PublicUrl,
         http: reqwest::Client,
     ) -> std::result::Result<Oidc, String> {
-        let secret = config.client_secret_file.as_deref().map(read_secret).transpose()?;
+        let client_secret = config.client_secret_file.as_deref().map(read_secret).transpose()?;
         for (setting, claim) in claims::editable(&config) {
             let risk = "users who can edit this claim choose their own Unix account or roles";
             tracing::warn!(setting, claim, risk, "check that the provider protects this claim");
         }
-        let redirect_uri = format!("{url}auth/callback");
-        let requests = Semaphore::new(REQUESTS_MAX);
-        Ok(Oidc { config, secret, redirect_uri, http, endpoints: OnceCell::new(), requests })
+        let redirect_uri = format!("{portal_url}auth/callback");
+        let request_permits = Semaphore::new(REQUESTS_MAX);
+        Ok(Oidc {
+            config,
+            secret: client_secret,
+            redirect_uri,
+            http,
+            endpoints: OnceCell::new(),
+            requests: request_permits,
+        })
     }
 
     pub(crate) async fn authorization_url(&self, flow: &Flow) -> Result<String> {
@@ -115,6 +125,7 @@ impl Oidc {
         Ok(url.into())
     }
 
+    /// Exchanges an authorization code for tokens, and returns the user that they identify.
     pub(crate) async fn redeem_code(&self, flow: &Flow, code: &str) -> Result<v1::SignInRequest> {
         let form = [
             ("grant_type", "authorization_code"),
@@ -135,9 +146,11 @@ impl Oidc {
         self.post(url, &[("scope", &self.config.scopes.join(" "))]).await?.issued()
     }
 
-    pub(crate) async fn poll_device(&self, code: &str) -> Result<Grant<Tokens>> {
-        let form =
-            [("grant_type", "urn:ietf:params:oauth:grant-type:device_code"), ("device_code", code)];
+    pub(crate) async fn poll_device(&self, device_code: &str) -> Result<Grant<Tokens>> {
+        let form = [
+            ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
+            ("device_code", device_code),
+        ];
         self.post(&self.endpoints().await?.token_endpoint, &form).await
     }
 
@@ -148,10 +161,11 @@ impl Oidc {
         nonce: Option<&str>,
     ) -> Result<v1::SignInRequest> {
         let endpoints = self.endpoints().await?;
-        let token = tokens
+        let encoded_id_token = tokens
             .id_token
             .ok_or_else(|| unusable("no ID token; add openid to oidc.scopes".into()))?;
-        // Sign-ins are rare, and without a cache a rotated or withdrawn key needs no handling.
+        // The keys are fetched every time: sign-ins are rare, and a rotated or withdrawn key then
+        // needs no cache invalidation.
         let keys = self.send(self.http.get(endpoint(&endpoints.jwks_uri)?)).await?;
         let expected = id_token::Expected {
             issuer: &endpoints.issuer,
@@ -159,20 +173,20 @@ impl Oidc {
             nonce,
             now_s: yard_sdk::now_wall_ms() / 1_000,
         };
-        let claims = id_token::verify(&token, &keys, &expected)
-            .map_err(|why| refused(format!("the ID token {why}")))?;
+        let claims = id_token::verify(&encoded_id_token, &keys, &expected)
+            .map_err(|reason| refused(format!("the ID token {reason}")))?;
         let mut sources = vec![claims];
         if let Some(url) = endpoints
             .userinfo_endpoint
             .as_ref()
             .filter(|_| !claims::are_complete(&self.config, &sources))
         {
-            let more: Value =
+            let user_info: Value =
                 self.send(self.http.get(endpoint(url)?).bearer_auth(&tokens.access_token)).await?;
-            if more["sub"] != sources[0]["sub"] {
+            if user_info["sub"] != sources[0]["sub"] {
                 return Err(unusable("the UserInfo endpoint did not describe this user".into()));
             }
-            sources.push(more);
+            sources.push(user_info);
         }
         claims::user(&self.config, &sources).map_err(refused)
     }
@@ -181,32 +195,34 @@ impl Oidc {
         let discover = || async {
             let issuer = self.config.issuer.trim_end_matches('/');
             let url = format!("{issuer}/.well-known/openid-configuration");
-            let found: Endpoints = self.send(self.http.get(url)).await?;
-            if found.issuer.trim_end_matches('/') == issuer {
-                Ok(found)
+            let endpoints: Endpoints = self.send(self.http.get(url)).await?;
+            if endpoints.issuer.trim_end_matches('/') == issuer {
+                Ok(endpoints)
             } else {
-                Err(unusable(format!("its issuer is {}, not {issuer}", found.issuer)))
+                Err(unusable(format!("its issuer is {}, not {issuer}", endpoints.issuer)))
             }
         };
         self.endpoints.get_or_try_init(discover).await
     }
 
+    /// Posts a form with the portal's client credentials.
     async fn post<T: DeserializeOwned>(
         &self,
         url: &str,
         form: &[(&str, &str)],
     ) -> Result<Grant<T>> {
-        let methods = self.endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
-        let has_basic = methods.is_none_or(|all| all.iter().any(|it| it == "client_secret_basic"));
+        let auth_methods = self.endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
+        let supports_basic_auth = auth_methods
+            .is_none_or(|methods| methods.iter().any(|method| method == "client_secret_basic"));
         let mut request = self.http.post(endpoint(url)?);
         let mut form = form.to_vec();
-        let id = &self.config.client_id;
+        let client_id = &self.config.client_id;
         match &self.secret {
-            Some(secret) if has_basic => {
-                request = request.basic_auth(segment(id), Some(segment(secret)))
+            Some(secret) if supports_basic_auth => {
+                request = request.basic_auth(segment(client_id), Some(segment(secret)))
             }
-            Some(secret) => form.extend([("client_id", &**id), ("client_secret", secret)]),
-            None => form.push(("client_id", id)),
+            Some(secret) => form.extend([("client_id", &**client_id), ("client_secret", secret)]),
+            None => form.push(("client_id", client_id)),
         }
         self.send(request.form(&form)).await
     }
@@ -218,16 +234,22 @@ impl Oidc {
 }
 
 fn endpoint(url: &str) -> Result<url::Url> {
-    secure_url(url).map_err(|why| unusable(format!("{url}: {why}")))
+    secure_url(url).map_err(|reason| unusable(format!("{url}: {reason}")))
 }
 
-fn unusable(why: String) -> WebError {
-    tracing::warn!(why, "cannot use the identity provider");
+/// Logs a failure of the identity provider, and returns the error for the user.
+fn unusable(reason: String) -> WebError {
+    tracing::warn!(why = reason, "cannot use the identity provider");
     let fix = "try again, or ask an operator to check [oidc] in the portal's configuration";
-    WebError::new(StatusCode::BAD_GATEWAY, format!("cannot use the identity provider: {why}"), fix)
+    WebError::new(
+        StatusCode::BAD_GATEWAY,
+        format!("cannot use the identity provider: {reason}"),
+        fix,
+    )
 }
 
-pub(crate) fn refused(why: String) -> WebError {
-    tracing::warn!(why, "sign-in refused");
-    WebError::unauthenticated(format!("cannot sign you in: {why}"), "")
+/// Logs a refused sign-in, and returns the error for the user.
+pub(crate) fn refused(reason: String) -> WebError {
+    tracing::warn!(why = reason, "sign-in refused");
+    WebError::unauthenticated(format!("cannot sign you in: {reason}"), "")
 }
