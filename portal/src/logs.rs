@@ -83,7 +83,7 @@ impl LogQuery {
                 offset: parts.next()?.parse().ok()?,
             })
         };
-        let positions_text = self.from.as_deref().filter(|it| *it != "0").unwrap_or_default();
+        let positions_text = self.from.as_deref().filter(|text| *text != "0").unwrap_or_default();
         let positions =
             positions_text.split_terminator('-').map(parse_position).collect::<Option<_>>();
         Ok(v1::LogsRequest {
@@ -229,6 +229,12 @@ impl Window {
         }
         let offset = buffer.offset + consumed_len as u64;
         self.rests.insert(source, Rest { offset, bytes: buffer.bytes.split_off(consumed_len) });
+    }
+
+    /// Adds a stream's last partial line, because the stream ends or has a gap at `offset`.
+    fn flush_stream(&mut self, source: Source, offset: u64) {
+        let flush_partial_line = true;
+        self.feed(source, offset, &[], flush_partial_line);
     }
 
     /// Adds a line, or sets `has_more` if the line belongs to a later window.

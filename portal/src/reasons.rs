@@ -58,7 +58,7 @@ impl Reasons {
         let is_stale = |job: &&v1::Job| {
             reason_by_job
                 .get(&job.id)
-                .is_none_or(|it| it.listed != job.reason || it.at.elapsed() > FRESH)
+                .is_none_or(|reason| reason.listed != job.reason || reason.at.elapsed() > FRESH)
         };
         let stale_jobs: Vec<v1::Job> = queued_jobs().filter(is_stale).cloned().collect();
         drop(reason_by_job);
@@ -83,7 +83,8 @@ impl Reasons {
         }
         let reason_by_job = self.known.lock().await;
         let current_reason = |job: &v1::Job| {
-            Some((job.id, reason_by_job.get(&job.id).filter(|it| it.listed == job.reason)?.clone()))
+            let reason = reason_by_job.get(&job.id).filter(|reason| reason.listed == job.reason)?;
+            Some((job.id, reason.clone()))
         };
         queued_jobs().filter_map(current_reason).collect()
     }

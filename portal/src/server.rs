@@ -128,7 +128,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let mut count_by_client = lock(&self.counts);
         if let Some(remaining_count) =
-            count_by_client.remove(&self.client).map(|count| count - 1).filter(|n| *n > 0)
+            count_by_client.remove(&self.client).map(|count| count - 1).filter(|count| *count > 0)
         {
             count_by_client.insert(self.client, remaining_count);
         }

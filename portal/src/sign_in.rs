@@ -95,9 +95,9 @@ async fn submit(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
     }
 }
 
-/// Starts a sign-in that links the user's account at the provider, with a token from `yard user
-/// sso`. The user must click once more, because the content security policy does not let a form
-/// redirect to the identity provider.
+/// Starts a sign-in with a token from `yard user sso`, which links a provider account to an
+/// existing user. The user must click once more, because the content security policy does not let a
+/// form redirect to the identity provider.
 async fn confirm_link(app: &App, token: &str) -> Result<Response> {
     let (cookie, url) = begin_flow(app, "", token).await?;
     let body = html! {

@@ -3,7 +3,7 @@
 mod openapi;
 mod reads;
 
-use crate::actions::{self, Outcome};
+use crate::actions::{self, Nothing, Outcome};
 use crate::app::{App, Viewer};
 use crate::error::Result;
 use crate::input::{self, Query};
@@ -84,8 +84,8 @@ impl Api {
         R: Serialize + JsonSchema + 'static,
         F: Future<Output = Result<R>> + Send + 'static,
     {
-        let handler = move |viewer, Path(path_value), Query(query)| async move {
-            operation(viewer, path_value, query).await.map(|response| json(&to_value(response)))
+        let handler = move |viewer, Path(id), Query(query)| async move {
+            operation(viewer, id, query).await.map(|response| json(&to_value(response)))
         };
         self.route(&format!("{ROOT}{path}"), get(handler));
         let content = self.openapi.json_response::<R>();
@@ -101,8 +101,7 @@ impl Api {
     ) where
         F: Future<Output = Result<Response>> + Send + 'static,
     {
-        let handler =
-            move |viewer, Path(path_value), Query(query)| operation(viewer, path_value, query);
+        let handler = move |viewer, Path(id), Query(query)| operation(viewer, id, query);
         self.route(&format!("{ROOT}{path}"), get(handler));
         self.openapi.get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
     }
@@ -118,8 +117,8 @@ impl Api {
     {
         // Any query is rejected, so that a parameter such as `?dry_run=true` is not silently
         // ignored.
-        let handler = move |viewer, Path(path_value), Query(actions::Nothing {}), body: Bytes| async move {
-            operation(viewer, path_value, input::json(&body)?).await.map(|outcome| json(&outcome))
+        let handler = move |viewer, Path(id), _: Query<Nothing>, body: Bytes| async move {
+            operation(viewer, id, input::json(&body)?).await.map(|outcome| json(&outcome))
         };
         self.route(&format!("{ROOT}{path}"), post(handler));
         self.openapi.post::<P, B, Outcome>(path, summary);
@@ -136,12 +135,12 @@ impl Api {
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
         self.post(path, summary, operation);
-        let handler = move |viewer: Viewer, Path(path_value), body: Bytes| async move {
+        let handler = move |viewer: Viewer, Path(id), body: Bytes| async move {
             let app = Arc::clone(&viewer.app);
             let session = Arc::clone(&viewer.session);
             let (object_url, _verb) = viewer.address.rsplit_once('/').unwrap_or_default();
             let object_url = object_url.to_string();
-            let result = async { operation(viewer, path_value, input::form(&body)?).await }.await;
+            let result = async { operation(viewer, id, input::form(&body)?).await }.await;
             match result {
                 Ok(outcome) => {
                     let new_job_url = outcome.flash(&session);

@@ -78,8 +78,8 @@ impl Chart {
     }
 
     fn number(&self, value: Option<f64>) -> String {
-        value.map_or(text::NONE.into(), |it| {
-            if self.is_bytes { text::bytes(it as u64) } else { view::metrics::number(it) }
+        value.map_or(text::NONE.into(), |value| {
+            if self.is_bytes { text::bytes(value as u64) } else { view::metrics::number(value) }
         })
     }
 }
@@ -112,7 +112,8 @@ impl maud::Render for Chart {
                         strong { (self.number(series.y.last().copied())) }
                     }
                 }
-                div.chart role="img" aria-label={ "Chart of " (self.title) } data-chart=(chart_json) {}
+                div.chart role="img" aria-label={ "Chart of " (self.title) }
+                    data-chart=(chart_json) {}
                 @if self.series.len() > 1 {
                     div.legend {
                         @for (index, series) in self.series.iter().enumerate() {

@@ -104,7 +104,11 @@ fn navigation(viewer: &Viewer) -> Markup {
 /// A page without navigation.
 pub(crate) fn bare_page(site: &Site, title: &str, body: Markup) -> Response {
     let body = html! {
-        main.bare.card.stack { img src=(assets::address("icon.svg")) alt=""; h1 { (title) } (body) }
+        main.bare.card.stack {
+            img src=(assets::address("icon.svg")) alt="";
+            h1 { (title) }
+            (body)
+        }
     };
     document(site, title, body)
 }

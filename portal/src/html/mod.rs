@@ -23,6 +23,10 @@ pub(crate) fn percent(fraction: f64) -> String {
     format!("{:.1}%", if fraction.is_nan() { 0.0 } else { 100.0 * fraction.clamp(0.0, 1.0) })
 }
 
+pub(crate) fn is_empty(PreEscaped(html): &Markup) -> bool {
+    html.is_empty()
+}
+
 /// A colored label for the state of a job, task, trial, node or machine.
 pub(crate) fn badge(state: &str) -> Markup {
     let class = match state {

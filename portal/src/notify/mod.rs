@@ -103,7 +103,7 @@ async fn deliver(webhook: Option<Arc<Mutex<Webhook>>>, notification: Notificatio
     let failure = result.err().map(|reason| {
         tracing::error!(
             webhook,
-            job = key.map(|it| it.job_id),
+            job = key.map(|key| key.job_id),
             why = reason,
             "notification dropped"
         );

@@ -44,12 +44,19 @@ impl Webhook {
             .and_then(|text| Url::parse(&text).ok())
             .filter(|url| ["http", "https"].contains(&url.scheme()));
         let url = url.ok_or("the address must be an https:// or http:// URL")?;
-        let key = config
+        let signing_key = config
             .secret_file
             .as_deref()
             .map(|path| signing_key(&read_secret(path)?))
             .transpose()?;
-        Ok(Webhook { config, url, key, portal: portal_url, http, next_request: Instant::now() })
+        Ok(Webhook {
+            config,
+            url,
+            key: signing_key,
+            portal: portal_url,
+            http,
+            next_request: Instant::now(),
+        })
     }
 
     /// Sends a notification, and retries temporary failures. Returns the reason if it is dropped.

@@ -27,7 +27,8 @@ pub(super) async fn list(viewer: Viewer, Query(paging): Query<Paging>) -> Result
     let body = html! {
         section.card {
             @if listing.rows.is_empty() {
-                (html::empty("No experiments yet. Group jobs with the job field `experiment`."))
+                @let hint = "No experiments yet. Group jobs with the job field `experiment`.";
+                (html::empty(hint))
             } @else {
                 (html::listing(&listing, link_to_experiment))
             }

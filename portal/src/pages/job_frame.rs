@@ -128,7 +128,8 @@ impl Frame {
                 @if job.held.is_some() {
                     (simple_action("Release", "Its tasks can start again."))
                 } @else {
-                    (action_with_reason("Hold", "No further attempt starts. Running ones continue."))
+                    @let effect = "No further attempt starts. Running ones continue.";
+                    (action_with_reason("Hold", effect))
                 }
                 @if job.suspended.is_some() {
                     (simple_action("Resume", "The job returns to its queue."))

@@ -125,7 +125,7 @@ fn status(
     let progress = if job.is_array {
         Some(finished_count / f64::from(job.task_count))
     } else {
-        metrics.and_then(|it| Some(it.step as f64 / it.total_steps? as f64))
+        metrics.and_then(|metrics| Some(metrics.step as f64 / metrics.total_steps? as f64))
     };
     let state_reason = view::job::why(job, Some(now));
     html! {

@@ -64,7 +64,10 @@ pub(super) async fn list(viewer: Viewer, Query(filter): Query<NodeFilter>) -> Re
                 @let details = response.unwrap_or_default();
                 @let node = details.node.as_ref().unwrap_or(node);
                 section.card id={ "node-" (node.name) } {
-                    div.row { h2.grow { (html::node_link(&node.name)) } (badge(&state(node))) }
+                    div.row {
+                        h2.grow { (html::node_link(&node.name)) }
+                        (badge(&state(node)))
+                    }
                     (summary(node, details.facts.as_ref(), &jobs))
                 }
             }
@@ -89,9 +92,11 @@ pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Res
     let actions = html! {
         @if viewer.is_operator() {
             @if node.drain.is_some() || node.cordoned {
-                (action(&url, &object_name, "Undrain", "The node accepts jobs again.", html! {}))
+                @let effect = "The node accepts jobs again.";
+                (action(&url, &object_name, "Undrain", effect, html! {}))
             }
-            (action(&url, &object_name, "Drain", "The node accepts no new jobs.", drain_fields))
+            @let effect = "The node accepts no new jobs.";
+            (action(&url, &object_name, "Drain", effect, drain_fields))
         }
     };
     let body = html! {
@@ -170,7 +175,8 @@ pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
             span { (node.name) " " small.muted { (model(node)) } }
             span.gpus {
                 @for gpu in &node.gpus {
-                    @let job = jobs.iter().find(|job| holders(node, gpu).any(|id| id == job.id));
+                    @let job =
+                        jobs.iter().find(|job| holders(node, gpu).any(|id| id == job.id));
                     i.(class(node, gpu))
                         title=[job.map(|job| format!("{} ({})", job.name, job.owner))] {}
                 }
@@ -209,15 +215,15 @@ fn summary(node: &v1::Node, inventory: Option<&v1::NodeFacts>, jobs: &[v1::Job])
                     }
                 }
                 td.num {
-                    @if let Some(it) = load {
-                        (it.busy_percent) "% · " (text::bytes(it.memory_used_bytes))
-                        (meter(f64::from(it.busy_percent) / 100.0))
+                    @if let Some(load) = load {
+                        (load.busy_percent) "% · " (text::bytes(load.memory_used_bytes))
+                        (meter(f64::from(load.busy_percent) / 100.0))
                     } @else { (text::NONE) }
                 }
                 td {
                     @if !gpu.healthy { (badge("Unhealthy")) }
                     @else if gpu.held_back { (badge("Drained")) }
-                    @else { "OK" @if let Some(it) = load { " · " (it.temperature_c) " °C" } }
+                    @else { "OK" @if let Some(load) = load { " · " (load.temperature_c) " °C" } }
                 }
             }
         }

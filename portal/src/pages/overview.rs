@@ -96,16 +96,15 @@ fn stats(nodes: &[v1::Node], running_jobs: &Jobs, queued_jobs: &Jobs) -> Markup 
     let busy_count =
         up_nodes().filter(|node| node.used.is_some_and(|used| used.cpu_milli > 0)).count() as u64;
     let ratio = |part: f64, whole: f64| html! { (part) small { " / " (whole) } };
+    let busy_nodes = text::count(busy_count, "busy node");
+    let longest_wait = longest_wait.unwrap_or("no waiting".into());
+    let schedulable_ratio = ratio(schedulable_count as f64, nodes.len() as f64);
     html! {
         div.stats {
             (stat(label, ratio(used, total), html::meter(used / total)))
-            (stat("Running jobs", job_count(running_jobs), text::count(busy_count, "busy node")))
-            (stat(
-                "Queued jobs",
-                job_count(queued_jobs),
-                longest_wait.unwrap_or("no waiting".into()),
-            ))
-            (stat("Nodes", ratio(schedulable_count as f64, nodes.len() as f64), "accept new jobs"))
+            (stat("Running jobs", job_count(running_jobs), busy_nodes))
+            (stat("Queued jobs", job_count(queued_jobs), longest_wait))
+            (stat("Nodes", schedulable_ratio, "accept new jobs"))
         }
     }
 }

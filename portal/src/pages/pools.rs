@@ -140,7 +140,8 @@ fn summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
             (banner(Tone::Plain, &format!("{problem}; {fix}")))
         }
         div.stats {
-            (stat("VMs", managed_pool::count(managed, |_| true), managed_pool::size(&settings)))
+            @let machine_count = managed_pool::count(managed, |_| true);
+            (stat("VMs", machine_count, managed_pool::size(&settings)))
             (stat("Pending VMs", pending_count, managed_pool::machines(managed)))
             (stat("Cost per hour", format_cost(managed.hourly_micros), nodes_link))
             (stat("Total cost", format_cost(machine_time.cost_micros), hours))

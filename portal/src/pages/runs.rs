@@ -200,7 +200,10 @@ async fn render(
     let next_key = if page_end < runs.len() { page_end.to_string() } else { String::new() };
     Ok(html! {
         div #curves .charts {
-            @if !scored_runs.is_empty() { (chart) (coordinates(&scored_runs, metric)) }
+            @if !scored_runs.is_empty() {
+                (chart)
+                (coordinates(&scored_runs, metric))
+            }
         }
         section #leaderboard .card {
             h2 {

@@ -128,8 +128,8 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
     let aria_current = |is_selected: bool| is_selected.then_some("page");
     let body = html! {
         nav.tabs aria-label="Editor" {
-            a href="submit" aria-aria_current=[aria_current(!form.is_yaml())] { "Form" }
-            a href="submit?mode=yaml" aria-aria_current=[aria_current(form.is_yaml())] { "YAML" }
+            a href="submit" aria-current=[aria_current(!form.is_yaml())] { "Form" }
+            a href="submit?mode=yaml" aria-current=[aria_current(form.is_yaml())] { "YAML" }
         }
         @match &result {
             Ok(outcome) => @if !outcome.message.is_empty() {
@@ -193,7 +193,9 @@ fn fields(form: &Form, problems: &[Problem]) -> Markup {
                                 autofocus[has_focus] list={ "list-" (path) };
                         }
                     }
-                    div id=(problems_id) { @for problem in input_problems { (describe(problem)) } }
+                    div id=(problems_id) {
+                        @for problem in input_problems { (describe(problem)) }
+                    }
                 }
             }
         }
