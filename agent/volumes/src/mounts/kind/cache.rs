@@ -134,8 +134,10 @@ fn is_partial_upload(name: &str) -> bool {
 
 /// Whether rclone's state file marks its cached file as not uploaded yet.
 fn is_dirty(state_path: &Path) -> bool {
-    let text = fs::read_to_string(state_path).unwrap_or_default();
-    text.split_whitespace().collect::<String>().contains("\"Dirty\":true")
+    // A state file disappears only together with its cached file.
+    let Ok(text) = fs::read_to_string(state_path) else { return false };
+    // rclone rewrites a state file in place, so an incomplete one proves no upload.
+    !text.split_whitespace().collect::<String>().contains("\"Dirty\":false")
 }
 
 #[cfg(test)]
@@ -155,6 +157,10 @@ mod tests {
         fs::write(&state_path, "{\n\t\"Size\": 5,\n\t\"Dirty\": true\n}\n").unwrap();
         fs::copy(&state_path, states_dir.path().join("a/.yard-07.part")).unwrap();
         assert_eq!(find_dirty_states(), std::slice::from_ref(&state_path));
+        for incomplete_state in ["", "{\n\t\"Size\": 5,\n"] {
+            fs::write(&state_path, incomplete_state).unwrap();
+            assert_eq!(find_dirty_states(), std::slice::from_ref(&state_path));
+        }
         fs::write(&state_path, "{\n\t\"Size\": 5,\n\t\"Dirty\": false\n}\n").unwrap();
         assert_eq!(find_dirty_states(), Vec::<PathBuf>::new());
     }
