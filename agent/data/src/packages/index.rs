@@ -179,14 +179,14 @@ fn parse_pip_conf(text: &str) -> Variables {
         }
         if let Some(section) = trimmed.strip_prefix('[') {
             section_applies = matches!(section.trim_end_matches(']'), "global" | "install");
+        } else if !section_applies {
+            continue;
         } else if line.starts_with([' ', '\t']) {
             // An indented line continues the previous value.
             settings
                 .entry(last_key.clone())
                 .and_modify(|value| *value = format!("{value} {trimmed}"));
-        } else if let Some((name, value)) =
-            trimmed.split_once(['=', ':']).filter(|_| section_applies)
-        {
+        } else if let Some((name, value)) = trimmed.split_once(['=', ':']) {
             last_key = name.trim().to_lowercase().replace('_', "-");
             settings.insert(last_key.clone(), value.trim().into());
         }
@@ -281,7 +281,7 @@ mod tests {
     fn uv_uses_the_indexes_configured_for_pip() {
         let text = "[global]\nindex_url = https://a/simple\nextra-index-url =\n  https://b\n  \
                     https://c\n\
-                    [freeze]\ntimeout = 1\n[install]\n# none\ncert: /ca\n";
+                    [freeze]\nexclude =\n  six\n[install]\n# none\ncert: /ca\n";
         let pip_config = parse_pip_conf(text);
         let expected = variables(&[
             ("cert", "/ca"),
