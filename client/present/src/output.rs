@@ -312,7 +312,7 @@ fn yaml_into(out: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             for (key, value) in fields {
-                let _ = write!(out, "{:indent$}{key}:", "");
+                let _ = write!(out, "{:indent$}{}:", "", yaml_key(key));
                 yaml_below(out, value, indent + 2);
             }
         }
@@ -327,6 +327,16 @@ fn yaml_into(out: &mut String, value: &Value, indent: usize) {
             let _ = writeln!(out, "{:indent$}{scalar}", "");
         }
     }
+}
+
+/// Quotes a key that YAML would not read as the same string. Users choose some keys, such as the
+/// names of metrics and labels.
+fn yaml_key(key: &str) -> String {
+    let is_word = key.starts_with(|first: char| first.is_alphabetic() || first == '_')
+        && key.chars().all(|character| character.is_alphanumeric() || "_-./".contains(character));
+    let keywords = ["true", "false", "null", "yes", "no", "on", "off"];
+    let is_keyword = keywords.iter().any(|keyword| key.eq_ignore_ascii_case(keyword));
+    if is_word && !is_keyword { key.to_string() } else { Value::from(key).to_string() }
 }
 
 /// Writes the value of a key: indented below the key if it has elements, and otherwise on the key's
@@ -431,6 +441,12 @@ mod tests {
             listing().render(Format::Csv),
             "id,name,state,note\n8,a,Running,\"x,\"\"y\"\"\"\n812,llama-ft,Failed,\"x,\"\"y\"\"\"\n"
         );
+    }
+
+    #[test]
+    fn yaml_quotes_ambiguous_keys() {
+        let value = json!({ "1": 0, "a: b": 0, "no": 0, "val/loss": 0 });
+        assert_eq!(yaml(&value), "\"1\": 0\n\"a: b\": 0\n\"no\": 0\nval/loss: 0\n");
     }
 
     #[test]
