@@ -216,12 +216,6 @@ pub const JOB: &[Group] = &[
                 "YARD_SOCKET YARD_ASSIGNMENT",
                 "Internal. The first is set with `mpi`, `custom` and `checkpoint`.",
             ),
-            (
-                "DIR/812/attempt-1/0.out 0.err",
-                "stdout and stderr of rank 0, in the first attempt of job 812",
-            ),
-            ("DIR/812/task-3/attempt-1/0.out", "the same for a task of an array"),
-            ("DIR/812/attempt-1/prepare-n1.err", "stderr of `prepare` on node `n1`"),
         ],
     },
     Group {

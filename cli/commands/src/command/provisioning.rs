@@ -237,13 +237,14 @@ fn shapes(
     }
     for text in &args.price {
         for (shape_name, amount) in prices(text) {
-            let price_micros = (amount != "none").then(|| price(amount)).transpose()?;
+            let price_micros = (amount != "none").then(|| price("--price", amount)).transpose()?;
             select(&mut shapes, "--price", shape_name)?
                 .for_each(|shape| shape.price_micros = price_micros);
         }
     }
     for (shape_name, amount) in args.fallback_price.iter().flat_map(|text| prices(text)) {
-        let price_micros = (amount != "none").then(|| price(amount)).transpose()?;
+        let price_micros =
+            (amount != "none").then(|| price("--fallback-price", amount)).transpose()?;
         select(&mut shapes, "--fallback-price", shape_name)?
             .for_each(|shape| shape.fallback_price_micros = price_micros);
     }
@@ -291,9 +292,9 @@ fn prices(text: &str) -> Vec<(Option<&str>, &str)> {
 }
 
 /// Parses an hourly price such as `3.06`, `$3.06` or `3.06 EUR/h` into millionths.
-fn price(text: &str) -> Result<u64, Failure> {
+fn price(flag: &str, text: &str) -> Result<u64, Failure> {
     let invalid =
-        |reason: &str, fix: &str| Failure::usage(format!("--price {text:?}: {reason}"), fix);
+        |reason: &str, fix: &str| Failure::usage(format!("{flag} {text:?}: {reason}"), fix);
     let (amount, period) = text.split_once('/').unwrap_or((text, "h"));
     if !["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()) {
         return Err(invalid("not a price per hour", "give the price of one machine-hour"));

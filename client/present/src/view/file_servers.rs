@@ -66,7 +66,7 @@ fn users(server: &v1::FileServer) -> String {
     // Writing to a String never fails.
     if unlisted_count > 0 {
         let _ = if out.is_empty() {
-            write!(out, "{unlisted_count} jobs")
+            write!(out, "{}", crate::text::count(unlisted_count as u64, "job"))
         } else {
             write!(out, " and {unlisted_count} others")
         };
@@ -145,7 +145,7 @@ mod tests {
         let expected = "name,node,path,state,free,used by,reason,workspace\n\
                         data,n1,/srv/data,Serving,1TiB of 4TiB,\"8, 9 and 10 others; pool gpu\",-,\
                         default\n\
-                        old,n1,/srv/data,Away,-,1 jobs,n2 is Lost,default\n";
+                        old,n1,/srv/data,Away,-,1 job,n2 is Lost,default\n";
         assert_eq!(csv, expected);
         assert!(describe(&healthy_server).contains("read and write"));
     }

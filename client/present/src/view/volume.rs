@@ -83,7 +83,8 @@ pub fn users(volume: &v1::Volume) -> Option<String> {
     let ids = &volume.running_job_ids;
     let mut users: Vec<String> = ids.iter().map(|id| format!("job {id}")).collect();
     let unlisted_jobs = u64::from(volume.running_jobs).saturating_sub(ids.len() as u64);
-    users.extend((unlisted_jobs > 0).then(|| format!("{unlisted_jobs} other jobs")));
+    users
+        .extend((unlisted_jobs > 0).then(|| crate::text::count(unlisted_jobs as u64, "other job")));
     users.extend(volume.pools.iter().map(|pool| format!("the jobs of pool {pool}")));
     (!users.is_empty()).then(|| users.join(", "))
 }

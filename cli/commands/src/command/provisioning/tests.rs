@@ -61,16 +61,16 @@ fn a_lower_maximum_does_not_inherit_terminate() {
 #[test]
 fn prices_are_read_as_people_type_them() {
     for text in ["3.06", "$3.06", "3.06/h", "$3.060/hr", "3.06 €/Hour", "USD 3.06", "3.06EUR/h"] {
-        assert_eq!(price(text), Ok(3_060_000), "{text}");
+        assert_eq!(price("--price", text), Ok(3_060_000), "{text}");
     }
-    assert_eq!(price("3"), Ok(3_000_000));
-    assert_eq!(price("0.000001"), Ok(1));
-    assert_eq!(price("0"), Ok(0));
+    assert_eq!(price("--price", "3"), Ok(3_000_000));
+    assert_eq!(price("--price", "0.000001"), Ok(1));
+    assert_eq!(price("--price", "0"), Ok(0));
     for text in ["", "-1", "1e3", "3K", "3.", "3.06/month", "0.0000001", "99999999999999999999"] {
-        assert!(price(text).is_err(), "{text}");
+        assert!(price("--price", text).is_err(), "{text}");
     }
-    assert!(price(".06").unwrap_err().hint.contains("your shell"));
-    assert!(price("3,06").unwrap_err().hint.contains("decimal point"));
+    assert!(price("--price", ".06").unwrap_err().hint.contains("your shell"));
+    assert!(price("--price", "3,06").unwrap_err().hint.contains("decimal point"));
 }
 
 #[test]
