@@ -519,7 +519,7 @@ fn the_drill_of_the_documentation_works() {
         let mut command = Command::new("bash");
         command.args(["-euc", script]).current_dir(home.work()).env("HOME", &home_directory);
         command.env("PATH", &path).env_remove("XDG_CONFIG_HOME").env_remove("XDG_DATA_HOME");
-        command.env_remove("YARD_CONTEXT").env_remove("YARD_ADDRESS");
+        command.env_remove("YARD_CONTEXT").env_remove("YARD_ADDR");
         command.output().expect("bash can be started")
     };
     let output = bash(&script);
