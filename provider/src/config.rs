@@ -8,7 +8,7 @@
 //! program = "/usr/local/lib/yard/my-cloud"
 //! ```
 
-pub use crate::driver::Context;
+use crate::driver::Context;
 use crate::driver::DriverSettings;
 use crate::first_boot;
 use std::path::{Path, PathBuf};
