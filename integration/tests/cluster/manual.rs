@@ -23,7 +23,7 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
-const PAGES: [&str; 36] = [
+const PAGES: [&str; 48] = [
     "README.md",
     "docs/README.md",
     "docs/batch-scoring.md",
@@ -49,10 +49,22 @@ const PAGES: [&str; 36] = [
     "docs/operating/usage.md",
     "docs/outputs.md",
     "docs/pipelines.md",
+    "docs/portal.md",
     "docs/python.md",
     "docs/pytorch.md",
+    "docs/reference/batch-scoring.md",
+    "docs/reference/checkpoints.md",
+    "docs/reference/fault-tolerance.md",
+    "docs/reference/job-data.md",
+    "docs/reference/launchers.md",
+    "docs/reference/managed-pools.md",
+    "docs/reference/metrics.md",
+    "docs/reference/migration.md",
+    "docs/reference/python-environments.md",
+    "docs/reference/scheduling-rules.md",
+    "docs/reference/search.md",
+    "docs/reference/web-portal.md",
     "docs/running-jobs.md",
-    "docs/portal.md",
     "docs/scheduling.md",
     "docs/search.md",
     "docs/secrets.md",
