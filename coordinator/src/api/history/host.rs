@@ -40,10 +40,8 @@ impl Host for Member {
         runs.iter_mut().for_each(|run| run.parameters.clear());
         let journal_records = self.attempts.of(id);
         let mut bytes = 0;
-        let attempts = journal_records
-            .iter()
-            .rev()
-            .flat_map(|(id, record)| ended_attempts(state, job, *id, record));
+        let attempts =
+            journal_records.iter().flat_map(|(id, record)| ended_attempts(state, job, *id, record));
         let attempts_within_limit = attempts.take_while(|attempt| {
             bytes += attempt.encoded_len();
             bytes <= HISTORY_JOB_BYTES_MAX
