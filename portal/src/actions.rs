@@ -177,7 +177,7 @@ pub(crate) async fn resize(
     ResizeBody { min, max, running }: ResizeBody,
 ) -> Result<Outcome> {
     let response = viewer.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
-    let managed = response.pool.and_then(|it| it.managed).unwrap_or_default();
+    let managed = response.pool.and_then(|pool| pool.managed).unwrap_or_default();
     let Some(old_settings) = managed.settings.clone() else {
         let message = format!("cannot resize pool {pool}: it has no provider");
         return Err(WebError::new(

@@ -138,7 +138,7 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
                 send_tar_archive(client, place, name, sender)
             }));
         }
-        Err(list_error) => yard_sdk::Error::from(list_error),
+        Err(error) => yard_sdk::Error::from(error),
     };
     if list_error.kind == yard_sdk::ErrorKind::Denied && crosses_symlink(&client, &place).await {
         return Err(WebError::invalid(list_error.message, "request its target, or its directory"));

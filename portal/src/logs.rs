@@ -84,7 +84,7 @@ impl LogQuery {
             })
         };
         let positions_text =
-            self.start_positions.as_deref().filter(|it| *it != "0").unwrap_or_default();
+            self.start_positions.as_deref().filter(|text| *text != "0").unwrap_or_default();
         let positions =
             positions_text.split_terminator('-').map(parse_position).collect::<Option<_>>();
         Ok(v1::LogsRequest {
@@ -232,6 +232,12 @@ impl Window {
         let offset = buffer.offset + consumed_len as u64;
         self.buffers
             .insert(source, StreamBuffer { offset, bytes: buffer.bytes.split_off(consumed_len) });
+    }
+
+    /// Adds a stream's last partial line, because the stream ends or has a gap at `offset`.
+    fn flush_stream(&mut self, source: Source, offset: u64) {
+        let flush_partial_line = true;
+        self.feed(source, offset, &[], flush_partial_line);
     }
 
     /// Adds a line, or sets `has_more` if the line belongs to a later window.

@@ -10,7 +10,7 @@ use yard_sdk::{Notice, inspect};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 pub(crate) const DEFAULT_PAGE_SIZE: u32 = 50;
-const ROWS_MAX: u32 = 1_000;
+const PAGE_SIZE_MAX: u32 = 1_000;
 /// The most calls that one listing of jobs makes. A coordinator scans a limited number of jobs per
 /// call, so a page may be empty even though later ones are not.
 const SCANS_MAX: usize = 16;
@@ -30,7 +30,7 @@ pub(crate) struct JobFilter {
     /// The `next` value of the previous page.
     pub(crate) after: String,
     /// Jobs per page; by default 50.
-    #[schemars(range(min = 1, max = ROWS_MAX))]
+    #[schemars(range(min = 1, max = PAGE_SIZE_MAX))]
     pub(crate) limit: Option<u32>,
 }
 
@@ -40,7 +40,7 @@ impl JobFilter {
         let JobFilter { search_text, state, owner, workspace, queue, experiment, after, limit } =
             self;
         let size = limit.unwrap_or(DEFAULT_PAGE_SIZE);
-        if !(1..=ROWS_MAX).contains(&size) {
+        if !(1..=PAGE_SIZE_MAX).contains(&size) {
             return Err(WebError::invalid(format!("invalid limit {size}"), "use 1 to 1000"));
         }
         let states: Vec<i32> = state

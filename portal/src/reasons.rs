@@ -56,8 +56,8 @@ impl ReasonCache {
         let mut reason_by_job = self.reason_by_job.lock().await;
         reason_by_job.retain(|_, reason| reason.fetched_at.elapsed() < EVICTION_AGE);
         let is_stale = |job: &&v1::Job| {
-            reason_by_job.get(&job.id).is_none_or(|it| {
-                it.listed_reason_code != job.reason || it.fetched_at.elapsed() > REFRESH_AGE
+            reason_by_job.get(&job.id).is_none_or(|reason| {
+                reason.listed_reason_code != job.reason || reason.fetched_at.elapsed() > REFRESH_AGE
             })
         };
         let stale_jobs: Vec<v1::Job> = queued_jobs().filter(is_stale).cloned().collect();
@@ -83,13 +83,10 @@ impl ReasonCache {
         }
         let reason_by_job = self.reason_by_job.lock().await;
         let current_reason = |job: &v1::Job| {
-            Some((
-                job.id,
-                reason_by_job
-                    .get(&job.id)
-                    .filter(|it| it.listed_reason_code == job.reason)?
-                    .clone(),
-            ))
+            let reason = reason_by_job
+                .get(&job.id)
+                .filter(|reason| reason.listed_reason_code == job.reason)?;
+            Some((job.id, reason.clone()))
         };
         queued_jobs().filter_map(current_reason).collect()
     }

@@ -45,7 +45,7 @@ pub(crate) fn router(app: Arc<App>) -> Router {
 
 /// The middleware around every route. Renders errors as JSON or as a page, and adds the headers.
 async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    let target = request.uri().path_and_query().map_or("/", |it| it.as_str());
+    let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
     let relative_url = app.site.relative_url(target).to_string();
     let should_send_json =
         ["api/", "auth/device"].iter().any(|prefix| relative_url.starts_with(prefix))

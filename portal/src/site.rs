@@ -144,7 +144,7 @@ impl Site {
     /// The path and query of a request without the prefix, and without leading slashes.
     pub(crate) fn relative_url<'a>(&self, target: &'a str) -> &'a str {
         let rest = target.strip_prefix(self.base_path().trim_end_matches('/'));
-        rest.filter(|it| it.is_empty() || it.starts_with(['/', '?']))
+        rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
             .unwrap_or(target)
             .trim_start_matches('/')
     }
@@ -171,14 +171,12 @@ impl Site {
 
     /// The value of a `Set-Cookie` header. A lifetime of 0 deletes the cookie.
     pub(crate) fn set_cookie_header(&self, name: &str, value: &str, lifetime_ms: u64) -> String {
-        let secure_attribute = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
-        let path =
-            Some(self.base_path().trim_end_matches('/')).filter(|it| !it.is_empty()).unwrap_or("/");
+        let secure = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
+        let prefix = self.base_path().trim_end_matches('/');
+        let path = if prefix.is_empty() { "/" } else { prefix };
         let name = self.cookie_name(name);
         let max_age_s = lifetime_ms / 1_000;
-        format!(
-            "{name}={value}; Path={path}; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{secure_attribute}"
-        )
+        format!("{name}={value}; Path={path}; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{secure}")
     }
 
     /// The full name of a cookie. It includes the port, because browsers share cookies between the

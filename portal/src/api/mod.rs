@@ -3,7 +3,7 @@
 mod openapi;
 mod reads;
 
-use crate::actions::{self, Outcome};
+use crate::actions::{self, NoParameters, Outcome};
 use crate::app::{App, Viewer};
 use crate::error::Result;
 use crate::input::{self, Query};
@@ -84,10 +84,8 @@ impl Api {
         R: Serialize + JsonSchema + 'static,
         F: Future<Output = Result<R>> + Send + 'static,
     {
-        let handler = move |viewer, Path(path_value), Query(query)| async move {
-            operation(viewer, path_value, query)
-                .await
-                .map(|response| json_response(&to_value(response)))
+        let handler = move |viewer, Path(id), Query(query)| async move {
+            operation(viewer, id, query).await.map(|response| json_response(&to_value(response)))
         };
         self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
         let content = self.openapi.json_content::<R>();
@@ -103,8 +101,7 @@ impl Api {
     ) where
         F: Future<Output = Result<Response>> + Send + 'static,
     {
-        let handler =
-            move |viewer, Path(path_value), Query(query)| operation(viewer, path_value, query);
+        let handler = move |viewer, Path(id), Query(query)| operation(viewer, id, query);
         self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
         self.openapi.describe_get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
     }
@@ -120,11 +117,8 @@ impl Api {
     {
         // Any query is rejected, so that a parameter such as `?dry_run=true` is not silently
         // ignored.
-        let handler = move |viewer,
-                            Path(path_value),
-                            Query(actions::NoParameters {}),
-                            body: Bytes| async move {
-            operation(viewer, path_value, input::parse_json(&body)?)
+        let handler = move |viewer, Path(id), _: Query<NoParameters>, body: Bytes| async move {
+            operation(viewer, id, input::parse_json(&body)?)
                 .await
                 .map(|outcome| json_response(&outcome))
         };
@@ -143,13 +137,12 @@ impl Api {
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
         self.post(path, summary, operation);
-        let handler = move |viewer: Viewer, Path(path_value), body: Bytes| async move {
+        let handler = move |viewer: Viewer, Path(id), body: Bytes| async move {
             let app = Arc::clone(&viewer.app);
             let session = Arc::clone(&viewer.session);
             let (object_url, _verb) = viewer.relative_url.rsplit_once('/').unwrap_or_default();
             let object_url = object_url.to_string();
-            let result =
-                async { operation(viewer, path_value, input::parse_form(&body)?).await }.await;
+            let result = async { operation(viewer, id, input::parse_form(&body)?).await }.await;
             match result {
                 Ok(outcome) => {
                     let new_job_url = outcome.store_as_flash(&session);

@@ -110,7 +110,7 @@ async fn deliver_and_report(
     let failure = result.err().map(|reason| {
         tracing::error!(
             webhook,
-            job = key.map(|it| it.job_id),
+            job = key.map(|key| key.job_id),
             why = reason,
             "notification dropped"
         );

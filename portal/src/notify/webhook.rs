@@ -44,19 +44,12 @@ impl Webhook {
             .and_then(|text| Url::parse(&text).ok())
             .filter(|url| ["http", "https"].contains(&url.scheme()));
         let url = url.ok_or("the address must be an https:// or http:// URL")?;
-        let key = config
+        let signing_key = config
             .secret_file
             .as_deref()
             .map(|path| parse_signing_key(&read_secret(path)?))
             .transpose()?;
-        Ok(Webhook {
-            config,
-            url,
-            signing_key: key,
-            portal_url,
-            http,
-            next_request_at: Instant::now(),
-        })
+        Ok(Webhook { config, url, signing_key, portal_url, http, next_request_at: Instant::now() })
     }
 
     /// Sends a notification, and retries temporary failures. Returns the reason if it is dropped.

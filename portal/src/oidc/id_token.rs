@@ -139,7 +139,8 @@ mod tests {
             "{signing_input}.{}",
             encode(key(seed).sign(signing_input.as_bytes()).as_ref())
         );
-        let keys = json!({"keys": [{"kty": "OKP", "x": encode(key(PUBLISHED_SEED).public_key().as_ref())}]});
+        let public_key = encode(key(PUBLISHED_SEED).public_key().as_ref());
+        let keys = json!({"keys": [{"kty": "OKP", "x": public_key}]});
         verify(
             &token,
             &keys,

@@ -27,7 +27,8 @@ pub(super) async fn list_page(viewer: Viewer, Query(paging): Query<Paging>) -> R
     let body = html! {
         section.card {
             @if listing.rows.is_empty() {
-                (html::empty_state("No experiments yet. Group jobs with the job field `experiment`."))
+                @let hint = "No experiments yet. Group jobs with the job field `experiment`.";
+                (html::empty_state(hint))
             } @else {
                 (html::listing_table(&listing, link_to_experiment))
             }

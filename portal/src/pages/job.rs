@@ -115,8 +115,9 @@ fn explanation_block(block: &Block) -> Markup {
 
 fn render_details(frame: &JobFrame) -> Markup {
     let JobFrame { job, details, task } = frame;
-    let render_time =
-        |stamp: Option<v1::Stamp>| stamp.map(|it| html::timestamp(it.wall_ms)).unwrap_or_default();
+    let render_time = |stamp: Option<v1::Stamp>| {
+        stamp.map(|stamp| html::timestamp(stamp.wall_ms)).unwrap_or_default()
+    };
     let parameters = task.map(|task| {
         let spec = yard_common::spec::JobSpec::from_json(&details.spec).ok();
         view::results::parameters(details, spec.as_ref(), task)
@@ -159,9 +160,11 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
     });
     // Only the charts of resource use have a time axis.
     let (resource_charts, metric_charts): (Vec<_>, Vec<_>) =
-        Chart::for_task_metrics(&series.unwrap_or_default()).into_iter().partition(|it| it.is_time);
+        Chart::for_task_metrics(&series.unwrap_or_default())
+            .into_iter()
+            .partition(|chart| chart.is_time);
     let attempts = attempts?.attempts;
-    let shown_count = format!(
+    let count_text = format!(
         "{} of {}",
         metric_charts.len().min(CHARTS_MAX),
         text::count(metric_charts.len() as u64, "metric")
@@ -170,18 +173,20 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
         @if metric_charts.len() > CHARTS_MAX || !metric_prefix.is_empty() {
             form #filters .filters action={ "jobs/" (job_id) } {
                 input type="hidden" name="task" value=[frame.task];
-                (html::input(&format!("Showing {shown_count}"), "metric", metric_prefix, "Start of a name"))
+                @let label = format!("Showing {count_text}");
+                (html::input(&label, "metric", metric_prefix, "Start of a name"))
                 button { "Filter" }
             }
         }
-        div #metric_charts .charts { @for chart in metric_charts.iter().take(CHARTS_MAX) { (chart) } }
+        div #curves .charts { @for chart in metric_charts.iter().take(CHARTS_MAX) { (chart) } }
         @if let Some(latest_attempt) = attempts.first() {
             (card("Timeline", timeline::render(frame, &attempts)))
             @if !resource_charts.is_empty() && latest_attempt.shares.len() > 1 {
                 h2 { "Resource use on the first node" }
             }
-            div #resource_charts .charts.small { @for chart in resource_charts { (chart) } }
-            (card(&format!("Ranks of attempt {}", latest_attempt.attempt), timeline::render_ranks(frame, latest_attempt)))
+            div #resources .charts.small { @for chart in resource_charts { (chart) } }
+            @let ranks_title = format!("Ranks of attempt {}", latest_attempt.attempt);
+            (card(&ranks_title, timeline::render_ranks(frame, latest_attempt)))
         }
     })
 }

@@ -67,7 +67,10 @@ pub(super) async fn list_page(
                 @let details = response.unwrap_or_default();
                 @let node = details.node.as_ref().unwrap_or(node);
                 section.card id={ "node-" (node.name) } {
-                    div.row { h2.grow { (html::node_link(&node.name)) } (badge(&state_label(node))) }
+                    div.row {
+                        h2.grow { (html::node_link(&node.name)) }
+                        (badge(&state_label(node)))
+                    }
                     (resource_summary(node, details.facts.as_ref(), &jobs))
                 }
             }
@@ -92,9 +95,11 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
     let actions = html! {
         @if viewer.is_operator() {
             @if node.drain.is_some() || node.cordoned {
-                (action_button(&url, &object_name, "Undrain", "The node accepts jobs again.", html! {}))
+                @let effect = "The node accepts jobs again.";
+                (action_button(&url, &object_name, "Undrain", effect, html! {}))
             }
-            (action_button(&url, &object_name, "Drain", "The node accepts no new jobs.", drain_fields))
+            @let effect = "The node accepts no new jobs.";
+            (action_button(&url, &object_name, "Drain", effect, drain_fields))
         }
     };
     let body = html! {
@@ -174,7 +179,8 @@ pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
             span { (node.name) " " small.muted { (gpu_model(node)) } }
             span.gpus {
                 @for gpu in &node.gpus {
-                    @let job = jobs.iter().find(|job| job_ids_on_gpu(node, gpu).any(|id| id == job.id));
+                    @let job =
+                        jobs.iter().find(|job| job_ids_on_gpu(node, gpu).any(|id| id == job.id));
                     i.(gpu_class(node, gpu))
                         title=[job.map(|job| format!("{} ({})", job.name, job.owner))] {}
                 }
@@ -217,15 +223,15 @@ fn resource_summary(
                     }
                 }
                 td.num {
-                    @if let Some(it) = load {
-                        (it.busy_percent) "% · " (text::bytes(it.memory_used_bytes))
-                        (meter(f64::from(it.busy_percent) / 100.0))
+                    @if let Some(load) = load {
+                        (load.busy_percent) "% · " (text::bytes(load.memory_used_bytes))
+                        (meter(f64::from(load.busy_percent) / 100.0))
                     } @else { (text::NONE) }
                 }
                 td {
                     @if !gpu.healthy { (badge("Unhealthy")) }
                     @else if gpu.held_back { (badge("Drained")) }
-                    @else { "OK" @if let Some(it) = load { " · " (it.temperature_c) " °C" } }
+                    @else { "OK" @if let Some(load) = load { " · " (load.temperature_c) " °C" } }
                 }
             }
         }

@@ -101,16 +101,15 @@ fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPag
     let busy_count =
         up_nodes().filter(|node| node.used.is_some_and(|used| used.cpu_milli > 0)).count() as u64;
     let ratio = |part: f64, whole: f64| html! { (part) small { " / " (whole) } };
+    let busy_nodes = text::count(busy_count, "busy node");
+    let longest_wait = longest_wait.unwrap_or("no waiting".into());
+    let schedulable_ratio = ratio(schedulable_count as f64, nodes.len() as f64);
     html! {
         div.stats {
             (stat_card(label, ratio(used, total), html::meter(used / total)))
-            (stat_card("Running jobs", job_count(running_jobs), text::count(busy_count, "busy node")))
-            (stat_card(
-                "Queued jobs",
-                job_count(queued_jobs),
-                longest_wait.unwrap_or("no waiting".into()),
-            ))
-            (stat_card("Nodes", ratio(schedulable_count as f64, nodes.len() as f64), "accept new jobs"))
+            (stat_card("Running jobs", job_count(running_jobs), busy_nodes))
+            (stat_card("Queued jobs", job_count(queued_jobs), longest_wait))
+            (stat_card("Nodes", schedulable_ratio, "accept new jobs"))
         }
     }
 }

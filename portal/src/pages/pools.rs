@@ -141,7 +141,8 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
             (banner(Tone::Plain, &format!("{problem}; {fix}")))
         }
         div.stats {
-            (stat_card("VMs", managed_pool::count(managed, |_| true), managed_pool::size(&settings)))
+            @let machine_count = managed_pool::count(managed, |_| true);
+            (stat_card("VMs", machine_count, managed_pool::size(&settings)))
             (stat_card("Pending VMs", pending_count, managed_pool::machines(managed)))
             (stat_card("Cost per hour", format_cost(managed.hourly_micros), nodes_link))
             (stat_card("Total cost", format_cost(machine_time.cost_micros), hours))

@@ -215,7 +215,10 @@ async fn render_runs(
     let next_key = if page_end < runs.len() { page_end.to_string() } else { String::new() };
     Ok(html! {
         div #curves .charts {
-            @if !scored_runs.is_empty() { (chart) (parallel_coordinates_card(&scored_runs, metric)) }
+            @if !scored_runs.is_empty() {
+                (chart)
+                (parallel_coordinates_card(&scored_runs, metric))
+            }
         }
         section #leaderboard .card {
             h2 {

@@ -131,8 +131,8 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
     let aria_current = |is_selected: bool| is_selected.then_some("page");
     let body = html! {
         nav.tabs aria-label="Editor" {
-            a href="submit" aria-aria_current=[aria_current(!form.is_yaml())] { "Form" }
-            a href="submit?mode=yaml" aria-aria_current=[aria_current(form.is_yaml())] { "YAML" }
+            a href="submit" aria-current=[aria_current(!form.is_yaml())] { "Form" }
+            a href="submit?mode=yaml" aria-current=[aria_current(form.is_yaml())] { "YAML" }
         }
         @match &result {
             Ok(outcome) => @if !outcome.message.is_empty() {
@@ -196,7 +196,9 @@ fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
                                 autofocus[has_focus] list={ "list-" (path) };
                         }
                     }
-                    div id=(problems_id) { @for problem in input_problems { (render_problem(problem)) } }
+                    div id=(problems_id) {
+                        @for problem in input_problems { (render_problem(problem)) }
+                    }
                 }
             }
         }

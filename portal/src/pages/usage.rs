@@ -52,7 +52,11 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
         div.stats {
             (total_card("GPU-hours", |usage| usage.gpu_hours, "allocated to jobs"))
             (total_card("CPU-hours", |usage| usage.cpu_hours, "allocated to jobs"))
-            (total_card("Lost GPU-hours", |usage| usage.lost_gpu_hours, "after the last checkpoint"))
+            (total_card(
+                "Lost GPU-hours",
+                |usage| usage.lost_gpu_hours,
+                "after the last checkpoint",
+            ))
             (total_card("Cost", |usage| usage.cost, "on VMs with a price"))
         }
         section.card.usage {

@@ -248,15 +248,17 @@ fn apply_shape_flags(
     }
     for text in &args.price {
         for (shape_name, amount) in split_prices(text) {
-            let price_micros =
-                (amount != "none").then(|| parse_hourly_price_micros(amount)).transpose()?;
+            let price_micros = (amount != "none")
+                .then(|| parse_hourly_price_micros("--price", amount))
+                .transpose()?;
             select_shapes(&mut shapes, "--price", shape_name)?
                 .for_each(|shape| shape.price_micros = price_micros);
         }
     }
     for (shape_name, amount) in args.fallback_price.iter().flat_map(|text| split_prices(text)) {
-        let price_micros =
-            (amount != "none").then(|| parse_hourly_price_micros(amount)).transpose()?;
+        let price_micros = (amount != "none")
+            .then(|| parse_hourly_price_micros("--fallback-price", amount))
+            .transpose()?;
         select_shapes(&mut shapes, "--fallback-price", shape_name)?
             .for_each(|shape| shape.fallback_price_micros = price_micros);
     }
@@ -304,9 +306,9 @@ fn split_prices(text: &str) -> Vec<(Option<&str>, &str)> {
 }
 
 /// Parses an hourly price such as `3.06`, `$3.06` or `3.06 EUR/h` into millionths.
-fn parse_hourly_price_micros(text: &str) -> Result<u64, Failure> {
+fn parse_hourly_price_micros(flag: &str, text: &str) -> Result<u64, Failure> {
     let invalid =
-        |reason: &str, fix: &str| Failure::usage(format!("--price {text:?}: {reason}"), fix);
+        |reason: &str, fix: &str| Failure::usage(format!("{flag} {text:?}: {reason}"), fix);
     let (amount, period) = text.split_once('/').unwrap_or((text, "h"));
     if !["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()) {
         return Err(invalid("not a price per hour", "give the price of one machine-hour"));

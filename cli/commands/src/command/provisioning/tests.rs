@@ -74,16 +74,18 @@ fn a_lower_maximum_does_not_inherit_terminate() {
 #[test]
 fn prices_parse_with_optional_currency_and_unit() {
     for text in ["3.06", "$3.06", "3.06/h", "$3.060/hr", "3.06 €/Hour", "USD 3.06", "3.06EUR/h"] {
-        assert_eq!(parse_hourly_price_micros(text), Ok(3_060_000), "{text}");
+        assert_eq!(parse_hourly_price_micros("--price", text), Ok(3_060_000), "{text}");
     }
-    assert_eq!(parse_hourly_price_micros("3"), Ok(3_000_000));
-    assert_eq!(parse_hourly_price_micros("0.000001"), Ok(1));
-    assert_eq!(parse_hourly_price_micros("0"), Ok(0));
+    assert_eq!(parse_hourly_price_micros("--price", "3"), Ok(3_000_000));
+    assert_eq!(parse_hourly_price_micros("--price", "0.000001"), Ok(1));
+    assert_eq!(parse_hourly_price_micros("--price", "0"), Ok(0));
     for text in ["", "-1", "1e3", "3K", "3.", "3.06/month", "0.0000001", "99999999999999999999"] {
-        assert!(parse_hourly_price_micros(text).is_err(), "{text}");
+        assert!(parse_hourly_price_micros("--price", text).is_err(), "{text}");
     }
-    assert!(parse_hourly_price_micros(".06").unwrap_err().hint.contains("your shell"));
-    assert!(parse_hourly_price_micros("3,06").unwrap_err().hint.contains("decimal point"));
+    assert!(parse_hourly_price_micros("--price", ".06").unwrap_err().hint.contains("your shell"));
+    assert!(
+        parse_hourly_price_micros("--price", "3,06").unwrap_err().hint.contains("decimal point")
+    );
 }
 
 #[test]
