@@ -235,7 +235,7 @@ impl Window {
     }
 
     /// Adds a stream's last partial line, because the stream ends or has a gap at `offset`.
-    fn flush_stream(&mut self, source: Source, offset: u64) {
+    fn flush_stream(&mut self, source: RankStream, offset: u64) {
         let flush_partial_line = true;
         self.feed(source, offset, &[], flush_partial_line);
     }

@@ -8,7 +8,6 @@
 //! program = "/usr/local/lib/yard/my-cloud"
 //! ```
 
-use crate::driver::DriverContext;
 use crate::driver::DriverSettings;
 use crate::first_boot;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 
 use super::admission::{AdmissionError, authorize_link};
 use super::link::ParentNode;
-use super::{Arbiter, GangLinks, PeerListener, fetch};
+use super::{Arbiter, GangLinks, PeerListener, fetch_code};
 use crate::cluster::roster::Roster;
 use crate::code_cache::CodeCache;
 use crate::limits::PEER_READERS_MAX;

@@ -518,7 +518,7 @@ macro_rules! node_service {
             async fn maintenance(
                 &self,
                 request: Request<v1::MaintenanceRequest>,
-            ) -> Result<NoticeResponse<v1::Changed>, Status> {
+            ) -> Result<Response<v1::Changed>, Status> {
                 authenticate_node(&request)?;
                 let request = request.into_inner();
                 assert_eq!(request.node, crate::session::node::NODE_NAME);
@@ -526,9 +526,9 @@ macro_rules! node_service {
                     MaintenanceCall { window_ms: request.for_ms, keeps_window: request.back };
                 self.shared.lock().unwrap().maintenance_calls.push(call);
                 if self.behavior.lock().unwrap().delays_maintenance_reply {
-                    self.answer_late(call).await;
+                    self.delay_maintenance_reply(call).await;
                 }
-                Ok(NoticeResponse::new(v1::Changed { applied_index: 3 }))
+                Ok(Response::new(v1::Changed { applied_index: 3 }))
             }
 
             type SetupLogStream = tokio_stream::Empty<Result<v1::SetupLogResponse, Status>>;
@@ -536,14 +536,14 @@ macro_rules! node_service {
             async fn setup_log(
                 &self,
                 _request: Request<v1::SetupLogRequest>,
-            ) -> Result<NoticeResponse<Self::SetupLogStream>, Status> {
+            ) -> Result<Response<Self::SetupLogStream>, Status> {
                 Err(Status::unimplemented("no agent asks for this"))
             }
 
             $(async fn $name(
                 &self,
                 _request: Request<v1::$request>,
-            ) -> Result<NoticeResponse<v1::$response>, Status> {
+            ) -> Result<Response<v1::$response>, Status> {
                 Err(Status::unimplemented("no agent asks for this"))
             })+
         }

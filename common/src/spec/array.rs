@@ -36,7 +36,7 @@ impl Indices {
 }
 
 impl Scalar for Indices {
-    const WHAT: &'static str = "indices such as 0-199";
+    const EXPECTED: &'static str = "indices such as 0-199";
     const IS_LIST: bool = true;
 
     /// Parses `0-199`, `3`, `0-9,20-29` or `0-90:10`, and also a sweep's notation `0..199`.

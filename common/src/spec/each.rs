@@ -30,7 +30,7 @@ pub struct Row(Vec<(Ident, Text)>);
 pub(super) struct ParamName(Ident);
 
 impl Scalar for ParamName {
-    const WHAT: &'static str = <Ident as Scalar>::WHAT;
+    const EXPECTED: &'static str = <Ident as Scalar>::EXPECTED;
     const READING: Reading = Reading::Name;
 
     fn parse(text: &str) -> Result<ParamName, Issue> {

@@ -39,7 +39,7 @@ macro_rules! features {
             #[must_use]
             pub fn of_launch(launch: Launch) -> Option<Feature> {
                 let value = || Json::Text(launch.as_str().into());
-                Features::NONE.missing_for("launch", &value)
+                Features::NONE.missing_for_field("launch", &value)
             }
 
             /// A workaround for when the feature is unavailable.

@@ -54,7 +54,7 @@ impl Nodes {
 }
 
 impl Scalar for Nodes {
-    const WHAT: &'static str = "a number of nodes such as 4, or 4..16";
+    const EXPECTED: &'static str = "a number of nodes such as 4, or 4..16";
 
     fn parse(text: &str) -> Result<Nodes, Issue> {
         let parse_count = |text: &str| parse_integer(text.trim(), 1, GANG_NODES_MAX.into());
@@ -176,7 +176,7 @@ pub struct Mig {
 }
 
 impl Scalar for Mig {
-    const WHAT: &'static str = "MIG instances such as 1g.10gb:2";
+    const EXPECTED: &'static str = "MIG instances such as 1g.10gb:2";
 
     /// Parses `1g.10gb:2`. The count defaults to 1.
     fn parse(text: &str) -> Result<Mig, Issue> {

@@ -49,7 +49,7 @@ impl GpuMemory {
 }
 
 impl Scalar for GpuMemory {
-    const WHAT: &'static str = "a GPU memory size such as 80GB";
+    const EXPECTED: &'static str = "a GPU memory size such as 80GB";
 
     fn parse(text: &str) -> Result<GpuMemory, Issue> {
         let with_decimal_unit = text.ends_with(['g', 'G']).then(|| format!("{text}B"));
@@ -85,7 +85,7 @@ impl std::fmt::Display for Model {
 }
 
 impl Scalar for Model {
-    const WHAT: &'static str = "a GPU model such as h100";
+    const EXPECTED: &'static str = "a GPU model such as h100";
     const LIST_MAX: usize = GPU_MODELS_MAX;
     const READING: Reading = Reading::Name;
 
@@ -411,7 +411,7 @@ fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
 }
 
 impl Scalar for GpuCount {
-    const WHAT: &'static str = "a number of GPUs such as 8 or 0.5";
+    const EXPECTED: &'static str = "a number of GPUs such as 8 or 0.5";
 
     /// Parses a number of whole devices, or a fraction below 1.
     fn parse(text: &str) -> Result<GpuCount, Issue> {

@@ -63,7 +63,7 @@ impl LogPattern {
 }
 
 impl Scalar for LogPattern {
-    const WHAT: &'static str = "a regular expression";
+    const EXPECTED: &'static str = "a regular expression";
 
     fn parse(text: &str) -> Result<LogPattern, Issue> {
         let problem = match RegexBuilder::new(text).size_limit(COMPILED_BYTES_MAX).build() {

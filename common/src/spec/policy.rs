@@ -43,7 +43,7 @@ impl std::str::FromStr for Priority {
 }
 
 impl Scalar for Priority {
-    const WHAT: &'static str = "a priority: -1000 to 1000, low, normal or high";
+    const EXPECTED: &'static str = "a priority: -1000 to 1000, low, normal or high";
 
     fn parse(text: &str) -> Result<Priority, Issue> {
         if text.starts_with(|c: char| c == '-' || c.is_ascii_digit()) {
@@ -61,7 +61,7 @@ impl Scalar for Priority {
 }
 
 impl Scalar for JobId {
-    const WHAT: &'static str = "a job id";
+    const EXPECTED: &'static str = "a job id";
     const LIST_MAX: usize = DEPENDENCIES_MAX;
 
     fn parse(text: &str) -> Result<JobId, Issue> {
@@ -186,7 +186,7 @@ words! {
 pub struct Signal(pub SignalName);
 
 impl Scalar for Signal {
-    const WHAT: &'static str = "a signal name such as TERM";
+    const EXPECTED: &'static str = "a signal name such as TERM";
 
     fn parse(text: &str) -> Result<Signal, Issue> {
         let uppercase = text.to_ascii_uppercase();

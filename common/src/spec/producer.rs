@@ -83,7 +83,7 @@ impl fmt::Display for Producer {
 }
 
 impl Scalar for Producer {
-    const WHAT: &'static str = "a job such as 812, train or sweep[3]";
+    const EXPECTED: &'static str = "a job such as 812, train or sweep[3]";
 
     fn parse(text: &str) -> Result<Producer, Issue> {
         let fix = "write a job id, a job name or last, with [INDEX] for one task";

@@ -188,7 +188,7 @@ fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
 }
 
 impl Scalar for ExtraName {
-    const WHAT: &'static str = "the name of an extra or a dependency group";
+    const EXPECTED: &'static str = "the name of an extra or a dependency group";
     const READING: Reading = Reading::Name;
 
     fn parse(text: &str) -> Result<ExtraName, Issue> {
@@ -209,7 +209,7 @@ impl Scalar for ExtraName {
 }
 
 impl Scalar for Requirement {
-    const WHAT: &'static str = "a requirement such as torch==2.6.0";
+    const EXPECTED: &'static str = "a requirement such as torch==2.6.0";
     const READING: Reading = Reading::Text;
 
     fn parse(text: &str) -> Result<Requirement, Issue> {

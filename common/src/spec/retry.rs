@@ -23,7 +23,7 @@ pub enum Budget {
 }
 
 impl Scalar for Budget {
-    const WHAT: &'static str = "a number of retries, or unlimited";
+    const EXPECTED: &'static str = "a number of retries, or unlimited";
 
     fn parse(text: &str) -> Result<Budget, Issue> {
         if is_unlimited(&text.to_ascii_lowercase()) {
@@ -50,7 +50,7 @@ pub struct Backoff {
 }
 
 impl Scalar for Backoff {
-    const WHAT: &'static str = "a range of delays such as 10s..5m";
+    const EXPECTED: &'static str = "a range of delays such as 10s..5m";
 
     fn parse(text: &str) -> Result<Backoff, Issue> {
         let (min, max) = text.split_once("..").unwrap_or((text, text));

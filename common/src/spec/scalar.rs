@@ -124,7 +124,7 @@ pub(crate) fn parse_word<T: Copy>(
 }
 
 impl Scalar for bool {
-    const WHAT: &'static str = "true or false";
+    const EXPECTED: &'static str = "true or false";
 
     fn parse(text: &str) -> Result<bool, Issue> {
         match text.to_ascii_lowercase().as_str() {
@@ -173,7 +173,7 @@ impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
 }
 
 impl<const MIN: u32, const MAX: u32> Scalar for Count<MIN, MAX> {
-    const WHAT: &'static str = "a whole number";
+    const EXPECTED: &'static str = "a whole number";
 
     fn parse(text: &str) -> Result<Self, Issue> {
         parse_integer(text, MIN.into(), MAX.into()).map(|value| Count(value as u32))
@@ -303,7 +303,7 @@ fn whole_node_issue() -> Issue {
 }
 
 impl Scalar for Bytes {
-    const WHAT: &'static str = "an amount such as 64GiB";
+    const EXPECTED: &'static str = "an amount such as 64GiB";
 
     fn parse(text: &str) -> Result<Bytes, Issue> {
         if is_whole_node_keyword(text) {
@@ -341,7 +341,7 @@ fn parse_cpus(text: &str) -> Result<Cpus, Issue> {
 }
 
 impl Scalar for Cpus {
-    const WHAT: &'static str = "a number of CPUs such as 8 or 0.5";
+    const EXPECTED: &'static str = "a number of CPUs such as 8 or 0.5";
 
     fn parse(text: &str) -> Result<Cpus, Issue> {
         match parse_cpus(text)? {
@@ -404,7 +404,7 @@ macro_rules! keyword_or_value {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name<T>> {
                 let lower = match &node.value {
                     Value::Scalar(text, _) => normalize_typography(text).to_ascii_lowercase(),
-                    Value::CommandList(_) | Value::Map(_) => String::new(),
+                    Value::List(_) | Value::Map(_) => String::new(),
                 };
                 if lower == $keyword || $is_synonym(&lower) {
                     Some($name::$keyword_variant)

@@ -106,7 +106,7 @@ pub struct NfsExport {
 }
 
 impl Scalar for NfsExport {
-    const WHAT: &'static str = "an NFS export such as 10.0.0.4:/data";
+    const EXPECTED: &'static str = "an NFS export such as 10.0.0.4:/data";
 
     fn parse(text: &str) -> Result<NfsExport, Issue> {
         const DNS_NAME_BYTES_MAX: usize = 253;

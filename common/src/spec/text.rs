@@ -417,7 +417,7 @@ impl Umask {
 }
 
 impl Scalar for Umask {
-    const WHAT: &'static str = "a umask such as \"0022\"";
+    const EXPECTED: &'static str = "a umask such as \"0022\"";
     const READING: Reading = Reading::Octal;
 
     fn parse(text: &str) -> Result<Umask, Issue> {

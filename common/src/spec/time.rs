@@ -141,7 +141,7 @@ impl std::str::FromStr for DurationMs {
 }
 
 impl Scalar for DurationMs {
-    const WHAT: &'static str = "a duration such as 90m";
+    const EXPECTED: &'static str = "a duration such as 90m";
 
     /// Reads `90m`, `1h30m`, `1.5h`, `2 days`, `500ms`; `1-12:00:00`, `12:00:00` and `1-12` (days,
     /// hours, minutes, seconds); `P7D`, `PT1H30M` (ISO 8601 without years and months).
@@ -375,7 +375,7 @@ pub enum NotBefore {
 }
 
 impl Scalar for NotBefore {
-    const WHAT: &'static str = "a time such as 2027-01-31T08:00:00Z or +2h";
+    const EXPECTED: &'static str = "a time such as 2027-01-31T08:00:00Z or +2h";
 
     /// Parses a timestamp with its UTC offset, or a delay: `+2h`, `in 2 hours`, `now`.
     fn parse(text: &str) -> Result<NotBefore, Issue> {

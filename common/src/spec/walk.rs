@@ -98,7 +98,7 @@ pub(crate) enum Reading {
 /// A [`SpecValue`] that is written as a single scalar.
 pub(crate) trait Scalar: Sized + Clone + PartialEq {
     /// A description of the expected value, for messages: `a duration such as 90m`.
-    const WHAT: &'static str;
+    const EXPECTED: &'static str;
     /// The maximum length of a list of this type.
     const LIST_MAX: usize = SPEC_ENTRIES_MAX;
     /// How the text is checked and normalized before [`Scalar::parse`] receives it.
@@ -111,10 +111,10 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     /// Converts the value to its canonical JSON form.
     fn to_json(&self) -> Json;
 
-    /// See [`SpecValue::type_name`]. Defaults to [`Scalar::WHAT`] without its article.
+    /// See [`SpecValue::type_name`]. Defaults to [`Scalar::EXPECTED`] without its article.
     fn scalar_name() -> String {
-        let noun = Self::WHAT.strip_prefix("a ").or(Self::WHAT.strip_prefix("an "));
-        noun.unwrap_or(Self::WHAT).replace('*', "\\*")
+        let noun = Self::EXPECTED.strip_prefix("a ").or(Self::EXPECTED.strip_prefix("an "));
+        noun.unwrap_or(Self::EXPECTED).replace('*', "\\*")
     }
 
     /// See [`SpecValue::schema`].
@@ -146,7 +146,7 @@ impl<T: Scalar> SpecValue for T {
         let joined = if T::IS_LIST { node.joined() } else { None };
         let text = match joined {
             Some(text) => text.into(),
-            None => walk.read_text(node, T::WHAT, T::READING)?,
+            None => walk.read_text(node, T::EXPECTED, T::READING)?,
         };
         let value = walk.ok_or_reject(node, T::parse(&text))?;
         if let Some(feature) = value.required_feature() {

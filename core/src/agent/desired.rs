@@ -201,7 +201,7 @@ pub enum DesiredSetError {
     /// A duration exceeds the limit.
     #[error(
         "{field}: {} for assignment {id}; give at most {}",
-        format_duration(*.found),
+        format_duration(*.duration_ms),
         format_duration(DURATION_MS_MAX)
     )]
     DurationTooLong {

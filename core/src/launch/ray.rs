@@ -11,7 +11,7 @@ pub(super) const RAY: Launcher = Launcher {
     success_rule: SuccessRule::FirstRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_wiring: wire,
+    build_wiring,
 };
 
 /// Flags for every node. By default, Ray claims the whole machine and sends usage statistics.
@@ -30,7 +30,7 @@ const STORE_BYTES_MAX: u64 = 200_000_000_000;
 /// Ray refuses to start with a larger store than this unless it fits into `/dev/shm`.
 const STORE_ON_DISK_BYTES_MAX: u64 = 10_000_000_000;
 
-fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let cpus = (gang.amounts.cpu_milli / 1_000).max(1);
     let (preamble, memory_flags) = memory_settings(spec, gang.amounts.memory_bytes);
     let start_command = |role_flags: &str| {
@@ -101,7 +101,7 @@ mod tests {
         [0, 1].map(|node_index| {
             let gang = Gang::new(&nodes, node_index, Amounts { memory_bytes, ..Amounts::ZERO });
             let Wiring { command_prefix, replacement_program: replacement, .. } =
-                wire(&spec, &gang);
+                build_wiring(&spec, &gang);
             let arguments = replacement.map_or(command_prefix, |program| program.arguments);
             // The script follows `/bin/sh -c`.
             arguments[2].expand("", |_| None)

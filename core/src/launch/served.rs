@@ -6,7 +6,7 @@
 
 use super::data::{DataSources, MountSpec, compile_mounts};
 use super::spec::LaunchSpec;
-use super::volume;
+use super::workspace_volume;
 use crate::command::capability;
 use crate::encoding::chained_hash;
 use crate::state::State;

@@ -16,7 +16,7 @@ pub(super) const TENSORFLOW: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_wiring: wire,
+    build_wiring,
 };
 
 /// The task types that lead the training. Scripts for Azure Batch AI count them as workers.
@@ -70,7 +70,7 @@ fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTas
     tasks
 }
 
-fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let tasks = tensorflow_tasks(spec, gang);
     let is_local = |task: &&TensorflowTask<'_>| task.node_index == gang.node_index;
     let local_type = tasks.iter().find(is_local).map_or("worker", |task| task.task_type);

@@ -9,10 +9,10 @@ pub(super) const TORCH: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[],
     starter_program: None,
-    build_wiring: wire,
+    build_wiring,
 };
 
-fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let options = &spec.launch_options;
     let backend = options.backend.map(|backend| backend.to_string());
     Wiring::new(StartMode::Ranks)

@@ -14,10 +14,10 @@ pub(super) const TORCHRUN: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_wiring: wire,
+    build_wiring,
 };
 
-fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let backend = spec.launch_options.backend.map(|backend| backend.to_string());
     let processes_per_node = match gang.resources(spec).gpu_request().count {
         GpuCount::Whole(_) | GpuCount::Mig(..) => "${YARD_NUM_GPUS}",

@@ -147,7 +147,7 @@ fn a_notice_has_limits_and_needs_its_feature_level() {
         NoticeReport { name: largest_notice.name.clone() + "x", ..largest_notice.clone() };
     for notice in [long_name, NoticeReport { starts_in_ms: DURATION_MS_MAX + 1, ..largest_notice }]
     {
-        let command = Command::Node(NodeCommand::SetNotice { node, notice: Some(plan) });
+        let command = Command::Node(NodeCommand::SetNotice { node, notice: Some(notice) });
         cluster.apply_refused(Actor::Node(node), command);
     }
     let mut cluster = TestCluster::at_level(feature::FILE_SERVERS);

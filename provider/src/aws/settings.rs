@@ -56,7 +56,7 @@ impl Settings {
         section.describe("EC2 API of the region");
         let endpoint = section.required("endpoint", "\"https://ec2.REGION.amazonaws.com\"");
         section.describe("Service Quotas API, with which `yard pool check` reads quotas");
-        let quotas =
+        let quotas_endpoint =
             section.optional("quotas_endpoint", "\"https://servicequotas.REGION.amazonaws.com\"");
         let region =
             section.describe("Region of the VMs").required::<String>("region", "\"us-east-1\"");

@@ -121,7 +121,7 @@ struct Failure {
 
 /// Lets serde parse an [`ErrorKind`].
 #[derive(Deserialize)]
-#[serde(remote = "ErrorKind", rename_all = "snake_case")]
+#[serde(remote = "ProviderFailureKind", rename_all = "snake_case")]
 enum Kind {
     Capacity,
     Quota,

@@ -279,13 +279,13 @@ mod tests {
             "",
             "yard://",
             "yard://x/member/1",
-            &format!("yard://{CLUSTER_WORKSPACE}/member/01"),
-            &format!("yard://{CLUSTER_WORKSPACE}/member/+1"),
-            &format!("yard://{CLUSTER_WORKSPACE}/member/1/"),
-            &format!("yard://{CLUSTER_WORKSPACE}/root/1"),
-            &format!("yard://{CLUSTER_WORKSPACE}/node/4294967296"),
-            &format!("YARD://{CLUSTER_WORKSPACE}/node/1"),
-            &format!("spiffe://{CLUSTER_WORKSPACE}/node/1"),
+            &format!("yard://{CLUSTER}/member/01"),
+            &format!("yard://{CLUSTER}/member/+1"),
+            &format!("yard://{CLUSTER}/member/1/"),
+            &format!("yard://{CLUSTER}/root/1"),
+            &format!("yard://{CLUSTER}/node/4294967296"),
+            &format!("YARD://{CLUSTER}/node/1"),
+            &format!("spiffe://{CLUSTER}/node/1"),
         ] {
             assert_eq!(Principal::from_uri(malformed_uri), None, "{malformed_uri}");
         }

@@ -161,7 +161,7 @@ macro_rules! functions {
         fn resolve_functions(library: *mut c_void) -> Result<Library, PmixError> {
             Ok(Library {
                 $($name: {
-let address = symbol(library, $symbol)?;
+let address = resolve_symbol(library, $symbol)?;
                     // SAFETY: the symbol has this type in all supported versions.
                     unsafe {
                         std::mem::transmute::<

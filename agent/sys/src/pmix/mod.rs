@@ -322,12 +322,12 @@ unsafe fn copy_bytes(data: *const c_char, len: usize) -> Vec<u8> {
 /// The callbacks that the library calls, on its own thread.
 static CALLBACKS: Module = Module {
     client_connected: None,
-    finalized,
-    abort,
-    fence,
-    modex,
+    finalized: on_finalized,
+    abort: on_abort,
+    fence: on_fence,
+    modex: on_direct_modex,
     unused_before_job_control: [None; 14],
-    job_control,
+    job_control: on_job_control,
     unused_after_job_control: [None; 7],
     client_connected2: on_connected,
     reserved: [None; 36],

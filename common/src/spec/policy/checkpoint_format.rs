@@ -82,7 +82,7 @@ impl fmt::Display for CheckpointFormat {
 }
 
 impl Scalar for CheckpointFormat {
-    const WHAT: &'static str = "huggingface, lightning, or a pattern such as step-*/DONE";
+    const EXPECTED: &'static str = "huggingface, lightning, or a pattern such as step-*/DONE";
 
     fn parse(text: &str) -> Result<CheckpointFormat, Issue> {
         match text {

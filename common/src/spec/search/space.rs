@@ -64,7 +64,7 @@ impl Real {
 }
 
 impl Scalar for Real {
-    const WHAT: &'static str = "a number";
+    const EXPECTED: &'static str = "a number";
 
     fn parse(text: &str) -> Result<Real, Issue> {
         let number = text.trim().parse().ok().filter(|number: &f64| number.abs() <= MAGNITUDE_MAX);

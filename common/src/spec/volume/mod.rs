@@ -75,7 +75,7 @@ impl VolumeText {
 }
 
 impl Scalar for VolumeText {
-    const WHAT: &'static str = "a string";
+    const EXPECTED: &'static str = "a string";
     const READING: Reading = Reading::Structured;
 
     fn parse(text: &str) -> Result<VolumeText, Issue> {

@@ -22,7 +22,7 @@ macro_rules! serve {
             $(
                 fn $name<'api, 'call>(
                     &'api self,
-                    request: tonic::OrderRequest<$request>,
+                    request: tonic::Request<$request>,
                 ) -> $crate::api::shared::serve::Reply<'call, $response>
                 where
                     'api: 'call,
@@ -30,7 +30,7 @@ macro_rules! serve {
                 {
                     fn call(
                         api: &$crate::api::Api,
-                        request: tonic::OrderRequest<$request>,
+                        request: tonic::Request<$request>,
                     ) -> $crate::api::shared::serve::Reply<'_, $response> {
                         Box::pin(async move {
                             let caller = $crate::api::auth::ApiCaller::of(&request);

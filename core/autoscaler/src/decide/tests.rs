@@ -1,8 +1,8 @@
 //! Tests of the autoscaler's choices and their timing. `yard-sim pools` checks them under faults.
 
 use super::*;
-use crate::support::machines::{configure, provisioning};
-use crate::support::{Lab, checkpoint, gang};
+use crate::support::machines::{configure_pool_command, default_provisioning};
+use crate::support::{TestCluster, checkpoint_report, gang_of};
 use yard_common::id::{AllocationId, JobId, TaskRange};
 use yard_core::command::{
     Actor, ClusterCommand, Command, ConfigCommand, DrainSchedule, NodeCommand,
@@ -18,20 +18,20 @@ const GPUS_PER_MACHINE: usize = 2;
 
 /// A cluster with one managed pool, whose idle timeout is 10 minutes and boot timeout 15 minutes.
 struct TestPool {
-    cluster: Lab,
+    cluster: TestCluster,
     pool_id: PoolId,
     settings: ProvisioningSettings,
 }
 
 impl TestPool {
     fn new(min: u32, max: u32) -> TestPool {
-        let mut cluster = Lab::new();
+        let mut cluster = TestCluster::new();
         let zones = vec!["a".into(), "b".into()];
         let settings = ProvisioningSettings {
             machines_min: min,
             machines_max: max,
             zones,
-            ..provisioning(cluster.add_provider("cloud"))
+            ..default_provisioning(cluster.add_provider("cloud"))
         };
         let pool_id = cluster.add_managed_pool("gpu", settings.clone());
         let mut pool = TestPool { cluster, pool_id, settings };
@@ -42,7 +42,10 @@ impl TestPool {
     fn set_provider_connected(&mut self, is_connected: bool) {
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
         let instance = is_connected.then_some(ServiceInstance { host, version, driver, account });
-        self.cluster.provision(ProvisionCommand::SetInstance(self.settings.provider, instance));
+        self.cluster.apply_provision_command(ProvisionCommand::SetInstance(
+            self.settings.provider,
+            instance,
+        ));
     }
 
     fn set_fixed_size(&mut self, size: u32) {
@@ -57,8 +60,10 @@ impl TestPool {
     fn update_settings(&mut self, settings: ProvisioningSettings) {
         let should_create = false;
         let initial_size = 0;
-        self.cluster
-            .ok(self.cluster.user(), configure("gpu", should_create, settings, initial_size));
+        self.cluster.apply_ok(
+            self.cluster.admin_actor(),
+            configure_pool_command("gpu", should_create, settings, initial_size),
+        );
     }
 
     fn add_ready_machines(&mut self, count: u64) -> Vec<(MachineId, NodeId)> {
@@ -69,16 +74,16 @@ impl TestPool {
     fn place_checkpointing_job(&mut self, nodes: &[NodeId]) -> AllocationId {
         let checkpoint =
             Some(CheckpointPolicy { wait_ms: MINUTE_MS, total_wait_ms_max: MINUTE_MS });
-        let job = self.cluster.submit(CompiledJob { checkpoint, ..gang(nodes.len() as u32, 4) });
+        let job = self.cluster.submit(CompiledJob { checkpoint, ..gang_of(nodes.len() as u32, 4) });
         self.cluster.place(job, TaskRange::one(0), nodes)
     }
 
     /// Orders machines for a job's gang. Returns all machines of the pool.
     fn order_for_gang(&mut self, job: JobId, count: u64) -> Vec<MachineId> {
         let offering_index = 0;
-        let mut order = self.cluster.order_of(self.pool_id, offering_index, count);
-        order.gang = Some(job);
-        self.cluster.provision(ProvisionCommand::Order(Box::new(order)));
+        let mut order = self.cluster.build_order(self.pool_id, offering_index, count);
+        order.gang_job = Some(job);
+        self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         self.cluster.state.machines_of(self.pool_id).map(|(id, _)| id).collect()
     }
 
@@ -93,14 +98,14 @@ impl TestPool {
         let started_at_ms = self.cluster.now_ms;
         let commands = loop {
             let Decisions { commands, wake_at_ms, .. } = self.decide();
-            match wake_at_ms.into_iter().chain(self.cluster.state.timers.next_ms()).min() {
+            match wake_at_ms.into_iter().chain(self.cluster.state.timers.next_due_at_ms()).min() {
                 _ if !commands.is_empty() => break commands,
                 Some(at_ms) if at_ms < started_at_ms + 600 * MINUTE_MS => {
                     self.cluster.now_ms = at_ms
                 }
                 Some(_) | None => return "never".into(),
             }
-            self.cluster.ok(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
+            self.cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
         };
         let format_command = |command: &ProvisionCommand| match command {
             ProvisionCommand::Drain { machine, reason, .. } => {
@@ -114,7 +119,7 @@ impl TestPool {
             other => panic!("{other:?}"),
         };
         let text = commands.iter().map(format_command).collect::<Vec<_>>().join(", ");
-        commands.into_iter().for_each(|command| _ = self.cluster.provision(command));
+        commands.into_iter().for_each(|command| _ = self.cluster.apply_provision_command(command));
         format!("{}: {text}", (self.cluster.now_ms - started_at_ms) / MINUTE_MS)
     }
 
@@ -146,11 +151,11 @@ fn a_machine_is_kept_until_its_results_are_saved() {
     let (id, _) = pool.add_ready_machines(2)[0];
     assert_eq!(pool.apply_next_commands(), "10: Drain 1 Idle");
     let unsaved = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
-    pool.cluster.evacuate(id, Some(unsaved));
+    pool.cluster.report_evacuation(id, Some(unsaved));
     assert_eq!(pool.apply_next_commands(), "0: Keep 1, Drain 2 Idle");
     pool.set_fixed_size(0);
     assert_eq!(pool.apply_next_commands(), "10: Drain 1 Resized");
-    pool.cluster.evacuate(id, None);
+    pool.cluster.report_evacuation(id, None);
     assert_eq!(pool.apply_next_commands(), "0: Delete 1 Resized");
 }
 
@@ -168,7 +173,7 @@ fn a_kept_machine_gets_one_more_try_at_its_limit_and_is_then_deleted() {
         [(10, "Keep 1"), (10, "Keep 1"), (5, "Delete 1 KeptTooLong")]
     {
         assert_eq!(pool.apply_next_commands(), format!("{minutes_until_drain}: Drain 1 Idle"));
-        pool.cluster.evacuate(id, Some(unsaved.clone()));
+        pool.cluster.report_evacuation(id, Some(unsaved.clone()));
         assert_eq!(pool.apply_next_commands(), format!("0: {outcome}"));
     }
     assert_eq!(
@@ -190,13 +195,13 @@ fn file_servers_and_manually_drained_nodes_are_not_removed() {
         name: "data".into(),
         definition,
     };
-    pool.cluster.ok(pool.cluster.user(), Command::Config(add_volume));
+    pool.cluster.apply_ok(pool.cluster.admin_actor(), Command::Config(add_volume));
     let plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: "debugging".into() };
-    pool.cluster.ok(
-        pool.cluster.user(),
+    pool.cluster.apply_ok(
+        pool.cluster.admin_actor(),
         Command::Node(NodeCommand::Drain { node: drained_node, schedule: plan }),
     );
-    pool.cluster.lose(drained_node);
+    pool.cluster.mark_lost(drained_node);
     assert_eq!(pool.apply_next_commands(), "10: Drain 3 Idle");
     assert_eq!(pool.apply_next_commands(), "never");
 }
@@ -207,14 +212,14 @@ fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs
         let mut pool = TestPool::new(0, 8);
         let nodes: Vec<_> = pool.add_ready_machines(6).into_iter().map(|(_, node)| node).collect();
         let checkpointed_allocation = pool.place_checkpointing_job(&nodes[..1]);
-        pool.cluster.start(nodes[0], checkpointed_allocation, 1);
+        pool.cluster.report_started(nodes[0], checkpointed_allocation, 1);
         pool.place_checkpointing_job(&nodes[1..2]);
-        pool.cluster.wait(4 * MINUTE_MS);
+        pool.cluster.advance_time(4 * MINUTE_MS);
         pool.place_checkpointing_job(&nodes[2..5]);
-        pool.cluster.wait(5 * MINUTE_MS);
+        pool.cluster.advance_time(5 * MINUTE_MS);
         let answers_stop = false;
-        pool.cluster.report(nodes[0], checkpointed_allocation, checkpoint(1, answers_stop));
-        pool.cluster.wait(MINUTE_MS);
+        pool.cluster.report(nodes[0], checkpointed_allocation, checkpoint_report(1, answers_stop));
+        pool.cluster.advance_time(MINUTE_MS);
         pool.cluster.order_machines(pool.pool_id, 1);
         pool
     };
@@ -236,7 +241,7 @@ fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs
 #[test]
 fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
     let mut pool = TestPool::new(0, 8);
-    let job = pool.cluster.submit(gang(3, 4));
+    let job = pool.cluster.submit(gang_of(3, 4));
     let ids = pool.order_for_gang(job, 3);
     pool.cluster.boot_machine(ids[0], GPUS_PER_MACHINE);
     pool.cluster.boot_machine(ids[1], GPUS_PER_MACHINE);
@@ -253,7 +258,7 @@ fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
         pool.cluster.observe(id, Observation::Created);
     }
     pool.set_provider_connected(false);
-    pool.cluster.wait(60 * MINUTE_MS);
+    pool.cluster.advance_time(60 * MINUTE_MS);
     assert_eq!(pool.decide().commands, []);
     pool.set_provider_connected(true);
     assert_eq!(
@@ -268,7 +273,7 @@ fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
         (pool.requests(), pool.decide().wake_at_ms),
         (vec![], Some(pool.cluster.now_ms + 5 * MINUTE_MS))
     );
-    pool.cluster.wait(5 * MINUTE_MS);
+    pool.cluster.advance_time(5 * MINUTE_MS);
     assert_eq!(pool.requests(), [("a".into(), 1)]);
     let probe = pool.cluster.order_machines(pool.pool_id, 1)[0];
     assert_eq!(pool.requests(), []);
@@ -284,10 +289,10 @@ fn repairs_are_slower_while_many_nodes_are_unreachable() {
     pool.set_fixed_size(8);
     let machines = pool.add_ready_machines(8);
     let (_, first_node) = machines[0];
-    pool.cluster.lose(first_node);
+    pool.cluster.mark_lost(first_node);
     assert_eq!(pool.apply_next_commands(), "5: Reboot 1 Unreachable");
     assert_eq!(pool.apply_next_commands(), "15: Delete 1 Unreachable");
-    machines[1..].iter().for_each(|(_, node)| pool.cluster.lose(*node));
+    machines[1..].iter().for_each(|(_, node)| pool.cluster.mark_lost(*node));
     assert!(pool.apply_next_commands().starts_with("60: Reboot 2 Unreachable, Reboot 3"));
     assert_eq!(
         pool.apply_next_commands(),
@@ -304,15 +309,15 @@ fn a_machine_with_a_bad_gpu_is_rebooted_if_it_is_empty_and_drained_otherwise() {
     let machines = pool.add_ready_machines(2);
     let (busy_machine_id, busy_node) = machines[1];
     let allocation = pool.place_checkpointing_job(&[busy_node]);
-    pool.cluster.start(busy_node, allocation, 1);
+    pool.cluster.report_started(busy_node, allocation, 1);
     for (_, node) in &machines {
-        pool.cluster.update_facts(*node, |inventory| inventory.devices[1].healthy = false);
+        pool.cluster.update_inventory(*node, |inventory| inventory.devices[1].healthy = false);
     }
     assert_eq!(pool.apply_next_commands(), "15: Reboot 1 Unhealthy, Drain 2 Unhealthy");
     assert_eq!(pool.apply_next_commands(), "15: Drain 1 Unhealthy");
     let busy_machine = &pool.cluster.state.machines[busy_machine_id];
     assert_eq!(
-        (busy_machine.phase, busy_machine.running),
+        (busy_machine.phase, busy_machine.last_drain_policy),
         (MachinePhase::Draining, Some(RunningJobs::Wait))
     );
 }

@@ -1,8 +1,8 @@
 //! Tests of cloud failures that could make a pool spend without limit. Each test simulates the
 //! leader and the cloud.
 
-use crate::support::machines::{configure, provisioning};
-use crate::support::{Lab, gang};
+use crate::support::machines::{configure_pool_command, default_provisioning};
+use crate::support::{TestCluster, gang_of};
 use crate::{OrderRequest, decide};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, MachineId, PoolId};
@@ -46,7 +46,7 @@ struct Shutdown {
 
 /// A cluster with one managed pool, and a simulated cloud.
 struct World {
-    cluster: Lab,
+    cluster: TestCluster,
     pool: PoolId,
     shutdowns: Vec<Shutdown>,
 }
@@ -54,15 +54,17 @@ struct World {
 impl World {
     /// A pool of up to 8 machines with a boot timeout of 10 seconds.
     fn new(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> World {
-        let mut cluster = Lab::new();
+        let mut cluster = TestCluster::new();
         let provider = cluster.add_provider("cloud");
-        let mut settings =
-            ProvisioningSettings { boot_timeout_ms: 10 * SECOND_MS, ..provisioning(provider) };
+        let mut settings = ProvisioningSettings {
+            boot_timeout_ms: 10 * SECOND_MS,
+            ..default_provisioning(provider)
+        };
         edit_settings(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings);
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
         let instance = ServiceInstance { host, version, driver, account };
-        cluster.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
+        cluster.apply_provision_command(ProvisionCommand::SetInstance(provider, Some(instance)));
         World { cluster, pool, shutdowns: Vec::new() }
     }
 
@@ -79,7 +81,8 @@ impl World {
     }
 
     fn submit_gang(&mut self, node_count: u32) -> JobId {
-        self.cluster.submit(CompiledJob { prepare_timeout_ms: 30 * DAY_MS, ..gang(node_count, 4) })
+        self.cluster
+            .submit(CompiledJob { prepare_timeout_ms: 30 * DAY_MS, ..gang_of(node_count, 4) })
     }
 
     fn managed_pool(&self) -> &ManagedPool {
@@ -91,7 +94,7 @@ impl World {
     }
 
     fn is_placed(&self, job: JobId) -> bool {
-        self.cluster.state.jobs[job].allocations > 0
+        self.cluster.state.jobs[job].allocation_count > 0
     }
 
     /// Runs the scheduler, the autoscaler and the cloud for `duration_ms`. `behavior` decides what
@@ -105,7 +108,10 @@ impl World {
         while self.cluster.now_ms < end_at_ms {
             let applied_before = self.cluster.state.applied;
             let decisions = decide(&self.cluster.state, self.cluster.now_ms);
-            decisions.commands.into_iter().for_each(|command| _ = self.cluster.provision(command));
+            decisions
+                .commands
+                .into_iter()
+                .for_each(|command| _ = self.cluster.apply_provision_command(command));
             decisions.requests.into_iter().for_each(|request| self.commit_order(request));
             self.simulate_cloud(&behavior);
             let state = &self.cluster.state;
@@ -118,17 +124,17 @@ impl World {
                 WorkBudget::UNLIMITED,
             );
             if !outcome.plan.is_empty() {
-                self.cluster.ok(Actor::Leader, Command::Plan(outcome.plan));
+                self.cluster.apply_ok(Actor::Leader, Command::Plan(outcome.plan));
             }
             if self.cluster.state.applied == applied_before {
                 let shutdown_times_ms = self.shutdowns.iter().map(|shutdown| shutdown.at_ms);
-                let next_timer_at_ms = self.cluster.state.timers.next_ms();
+                let next_timer_at_ms = self.cluster.state.timers.next_due_at_ms();
                 let next_event_at_ms = shutdown_times_ms
                     .chain(decisions.wake_at_ms)
                     .chain(next_timer_at_ms)
                     .fold(end_at_ms, u64::min);
                 self.cluster.now_ms = next_event_at_ms.max(self.cluster.now_ms + 1);
-                self.cluster.ok(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
+                self.cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
             }
         }
     }
@@ -136,9 +142,9 @@ impl World {
     fn commit_order(&mut self, request: OrderRequest) {
         let OrderRequest { pool, offering, count, gang, workspace } = request;
         let offering_index = 0;
-        let base_order = self.cluster.order_of(pool, offering_index, count.into());
+        let base_order = self.cluster.build_order(pool, offering_index, count.into());
         let order = Order { offering, gang_job: gang, workspace, ..base_order };
-        self.cluster.provision(ProvisionCommand::Order(Box::new(order)));
+        self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
     }
 
     /// Simulates the provider and the agents.
@@ -155,10 +161,12 @@ impl World {
             self.cluster.state.machines_of(self.pool).map(|(id, machine)| (id, machine.clone()));
         for (id, machine) in machines.collect::<Vec<_>>() {
             let node = machine.node.map(|node| &self.cluster.state.nodes[node]);
-            let evacuation = node.and_then(|node| node.facts.evacuation.as_ref());
+            let evacuation = node.and_then(|node| node.inventory.evacuation.as_ref());
             match machine.phase {
                 MachinePhase::Requested => self.create_vm(id, behavior(self, id, &machine)),
-                MachinePhase::Draining if evacuation.is_none() => self.cluster.evacuate(id, None),
+                MachinePhase::Draining if evacuation.is_none() => {
+                    self.cluster.report_evacuation(id, None)
+                }
                 MachinePhase::Deleting => self.cluster.observe(id, Observation::Deleted),
                 MachinePhase::Booting
                 | MachinePhase::Joined
@@ -182,7 +190,7 @@ impl World {
                     drain_lead_ms: 0,
                 });
                 let command = NodeCommand::SetNotice { node, notice };
-                self.cluster.ok(Actor::Node(node), Command::Node(command));
+                self.cluster.apply_ok(Actor::Node(node), Command::Node(command));
             }
             VmBehavior::Lost { is_reclaimed: reclaimed } => {
                 self.cluster.boot_machine(id, GPUS_PER_MACHINE);
@@ -201,7 +209,7 @@ impl World {
     fn finish_jobs(&mut self) {
         let allocations = self.cluster.state.allocations.iter();
         let placements: Vec<_> =
-            allocations.map(|(id, allocation)| (id, allocation.shares[0].node)).collect();
+            allocations.map(|(id, allocation)| (id, allocation.assignments[0].node)).collect();
         for (allocation, node) in placements {
             self.cluster.run_to_end(node, allocation, ExitCause::Exited(0));
         }
@@ -338,9 +346,10 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
         // Applying the settings again resets the circuit breaker.
         let should_create = false;
         let initial_size = 0;
-        world
-            .cluster
-            .ok(world.cluster.user(), configure("gpu", should_create, settings, initial_size));
+        world.cluster.apply_ok(
+            world.cluster.admin_actor(),
+            configure_pool_command("gpu", should_create, settings, initial_size),
+        );
         world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
         assert_eq!((world.joined_count(), world.managed_pool().is_failing()), (1, false));
     }
@@ -387,7 +396,7 @@ fn an_idle_vm_is_not_kept_at_the_cost_of_a_workspace_without_budget() {
     let settings =
         BudgetSettings { limit_micros: 0, warn_percent: 80, stops_jobs: false, webhook: None };
     let set_budget = ProvisionCommand::SetBudget(key, Some(settings));
-    world.cluster.ok(world.cluster.user(), Command::Provision(set_budget));
+    world.cluster.apply_ok(world.cluster.admin_actor(), Command::Provision(set_budget));
     world.run(SECOND_MS, |_, _, _| VmBehavior::Healthy);
     assert_eq!(world.joined_count(), 0);
 }

@@ -1,8 +1,8 @@
 //! Tests of the demand with the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
 
 use super::*;
-use crate::support::machines::{configure, provisioning};
-use crate::support::{GIB, Lab, array, gang, single, with_gpus};
+use crate::support::machines::{configure_pool_command, default_provisioning};
+use crate::support::{GIB, TestCluster, array_of, gang_of, job_with_gpus, single_task_job};
 use proptest::prelude::*;
 use yard_common::id::{JobId, NodeId, PoolId, TaskRange};
 use yard_common::{ExitCause, PendingReason};
@@ -26,7 +26,7 @@ const SECOND_OFFERING: usize = 1;
 
 /// A cluster with one managed pool, whose provider is connected.
 struct Fixture {
-    cluster: Lab,
+    cluster: TestCluster,
     pool: PoolId,
     settings: ProvisioningSettings,
 }
@@ -37,13 +37,13 @@ impl Fixture {
     }
 
     fn with_settings(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> Fixture {
-        let mut cluster = Lab::new();
-        let mut settings = provisioning(cluster.add_provider("cloud"));
+        let mut cluster = TestCluster::new();
+        let mut settings = default_provisioning(cluster.add_provider("cloud"));
         edit_settings(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings.clone());
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
         let instance = Some(ServiceInstance { host, version, driver, account });
-        cluster.provision(ProvisionCommand::SetInstance(settings.provider, instance));
+        cluster.apply_provision_command(ProvisionCommand::SetInstance(settings.provider, instance));
         Fixture { cluster, pool, settings }
     }
 
@@ -83,9 +83,9 @@ impl Fixture {
             let order = Order {
                 offering,
                 gang_job: gang,
-                ..self.cluster.order_of(pool, FIRST_OFFERING, count.into())
+                ..self.cluster.build_order(pool, FIRST_OFFERING, count.into())
             };
-            self.cluster.provision(ProvisionCommand::Order(Box::new(order)));
+            self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         }
         assert_eq!(self.requests(), [""; 0], "ordered machines count as supply");
         (last_machine_before + 1..=self.cluster.state.machine_last).map(MachineId).collect()
@@ -100,10 +100,10 @@ impl Fixture {
 
     /// Adds idle machines of the offering with this index in the pool's order of preference.
     fn add_idle_machines(&mut self, offering_index: usize, count: u64) -> Vec<MachineId> {
-        let order = self.cluster.order_of(self.pool, offering_index, count);
-        let MachineId(last_id) = order.after;
+        let order = self.cluster.build_order(self.pool, offering_index, count);
+        let MachineId(last_id) = order.last_machine_id;
         let machines: Vec<_> = (1..=count).map(|offset| MachineId(last_id + offset)).collect();
-        self.cluster.provision(ProvisionCommand::Order(Box::new(order)));
+        self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         self.boot(&machines);
         machines
     }
@@ -116,11 +116,11 @@ impl Fixture {
         let policy = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
         let outcome = plan(&mut Cache::default(), state, now_ms, &policy, WorkBudget::UNLIMITED);
         assert_eq!(lint(state, now_ms, &policy, &outcome), []);
-        self.cluster.ok(Actor::Leader, Command::Plan(outcome.plan));
+        self.cluster.apply_ok(Actor::Leader, Command::Plan(outcome.plan));
     }
 
     fn is_placed(&self, job: JobId) -> bool {
-        self.cluster.state.jobs[job].allocations > 0
+        self.cluster.state.jobs[job].allocation_count > 0
     }
 
     /// The pending reason of a job, and the causes in managed pools that `yard why` reports for it.
@@ -158,14 +158,14 @@ impl Fixture {
         let mut limit = QuotaLimits::default();
         limit.amounts.cpu_milli = cpus * 1_000;
         let set_limit = ConfigCommand::SetQuota(QuotaScope::Queue(self.cluster.queue), Some(limit));
-        self.cluster.ok(self.cluster.user(), Command::Config(set_limit));
+        self.cluster.apply_ok(self.cluster.admin_actor(), Command::Config(set_limit));
     }
 
     fn edit_queue(&mut self, edit_settings: impl FnOnce(&mut QueueConfig)) {
-        let mut settings = self.cluster.state.queues[self.cluster.queue].set.clone();
+        let mut settings = self.cluster.state.queues[self.cluster.queue].settings.clone();
         edit_settings(&mut settings);
-        self.cluster.ok(
-            self.cluster.user(),
+        self.cluster.apply_ok(
+            self.cluster.admin_actor(),
             Command::Config(ConfigCommand::SetQueue(self.cluster.queue, settings)),
         );
     }
@@ -179,14 +179,14 @@ fn with_memory(mut job: CompiledJob, gib: u64) -> CompiledJob {
 #[test]
 fn small_tasks_are_packed_up_to_the_maximum() {
     let mut fixture = Fixture::with_max_machines(8);
-    fixture.cluster.submit(array(9));
-    fixture.cluster.submit(single());
+    fixture.cluster.submit(array_of(9));
+    fixture.cluster.submit(single_task_job());
     assert_eq!(fixture.requests(), ["3 gpu/small"]);
     fixture.order_requested_machines();
-    let large_array = fixture.cluster.submit(array(1_000_000));
+    let large_array = fixture.cluster.submit(array_of(1_000_000));
     assert_eq!(fixture.requests(), ["5 gpu/small"]);
     fixture.order_requested_machines();
-    let later_job = fixture.cluster.submit(single());
+    let later_job = fixture.cluster.submit(single_task_job());
     assert!(matches!(
         fixture.wait_causes(large_array)[..],
         [WaitCause::Machines { count: 6, .. }, WaitCause::AtMax]
@@ -200,19 +200,19 @@ fn small_tasks_are_packed_up_to_the_maximum() {
 #[test]
 fn jobs_that_could_not_start_anyway_get_no_machine() {
     let mut fixture = Fixture::with_max_machines(8);
-    let held_job = fixture.cluster.submit(CompiledJob { starts_held: true, ..single() });
-    let mut dependent_job = single();
-    dependent_job.after.ok.push(held_job);
+    let held_job = fixture.cluster.submit(CompiledJob { starts_held: true, ..single_task_job() });
+    let mut dependent_job = single_task_job();
+    dependent_job.dependencies.on_success.push(held_job);
     fixture.cluster.submit(dependent_job);
     assert_eq!(fixture.requested_count(), 0);
-    let mut throttled_array = array(100);
+    let mut throttled_array = array_of(100);
     throttled_array.array.as_mut().unwrap().running_max = Some(4);
     fixture.cluster.submit(throttled_array);
     assert_eq!(fixture.requested_count(), 1);
     // The array and the first gang will use the quota that the second gang needs.
     fixture.set_queue_cpu_quota(16);
-    fixture.cluster.submit(gang(2, 4));
-    fixture.cluster.submit(gang(2, 4));
+    fixture.cluster.submit(gang_of(2, 4));
+    fixture.cluster.submit(gang_of(2, 4));
     assert_eq!(fixture.requested_count(), 3);
     fixture.edit_queue(|queue| queue.starts_tasks = false);
     assert_eq!(fixture.requested_count(), 0);
@@ -222,14 +222,14 @@ fn jobs_that_could_not_start_anyway_get_no_machine() {
 fn a_gang_keeps_its_free_nodes_while_the_rest_boots() {
     let mut fixture = Fixture::with_two_zones(8);
     let idle_machines = fixture.add_idle_machines(SECOND_OFFERING, 2);
-    let job = fixture.cluster.submit(gang(3, 4));
+    let job = fixture.cluster.submit(gang_of(3, 4));
     assert_eq!(fixture.requests(), [format!("1 gpu/small/b for {}", job.0)]);
     let new_machines = fixture.order_requested_machines();
     let requested_at_ms = Some(fixture.cluster.now_ms);
     let causes = vec![WaitCause::Machines { count: 1, requested_at_ms, retried_error: None }];
     assert_eq!(fixture.explain_wait(job), (Some(PendingReason::Resources), causes));
     assert!(idle_machines.iter().all(|machine| fixture.demand().needed_machines.contains(machine)));
-    let small_job = fixture.cluster.submit(single());
+    let small_job = fixture.cluster.submit(single_task_job());
     fixture.schedule();
     assert!(!fixture.is_placed(small_job));
     assert_eq!(fixture.requests(), ["1 gpu/small/a"]);
@@ -244,7 +244,7 @@ fn a_gang_spans_zones_only_if_no_zone_can_hold_it() {
         let mut fixture = Fixture::with_two_zones(max);
         fixture.add_idle_machines(FIRST_OFFERING, 2);
         fixture.add_idle_machines(SECOND_OFFERING, 2);
-        let job = fixture.cluster.submit(gang(3, 4));
+        let job = fixture.cluster.submit(gang_of(3, 4));
         fixture.schedule();
         assert_eq!(
             (fixture.is_placed(job), fixture.requested_count()),
@@ -258,14 +258,14 @@ fn a_gang_spans_zones_only_if_no_zone_can_hold_it() {
 fn a_gang_blocked_by_the_pool_maximum_orders_nothing_and_is_not_overtaken() {
     let mut fixture = Fixture::with_max_machines(3);
     fixture.add_idle_machines(FIRST_OFFERING, 1);
-    fixture.cluster.submit(gang(1, 2));
+    fixture.cluster.submit(gang_of(1, 2));
     fixture.schedule();
-    let job = fixture.cluster.submit(gang(3, 4));
-    let small_job = fixture.cluster.submit(single());
+    let job = fixture.cluster.submit(gang_of(3, 4));
+    let small_job = fixture.cluster.submit(single_task_job());
     fixture.schedule();
     assert!(!fixture.is_placed(small_job));
     assert_eq!((fixture.requested_count(), fixture.wait_causes(job)), (0, vec![WaitCause::AtMax]));
-    let oversized_job = fixture.cluster.submit(gang(4, 4));
+    let oversized_job = fixture.cluster.submit(gang_of(4, 4));
     let expected = (Some(PendingReason::Unsatisfiable), vec![WaitCause::GangTooLarge(4)]);
     assert_eq!(fixture.explain_wait(oversized_job), expected);
 }
@@ -273,7 +273,7 @@ fn a_gang_blocked_by_the_pool_maximum_orders_nothing_and_is_not_overtaken() {
 #[test]
 fn later_jobs_order_no_machine_that_a_gang_blocked_by_the_maximum_would_take() {
     let mut fixture = Fixture::with_max_machines(3);
-    for job in [gang(1, 4), gang(3, 4), gang(1, 4)] {
+    for job in [gang_of(1, 4), gang_of(3, 4), gang_of(1, 4)] {
         fixture.cluster.submit(job);
     }
     assert_eq!(fixture.order_requested_machines().len(), 1);
@@ -287,10 +287,10 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
     });
     let spot_settings = ProvisioningSettings {
         capacity_type: Capacity::Spot,
-        ..provisioning(fixture.settings.provider)
+        ..default_provisioning(fixture.settings.provider)
     };
     fixture.cluster.add_managed_pool("cheap", spot_settings);
-    let job = fixture.cluster.submit(single());
+    let job = fixture.cluster.submit(single_task_job());
     for (expected_request, error_kind) in [
         ("1 gpu/small/a", ProviderFailureKind::Capacity),
         ("1 gpu/small/b", ProviderFailureKind::Capacity),
@@ -303,9 +303,11 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
     }
     assert!(matches!(fixture.wait_causes(job)[0], WaitCause::Backoff(_)));
     assert_eq!(fixture.requested_count(), 0);
-    fixture.cluster.wait(fixture.demand().recheck_at_ms.unwrap() - fixture.cluster.now_ms);
+    fixture.cluster.advance_time(fixture.demand().recheck_at_ms.unwrap() - fixture.cluster.now_ms);
     assert_eq!(fixture.requests(), ["1 gpu/small/a"]);
-    fixture.cluster.provision(ProvisionCommand::SetInstance(fixture.settings.provider, None));
+    fixture
+        .cluster
+        .apply_provision_command(ProvisionCommand::SetInstance(fixture.settings.provider, None));
     assert_eq!(
         (fixture.requested_count(), &fixture.wait_causes(job)[0]),
         (0, &WaitCause::NoProvider)
@@ -320,22 +322,25 @@ fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
         settings.shapes[0].fallback_price_micros = Some(9);
         settings.shapes.push(ShapeChoice { name: "other".into(), ..settings.shapes[0].clone() });
     });
-    let mut spot_only_job = single();
-    spot_only_job.shape.place.spot = Some(true);
+    let mut spot_only_job = single_task_job();
+    spot_only_job.shape.selector.spot = Some(true);
     fixture.cluster.submit(spot_only_job);
-    fixture.cluster.submit(single());
+    fixture.cluster.submit(single_task_job());
     for kind in [ProviderFailureKind::Quota, ProviderFailureKind::Capacity] {
         let machines = fixture.order_requested_machines();
-        assert_eq!(fixture.cluster.state.machines[machines[0]].capacity, Capacity::Spot);
-        fixture.cluster.wait(120_000);
+        assert_eq!(fixture.cluster.state.machines[machines[0]].capacity_type, Capacity::Spot);
+        fixture.cluster.advance_time(120_000);
         fixture.fail_creation(&machines, kind);
     }
     assert_eq!(fixture.requests(), ["1 gpu/small"]);
     let id = fixture.order_requested_machines()[0];
     let machine = &fixture.cluster.state.machines[id];
-    assert_eq!((machine.capacity, machine.price_micros), (Capacity::Dedicated, Some(9)));
+    assert_eq!(
+        (machine.capacity_type, machine.hourly_price_micros),
+        (Capacity::Dedicated, Some(9))
+    );
     fixture.boot(&[id]);
-    fixture.cluster.wait(600_000);
+    fixture.cluster.advance_time(600_000);
     assert_eq!(fixture.demand().requests[0].offering.fallback_capacity_type, None);
 }
 
@@ -345,7 +350,7 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
         // The shape is described with 18 GiB of memory, but its machines turn out to have 16 GiB.
         settings.shapes[0].resources.as_mut().unwrap().amounts.memory_bytes = 18 * GIB;
     });
-    let job = fixture.cluster.submit(with_memory(gang(4, 1), 17));
+    let job = fixture.cluster.submit(with_memory(gang_of(4, 1), 17));
     assert_eq!(fixture.requests(), ["1 gpu/small"]);
     let first_machines = fixture.order_requested_machines();
     assert_eq!(fixture.wait_causes(job), [WaitCause::Measuring("small".into())]);
@@ -359,17 +364,17 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
         (Unfit::MemoryEver, 16 * GIB)
     );
     // A job that fits the measured resources gets its whole gang.
-    let fitting_job = fixture.cluster.submit(with_memory(gang(4, 1), 16));
+    let fitting_job = fixture.cluster.submit(with_memory(gang_of(4, 1), 16));
     assert_eq!(fixture.requests(), [format!("3 gpu/small for {}", fitting_job.0)]);
 }
 
 #[test]
 fn unknown_labels_and_capabilities_are_probed_with_one_machine() {
     let mut fixture = Fixture::with_max_machines(8);
-    let mut job_needing_label = array(100);
-    let mut job_needing_capability = array(100);
-    job_needing_label.shape.place.labels = vec![("rack".into(), "r2".into())];
-    job_needing_capability.shape.place.needs = Some(vec!["mount.nfs".into()]);
+    let mut job_needing_label = array_of(100);
+    let mut job_needing_capability = array_of(100);
+    job_needing_label.shape.selector.labels = vec![("rack".into(), "r2".into())];
+    job_needing_capability.shape.selector.required_capabilities = Some(vec!["mount.nfs".into()]);
     fixture.cluster.submit(job_needing_label);
     fixture.cluster.submit(job_needing_capability);
     assert_eq!(fixture.requested_count(), 1);
@@ -385,13 +390,13 @@ fn a_draining_machine_is_kept_instead_of_ordering_one() {
     for machine in machines.iter().copied() {
         let reason = PhaseReason::Idle;
         let running_jobs_policy = RunningJobs::Wait;
-        fixture.cluster.provision(ProvisionCommand::Drain {
+        fixture.cluster.apply_provision_command(ProvisionCommand::Drain {
             machine,
             reason,
             drain_policy: running_jobs_policy,
         });
     }
-    fixture.cluster.submit(single());
+    fixture.cluster.submit(single_task_job());
     assert_eq!(
         (fixture.requested_count(), fixture.demand().drains_to_cancel),
         (0, vec![machines[0]])
@@ -405,8 +410,8 @@ fn spot_settings_and_the_capacity_order_choose_the_pool() {
         ProvisioningSettings { capacity_type: Capacity::Spot, ..fixture.settings.clone() };
     let spot_pool = fixture.cluster.add_managed_pool("cheap", spot_settings);
     let submit = |fixture: &mut Fixture, spot_requirement| {
-        let mut job = gang(1, 4);
-        job.shape.place.spot = spot_requirement;
+        let mut job = gang_of(1, 4);
+        job.shape.selector.spot = spot_requirement;
         fixture.cluster.submit(job)
     };
     let spot_only_job = submit(&mut fixture, Some(true));
@@ -423,7 +428,7 @@ fn spot_settings_and_the_capacity_order_choose_the_pool() {
     let job_pools = state
         .allocations
         .iter()
-        .map(|(_, allocation)| (allocation.job, state.nodes[allocation.shares[0].node].pool));
+        .map(|(_, allocation)| (allocation.job, state.nodes[allocation.assignments[0].node].pool));
     let expected =
         [(spot_only_job, spot_pool), (on_demand_job, fixture.pool), (flexible_job, spot_pool)];
     assert_eq!(job_pools.collect::<Vec<_>>(), expected);
@@ -437,8 +442,8 @@ fn a_job_without_gpus_prefers_a_pool_without_them() {
     resources.gpus = 0;
     resources.gpu_model = "".into();
     fixture.cluster.add_managed_pool("cpu", settings);
-    fixture.cluster.submit(single());
-    fixture.cluster.submit(with_gpus(2));
+    fixture.cluster.submit(single_task_job());
+    fixture.cluster.submit(job_with_gpus(2));
     assert_eq!(fixture.requests(), ["1 cpu/small", "1 gpu/small"]);
 }
 
@@ -449,10 +454,11 @@ fn no_machine_is_ordered_until_the_provider_describes_its_shape() {
     let resources = settings.shapes[0].resources.take().unwrap();
     let should_create = false;
     let initial_size = 0;
-    fixture
-        .cluster
-        .ok(fixture.cluster.user(), configure("gpu", should_create, settings, initial_size));
-    let job = fixture.cluster.submit(with_gpus(1));
+    fixture.cluster.apply_ok(
+        fixture.cluster.admin_actor(),
+        configure_pool_command("gpu", should_create, settings, initial_size),
+    );
+    let job = fixture.cluster.submit(job_with_gpus(1));
     let causes = vec![WaitCause::UnknownResources("small".into(), None)];
     assert_eq!(
         (fixture.requested_count(), fixture.explain_wait(job)),
@@ -460,7 +466,9 @@ fn no_machine_is_ordered_until_the_provider_describes_its_shape() {
     );
     let describe_shape =
         ProvisionCommand::Observe(vec![Observation::Shape("small".into(), Ok(resources))]);
-    fixture.cluster.ok(Actor::User(fixture.settings.provider), Command::Provision(describe_shape));
+    fixture
+        .cluster
+        .apply_ok(Actor::User(fixture.settings.provider), Command::Provision(describe_shape));
     assert_eq!(fixture.requested_count(), 1);
 }
 
@@ -469,7 +477,7 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
     let mut fixture = Fixture::with_two_zones(8);
     fixture.set_queue_cpu_quota(12);
     let machines = fixture.add_idle_machines(SECOND_OFFERING, 3);
-    let job = fixture.cluster.submit(gang(3, 4));
+    let job = fixture.cluster.submit(gang_of(3, 4));
     fixture.schedule();
     let (allocation, _) = fixture.cluster.state.allocations.iter().next().unwrap();
     let nodes: Vec<_> =
@@ -477,13 +485,13 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
     for node in &nodes {
         fixture.cluster.report(*node, allocation, yard_core::agent::ReportKind::Ready);
     }
-    nodes.iter().for_each(|node| fixture.cluster.start(*node, allocation, 1));
+    nodes.iter().for_each(|node| fixture.cluster.report_started(*node, allocation, 1));
     fixture
         .cluster
         .observe(machines[0], |machine| Observation::Stopped { machine, reclaimed: true });
     nodes[1..]
         .iter()
-        .for_each(|node| fixture.cluster.exit(*node, allocation, ExitCause::Signaled(15)));
+        .for_each(|node| fixture.cluster.report_exited(*node, allocation, ExitCause::Signaled(15)));
     assert_eq!(fixture.cluster.state.repairs.len(), 1);
     assert_eq!(fixture.requests(), [format!("1 gpu/small/b for {}", job.0)]);
     fixture.order_requested_machines();
@@ -494,7 +502,7 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
 fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     let mut fixture = Fixture::with_max_machines(8);
     let sizing = Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 0 });
-    let mut job = CompiledJob { sizing, ..gang(3, 4) };
+    let mut job = CompiledJob { sizing, ..gang_of(3, 4) };
     job.shape.groups[0].nodes_max = 6;
     fixture.cluster.submit(job);
     let machines = fixture.order_requested_machines();
@@ -515,12 +523,12 @@ fn a_node_that_is_about_to_be_free_is_not_replaced() {
     let mut fixture = Fixture::with_max_machines(8);
     let machine = fixture.add_idle_machines(FIRST_OFFERING, 1)[0];
     let node = fixture.cluster.state.machines[machine].node.unwrap();
-    let running_job = fixture.cluster.submit(gang(1, 4));
+    let running_job = fixture.cluster.submit(gang_of(1, 4));
     let allocation = fixture.cluster.place(running_job, TaskRange::one(0), &[node]);
-    fixture.cluster.start(node, allocation, 1);
-    fixture.cluster.submit(gang(1, 4));
+    fixture.cluster.report_started(node, allocation, 1);
+    fixture.cluster.submit(gang_of(1, 4));
     assert_eq!(fixture.requested_count(), 1);
-    fixture.cluster.exit(node, allocation, ExitCause::Exited(0));
+    fixture.cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert!(!fixture.cluster.state.nodes[node].leftovers.is_empty());
     assert_eq!(fixture.requested_count(), 0);
 }
@@ -530,10 +538,13 @@ fn any_job() -> impl Strategy<Value = CompiledJob> {
     parameters.prop_map(|(nodes, cpus, gpus, tasks, priority, is_exclusive)| {
         // An exclusive job counts as a whole machine against the quota, whatever it requests.
         let cpus = if is_exclusive { 4 } else { cpus };
-        let mut job =
-            CompiledJob { priority: -priority, array: array(tasks).array, ..gang(nodes, cpus) };
+        let mut job = CompiledJob {
+            priority: -priority,
+            array: array_of(tasks).array,
+            ..gang_of(nodes, cpus)
+        };
         if gpus > 0 {
-            job.shape.groups[0].gpus = with_gpus(gpus).shape.groups[0].gpus.clone();
+            job.shape.groups[0].gpus = job_with_gpus(gpus).shape.groups[0].gpus.clone();
         }
         job.shape.is_exclusive = is_exclusive;
         job
@@ -552,7 +563,7 @@ proptest! {
         cpu_quota in prop::option::of(4..=40u64),
     ) {
         let mut fixture = Fixture::with_max_machines(max.unwrap_or(100));
-        fixture.cluster.audit = false;
+        fixture.cluster.should_audit = false;
         if idle_count > 0 {
             fixture.add_idle_machines(FIRST_OFFERING, idle_count);
         }
@@ -580,11 +591,11 @@ fn jobs_preempt_only_if_future_machines_have_no_capacity_for_them() {
     let policy = QueuePolicy { may_preempt: true, min_run_ms: 0, ..QueuePolicy::DEFAULT };
     fixture.edit_queue(|queue| queue.policy = Some(policy));
     for _ in fixture.add_idle_machines(FIRST_OFFERING, 2) {
-        fixture.cluster.submit(CompiledJob { preemptible: Some(true), ..gang(1, 4) });
+        fixture.cluster.submit(CompiledJob { preemptible: Some(true), ..gang_of(1, 4) });
     }
     fixture.schedule();
     for job_count in 1..=5 {
-        fixture.cluster.submit(CompiledJob { priority: 5, ..single() });
+        fixture.cluster.submit(CompiledJob { priority: 5, ..single_task_job() });
         fixture.schedule();
         assert_eq!(
             fixture.cluster.state.sharing.preemptions.len(),

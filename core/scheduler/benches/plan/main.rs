@@ -66,17 +66,17 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
 }
 
 /// The duration of one round with an empty cache, in milliseconds.
-fn time_cold_round(cluster: &Lab) -> f64 {
+fn time_cold_round(cluster: &TestCluster) -> f64 {
     let (_, elapsed_ms) = timed(|| run_round(cluster, &mut Cache::default()));
     elapsed_ms
 }
 
-fn run_round(cluster: &Lab, cache: &mut Cache) -> RoundResult {
+fn run_round(cluster: &TestCluster, cache: &mut Cache) -> RoundResult {
     plan(cache, &cluster.state, cluster.now_ms, &SchedulerInputs::default(), WorkBudget::UNLIMITED)
 }
 
 /// Measures rounds with an empty cache.
-fn measure_cold(name: &str, cluster: &Lab) {
+fn measure_cold(name: &str, cluster: &TestCluster) {
     let times_ms = (0..RUN_COUNT).map(|_| time_cold_round(cluster));
     print_best(name, times_ms.collect());
 }
@@ -84,9 +84,9 @@ fn measure_cold(name: &str, cluster: &Lab) {
 /// Measures rounds with a warm cache, each after one event. Committing the plan is not timed.
 fn measure_warm(
     name: &str,
-    cluster: &mut Lab,
+    cluster: &mut TestCluster,
     cache: &mut Cache,
-    mut cause_event: impl FnMut(&mut Lab, usize),
+    mut cause_event: impl FnMut(&mut TestCluster, usize),
 ) {
     let _ = run_round(cluster, cache);
     let times_ms = (0..RUN_COUNT).map(|run| {
@@ -99,34 +99,34 @@ fn measure_warm(
     print_best(name, times_ms);
 }
 
-fn commit(cluster: &mut Lab, result: RoundResult) {
+fn commit(cluster: &mut TestCluster, result: RoundResult) {
     if !result.plan.is_empty() {
-        cluster.ok(Actor::Leader, Command::Plan(result.plan));
+        cluster.apply_ok(Actor::Leader, Command::Plan(result.plan));
     }
 }
 
 /// A cluster with nodes of three kinds: with eight H100, four A100, or no GPU.
-fn new_cluster() -> Lab {
-    let mut cluster = Lab::new();
-    cluster.audit = false;
+fn new_cluster() -> TestCluster {
+    let mut cluster = TestCluster::new();
+    cluster.should_audit = false;
     for index in 0..NODE_COUNT {
         let gpus: &[&str] = match index % 5 {
             0..=2 => &["h100"; 8],
             3 => &["a100"; 4],
             _ => &[],
         };
-        cluster.join(&format!("n{index}"), 64, gpus);
+        cluster.join_node(&format!("n{index}"), 64, gpus);
     }
     cluster
 }
 
-fn add_users(cluster: &mut Lab, count: u32) -> Vec<PrincipalId> {
+fn add_users(cluster: &mut TestCluster, count: u32) -> Vec<PrincipalId> {
     let mut ids = Vec::new();
     for index in 0..count {
         let grants = vec![Grant { workspace: None, role: Role::Admin }];
         let add_user =
             AccessCommand::AddUser { name: format!("u{index}"), unix_login: None, grants };
-        cluster.ok(cluster.user(), Command::Access(add_user));
+        cluster.apply_ok(cluster.admin_actor(), Command::Access(add_user));
         ids.push(cluster.state.principals.find(&format!("u{index}")).expect("just added"));
     }
     ids
@@ -135,7 +135,7 @@ fn add_users(cluster: &mut Lab, count: u32) -> Vec<PrincipalId> {
 /// A job with one of ten task shapes, from a fraction of a GPU to a gang of 16 whole nodes, and one
 /// of three priorities.
 fn job_of_kind(kind: u32) -> CompiledJob {
-    let mut compiled = single();
+    let mut compiled = single_task_job();
     let group = &mut compiled.shape.groups[0];
     let (nodes, cpus, gpus) = match kind % 10 {
         0 => (1, 4, GpuCount::Part(5_000)),
@@ -155,16 +155,16 @@ fn job_of_kind(kind: u32) -> CompiledJob {
     compiled
 }
 
-fn submit_as(cluster: &mut Lab, owner: PrincipalId, compiled: CompiledJob) {
+fn submit_as(cluster: &mut TestCluster, owner: PrincipalId, compiled: CompiledJob) {
     let submission = cluster.submission(compiled);
-    let request_id = cluster.request();
+    let request_id = cluster.next_request_id();
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     let reply = cluster.apply(Actor::User(owner), Some(request_id), command).reply;
     assert!(reply.is_ok(), "{reply:?}");
 }
 
 /// Submits `JOB_COUNT` jobs of ten task shapes, spread over `owners`.
-fn submit_many(cluster: &mut Lab, owners: &[PrincipalId], time_limits: TimeLimits) {
+fn submit_many(cluster: &mut TestCluster, owners: &[PrincipalId], time_limits: TimeLimits) {
     for index in 0..JOB_COUNT {
         let mut compiled = job_of_kind(index);
         if time_limits == TimeLimits::AllDifferent {
@@ -175,10 +175,10 @@ fn submit_many(cluster: &mut Lab, owners: &[PrincipalId], time_limits: TimeLimit
 }
 
 /// Starts an exclusive job on every node.
-fn occupy_all_nodes(cluster: &mut Lab) {
+fn occupy_all_nodes(cluster: &mut TestCluster) {
     for _ in 0..NODE_COUNT {
-        let mut exclusive_job = single();
-        exclusive_job.shape.exclusive = true;
+        let mut exclusive_job = single_task_job();
+        exclusive_job.shape.is_exclusive = true;
         exclusive_job.priority = 100;
         cluster.submit(exclusive_job);
     }
@@ -193,10 +193,10 @@ fn occupy_all_nodes(cluster: &mut Lab) {
 }
 
 /// Finishes the first remaining allocation, which frees its node.
-fn finish_first_allocation(cluster: &mut Lab) {
+fn finish_first_allocation(cluster: &mut TestCluster) {
     let (allocation_id, allocation) =
         cluster.state.allocations.iter().next().expect("something runs");
-    let node = allocation.shares[0].node;
+    let node = allocation.assignments[0].node;
     cluster.run_to_end(node, allocation_id, yard_common::ExitCause::Exited(0));
 }
 
@@ -222,8 +222,8 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     if time_limits == TimeLimits::AllDifferent {
         let drain =
             DrainSchedule { delay_ms: 90 * 24 * 3_600_000, grace_ms: None, reason: String::new() };
-        cluster.ok(
-            cluster.user(),
+        cluster.apply_ok(
+            cluster.admin_actor(),
             Command::Node(NodeCommand::Drain { node: NodeId(5), schedule: drain }),
         );
     }
@@ -239,7 +239,10 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     measure_warm(&metric_name("drain"), &mut cluster, &mut cache, |cluster, run| {
         let plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
         let node = NodeId(9_000 + run as u32);
-        cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node, schedule: plan }));
+        cluster.apply_ok(
+            cluster.admin_actor(),
+            Command::Node(NodeCommand::Drain { node, schedule: plan }),
+        );
     });
     if time_limits == TimeLimits::None {
         let last_job = JobId(cluster.state.jobs.next_id().0 - 1);
@@ -261,7 +264,7 @@ fn measure_exhausted_quotas() {
         let quota =
             QuotaLimits { amounts: Amounts::ZERO, tasks: Some(0), ..QuotaLimits::default() };
         let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(*owner), Some(quota));
-        cluster.ok(cluster.user(), Command::Config(set_quota));
+        cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
     }
     submit_many(&mut cluster, &owners, TimeLimits::None);
     measure_cold("plan_limited_cold", &cluster);
@@ -278,7 +281,7 @@ fn measure_exhausted_quotas() {
 /// One array of a hundred thousand tasks, placed on an empty cluster and then as nodes become free.
 fn measure_large_array() {
     let mut cluster = new_cluster();
-    cluster.submit(array(JOB_COUNT));
+    cluster.submit(array_of(JOB_COUNT));
     measure_cold("plan_array_cold", &cluster);
     let mut cache = Cache::default();
     let result = run_round(&cluster, &mut cache);
@@ -288,7 +291,7 @@ fn measure_large_array() {
         let (allocation_id, allocation) = first_allocation
             .map(|(allocation_id, allocation)| (allocation_id, allocation.clone()))
             .expect("something runs");
-        let node = allocation.shares[0].node;
+        let node = allocation.assignments[0].node;
         let chain = allocation.chain.clone();
         cluster.report(node, allocation_id, ReportKind::Started(chain.clone()));
         let successful_exit = |link: &yard_core::agent::ChainLink| yard_core::agent::Exit {
@@ -302,6 +305,6 @@ fn measure_large_array() {
             allocation_id,
             ReportKind::Exited(chain.0.iter().map(successful_exit).collect()),
         );
-        cluster.reap(node, allocation_id);
+        cluster.report_reaped(node, allocation_id);
     });
 }

@@ -19,7 +19,7 @@ pub(crate) fn measure() {
     let mut cluster = cluster_with_policies();
     let owners = add_users(&mut cluster, 100);
     let mut cache = Cache::default();
-    let submit = |cluster: &mut Lab, index: u32, priority| {
+    let submit = |cluster: &mut TestCluster, index: u32, priority| {
         // Each user has 10 of the task shapes.
         let user = index / 10 % 100;
         let kind = index % 10;
@@ -29,18 +29,18 @@ pub(crate) fn measure() {
             ..cluster.submission(compiled)
         };
         let actor = Actor::User(owners[user as usize]);
-        let request_id = cluster.request();
+        let request_id = cluster.next_request_id();
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
         assert!(cluster.apply(actor, Some(request_id), command).reply.is_ok());
     };
-    let cold_times_ms = |cluster: &Lab| (0..5).map(|_| time_cold_round(cluster)).collect();
+    let cold_times_ms = |cluster: &TestCluster| (0..5).map(|_| time_cold_round(cluster)).collect();
     (0..JOB_COUNT).for_each(|index| submit(&mut cluster, index, 0));
     print_median_and_max("fill_cold", cold_times_ms(&cluster));
     schedule_until_stable(&mut cluster, &mut cache);
     (cluster.state.pending.len() as u32..JOB_COUNT)
         .for_each(|index| submit(&mut cluster, index, 0));
     // Let the running jobs pass their minimum run time, so that they can be preempted.
-    cluster.wait(11 * 60_000);
+    cluster.advance_time(11 * 60_000);
     schedule_until_stable(&mut cluster, &mut cache);
     println!("plan_policies_running {} attempts", cluster.state.allocations.len());
     print_median_and_max("busy_cold", cold_times_ms(&cluster));
@@ -58,7 +58,7 @@ pub(crate) fn measure() {
         });
         print_median_and_max(&format!("after_{event}"), times_ms.collect());
     }
-    let preempted_jobs = cluster.state.jobs.iter().filter(|(_, job)| job.eviction.is_some());
+    let preempted_jobs = cluster.state.jobs.iter().filter(|(_, job)| job.last_eviction.is_some());
     println!("plan_policies_preempted {} jobs", preempted_jobs.count());
 }
 
@@ -68,26 +68,30 @@ fn print_median_and_max(name: &str, mut times_ms: Vec<f64>) {
     println!("plan_policies_{name}_max {:.3} ms", times_ms[times_ms.len() - 1]);
 }
 
-fn cluster_with_policies() -> Lab {
+fn cluster_with_policies() -> TestCluster {
     let mut cluster = crate::new_cluster();
     for index in 0..NODE_COUNT {
         // Racks of 16 nodes of one kind, and blocks of 16 racks.
         let label = |key: &str, size| (key.into(), format!("{}-{}", index % 5, index / 5 / size));
-        cluster.state.nodes[NodeId(index)].facts.make_mut().labels =
+        cluster.state.nodes[NodeId(index)].inventory.make_mut().labels =
             vec![label("block", 256), label("rack", 16)];
     }
     let policy =
         Some(QueuePolicy { uses_fair_share: true, may_preempt: true, ..QueuePolicy::DEFAULT });
     let queue_config = QueueConfig { policy, preemptible: true, ..QueueConfig::default() };
-    cluster
-        .ok(cluster.user(), Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)),
+    );
     for number in 1..=WORKSPACE_COUNT {
-        cluster
-            .ok(cluster.user(), Command::Config(ConfigCommand::AddWorkspace(format!("w{number}"))));
+        cluster.apply_ok(
+            cluster.admin_actor(),
+            Command::Config(ConfigCommand::AddWorkspace(format!("w{number}"))),
+        );
         let entitlement =
             Entitlement { weight: 1 + number % 3, gpu_parts: 1_500 * 10_000, cpu_milli: 0 };
-        cluster.ok(
-            cluster.user(),
+        cluster.apply_ok(
+            cluster.admin_actor(),
             Command::Sharing(SharingCommand::SetEntitlement(WorkspaceId(number), entitlement)),
         );
     }
@@ -100,7 +104,10 @@ fn cluster_with_policies() -> Lab {
         start_wall_ms: cluster.state.clock.wall_ms + 6 * 3_600_000,
         duration_ms: 4 * 3_600_000,
     };
-    cluster.ok(cluster.user(), Command::Sharing(SharingCommand::Reserve(reservation.into())));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Sharing(SharingCommand::Reserve(reservation.into())),
+    );
     cluster
 }
 
@@ -118,7 +125,7 @@ fn job_variant(kind: u32, variant: u32) -> CompiledJob {
 }
 
 /// Commits plans, and stops their victims, until nothing changes.
-fn schedule_until_stable(cluster: &mut Lab, cache: &mut Cache) {
+fn schedule_until_stable(cluster: &mut TestCluster, cache: &mut Cache) {
     loop {
         let result = run_round(cluster, cache);
         if result.plan.is_empty() {
@@ -133,10 +140,14 @@ fn schedule_until_stable(cluster: &mut Lab, cache: &mut Cache) {
     }
 }
 
-fn finish_allocation(cluster: &mut Lab, allocation_id: AllocationId) {
+fn finish_allocation(cluster: &mut TestCluster, allocation_id: AllocationId) {
     let allocation = cluster.state.allocations[allocation_id].clone();
     for node in allocation.nodes() {
-        cluster.exit(node, allocation_id, allocation.cause.unwrap_or(ExitCause::Exited(1)));
-        cluster.reap(node, allocation_id);
+        cluster.report_exited(
+            node,
+            allocation_id,
+            allocation.stop_cause.unwrap_or(ExitCause::Exited(1)),
+        );
+        cluster.report_reaped(node, allocation_id);
     }
 }

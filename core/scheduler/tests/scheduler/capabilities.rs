@@ -13,25 +13,31 @@ use yard_scheduler::{
 
 /// A job that needs launch specs.
 fn job_needing_launch() -> CompiledJob {
-    let mut compiled = single();
-    compiled.shape.place.needs = Some(vec![LAUNCH.into()]);
+    let mut compiled = single_task_job();
+    compiled.shape.selector.required_capabilities = Some(vec![LAUNCH.into()]);
     compiled
 }
 
 /// Reports the launch capability for a node: as available, or with a reason why it is not.
-fn report_launch(cluster: &mut Lab, node: NodeId, unavailable_reason: Option<&str>) {
+fn report_launch(cluster: &mut TestCluster, node: NodeId, unavailable_reason: Option<&str>) {
     let reported = Capability {
         name: LAUNCH.into(),
         details: "".into(),
         unavailable_reason: unavailable_reason.map(Into::into),
     };
     let capabilities = Some([reported].into());
-    let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
+    let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].inventory).clone() };
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
 }
 
 /// The incapable nodes in a job's explanation: reason, nodes, and whether these are all nodes.
-fn incapable_nodes(cluster: &Lab, job: JobId) -> Vec<(MissingCapabilityReason, Vec<NodeId>, bool)> {
+fn incapable_nodes(
+    cluster: &TestCluster,
+    job: JobId,
+) -> Vec<(MissingCapabilityReason, Vec<NodeId>, bool)> {
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     let entry_lists =
@@ -46,22 +52,24 @@ fn incapable_nodes(cluster: &Lab, job: JobId) -> Vec<(MissingCapabilityReason, V
 }
 
 /// Commits the next plan, and returns the jobs that start with their nodes.
-fn schedule(cluster: &mut Lab) -> Vec<(JobId, NodeId)> {
+fn schedule(cluster: &mut TestCluster) -> Vec<(JobId, NodeId)> {
     let mut cache = Cache::default();
     let inputs = SchedulerInputs::default();
     let result = plan(&mut cache, &cluster.state, cluster.now_ms, &inputs, WorkBudget::UNLIMITED);
     assert_eq!(lint(&cluster.state, cluster.now_ms, &inputs, &result), []);
     let first_new_id = cluster.state.allocations.next_id();
-    cluster.ok(Actor::Leader, Command::Plan(result.plan));
+    cluster.apply_ok(Actor::Leader, Command::Plan(result.plan));
     let new_allocations = cluster.state.allocations.iter().filter(|(id, _)| *id >= first_new_id);
-    new_allocations.map(|(_, allocation)| (allocation.job, allocation.shares[0].node)).collect()
+    new_allocations
+        .map(|(_, allocation)| (allocation.job, allocation.assignments[0].node))
+        .collect()
 }
 
 #[test]
 fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let [old_agent, no_kernel, upgraded] =
-        ["old", "bare", "new"].map(|name| cluster.join(name, 1, &[]));
+        ["old", "bare", "new"].map(|name| cluster.join_node(name, 1, &[]));
     report_launch(&mut cluster, no_kernel, Some("install a kernel"));
     let job = cluster.submit(job_needing_launch());
     assert_eq!(schedule(&mut cluster), []);
@@ -78,7 +86,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     assert_eq!(incapable_nodes(&cluster, job), [unknown_to_agent, missing_prerequisite]);
 
     report_launch(&mut cluster, upgraded, None);
-    let plain_jobs = [cluster.submit(single()), cluster.submit(single())];
+    let plain_jobs = [cluster.submit(single_task_job()), cluster.submit(single_task_job())];
     let mut started = schedule(&mut cluster);
     started.sort_unstable();
     assert_eq!(started[0], (job, upgraded));
@@ -86,7 +94,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
 
     // Apply rejects a placement on an incapable node, even if a leader proposes it.
     let second_job = cluster.submit(job_needing_launch());
-    let assignment = AssignmentChoice { node: old_agent, group_index: 0, gpus: devices([]) };
+    let assignment = AssignmentChoice { node: old_agent, group_index: 0, gpus: whole_gpus([]) };
     let placement = Placement {
         job: second_job,
         tasks: vec![TaskRange::one(0)],
@@ -98,8 +106,8 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
 
 #[test]
 fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
-    let mut cluster = Lab::new();
-    let nodes = ["n1", "n2", "n3"].map(|name| cluster.join(name, 1, &[]));
+    let mut cluster = TestCluster::new();
+    let nodes = ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
     // The job is held, so it waits even once a node could run it.
     let job = cluster.submit(CompiledJob { starts_held: true, ..job_needing_launch() });
     assert_eq!(
@@ -118,19 +126,27 @@ fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
 /// A node reports a volume only if it is unreachable. Without a report, the volume is available.
 #[test]
 fn a_job_runs_where_its_volumes_are_reachable() {
-    let mut cluster = Lab::new();
-    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join(name, 1, &[]));
+    let mut cluster = TestCluster::new();
+    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, 1, &[]));
     let volume_capability = capability::for_volume_reachability(7);
-    let mut compiled = single();
-    compiled.shape.place.needs = Some(vec![volume_capability.clone()]);
-    assert_eq!(compiled.clone().at_level(feature::JOB_DATA).shape.place.needs, None);
+    let mut compiled = single_task_job();
+    compiled.shape.selector.required_capabilities = Some(vec![volume_capability.clone()]);
+    assert_eq!(
+        compiled
+            .clone()
+            .restricted_to_level(feature::JOB_DATA)
+            .shape
+            .selector
+            .required_capabilities,
+        None
+    );
     let hung_volume = Capability {
         name: volume_capability.clone(),
         details: "".into(),
         unavailable_reason: Some("x".into()),
     };
     let with_hung_volume =
-        Inventory { capabilities: Some([hung_volume].into()), ..inventory("a", 1, &[], 1) };
+        Inventory { capabilities: Some([hung_volume].into()), ..node_inventory("a", 1, &[], 1) };
     assert_eq!(
         with_hung_volume.clone().restricted_to_level(feature::JOB_DATA).capabilities,
         Some([].into())
@@ -139,17 +155,21 @@ fn a_job_runs_where_its_volumes_are_reachable() {
         with_hung_volume.clone().restricted_to_level(feature::POOL_VOLUMES),
         with_hung_volume
     );
-    let report_volume = |cluster: &mut Lab, node: NodeId, unavailable_reason: Option<&str>| {
-        let reported = Capability {
-            name: volume_capability.clone(),
-            details: "".into(),
-            unavailable_reason: unavailable_reason.map(Into::into),
+    let report_volume =
+        |cluster: &mut TestCluster, node: NodeId, unavailable_reason: Option<&str>| {
+            let reported = Capability {
+                name: volume_capability.clone(),
+                details: "".into(),
+                unavailable_reason: unavailable_reason.map(Into::into),
+            };
+            let capabilities = Some(unavailable_reason.map(|_| reported).into_iter().collect());
+            let inventory =
+                Inventory { capabilities, ..(*cluster.state.nodes[node].inventory).clone() };
+            cluster.apply_ok(
+                Actor::Node(node),
+                Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+            );
         };
-        let capabilities = Some(unavailable_reason.map(|_| reported).into_iter().collect());
-        let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
-        cluster
-            .ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
-    };
     for node in [node_a, node_b] {
         report_volume(&mut cluster, node, Some("nas:/sets does not answer"));
     }
@@ -169,12 +189,12 @@ fn a_job_runs_where_its_volumes_are_reachable() {
 
 #[test]
 fn capabilities_are_rejected_below_their_feature_level() {
-    let mut cluster = Lab::at_level(feature::USER_QUOTAS);
-    let node = cluster.join("n1", 1, &[]);
-    let request_id = cluster.request();
+    let mut cluster = TestCluster::at_level(feature::USER_QUOTAS);
+    let node = cluster.join_node("n1", 1, &[]);
+    let request_id = cluster.next_request_id();
     let submission = Box::new(cluster.submission(job_needing_launch()));
     let applied = cluster.apply(
-        cluster.user(),
+        cluster.admin_actor(),
         Some(request_id),
         Command::Job(JobCommand::Submit(submission)),
     );
@@ -183,26 +203,26 @@ fn capabilities_are_rejected_below_their_feature_level() {
         "{:?}",
         applied.reply
     );
-    let mut inventory = (*cluster.state.nodes[node].facts).clone();
+    let mut inventory = (*cluster.state.nodes[node].inventory).clone();
     inventory.capabilities = Some([].into());
-    assert_eq!(inventory.clone().at_level(feature::USER_QUOTAS).capabilities, None);
+    assert_eq!(inventory.clone().restricted_to_level(feature::USER_QUOTAS).capabilities, None);
     let update = Command::Node(NodeCommand::UpdateInventory { node, inventory });
     assert!(matches!(
-        cluster.refused(Actor::Node(node), update),
+        cluster.apply_refused(Actor::Node(node), update),
         Rejection::FeatureLevelTooLow { .. }
     ));
 }
 
 #[test]
 fn data_capabilities_are_rejected_below_their_feature_level() {
-    let mut cluster = Lab::at_level(feature::CAPABILITIES);
+    let mut cluster = TestCluster::at_level(feature::CAPABILITIES);
     for name in ["secrets", "inputs", "packages", "code", "save", "mount.nfs"] {
         let mut compiled = job_needing_launch();
         compiled.shape.selector.required_capabilities = Some(vec![name.into()]);
-        let request_id = cluster.request();
+        let request_id = cluster.next_request_id();
         let submission = Box::new(cluster.submission(compiled));
         let applied = cluster.apply(
-            cluster.user(),
+            cluster.admin_actor(),
             Some(request_id),
             Command::Job(JobCommand::Submit(submission)),
         );
@@ -213,7 +233,7 @@ fn data_capabilities_are_rejected_below_their_feature_level() {
 
 #[test]
 fn python_options_and_conda_are_rejected_below_their_feature_level() {
-    let mut cluster = Lab::at_level(feature::IMAGES);
+    let mut cluster = TestCluster::at_level(feature::IMAGES);
     for (python, needs_newer_level) in
         [("uv.lock", false), ("uv.lock[gpu]", true), ("environment.yml", true)]
     {
@@ -224,10 +244,10 @@ fn python_options_and_conda_are_rejected_below_their_feature_level() {
             yard_core::compile::compile(&spec, &yard_core::compile::CompileContext::EMPTY);
         compiled.shape.selector.required_capabilities =
             from_spec.shape.selector.required_capabilities;
-        let request_id = cluster.request();
+        let request_id = cluster.next_request_id();
         let submission = Box::new(cluster.submission(compiled));
         let applied = cluster.apply(
-            cluster.user(),
+            cluster.admin_actor(),
             Some(request_id),
             Command::Job(JobCommand::Submit(submission)),
         );

@@ -13,12 +13,12 @@ use yard_scheduler::{Constraint, Explanation, SchedulerInputs, SuggestedChange, 
 /// modifies the job before it is submitted, and `setup` acts on it afterwards.
 fn explain_dependent_task(
     change: impl FnOnce(&mut CompiledJob),
-    setup: impl FnOnce(&mut Lab, JobId),
+    setup: impl FnOnce(&mut TestCluster, JobId),
 ) -> Explanation {
-    let mut cluster = Lab::new();
-    let dependency = cluster.submit(array(2));
+    let mut cluster = TestCluster::new();
+    let dependency = cluster.submit(array_of(2));
     let after = Dependencies { per_index: vec![dependency], ..Dependencies::default() };
-    let mut compiled = CompiledJob { dependencies: after, ..array(2) };
+    let mut compiled = CompiledJob { dependencies: after, ..array_of(2) };
     change(&mut compiled);
     let job = cluster.submit(compiled);
     setup(&mut cluster, job);
@@ -49,8 +49,8 @@ fn a_dependency_is_listed_before_a_start_time() {
 
 #[test]
 fn a_release_is_not_suggested_while_a_dependency_is_pending() {
-    let hold = |cluster: &mut Lab, job| {
-        cluster.job(JobCommand::Hold { job, reason: "lunch".into() });
+    let hold = |cluster: &mut TestCluster, job| {
+        cluster.apply_job_command(JobCommand::Hold { job, reason: "lunch".into() });
     };
     let explanation = explain_dependent_task(|_| (), hold);
     assert_eq!(explanation.reason(), Some(PendingReason::Held));
@@ -59,37 +59,41 @@ fn a_release_is_not_suggested_while_a_dependency_is_pending() {
 
 #[test]
 fn a_release_is_suggested_only_if_the_task_would_then_start() {
-    let mut cluster = Lab::new();
-    let job = cluster.submit(CompiledJob { starts_held: true, ..single() });
-    let suggestions = |cluster: &Lab| {
+    let mut cluster = TestCluster::new();
+    let job = cluster.submit(CompiledJob { starts_held: true, ..single_task_job() });
+    let suggestions = |cluster: &TestCluster| {
         let explanation =
             explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0);
         explanation.expect("the task exists").suggestions
     };
     assert_eq!(suggestions(&cluster), [], "the cluster has no node");
-    cluster.join("n0", 8, &[]);
+    cluster.join_node("n0", 8, &[]);
     assert_eq!(suggestions(&cluster), [SuggestedChange::Release]);
 }
 
 #[test]
 fn the_explanation_names_a_cordoned_node() {
-    let mut cluster = Lab::new();
-    cluster.join("n0", 8, &[]);
-    let faulty_node = cluster.join("n1", 8, &[]);
+    let mut cluster = TestCluster::new();
+    cluster.join_node("n0", 8, &[]);
+    let faulty_node = cluster.join_node("n1", 8, &[]);
     // Two failed GPU checks cordon the node.
     for _ in 0..2 {
-        let job = cluster.submit(single());
+        let job = cluster.submit(single_task_job());
         let allocation = cluster.place(job, TaskRange::one(0), &[faulty_node]);
-        cluster.exit(faulty_node, allocation, ExitCause::PrepareFailed(PrepareStep::GpuCheck));
-        cluster.reap(faulty_node, allocation);
+        cluster.report_exited(
+            faulty_node,
+            allocation,
+            ExitCause::PrepareFailed(PrepareStep::GpuCheck),
+        );
+        cluster.report_reaped(faulty_node, allocation);
         cluster.cancel(job, None);
     }
-    let job = cluster.submit(gang(2, 1));
+    let job = cluster.submit(gang_of(2, 1));
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     let cordoned = Constraint::Cordoned(vec![faulty_node]);
     assert!(explanation.constraints.contains(&cordoned), "{explanation:?}");
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(faulty_node)));
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(faulty_node)));
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     assert_eq!(explanation.reason(), None, "{explanation:?}");
@@ -97,10 +101,10 @@ fn the_explanation_names_a_cordoned_node() {
 
 #[test]
 fn the_explanation_says_when_no_node_has_a_gpu() {
-    let mut cluster = Lab::new();
-    cluster.join("n0", 8, &[]);
-    let job = cluster.submit(with_gpus(1));
-    let lacks_gpus = |cluster: &Lab| {
+    let mut cluster = TestCluster::new();
+    cluster.join_node("n0", 8, &[]);
+    let job = cluster.submit(job_with_gpus(1));
+    let lacks_gpus = |cluster: &TestCluster| {
         let explanation =
             explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
         let reports_no_gpus = |constraint: &Constraint| {
@@ -110,6 +114,6 @@ fn the_explanation_says_when_no_node_has_a_gpu() {
         explanation.constraints.iter().any(reports_no_gpus)
     };
     assert!(lacks_gpus(&cluster));
-    cluster.join("n1", 1, &["a100"]);
+    cluster.join_node("n1", 1, &["a100"]);
     assert!(!lacks_gpus(&cluster));
 }

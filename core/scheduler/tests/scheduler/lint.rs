@@ -16,19 +16,19 @@ use yard_scheduler::{
 
 /// Three nodes on which all four pending jobs fit: a gang, a job with GPUs, another gang, and a
 /// small job.
-fn cluster_with_four_jobs() -> Lab {
-    let mut cluster = Lab::new();
+fn cluster_with_four_jobs() -> TestCluster {
+    let mut cluster = TestCluster::new();
     for name in ["a", "b", "c"] {
-        cluster.join(name, 8, &["h100", "h100"]);
+        cluster.join_node(name, 8, &["h100", "h100"]);
     }
-    cluster.submit(gang(2, 6));
-    cluster.submit(with_gpus(2));
-    cluster.submit(gang(3, 1));
-    cluster.submit(single());
+    cluster.submit(gang_of(2, 6));
+    cluster.submit(job_with_gpus(2));
+    cluster.submit(gang_of(3, 1));
+    cluster.submit(single_task_job());
     cluster
 }
 
-fn run_round(cluster: &Lab) -> RoundResult {
+fn run_round(cluster: &TestCluster) -> RoundResult {
     let mut cache = Cache::default();
     plan(
         &mut cache,
@@ -40,7 +40,7 @@ fn run_round(cluster: &Lab) -> RoundResult {
 }
 
 /// The violations of the next plan after `change` is applied to it.
-fn violations_after(cluster: &Lab, change: impl FnOnce(&mut Plan)) -> Vec<ViolationKind> {
+fn violations_after(cluster: &TestCluster, change: impl FnOnce(&mut Plan)) -> Vec<ViolationKind> {
     let mut result = run_round(cluster);
     change(&mut result.plan);
     let violations = lint(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), &result);
@@ -71,7 +71,7 @@ fn gang_with_a_missing_or_repeated_node_is_detected() {
 
 #[test]
 fn assignment_with_too_few_gpus_is_detected() {
-    let grant_one_gpu = |plan: &mut Plan| plan.placements[1].assignments[0].gpus = devices([0]);
+    let grant_one_gpu = |plan: &mut Plan| plan.placements[1].assignments[0].gpus = whole_gpus([0]);
     let is_gpu_mismatch =
         |kind: &ViolationKind| matches!(kind, ViolationKind::Unfit(_, Unfit::Gpus));
     assert!(violations_after(&cluster_with_four_jobs(), grant_one_gpu).iter().any(is_gpu_mismatch));
@@ -113,7 +113,7 @@ fn overtaking_a_hold_is_detected() {
     let assignments = vec![HeldAssignment {
         node,
         group_index,
-        amounts: cluster.state.nodes[node].facts.amounts,
+        amounts: cluster.state.nodes[node].inventory.amounts,
         gpus,
     }];
     result.withheld.holds = vec![Hold {
@@ -142,9 +142,9 @@ fn placement_of_a_job_that_is_not_pending_is_detected() {
 
 #[test]
 fn exceeded_throttle_and_invalid_chains_are_detected() {
-    let mut cluster = Lab::new();
-    cluster.join("a", 8, &[]);
-    let mut compiled = array(10);
+    let mut cluster = TestCluster::new();
+    cluster.join_node("a", 8, &[]);
+    let mut compiled = array_of(10);
     let tasks = TaskRange { first: 0, len: 10 };
     compiled.array =
         Some(Array { tasks, running_max: Some(1), failures_max: None, user_indices: Vec::new() });
@@ -173,9 +173,9 @@ fn exceeded_throttle_and_invalid_chains_are_detected() {
 
 #[test]
 fn chain_of_long_tasks_is_detected() {
-    let mut cluster = Lab::new();
-    cluster.join("a", 8, &[]);
-    cluster.submit(array(100));
+    let mut cluster = TestCluster::new();
+    cluster.join_node("a", 8, &[]);
+    cluster.submit(array_of(100));
     let chain_two_tasks =
         |plan: &mut Plan| plan.placements[7].tasks = vec![TaskRange { first: 7, len: 2 }];
     assert!(
@@ -183,9 +183,9 @@ fn chain_of_long_tasks_is_detected() {
         "the task duration is not known yet"
     );
     let first_allocation = cluster.place(JobId(0), TaskRange::one(0), &[NodeId(0)]);
-    cluster.start(NodeId(0), first_allocation, 1);
-    cluster.wait(2_000);
-    cluster.exit(NodeId(0), first_allocation, ExitCause::Exited(0));
+    cluster.report_started(NodeId(0), first_allocation, 1);
+    cluster.advance_time(2_000);
+    cluster.report_exited(NodeId(0), first_allocation, ExitCause::Exited(0));
     let chain_two_tasks =
         |plan: &mut Plan| plan.placements[6].tasks = vec![TaskRange { first: 7, len: 2 }];
     assert!(violations_after(&cluster, chain_two_tasks).contains(&ViolationKind::InvalidChain));
@@ -193,16 +193,16 @@ fn chain_of_long_tasks_is_detected() {
 
 #[test]
 fn avoidable_copy_is_detected() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     for name in ["a", "b"] {
-        let node = cluster.join(name, 8, &[]);
-        let running_job = cluster.submit(single());
+        let node = cluster.join_node(name, 8, &[]);
+        let running_job = cluster.submit(single_task_job());
         cluster.place(running_job, TaskRange::one(0), &[node]);
     }
     let key = LocalityKey(7);
     let bytes = 100 << 30;
     let keys = LocalityKeys { inputs: vec![key], packages: None, image: None };
-    cluster.submit(CompiledJob { locality: Some(keys.into()), ..single() });
+    cluster.submit(CompiledJob { locality: Some(keys.into()), ..single_task_job() });
     let mut inputs = SchedulerInputs::default();
     inputs.locality.set_node_entries(NodeId(1), vec![CacheEntry { key, bytes }]);
     let violations = |result: &RoundResult| lint(&cluster.state, cluster.now_ms, &inputs, result);
@@ -218,12 +218,12 @@ fn avoidable_copy_is_detected() {
 
 #[test]
 fn gang_with_two_gpu_models_is_detected() {
-    let mut cluster = Lab::new();
-    cluster.join("a", 8, &["h100"]);
-    cluster.join("b", 8, &["a100"]);
-    let mut compiled = gang(1, 1);
+    let mut cluster = TestCluster::new();
+    cluster.join_node("a", 8, &["h100"]);
+    cluster.join_node("b", 8, &["a100"]);
+    let mut compiled = gang_of(1, 1);
     compiled.shape.groups[0].nodes_max = 2;
-    compiled.shape.groups[0].gpus = with_gpus(1).shape.groups[0].gpus.clone();
+    compiled.shape.groups[0].gpus = job_with_gpus(1).shape.groups[0].gpus.clone();
     cluster.submit(compiled);
     let add_other_node = |plan: &mut Plan| {
         let Placement { assignments, .. } = &mut plan.placements[0];
@@ -236,20 +236,20 @@ fn gang_with_two_gpu_models_is_detected() {
 
 #[test]
 fn taking_the_quota_of_a_waiting_job_is_detected() {
-    let mut cluster = Lab::new();
-    cluster.join("a", 8, &["h100", "h100"]);
-    cluster.join("b", 8, &["h100"]);
-    let running_job = cluster.submit(gang(1, 8));
+    let mut cluster = TestCluster::new();
+    cluster.join_node("a", 8, &["h100", "h100"]);
+    cluster.join_node("b", 8, &["h100"]);
+    let running_job = cluster.submit(gang_of(1, 8));
     cluster.place(running_job, TaskRange::one(0), &[NodeId(0)]);
     let quota = QuotaLimits { gpu_parts: Some(20_000), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(cluster.queue), Some(quota));
-    cluster.ok(cluster.user(), Command::Config(set_quota));
+    cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
     // This job needs the busy node, and the whole quota.
-    cluster.submit(with_gpus(2));
-    let small_job = cluster.submit(with_gpus(1));
+    cluster.submit(job_with_gpus(2));
+    let small_job = cluster.submit(job_with_gpus(1));
     assert_eq!(violations_after(&cluster, |_| {}), []);
     let assignments =
-        vec![AssignmentChoice { node: NodeId(1), group_index: 0, gpus: devices([0]) }];
+        vec![AssignmentChoice { node: NodeId(1), group_index: 0, gpus: whole_gpus([0]) }];
     let placement = Placement { job: small_job, tasks: vec![TaskRange::one(0)], assignments };
     let is_lost_quota = |kind: &ViolationKind| matches!(kind, ViolationKind::LosesQuota(_));
     assert!(

@@ -90,7 +90,7 @@ struct Simulation {
 impl Simulation {
     fn new(reports_caches: bool) -> Simulation {
         let mut script = Script::new();
-        script.cluster.audit = false;
+        script.cluster.should_audit = false;
         for index in 0..NODE_COUNT {
             script.run(&format!("join n{index} cpus=64 gpus=h100:8"));
         }
@@ -110,11 +110,11 @@ impl Simulation {
         let state = &self.script.cluster.state;
         let new_allocations = state.allocations.iter_from(self.first_unseen_allocation);
         let new_allocations: Vec<_> = new_allocations
-            .map(|(id, allocation)| (id, allocation.job, allocation.shares[0].node))
+            .map(|(id, allocation)| (id, allocation.job, allocation.assignments[0].node))
             .collect();
         for (id, job, node) in new_allocations {
             self.first_unseen_allocation = AllocationId(id.0 + 1);
-            let info = JobInfo::parse(&self.script.cluster.state.jobs[job].plan.name);
+            let info = JobInfo::parse(&self.script.cluster.state.jobs[job].compiled.name);
             self.totals.add_wait(&info, minute);
             let copied_gib = if info.dataset_gib > 0 {
                 self.copy_dataset(node, &info.dataset, info.dataset_gib)
@@ -130,7 +130,7 @@ impl Simulation {
     fn add_pending_waits(&mut self) {
         let state = &self.script.cluster.state;
         for (key, ()) in state.pending.iter() {
-            self.totals.add_wait(&JobInfo::parse(&state.jobs[key.job].plan.name), DAY_MINUTES);
+            self.totals.add_wait(&JobInfo::parse(&state.jobs[key.job].compiled.name), DAY_MINUTES);
         }
     }
 

@@ -26,48 +26,51 @@ fn job_in_directory(path: &str) -> CompiledJob {
         program: Some("/bin/bash".into()),
         inputs: None,
     };
-    CompiledJob { required_paths: Some(required_paths), ..single() }
+    CompiledJob { required_paths: Some(required_paths), ..single_task_job() }
 }
 
 /// The state of a job's only task.
-fn task_state(cluster: &Lab, job: JobId) -> String {
-    cluster.states(job).trim_start_matches("0:").to_string()
+fn task_state(cluster: &TestCluster, job: JobId) -> String {
+    cluster.task_states(job).trim_start_matches("0:").to_string()
 }
 
 /// Commits the next plan, and returns the new allocations with their first nodes.
-fn schedule(cluster: &mut Lab) -> Vec<(AllocationId, NodeId)> {
+fn schedule(cluster: &mut TestCluster) -> Vec<(AllocationId, NodeId)> {
     let mut cache = Cache::default();
     let inputs = SchedulerInputs::default();
     let result = plan(&mut cache, &cluster.state, cluster.now_ms, &inputs, WorkBudget::UNLIMITED);
     assert_eq!(lint(&cluster.state, cluster.now_ms, &inputs, &result), []);
     let first_new_id = cluster.state.allocations.next_id();
-    cluster.ok(Actor::Leader, Command::Plan(result.plan));
+    cluster.apply_ok(Actor::Leader, Command::Plan(result.plan));
     let new_allocations = cluster.state.allocations.iter().filter(|(id, _)| *id >= first_new_id);
-    new_allocations.map(|(id, allocation)| (id, allocation.shares[0].node)).collect()
+    new_allocations.map(|(id, allocation)| (id, allocation.assignments[0].node)).collect()
 }
 
 /// Reports the results of a node's path checks. `missing_directories` lists the directories that
 /// the node lacks.
-fn report_path_checks(cluster: &mut Lab, node: NodeId, missing_directories: &[&str]) {
+fn report_path_checks(cluster: &mut TestCluster, node: NodeId, missing_directories: &[&str]) {
     let absence_of = |path: &str| {
         let mut absences =
             missing_directories.iter().map(|directory| AbsentPath::not_found(directory));
         absences.find(|absence| absence.covers(path))
     };
-    let checks = cluster.state.looks(node).into_iter();
+    let checks = cluster.state.path_checks(node).into_iter();
     let results: Vec<PathResult> = checks
         .map(|check| PathResult { absent_path: absence_of(&check.path), check, since_wall_ms: 0 })
         .collect();
     let path_results = Some(results).filter(|results| !results.is_empty());
     let inventory = yard_core::command::Inventory {
         path_results,
-        ..(*cluster.state.nodes[node].facts).clone()
+        ..(*cluster.state.nodes[node].inventory).clone()
     };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
 }
 
 /// The nodes and missing paths in a job's explanation, as text.
-fn explained_missing_paths(cluster: &Lab, job: JobId) -> String {
+fn explained_missing_paths(cluster: &TestCluster, job: JobId) -> String {
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     let node_lists =
@@ -83,10 +86,10 @@ fn explained_missing_paths(cluster: &Lab, job: JobId) -> String {
 
 #[test]
 fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
-    let mut cluster = Lab::new();
-    let [unmounted, busy, other] = ["n1", "n2", "n3"].map(|name| cluster.join(name, 1, &[]));
+    let mut cluster = TestCluster::new();
+    let [unmounted, busy, other] = ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
     for node in [busy, other] {
-        let job = cluster.submit(single());
+        let job = cluster.submit(single_task_job());
         cluster.place(job, TaskRange::one(0), &[node]);
     }
     let job = cluster.submit(job_in_directory("/share/ann/run"));
@@ -115,25 +118,26 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     assert_eq!(node, unmounted);
     cluster.run_to_end(unmounted, allocation, ExitCause::Exited(0));
     assert_eq!(task_state(&cluster, local_job), "Succeeded");
-    assert_eq!(cluster.state.lacks_of(unmounted).count(), 1);
-    assert!(!cluster.state.nodes[unmounted].cordoned);
+    assert_eq!(cluster.state.common_paths_missing_on(unmounted).count(), 1);
+    assert!(!cluster.state.nodes[unmounted].is_cordoned);
 
     // The file share is mounted again.
     report_path_checks(&mut cluster, unmounted, &[]);
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!((node, cluster.state.allocations[allocation].job), (unmounted, job));
-    assert!(cluster.state.missing.is_empty() && cluster.state.looks(busy).is_empty());
+    assert!(cluster.state.missing.is_empty() && cluster.state.path_checks(busy).is_empty());
 }
 
 #[test]
 fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
-    let mut cluster = Lab::new();
-    let nodes: Vec<_> = (0..9).map(|index| cluster.join(&format!("n{index}"), 1, &[])).collect();
+    let mut cluster = TestCluster::new();
+    let nodes: Vec<_> =
+        (0..9).map(|index| cluster.join_node(&format!("n{index}"), 1, &[])).collect();
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
     let checking_nodes: Vec<_> =
-        nodes.iter().copied().filter(|id| !cluster.state.looks(*id).is_empty()).collect();
+        nodes.iter().copied().filter(|id| !cluster.state.path_checks(*id).is_empty()).collect();
     assert_eq!(checking_nodes.len(), 3, "the failed node and two others");
     for id in checking_nodes {
         report_path_checks(&mut cluster, id, &["/share/tpyo"]);
@@ -145,25 +149,25 @@ fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
     assert_eq!(task_state(&cluster, second_job), "Failed");
-    assert!(nodes.iter().all(|id| cluster.state.lacks_of(*id).next().is_none()));
+    assert!(nodes.iter().all(|id| cluster.state.common_paths_missing_on(*id).next().is_none()));
     // The record expires.
-    cluster.wait(MISSING_PATH_RETENTION_MS);
+    cluster.advance_time(MISSING_PATH_RETENTION_MS);
     assert!(cluster.state.missing.is_empty());
 }
 
 /// Of several inputs, other nodes check only the missing one.
 #[test]
 fn a_job_moves_to_a_node_that_has_its_inputs() {
-    let mut cluster = Lab::new();
-    let [without_input, with_input] = ["n1", "n2"].map(|name| cluster.join(name, 1, &[]));
+    let mut cluster = TestCluster::new();
+    let [without_input, with_input] = ["n1", "n2"].map(|name| cluster.join_node(name, 1, &[]));
     let inputs = Some(["/tmp/a", "", "/sets/b"].map(Into::into).into());
     let required_paths = Some(RequiredPaths { workdir: None, program: None, inputs });
-    let job = cluster.submit(CompiledJob { required_paths, ..single() });
+    let job = cluster.submit(CompiledJob { required_paths, ..single_task_job() });
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!(node, without_input);
     cluster.run_to_end(without_input, allocation, ExitCause::InputMissing(2));
     let checked_paths: Vec<_> =
-        cluster.state.looks(with_input).into_iter().map(|check| check.path).collect();
+        cluster.state.path_checks(with_input).into_iter().map(|check| check.path).collect();
     assert_eq!(checked_paths, ["/sets/b".into()]);
     report_path_checks(&mut cluster, with_input, &[]);
     assert_eq!(task_state(&cluster, job), "Queued");
@@ -172,7 +176,7 @@ fn a_job_moves_to_a_node_that_has_its_inputs() {
 }
 
 /// Runs a job that fails on `node` because its directory is missing.
-fn fail_with_missing_directory(cluster: &mut Lab, node: NodeId, path: &str) -> JobId {
+fn fail_with_missing_directory(cluster: &mut TestCluster, node: NodeId, path: &str) -> JobId {
     let job = cluster.submit(job_in_directory(path));
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
@@ -181,54 +185,59 @@ fn fail_with_missing_directory(cluster: &mut Lab, node: NodeId, path: &str) -> J
 
 #[test]
 fn a_missing_path_record_expires_after_a_day() {
-    let mut cluster = Lab::new();
-    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join(name, 4, &[]));
+    let mut cluster = TestCluster::new();
+    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
     for path in ["/tmp/run1", "/tmp/run2"] {
         fail_with_missing_directory(&mut cluster, node_a, path);
         report_path_checks(&mut cluster, node_a, &["/tmp/run1", "/tmp/run2"]);
         report_path_checks(&mut cluster, node_b, &[]);
     }
-    assert_eq!(&*cluster.state.looks(node_a)[0].path, "/tmp/run2", "the latest first");
-    cluster.wait(PARTLY_MISSING_PATH_RETENTION_MS - 1);
-    assert_eq!(cluster.state.looks(node_a).len(), 2);
-    cluster.wait(1);
-    assert!(cluster.state.missing.is_empty() && cluster.state.looks(node_b).is_empty());
+    assert_eq!(&*cluster.state.path_checks(node_a)[0].path, "/tmp/run2", "the latest first");
+    cluster.advance_time(PARTLY_MISSING_PATH_RETENTION_MS - 1);
+    assert_eq!(cluster.state.path_checks(node_a).len(), 2);
+    cluster.advance_time(1);
+    assert!(cluster.state.missing.is_empty() && cluster.state.path_checks(node_b).is_empty());
 }
 
 #[test]
 fn node_that_never_reports_its_path_check_is_used_again_after_a_while() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let [unreporting, node_a, node_b] =
-        ["earlier", "a", "b"].map(|name| cluster.join(name, 4, &[]));
+        ["earlier", "a", "b"].map(|name| cluster.join_node(name, 4, &[]));
     fail_with_missing_directory(&mut cluster, unreporting, "/share");
     let job = fail_with_missing_directory(&mut cluster, node_a, "/share");
     report_path_checks(&mut cluster, node_a, &["/share"]);
     report_path_checks(&mut cluster, node_b, &[]);
-    let lacking_nodes = |cluster: &Lab| -> Vec<NodeId> {
-        cluster.state.lacking(&cluster.state.jobs[job]).into_iter().map(|(id, _)| id).collect()
+    let lacking_nodes = |cluster: &TestCluster| -> Vec<NodeId> {
+        cluster
+            .state
+            .nodes_lacking_paths(&cluster.state.jobs[job])
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect()
     };
     assert_eq!(lacking_nodes(&cluster), [unreporting, node_a]);
-    cluster.wait(MISSING_PATH_RETENTION_MS);
+    cluster.advance_time(MISSING_PATH_RETENTION_MS);
     assert_eq!(lacking_nodes(&cluster), [node_a]);
 }
 
 #[test]
 fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
-    let mut cluster = Lab::new();
-    let nodes = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
+    let mut cluster = TestCluster::new();
+    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
     let required_paths = job_in_directory("/home/ann/run").required_paths;
-    let job = cluster.submit(CompiledJob { required_paths, ..gang(2, 4) });
+    let job = cluster.submit(CompiledJob { required_paths, ..gang_of(2, 4) });
     while task_state(&cluster, job) != "Failed" {
         let [(allocation, _)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-        let assignments = cluster.state.allocations[allocation].shares.clone();
+        let assignments = cluster.state.allocations[allocation].assignments.clone();
         let failing_node = assignments
             .iter()
             .map(|assignment| assignment.node)
             .find(|node| *node != nodes[0])
             .unwrap();
-        cluster.exit(failing_node, allocation, NO_DIRECTORY);
+        cluster.report_exited(failing_node, allocation, NO_DIRECTORY);
         for assignment in assignments {
-            cluster.reap(assignment.node, allocation);
+            cluster.report_reaped(assignment.node, allocation);
         }
         report_path_checks(&mut cluster, nodes[0], &[]);
         report_path_checks(&mut cluster, nodes[1], &["/home/ann"]);
@@ -239,8 +248,8 @@ fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
 
 #[test]
 fn a_path_missing_on_the_only_node_fails_the_job() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n1", 4, &[]);
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n1", 4, &[]);
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
@@ -249,12 +258,12 @@ fn a_path_missing_on_the_only_node_fails_the_job() {
 
 #[test]
 fn an_unanswered_path_check_times_out() {
-    let mut cluster = Lab::new();
-    let [node_a, _unresponsive] = ["a", "b"].map(|name| cluster.join(name, 4, &[]));
+    let mut cluster = TestCluster::new();
+    let [node_a, _unresponsive] = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, NO_PROGRAM);
-    cluster.wait(MISSING_PATH_CHECK_TIMEOUT_MS);
+    cluster.advance_time(MISSING_PATH_CHECK_TIMEOUT_MS);
     assert_eq!(task_state(&cluster, job), "Queued");
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, NO_PROGRAM);
@@ -263,8 +272,8 @@ fn an_unanswered_path_check_times_out() {
 
 #[test]
 fn a_path_missing_everywhere_uses_a_user_retry() {
-    let mut cluster = Lab::new();
-    let nodes = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
+    let mut cluster = TestCluster::new();
+    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
     let mut compiled = job_in_directory("/share/tpyo");
     compiled.retry.user = 1;
     let job = cluster.submit(compiled);
@@ -275,13 +284,13 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
     }
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((task_state(&cluster, job).as_str(), status.tries.user), ("Backoff", 1));
-    assert_eq!(status.tries.elsewhere, None, "the node is not blamed");
+    assert_eq!(status.tries.relocations, None, "the node is not blamed");
 }
 
 #[test]
 fn an_existing_program_that_never_starts_fails_the_job() {
-    let mut cluster = Lab::new();
-    let nodes = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
+    let mut cluster = TestCluster::new();
+    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
     let job = cluster.submit(job_in_directory("/share"));
     let mut attempts = 0;
     while task_state(&cluster, job) != "Failed" {
@@ -297,13 +306,13 @@ fn an_existing_program_that_never_starts_fails_the_job() {
 
 #[test]
 fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
-    let mut cluster = Lab::at_level(feature::NODE_FAULTS);
-    let [node_a, _] = ["a", "b"].map(|name| cluster.join(name, 4, &[]));
+    let mut cluster = TestCluster::at_level(feature::NODE_FAULTS);
+    let [node_a, _] = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
     let submission = cluster.submission(job_in_directory("/share"));
     let command = Command::Job(yard_core::command::JobCommand::Submit(Box::new(submission)));
-    let rejection = cluster.refused(cluster.user(), command);
+    let rejection = cluster.apply_refused(cluster.admin_actor(), command);
     assert!(matches!(rejection, Rejection::FeatureLevelTooLow { .. }), "{rejection:?}");
-    let job = cluster.submit(single());
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, NO_DIRECTORY);
     assert_eq!(task_state(&cluster, job), "Failed");
@@ -311,24 +320,24 @@ fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
 
 #[test]
 fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
-    let mut cluster = Lab::at_level(feature::NODE_FAULTS);
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::at_level(feature::NODE_FAULTS);
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, ExitCause::NodeOutOfMemory);
-    cluster.wait(60_000);
+    cluster.advance_time(60_000);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.wait(RETRY_RESET_RUNTIME_MS + 1);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
+    cluster.report_started(node, allocation, 1);
+    cluster.advance_time(RETRY_RESET_RUNTIME_MS + 1);
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((task_state(&cluster, job).as_str(), status.tries.infra), ("Succeeded", 1));
 }
 
 #[test]
 fn a_node_accepts_jobs_once_it_has_the_required_paths_of_its_pool() {
-    let mut cluster = Lab::new();
-    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join(name, 1, &[]));
+    let mut cluster = TestCluster::new();
+    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, 1, &[]));
     let pool = cluster.pool;
     let require_paths = |paths: &[&str]| {
         let needs = Some(paths.iter().map(|path| (*path).to_string()).collect());
@@ -337,24 +346,29 @@ fn a_node_accepts_jobs_once_it_has_the_required_paths_of_its_pool() {
             PoolConfig { required_mounts: needs, ..PoolConfig::default() },
         ))
     };
-    let rejection = cluster.refused(cluster.user(), require_paths(&["share"]));
+    let rejection = cluster.apply_refused(cluster.admin_actor(), require_paths(&["share"]));
     assert!(rejection.to_string().contains("not a normalized absolute path"), "{rejection}");
-    cluster.ok(cluster.user(), require_paths(&["/share"]));
-    assert!(cluster.state.nodes[node_a].unwell, "until it has checked the path");
+    cluster.apply_ok(cluster.admin_actor(), require_paths(&["/share"]));
+    assert!(cluster.state.nodes[node_a].is_unhealthy, "until it has checked the path");
     report_path_checks(&mut cluster, node_a, &["/share"]);
     report_path_checks(&mut cluster, node_b, &[]);
-    assert_eq!([node_a, node_b].map(|id| cluster.state.nodes[id].unwell), [true, false]);
-    cluster.submit(single());
-    cluster.submit(single());
+    assert_eq!([node_a, node_b].map(|id| cluster.state.nodes[id].is_unhealthy), [true, false]);
+    cluster.submit(single_task_job());
+    cluster.submit(single_task_job());
     let used_nodes: Vec<_> = schedule(&mut cluster).into_iter().map(|(_, node)| node).collect();
     assert_eq!(used_nodes, [node_b]);
     report_path_checks(&mut cluster, node_a, &[]);
     assert_eq!(schedule(&mut cluster).len(), 1);
     // An older client, which does not know about required paths, changes the pool's description.
     let description_change = PoolConfig { description: "x".into(), ..PoolConfig::default() };
-    cluster.ok(cluster.user(), Command::Config(ConfigCommand::SetPool(pool, description_change)));
-    assert_eq!(cluster.state.looks(node_a).len(), 1);
-    cluster.ok(cluster.user(), require_paths(&[]));
-    assert!(cluster.state.looks(node_a).is_empty() && !cluster.state.nodes[node_a].unwell);
-    assert_eq!(cluster.state.pools[pool].set.needs, None);
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::SetPool(pool, description_change)),
+    );
+    assert_eq!(cluster.state.path_checks(node_a).len(), 1);
+    cluster.apply_ok(cluster.admin_actor(), require_paths(&[]));
+    assert!(
+        cluster.state.path_checks(node_a).is_empty() && !cluster.state.nodes[node_a].is_unhealthy
+    );
+    assert_eq!(cluster.state.pools[pool].settings.required_mounts, None);
 }

@@ -21,7 +21,7 @@ fn with_retries(mut compiled: CompiledJob) -> CompiledJob {
 }
 
 /// Commits the next plan, and returns the new allocations with their first nodes.
-fn schedule(cluster: &mut Lab) -> Vec<(AllocationId, NodeId)> {
+fn schedule(cluster: &mut TestCluster) -> Vec<(AllocationId, NodeId)> {
     let mut cache = Cache::default();
     let result = plan(
         &mut cache,
@@ -31,13 +31,13 @@ fn schedule(cluster: &mut Lab) -> Vec<(AllocationId, NodeId)> {
         WorkBudget::UNLIMITED,
     );
     let first_new_id = cluster.state.allocations.next_id();
-    cluster.ok(Actor::Leader, Command::Plan(result.plan));
+    cluster.apply_ok(Actor::Leader, Command::Plan(result.plan));
     let new_allocations = cluster.state.allocations.iter().filter(|(id, _)| *id >= first_new_id);
-    new_allocations.map(|(id, allocation)| (id, allocation.shares[0].node)).collect()
+    new_allocations.map(|(id, allocation)| (id, allocation.assignments[0].node)).collect()
 }
 
 /// Starts exactly one attempt, fails it, and returns its node.
-fn start_and_fail_attempt(cluster: &mut Lab) -> NodeId {
+fn start_and_fail_attempt(cluster: &mut TestCluster) -> NodeId {
     let started = schedule(cluster);
     let [(allocation, node)] = started[..] else { panic!("not one start: {started:?}") };
     cluster.run_to_end(node, allocation, EXIT_FAILURE);
@@ -46,10 +46,10 @@ fn start_and_fail_attempt(cluster: &mut Lab) -> NodeId {
 
 #[test]
 fn a_failing_task_tries_every_node_before_reusing_one() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let mut nodes: Vec<_> =
-        (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
-    cluster.submit(with_retries(single()));
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+    cluster.submit(with_retries(single_task_job()));
     let mut tried_nodes: Vec<_> = (0..4).map(|_| start_and_fail_attempt(&mut cluster)).collect();
     tried_nodes.sort_unstable();
     nodes.sort_unstable();
@@ -60,11 +60,11 @@ fn a_failing_task_tries_every_node_before_reusing_one() {
 
 #[test]
 fn an_avoided_node_is_used_if_no_other_is_free() {
-    let mut cluster = Lab::new();
-    let bad_node = cluster.join("bad", 1, &[]);
-    let busy_node = cluster.join("busy", 1, &[]);
-    let job = cluster.submit(with_retries(single()));
-    let other_job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let bad_node = cluster.join_node("bad", 1, &[]);
+    let busy_node = cluster.join_node("busy", 1, &[]);
+    let job = cluster.submit(with_retries(single_task_job()));
+    let other_job = cluster.submit(single_task_job());
     cluster.place(other_job, TaskRange::one(0), &[busy_node]);
     assert_eq!(
         (start_and_fail_attempt(&mut cluster), start_and_fail_attempt(&mut cluster)),
@@ -77,30 +77,31 @@ fn an_avoided_node_is_used_if_no_other_is_free() {
 
 #[test]
 fn a_gang_avoids_the_node_of_the_rank_that_failed_first() {
-    let mut cluster = Lab::new();
-    let nodes: Vec<_> = (0..3).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
-    let job = cluster.submit(with_retries(gang(2, 4)));
+    let mut cluster = TestCluster::new();
+    let nodes: Vec<_> =
+        (0..3).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+    let job = cluster.submit(with_retries(gang_of(2, 4)));
     let (allocation, _) = schedule(&mut cluster)[0];
     for node in &nodes[..2] {
         cluster.report(*node, allocation, yard_core::agent::ReportKind::Ready);
     }
-    cluster.start(nodes[0], allocation, 1);
-    cluster.start(nodes[1], allocation, 1);
-    cluster.exit(nodes[1], allocation, EXIT_FAILURE);
-    cluster.exit(nodes[0], allocation, ExitCause::Signaled(15));
-    cluster.reap(nodes[0], allocation);
-    cluster.reap(nodes[1], allocation);
+    cluster.report_started(nodes[0], allocation, 1);
+    cluster.report_started(nodes[1], allocation, 1);
+    cluster.report_exited(nodes[1], allocation, EXIT_FAILURE);
+    cluster.report_exited(nodes[0], allocation, ExitCause::Signaled(15));
+    cluster.report_reaped(nodes[0], allocation);
+    cluster.report_reaped(nodes[1], allocation);
     let (allocation, _) = schedule(&mut cluster)[0];
-    let assignments = &cluster.state.allocations[allocation].shares;
+    let assignments = &cluster.state.allocations[allocation].assignments;
     let used_nodes: Vec<_> = assignments.iter().map(|assignment| assignment.node).collect();
     assert_eq!(used_nodes, [nodes[0], nodes[2]], "{:?}", cluster.state.jobs[job].failures);
 }
 
 #[test]
 fn the_explanation_names_the_avoided_node() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n3", 1, &[]);
-    let mut compiled = with_retries(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n3", 1, &[]);
+    let mut compiled = with_retries(single_task_job());
     compiled.retry.backoff_min_ms = 10_000;
     let job = cluster.submit(compiled);
     start_and_fail_attempt(&mut cluster);
@@ -113,17 +114,18 @@ fn the_explanation_names_the_avoided_node() {
 
 #[test]
 fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
-    let mut cluster = Lab::new();
-    let nodes: Vec<_> = (0..12).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
-    let job = cluster.submit(array(1_000_000));
+    let mut cluster = TestCluster::new();
+    let nodes: Vec<_> =
+        (0..12).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+    let job = cluster.submit(array_of(1_000_000));
     for index in 0..100 {
         let node = nodes[index as usize % nodes.len()];
         let allocation = cluster.place(job, TaskRange::one(index), &[node]);
         cluster.run_to_end(node, allocation, EXIT_FAILURE);
     }
-    let recorded_nodes = |cluster: &Lab| {
+    let recorded_nodes = |cluster: &TestCluster| {
         let failures = cluster.state.jobs[job].failures.clone().unwrap_or_default();
-        failures.all().iter().map(|failure| failure.node).collect::<Vec<_>>()
+        failures.records().iter().map(|failure| failure.node).collect::<Vec<_>>()
     };
     assert_eq!(recorded_nodes(&cluster).len(), FAILED_NODES_MAX);
     // Succeeding on a node clears its failure record.
@@ -137,9 +139,9 @@ fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
 #[test]
 fn a_requeue_or_an_expired_lease_blames_no_node() {
     for cause in [ExitCause::Requeued, ExitCause::Lost(LostReason::LeaseExpired)] {
-        let mut cluster = Lab::new();
-        let node = cluster.join("n0", 1, &[]);
-        let job = cluster.submit(single());
+        let mut cluster = TestCluster::new();
+        let node = cluster.join_node("n0", 1, &[]);
+        let job = cluster.submit(single_task_job());
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         cluster.run_to_end(node, allocation, cause);
         assert_eq!(cluster.state.jobs[job].failures, None, "{cause}");
@@ -149,19 +151,19 @@ fn a_requeue_or_an_expired_lease_blames_no_node() {
 #[test]
 fn a_full_disk_cordons_no_node_once_nodes_report_disk_pressure() {
     for level in [1, 2] {
-        let mut cluster = Lab::at_level(FeatureLevel(level));
-        let node = cluster.join("n0", 4, &[]);
+        let mut cluster = TestCluster::at_level(FeatureLevel(level));
+        let node = cluster.join_node("n0", 4, &[]);
         for _ in 0..4 {
-            let job = cluster.submit(single());
+            let job = cluster.submit(single_task_job());
             let allocation = cluster.place(job, TaskRange::one(0), &[node]);
             cluster.run_to_end(node, allocation, ExitCause::PrepareFailed(PrepareStep::Disk));
             let user_retries = cluster.state.jobs[job].tasks.get(0).map(|task| task.tries.user);
             assert_eq!(user_retries, Some(0), "no user retry is spent");
-            if cluster.state.nodes[node].cordoned {
+            if cluster.state.nodes[node].is_cordoned {
                 break;
             }
         }
-        assert_eq!(cluster.state.nodes[node].cordoned, level == 1);
+        assert_eq!(cluster.state.nodes[node].is_cordoned, level == 1);
     }
 }
 
@@ -169,9 +171,9 @@ fn a_full_disk_cordons_no_node_once_nodes_report_disk_pressure() {
 #[test]
 fn an_unreported_full_disk_cordons_the_node() {
     for is_pressure_reported in [true, false] {
-        let mut cluster = Lab::at_level(feature::REQUIRED_PATHS);
-        let node = cluster.join("n0", 8, &[]);
-        let jobs: Vec<_> = (0..4).map(|_| cluster.submit(single())).collect();
+        let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+        let node = cluster.join_node("n0", 8, &[]);
+        let jobs: Vec<_> = (0..4).map(|_| cluster.submit(single_task_job())).collect();
         let place = |job: &JobId| cluster.place(*job, TaskRange::one(0), &[node]);
         let allocations: Vec<_> = jobs.iter().map(place).collect();
         if is_pressure_reported {
@@ -183,65 +185,66 @@ fn an_unreported_full_disk_cordons_the_node() {
                 persists_until_reboot: false,
             };
             let node = &mut cluster.state.nodes[node];
-            let mut inventory = Inventory::clone(&node.facts);
+            let mut inventory = Inventory::clone(&node.inventory);
             inventory.conditions.push(condition);
-            node.facts = inventory.into();
-            node.unwell = true;
+            node.inventory = inventory.into();
+            node.is_unhealthy = true;
         }
         for allocation in allocations {
             cluster.run_to_end(node, allocation, ExitCause::PrepareFailed(PrepareStep::Disk));
             cluster.now_ms += 60_000;
         }
-        assert_eq!(cluster.state.nodes[node].cordoned, !is_pressure_reported);
+        assert_eq!(cluster.state.nodes[node].is_cordoned, !is_pressure_reported);
     }
 }
 
 /// Runs an array to completion, one task per node at a time. Tasks on `bad_node` fail, and exit
 /// before all others. Returns the number of failed tasks.
-fn run_array(cluster: &mut Lab, job: JobId, bad_node: NodeId) -> u32 {
+fn run_array(cluster: &mut TestCluster, job: JobId, bad_node: NodeId) -> u32 {
     let mut running = Vec::new();
-    while cluster.state.jobs[job].ended.is_none() {
+    while cluster.state.jobs[job].finished_at.is_none() {
         cluster.now_ms += 10;
         running.extend(schedule(cluster));
         let next_to_exit = running.iter().position(|(_, node)| *node == bad_node).unwrap_or(0);
         let (allocation, node) = running.remove(next_to_exit);
         let cause = if node == bad_node { EXIT_FAILURE } else { ExitCause::Exited(0) };
-        let task_count = cluster.state.allocations[allocation].left().len();
+        let task_count = cluster.state.allocations[allocation].remaining_chain().len();
         (0..task_count).for_each(|_| {
-            cluster.start(node, allocation, 1);
-            cluster.exit(node, allocation, cause);
+            cluster.report_started(node, allocation, 1);
+            cluster.report_exited(node, allocation, cause);
         });
-        cluster.reap(node, allocation);
+        cluster.report_reaped(node, allocation);
     }
     cluster.state.jobs[job].tasks.counts().of(yard_common::state::TaskState::Failed)
 }
 
 #[test]
 fn an_array_loses_few_tasks_to_a_node_that_fails_them_all() {
-    let mut cluster = Lab::new();
-    let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 1, &[])).collect();
-    let job = cluster.submit(array(100));
+    let mut cluster = TestCluster::new();
+    let nodes: Vec<_> =
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 1, &[])).collect();
+    let job = cluster.submit(array_of(100));
     assert!(run_array(&mut cluster, job, nodes[2]) <= 4);
-    assert!(!cluster.state.nodes[nodes[2]].cordoned, "one job is no evidence");
+    assert!(!cluster.state.nodes[nodes[2]].is_cordoned, "one job is no evidence");
 }
 
 /// Submits a job that fails on `bad_node`, and then succeeds on `good_node`.
 fn fail_then_succeed_elsewhere(
-    cluster: &mut Lab,
+    cluster: &mut TestCluster,
     actor: Actor,
     bad_node: NodeId,
     good_node: NodeId,
     cause: ExitCause,
 ) {
-    let job = cluster.submit_as(actor, with_retries(single()));
+    let job = cluster.submit_as(actor, with_retries(single_task_job()));
     for (node, cause) in [(bad_node, cause), (good_node, ExitCause::Exited(0))] {
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         cluster.run_to_end(node, allocation, cause);
-        cluster.wait(1_000);
+        cluster.advance_time(1_000);
     }
 }
 
-fn add_two_users(cluster: &mut Lab) -> [Actor; 2] {
+fn add_two_users(cluster: &mut TestCluster) -> [Actor; 2] {
     let grants = || vec![Grant { workspace: None, role: Role::Admin }];
     [cluster.add_user("ann", grants()), cluster.add_user("bob", grants())]
 }
@@ -251,58 +254,61 @@ fn a_node_is_cordoned_if_jobs_of_two_users_fail_only_there() {
     for cause in
         [EXIT_FAILURE, ExitCause::Signaled(11), ExitCause::PrepareFailed(PrepareStep::Mount)]
     {
-        let mut cluster = Lab::new();
+        let mut cluster = TestCluster::new();
         let [ann, bob] = add_two_users(&mut cluster);
-        let bad_node = cluster.join("bad", 4, &[]);
-        let good_node = cluster.join("good", 4, &[]);
+        let bad_node = cluster.join_node("bad", 4, &[]);
+        let good_node = cluster.join_node("good", 4, &[]);
         fail_then_succeed_elsewhere(&mut cluster, ann, bad_node, good_node, cause);
         fail_then_succeed_elsewhere(&mut cluster, ann, bad_node, good_node, cause);
-        assert!(!cluster.state.nodes[bad_node].cordoned, "one user alone: {cause}");
+        assert!(!cluster.state.nodes[bad_node].is_cordoned, "one user alone: {cause}");
         fail_then_succeed_elsewhere(&mut cluster, bob, bad_node, good_node, cause);
-        let cordon = cluster.state.nodes[bad_node].cordon.clone().expect("it is cordoned");
-        assert!(cordon.reason.contains("succeeded elsewhere"), "{}", cordon.reason);
-        assert!(!cluster.state.nodes[good_node].cordoned);
+        let cordon = cluster.state.nodes[bad_node].cordon_details.clone().expect("it is cordoned");
+        assert!(cordon.reason_key.contains("succeeded elsewhere"), "{}", cordon.reason_key);
+        assert!(!cluster.state.nodes[good_node].is_cordoned);
     }
 }
 
 #[test]
 fn two_jobs_of_the_only_user_suffice_to_cordon_a_node() {
-    let mut cluster = Lab::new();
-    let bad_node = cluster.join("bad", 4, &[]);
-    let good_node = cluster.join("good", 4, &[]);
-    let user = cluster.user();
+    let mut cluster = TestCluster::new();
+    let bad_node = cluster.join_node("bad", 4, &[]);
+    let good_node = cluster.join_node("good", 4, &[]);
+    let user = cluster.admin_actor();
     fail_then_succeed_elsewhere(&mut cluster, user, bad_node, good_node, EXIT_FAILURE);
-    assert!(!cluster.state.nodes[bad_node].cordoned);
+    assert!(!cluster.state.nodes[bad_node].is_cordoned);
     fail_then_succeed_elsewhere(&mut cluster, user, bad_node, good_node, EXIT_FAILURE);
-    assert!(cluster.state.nodes[bad_node].cordoned);
+    assert!(cluster.state.nodes[bad_node].is_cordoned);
 }
 
 #[test]
 fn jobs_that_fail_everywhere_blame_no_node() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let actors = add_two_users(&mut cluster);
-    let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
+    let nodes: Vec<_> =
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
     for index in 0..20 {
-        let mut compiled = with_retries(single());
+        let mut compiled = with_retries(single_task_job());
         compiled.retry.user = 5;
         let job = cluster.submit_as(actors[index % 2], compiled);
-        while cluster.state.jobs[job].ended.is_none() {
+        while cluster.state.jobs[job].finished_at.is_none() {
             start_and_fail_attempt(&mut cluster);
         }
     }
-    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].cordoned));
+    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].is_cordoned));
 }
 
 #[test]
 fn a_brief_file_share_outage_cordons_no_node() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let actors = add_two_users(&mut cluster);
-    let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
-    let jobs = (0..8).map(|index| cluster.submit_as(actors[index / 4], with_retries(single())));
+    let nodes: Vec<_> =
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+    let jobs =
+        (0..8).map(|index| cluster.submit_as(actors[index / 4], with_retries(single_task_job())));
     let jobs: Vec<_> = jobs.collect();
-    let run_on = |cluster: &mut Lab, index: usize, job: JobId, cause| {
+    let run_on = |cluster: &mut TestCluster, index: usize, job: JobId, cause| {
         let node = nodes[index % 4];
-        assert_eq!(cluster.state.nodes[node].cordon, None);
+        assert_eq!(cluster.state.nodes[node].cordon_details, None);
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         cluster.run_to_end(node, allocation, cause);
     };
@@ -313,115 +319,133 @@ fn a_brief_file_share_outage_cordons_no_node() {
     for index in [3, 7, 0, 4, 1, 5, 2, 6] {
         run_on(&mut cluster, index + 1, jobs[index], ExitCause::Exited(0));
     }
-    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].cordoned));
+    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].is_cordoned));
 }
 
 /// Loses a node while it runs a job, and brings it back.
-fn lose_and_recover_node(cluster: &mut Lab, node: NodeId) {
-    let job = cluster.submit(single());
+fn lose_and_recover_node(cluster: &mut TestCluster, node: NodeId) {
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.lose(node);
-    cluster.bring_back(node);
-    cluster.reap(node, allocation);
-    cluster.wait(10_000);
+    cluster.report_started(node, allocation, 1);
+    cluster.mark_lost(node);
+    cluster.mark_reachable(node);
+    cluster.report_reaped(node, allocation);
+    cluster.advance_time(10_000);
 }
 
 #[test]
 fn a_repeatedly_lost_node_is_cordoned() {
-    let mut cluster = Lab::new();
-    let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
+    let mut cluster = TestCluster::new();
+    let nodes: Vec<_> =
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
     (0..NODE_LOSSES_MAX).for_each(|_| lose_and_recover_node(&mut cluster, nodes[0]));
-    let cordon = cluster.state.nodes[nodes[0]].cordon.clone().expect("the node is cordoned");
-    assert_eq!(&*cordon.reason, "lost 3 times within 10 minutes, with what ran here");
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(nodes[0])));
+    let cordon =
+        cluster.state.nodes[nodes[0]].cordon_details.clone().expect("the node is cordoned");
+    assert_eq!(&*cordon.reason_key, "lost 3 times within 10 minutes, with what ran here");
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(nodes[0])));
     lose_and_recover_node(&mut cluster, nodes[0]);
-    assert!(!cluster.state.nodes[nodes[0]].cordoned, "the count starts again");
+    assert!(!cluster.state.nodes[nodes[0]].is_cordoned, "the count starts again");
 }
 
 #[test]
 fn a_network_failure_cordons_no_node() {
-    let mut cluster = Lab::new();
-    let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
+    let mut cluster = TestCluster::new();
+    let nodes: Vec<_> =
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
     for _ in 0..2 * NODE_LOSSES_MAX {
         nodes.iter().for_each(|node| lose_and_recover_node(&mut cluster, *node));
     }
-    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].cordoned));
-    let mut cluster = Lab::new();
-    let only_node = cluster.join("n0", 4, &[]);
+    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].is_cordoned));
+    let mut cluster = TestCluster::new();
+    let only_node = cluster.join_node("n0", 4, &[]);
     (0..2 * NODE_LOSSES_MAX).for_each(|_| lose_and_recover_node(&mut cluster, only_node));
-    assert!(!cluster.state.nodes[only_node].cordoned, "no job could run without the only node");
+    assert!(!cluster.state.nodes[only_node].is_cordoned, "no job could run without the only node");
 }
 
 #[test]
 fn a_coordinator_outage_blames_no_node() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let actors = add_two_users(&mut cluster);
-    let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
+    let nodes: Vec<_> =
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
     for _ in 0..5 {
-        let jobs = (0..8).map(|index| cluster.submit_as(actors[index % 2], with_retries(single())));
+        let jobs = (0..8)
+            .map(|index| cluster.submit_as(actors[index % 2], with_retries(single_task_job())));
         let jobs: Vec<_> = jobs.collect();
         let place = |(index, job): (usize, &JobId)| {
             let node = nodes[index % 4];
             (node, cluster.place(*job, TaskRange::one(0), &[node]))
         };
         let attempts: Vec<_> = jobs.iter().enumerate().map(place).collect();
-        attempts.iter().for_each(|(node, allocation)| cluster.start(*node, *allocation, 1));
-        cluster.wait(75_000);
+        attempts
+            .iter()
+            .for_each(|(node, allocation)| cluster.report_started(*node, *allocation, 1));
+        cluster.advance_time(75_000);
         for (node, allocation) in attempts {
-            cluster.exit(node, allocation, ExitCause::Lost(LostReason::LeaseExpired));
-            cluster.reap(node, allocation);
+            cluster.report_exited(node, allocation, ExitCause::Lost(LostReason::LeaseExpired));
+            cluster.report_reaped(node, allocation);
         }
-        cluster.wait(300_000);
+        cluster.advance_time(300_000);
         for (allocation, node) in schedule(&mut cluster) {
             cluster.run_to_end(node, allocation, ExitCause::Exited(0));
         }
     }
-    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].cordoned));
+    assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].is_cordoned));
 }
 
 /// Reports a boot id and an address for a node. The agents of a cloned machine and of its original
 /// report as one node.
-fn report_boot(cluster: &mut Lab, node: NodeId, boot: BootId, address: &str) {
-    let mut inventory = (*cluster.state.nodes[node].facts).clone();
-    inventory.boot = boot;
+fn report_boot(cluster: &mut TestCluster, node: NodeId, boot: BootId, address: &str) {
+    let mut inventory = (*cluster.state.nodes[node].inventory).clone();
+    inventory.boot_id = boot;
     inventory.address = address.into();
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
-    cluster.wait(5_000);
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
+    cluster.advance_time(5_000);
 }
 
 #[test]
 fn alternating_boot_ids_reveal_a_cloned_machine() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n0", 4, &[]);
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n0", 4, &[]);
     let [original_boot, clone_boot] = [1, 2].map(BootId::from_u128);
     report_boot(&mut cluster, node, clone_boot, "copy");
     // An agent adds an alias to its boot id if the cluster's record is ahead of its own. That is
     // still the same boot.
     report_boot(&mut cluster, node, clone_boot.with_alias(7), "copy");
-    assert!(!cluster.state.nodes[node].cordoned, "so far this could be a reboot");
+    assert!(!cluster.state.nodes[node].is_cordoned, "so far this could be a reboot");
     report_boot(&mut cluster, node, original_boot.with_alias(8), "n0");
-    let cordon = cluster.state.nodes[node].cordon.clone().expect("it is cordoned");
-    assert_eq!(cordon.machines, Some(["n0".into(), "copy".into()]), "{}", cordon.reason);
+    let cordon = cluster.state.nodes[node].cordon_details.clone().expect("it is cordoned");
+    assert_eq!(
+        cordon.duplicate_addresses,
+        Some(["n0".into(), "copy".into()]),
+        "{}",
+        cordon.reason_key
+    );
     // The node stays cordoned as long as the boots alternate.
     for index in 0..200 {
         let (boot, address) =
             if index % 2 == 0 { (clone_boot, "copy") } else { (original_boot, "n0") };
         report_boot(&mut cluster, node, boot.with_alias(index), address);
     }
-    assert_eq!(cluster.state.nodes[node].check, 0);
-    cluster.wait(CORDON_DURATION_MS);
-    assert_eq!(cluster.state.nodes[node].check, 1, "the cordon ends with a health check, as usual");
+    assert_eq!(cluster.state.nodes[node].health_check_requested, 0);
+    cluster.advance_time(CORDON_DURATION_MS);
+    assert_eq!(
+        cluster.state.nodes[node].health_check_requested, 1,
+        "the cordon ends with a health check, as usual"
+    );
 }
 
 #[test]
 fn a_rebooting_node_is_not_mistaken_for_a_clone() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n0", 4, &[]);
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n0", 4, &[]);
     for boot in 2..20 {
         report_boot(&mut cluster, node, BootId::from_u128(boot), "n0");
         report_boot(&mut cluster, node, BootId::from_u128(boot).with_alias(1), "n0");
         report_boot(&mut cluster, node, BootId::from_u128(boot).with_alias(2), "n0");
     }
-    assert!(!cluster.state.nodes[node].cordoned);
+    assert!(!cluster.state.nodes[node].is_cordoned);
 }

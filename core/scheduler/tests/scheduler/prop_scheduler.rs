@@ -125,8 +125,8 @@ fn command_for(step: Step, script: &Script) -> Option<String> {
     let state = &script.cluster.state;
     let jobs: Vec<JobId> = state.jobs.iter().map(|(id, _)| id).collect();
     let unfinished_jobs: Vec<&JobId> =
-        jobs.iter().filter(|id| state.jobs[**id].ended.is_none()).collect();
-    let is_held = |id: &&&JobId| state.jobs[***id].waits.held.is_some();
+        jobs.iter().filter(|id| state.jobs[**id].finished_at.is_none()).collect();
+    let is_held = |id: &&&JobId| state.jobs[***id].blockers.hold_reason.is_some();
     let nodes: Vec<&Node> = state.nodes.iter().map(|(_, node)| node).collect();
     let pick_node_in = |states: &[NodeState]| {
         let matching = nodes.iter().filter(|node| states.contains(&node.state));
@@ -613,8 +613,8 @@ impl ReasonOracle<'_> {
 
     /// The quota usage after the plan is committed.
     fn quota_usage_after_plan(&self) -> QuotaTable {
-        let mut cluster = support::Lab::of(self.state.clone(), self.now_ms);
-        cluster.ok(Actor::Leader, Command::Plan(self.result.plan.clone()));
+        let mut cluster = support::TestCluster::from_state(self.state.clone(), self.now_ms);
+        cluster.apply_ok(Actor::Leader, Command::Plan(self.result.plan.clone()));
         cluster.state.holdings
     }
 }

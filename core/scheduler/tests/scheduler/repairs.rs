@@ -17,21 +17,21 @@ const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 /// Adds five nodes, and starts a job that has the first three, for ranks or as spares.
 fn start_on_three_nodes(
-    mut cluster: Lab,
+    mut cluster: TestCluster,
     compiled: CompiledJob,
-) -> (Lab, [NodeId; 5], JobId, AllocationId) {
-    let nodes = ["a", "b", "c", "d", "e"].map(|name| cluster.join(name, 4, &[]));
+) -> (TestCluster, [NodeId; 5], JobId, AllocationId) {
+    let nodes = ["a", "b", "c", "d", "e"].map(|name| cluster.join_node(name, 4, &[]));
     let job = cluster.submit(compiled);
     let allocation_id = cluster.place(job, FIRST_TASK, &nodes[..3]);
     let rank_nodes: Vec<_> = cluster.state.allocations[allocation_id]
-        .shares
+        .assignments
         .iter()
         .map(|assignment| assignment.node)
         .collect();
     rank_nodes
         .iter()
         .for_each(|node| drop(cluster.report(*node, allocation_id, ReportKind::Ready)));
-    rank_nodes.iter().for_each(|node| cluster.start(*node, allocation_id, 1));
+    rank_nodes.iter().for_each(|node| cluster.report_started(*node, allocation_id, 1));
     (cluster, nodes, job, allocation_id)
 }
 
@@ -39,19 +39,19 @@ fn start_on_three_nodes(
 fn job_with_spare() -> CompiledJob {
     CompiledJob {
         sizing: Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 0 }),
-        ..gang(3, 4)
+        ..gang_of(3, 4)
     }
 }
 
 /// The grace period with which a node is asked to stop its assignment.
-fn stop_grace_ms(cluster: &Lab, node: NodeId) -> u64 {
-    match cluster.state.desired(node).expect("it has joined").assignments[0].phase {
+fn stop_grace_ms(cluster: &TestCluster, node: NodeId) -> u64 {
+    match cluster.state.desired_set(node).expect("it has joined").assignments[0].phase {
         DesiredPhase::Stop { grace_ms, .. } => grace_ms,
         other => panic!("{other:?}"),
     }
 }
 
-fn run_round(cluster: &Lab) -> RoundResult {
+fn run_round(cluster: &TestCluster) -> RoundResult {
     plan(
         &mut Cache::default(),
         &cluster.state,
@@ -64,45 +64,45 @@ fn run_round(cluster: &Lab) -> RoundResult {
 #[test]
 fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(Lab::new(), gang(3, 4));
-    cluster.exit(a, allocation_id, ExitCause::Exited(1));
+        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+    cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
     assert_eq!(stop_grace_ms(&cluster, b), 30_000, "no loss is known yet");
     let generation_before = cluster.state.nodes[b].generation;
-    cluster.lose(c);
+    cluster.mark_lost(c);
     assert!(cluster.state.nodes[b].generation > generation_before);
     assert_eq!(stop_grace_ms(&cluster, b), REPAIR_GRACE_MS);
-    cluster.exit(b, allocation_id, ExitCause::Signaled(9));
+    cluster.report_exited(b, allocation_id, ExitCause::Signaled(9));
     let record = &cluster.state.jobs[job];
     let status = record.tasks.get(0).expect("it has a task");
     assert_eq!((status.phase, status.cause), (TaskPhase::Queued, Some(ExitCause::NodeLost)));
     assert_eq!((status.tries.user, status.tries.infra), (0, 1));
     let blamed_nodes =
-        record.failures.iter().flat_map(|failures| failures.all()).map(|failure| failure.node);
+        record.failures.iter().flat_map(|failures| failures.records()).map(|failure| failure.node);
     assert_eq!(blamed_nodes.collect::<Vec<_>>(), [c], "only the lost node is blamed");
-    assert_eq!(cluster.state.nodes[a].failing_ms, None);
+    assert_eq!(cluster.state.nodes[a].failure_streak_at_ms, None);
 }
 
 #[test]
 fn repair_keeps_the_nodes_that_were_stopped_because_of_a_lost_node() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(Lab::new(), gang(3, 4));
-    cluster.lose(c);
+        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+    cluster.mark_lost(c);
     // Agents report the cause of the stop as the exit cause.
-    cluster.exit(a, allocation_id, ExitCause::NodeLost);
-    cluster.exit(b, allocation_id, ExitCause::NodeLost);
+    cluster.report_exited(a, allocation_id, ExitCause::NodeLost);
+    cluster.report_exited(b, allocation_id, ExitCause::NodeLost);
     let (_, repair) = cluster.state.repairs_of(job).next().expect("it is repaired");
-    assert_eq!(repair.shares, [(0, Some(a)), (0, Some(b)), (0, None)]);
+    assert_eq!(repair.assignments, [(0, Some(a)), (0, Some(b)), (0, None)]);
 }
 
 #[test]
 fn gangs_are_not_repaired_below_the_feature_level() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(Lab::at_level(feature::FILE_SERVERS), gang(3, 4));
-    cluster.exit(a, allocation_id, ExitCause::Exited(1));
-    cluster.lose(c);
+        start_on_three_nodes(TestCluster::at_level(feature::FILE_SERVERS), gang_of(3, 4));
+    cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
+    cluster.mark_lost(c);
     assert_eq!(stop_grace_ms(&cluster, b), 30_000);
-    cluster.exit(b, allocation_id, ExitCause::Signaled(9));
-    assert_eq!(cluster.states(job), "0:Failed");
+    cluster.report_exited(b, allocation_id, ExitCause::Signaled(9));
+    assert_eq!(cluster.task_states(job), "0:Failed");
     assert_eq!(
         required_level(&Command::Job(JobCommand::Submit(
             cluster.submission(job_with_spare()).into()
@@ -114,22 +114,22 @@ fn gangs_are_not_repaired_below_the_feature_level() {
 #[test]
 fn a_node_lost_after_reporting_its_exit_does_not_excuse_the_failure() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(Lab::new(), gang(3, 4));
-    cluster.exit(a, allocation_id, ExitCause::Exited(1));
-    cluster.exit(c, allocation_id, ExitCause::Signaled(15));
-    cluster.lose(c);
-    cluster.exit(b, allocation_id, ExitCause::Signaled(15));
-    assert_eq!(cluster.states(job), "0:Failed");
+        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+    cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
+    cluster.report_exited(c, allocation_id, ExitCause::Signaled(15));
+    cluster.mark_lost(c);
+    cluster.report_exited(b, allocation_id, ExitCause::Signaled(15));
+    assert_eq!(cluster.task_states(job), "0:Failed");
     assert!(cluster.state.repairs.is_empty());
 }
 
 #[test]
 fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(Lab::new(), job_with_spare());
-    cluster.exit(a, allocation_id, ExitCause::Exited(1));
-    cluster.exit(b, allocation_id, ExitCause::GpuFault(79));
-    [a, b].into_iter().for_each(|node| cluster.reap(node, allocation_id));
+        start_on_three_nodes(TestCluster::new(), job_with_spare());
+    cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
+    cluster.report_exited(b, allocation_id, ExitCause::GpuFault(79));
+    [a, b].into_iter().for_each(|node| cluster.report_reaped(node, allocation_id));
     assert_eq!(
         cluster.state.jobs[job].tasks.get(0).and_then(|status| status.cause),
         Some(ExitCause::GpuFault(79))
@@ -138,7 +138,7 @@ fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
         run_round(&cluster).withheld.holds.iter().flat_map(|hold| hold.nodes()).collect::<Vec<_>>(),
         [a, c]
     );
-    cluster.wait(10_000);
+    cluster.advance_time(10_000);
     let assignments = &run_round(&cluster).plan.placements[0].assignments;
     assert_eq!(assignments.iter().map(|assignment| assignment.node).collect::<Vec<_>>(), [a, c]);
 }
@@ -147,14 +147,14 @@ fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
 fn holding_or_cancelling_a_job_ends_its_repair() {
     for should_cancel in [false, true] {
         let (mut cluster, [a, b, c, ..], job, allocation_id) =
-            start_on_three_nodes(Lab::new(), gang(3, 4));
-        cluster.lose(c);
-        [a, b].into_iter().for_each(|node| cluster.reap(node, allocation_id));
+            start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+        cluster.mark_lost(c);
+        [a, b].into_iter().for_each(|node| cluster.report_reaped(node, allocation_id));
         assert_eq!(cluster.state.repairs.len(), 1);
         if should_cancel {
             cluster.cancel(job, None);
         } else {
-            drop(cluster.job(JobCommand::Hold { job, reason: String::new() }));
+            drop(cluster.apply_job_command(JobCommand::Hold { job, reason: String::new() }));
         }
         assert!(cluster.state.repairs.is_empty());
     }
@@ -162,17 +162,17 @@ fn holding_or_cancelling_a_job_ends_its_repair() {
 
 #[test]
 fn concurrent_repairs_are_limited() {
-    let mut cluster = Lab::new();
-    cluster.audit = false;
+    let mut cluster = TestCluster::new();
+    cluster.should_audit = false;
     let mut gangs = Vec::new();
     for index in 0..=REPAIRS_MAX {
-        let nodes = ["a", "b"].map(|name| cluster.join(&format!("{name}{index}"), 1, &[]));
-        let job = cluster.submit(gang(2, 1));
+        let nodes = ["a", "b"].map(|name| cluster.join_node(&format!("{name}{index}"), 1, &[]));
+        let job = cluster.submit(gang_of(2, 1));
         gangs.push((nodes, cluster.place(job, FIRST_TASK, &nodes)));
     }
     for (index, ([a, b], allocation_id)) in gangs.into_iter().enumerate() {
-        cluster.lose(a);
-        cluster.reap(b, allocation_id);
+        cluster.mark_lost(a);
+        cluster.report_reaped(b, allocation_id);
         assert_eq!(cluster.state.repairs.len(), REPAIRS_MAX.min(index + 1));
     }
     assert_eq!(
@@ -185,15 +185,15 @@ fn concurrent_repairs_are_limited() {
 #[test]
 fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     let (mut cluster, [.., c, _, _], job, allocation_id) =
-        start_on_three_nodes(Lab::new(), job_with_spare());
-    let used_cpu_milli = |cluster: &Lab| {
+        start_on_three_nodes(TestCluster::new(), job_with_spare());
+    let used_cpu_milli = |cluster: &TestCluster| {
         cluster.state.holdings.get(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
     };
-    assert!(cluster.state.desired(c).expect("it has joined").assignments.is_empty());
+    assert!(cluster.state.desired_set(c).expect("it has joined").assignments.is_empty());
     assert_eq!(used_cpu_milli(&cluster), 12_000);
-    cluster.wait(1_000);
-    cluster.lose(c);
-    assert_eq!((used_cpu_milli(&cluster), cluster.states(job)), (8_000, "0:Running".into()));
+    cluster.advance_time(1_000);
+    cluster.mark_lost(c);
+    assert_eq!((used_cpu_milli(&cluster), cluster.task_states(job)), (8_000, "0:Running".into()));
     assert!(cluster.state.allocations[allocation_id].spares().is_empty());
     let billed_cpu_milli_ms: u128 =
         cluster.state.usage.iter().map(|(_, row)| row.cpu_milli_ms.get()).sum();
@@ -203,9 +203,9 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
 #[test]
 fn apply_rejects_invalid_or_unneeded_spares() {
     let (mut cluster, [a, _, c, d, e], job, allocation_id) =
-        start_on_three_nodes(Lab::new(), job_with_spare());
+        start_on_three_nodes(TestCluster::new(), job_with_spare());
     // Commits a plan that adds `nodes` to the attempt, and returns its spares afterwards.
-    let propose_spares = |cluster: &mut Lab, nodes: &[NodeId]| {
+    let propose_spares = |cluster: &mut TestCluster, nodes: &[NodeId]| {
         let assignment_on =
             |node: &NodeId| AssignmentChoice { node: *node, group_index: 0, gpus: GpuGrant::NONE };
         let addition = NodeAddition {
@@ -213,7 +213,7 @@ fn apply_rejects_invalid_or_unneeded_spares() {
             assignments: nodes.iter().map(assignment_on).collect(),
         };
         let plan = Plan { node_additions: Some(vec![addition]), ..Plan::default() };
-        cluster.ok(Actor::Leader, Command::Plan(plan));
+        cluster.apply_ok(Actor::Leader, Command::Plan(plan));
         cluster.state.allocations[allocation_id]
             .spares()
             .iter()
@@ -221,38 +221,39 @@ fn apply_rejects_invalid_or_unneeded_spares() {
             .collect::<Vec<_>>()
     };
     assert_eq!(propose_spares(&mut cluster, &[d]), [c]);
-    cluster.lose(c);
+    cluster.mark_lost(c);
     for invalid_nodes in [&[a][..], &[c], &[d, e], &[NodeId(404)], &[]] {
         assert_eq!(propose_spares(&mut cluster, invalid_nodes), [], "{invalid_nodes:?}");
     }
     assert_eq!(
-        (propose_spares(&mut cluster, &[e]), cluster.states(job)),
+        (propose_spares(&mut cluster, &[e]), cluster.task_states(job)),
         (vec![e], "0:Running".into())
     );
 }
 
 #[test]
 fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     for name in ["a", "b", "c"] {
-        cluster.join(name, 4, &["h100"]);
+        cluster.join_node(name, 4, &["h100"]);
     }
     let mut exclusive_job = job_with_spare();
     exclusive_job.shape.is_exclusive = true;
     cluster.submit(exclusive_job);
-    cluster.ok(Actor::Leader, Command::Plan(run_round(&cluster).plan));
+    cluster.apply_ok(Actor::Leader, Command::Plan(run_round(&cluster).plan));
     let (allocation_id, allocation) =
         cluster.state.allocations.iter().next().expect("it is placed");
     let spare = allocation.spares()[0].node;
-    let rank_nodes: Vec<_> = allocation.shares.iter().map(|assignment| assignment.node).collect();
+    let rank_nodes: Vec<_> =
+        allocation.assignments.iter().map(|assignment| assignment.node).collect();
     rank_nodes
         .iter()
         .for_each(|node| drop(cluster.report(*node, allocation_id, ReportKind::Ready)));
-    rank_nodes.iter().for_each(|node| cluster.start(*node, allocation_id, 1));
-    cluster.lose(spare);
-    cluster.join("without-gpus", 4, &[]);
+    rank_nodes.iter().for_each(|node| cluster.report_started(*node, allocation_id, 1));
+    cluster.mark_lost(spare);
+    cluster.join_node("without-gpus", 4, &[]);
     assert_eq!(run_round(&cluster).plan.node_additions, None);
-    let matching_node = cluster.join("d", 4, &["h100"]);
+    let matching_node = cluster.join_node("d", 4, &["h100"]);
     let additions = run_round(&cluster).plan.node_additions.expect("it wants a spare");
     assert_eq!(additions[0].assignments[0].node, matching_node);
 }
@@ -260,10 +261,10 @@ fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
 #[test]
 fn linter_detects_a_repair_that_is_passed_over_or_abandons_its_nodes() {
     let (mut cluster, [a, b, c, _, e], _, allocation_id) =
-        start_on_three_nodes(Lab::new(), gang(3, 4));
-    cluster.lose(c);
-    [a, b].into_iter().for_each(|node| cluster.reap(node, allocation_id));
-    cluster.wait(5_000);
+        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+    cluster.mark_lost(c);
+    [a, b].into_iter().for_each(|node| cluster.report_reaped(node, allocation_id));
+    cluster.advance_time(5_000);
     let violations_after = |change: &dyn Fn(&mut Plan)| {
         let mut result = run_round(&cluster);
         change(&mut result.plan);
@@ -285,20 +286,20 @@ fn linter_detects_a_repair_that_is_passed_over_or_abandons_its_nodes() {
 
 #[test]
 fn a_gang_that_loses_the_only_gpu_node_keeps_its_cpu_node() {
-    let mut cluster = Lab::new();
-    let cpu_node = cluster.join("cpu", 4, &[]);
-    let gpu_node = cluster.join("gpu", 4, &["h100"]);
-    let mut mixed_gang = gang(1, 4);
-    let mut trainer = with_gpus(1).shape.groups.remove(0);
+    let mut cluster = TestCluster::new();
+    let cpu_node = cluster.join_node("cpu", 4, &[]);
+    let gpu_node = cluster.join_node("gpu", 4, &["h100"]);
+    let mut mixed_gang = gang_of(1, 4);
+    let mut trainer = job_with_gpus(1).shape.groups.remove(0);
     trainer.name = "trainer".into();
     mixed_gang.shape.groups.push(trainer);
     let job = cluster.submit(mixed_gang);
     let allocation_id =
         cluster.try_place(run_round(&cluster).plan.placements.remove(0)).expect("the gang fits");
-    cluster.lose(gpu_node);
-    cluster.exit(cpu_node, allocation_id, ExitCause::NodeLost);
-    cluster.reap(cpu_node, allocation_id);
-    assert_eq!(cluster.states(job), "0:Queued");
-    cluster.submit(single());
+    cluster.mark_lost(gpu_node);
+    cluster.report_exited(cpu_node, allocation_id, ExitCause::NodeLost);
+    cluster.report_reaped(cpu_node, allocation_id);
+    assert_eq!(cluster.task_states(job), "0:Queued");
+    cluster.submit(single_task_job());
     assert_eq!(run_round(&cluster).plan.placements, [], "the other job must not get the CPU node");
 }

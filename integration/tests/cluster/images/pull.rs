@@ -67,7 +67,7 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
     let image = Image::busybox();
     let valid_reference = registry.put_image("app:1", &image);
     let foreign_platform_image = image.clone().with_foreign_architecture();
-    cluster.yard(&["secret", "set", "old"]).input(&format!("{USER_MACHINE}:expired")).run_ok();
+    cluster.yard(&["secret", "set", "old"]).input(&format!("{REGISTRY_USER}:expired")).run_ok();
     cluster.yard(&["secret", "set", "token"]).input("no-user-in-front").run_ok();
     let damaged_image = image.with_tar(vec![b'x'; 2_048]);
     let cases = [
@@ -193,12 +193,12 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
     let image = Image::named("ours");
     let reference = registry.put_image("app:1", &image);
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "ours\n");
-    cluster.yard(&["secret", "set", "guess"]).input(&format!("{USER_MACHINE}:guess")).run_ok();
+    cluster.yard(&["secret", "set", "guess"]).input(&format!("{REGISTRY_USER}:guess")).run_ok();
     let pinned_reference = format!("{reference}@{}", image.manifest().digest);
     // Another team has a secret of the same name.
     cluster.yard(&["workspace", "create", "theirs"]).run_ok();
     let set_secret = cluster.yard(&["secret", "set", REGISTRY_SECRET, "--workspace", "theirs"]);
-    set_secret.input(&format!("{USER_MACHINE}:guess")).run_ok();
+    set_secret.input(&format!("{REGISTRY_USER}:guess")).run_ok();
     let other_workspace_fields =
         |option| format!("workspace: theirs\n{}", private_image_field_with(&reference, option));
     jobs.assert_fails(

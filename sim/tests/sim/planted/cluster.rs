@@ -6,20 +6,20 @@ use yard_core::agent::{Fence, ObservedExit};
 use yard_sim::ground_truth::Execution;
 
 planted! {
-    "cordons_explained": a_node_that_is_cordoned_for_nothing,
-    "leader_fenced": a_leader_of_the_past_that_is_heard,
-    "leave_is_no_silence": a_node_that_is_given_up_as_it_comes_back,
-    "notice_empties_node": a_job_that_stays_on_a_machine_that_goes,
-    "time_never_falls": time_that_runs_ahead,
-    "time_never_falls": time_that_falls,
-    "time_not_lost": a_quiet_time_that_is_forgotten,
-    "dates_kept": a_job_that_starts_before_its_date,
-    "dates_kept": a_job_that_waits_for_a_date_that_has_passed,
-    "time_limits_kept": a_task_that_outlives_its_limit,
-    "fences_rise": a_fence_that_falls,
-    "boots_rise": a_node_that_returns_to_an_earlier_boot,
-    "replicas_agree": replicas_that_differ,
-    "state_check": a_count_that_no_record_bears_out,
+    "cordons_explained": detects_cordon_after_only_one_failed_job,
+    "leader_fenced": detects_accepted_command_of_a_stale_leader,
+    "leave_is_no_silence": detects_node_marked_lost_within_a_lease_after_maintenance,
+    "notice_empties_node": detects_job_still_on_a_node_whose_notice_is_due,
+    "time_never_falls": detects_cluster_time_ahead_of_true_time,
+    "time_never_falls": detects_decreasing_cluster_time,
+    "time_not_lost": detects_cluster_time_lost_while_a_majority_ran,
+    "dates_kept": detects_start_before_the_not_before_time,
+    "dates_kept": detects_job_still_deferred_after_its_not_before_time,
+    "time_limits_kept": detects_task_running_far_beyond_its_time_limit,
+    "fences_rise": detects_decreasing_fence_on_one_machine,
+    "boots_rise": detects_return_to_an_earlier_boot,
+    "replicas_agree": detects_diverging_replicas,
+    "state_check": detects_wrong_allocation_count,
 }
 
 fn detects_accepted_command_of_a_stale_leader() -> DetectedViolation {

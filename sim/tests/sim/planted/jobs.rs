@@ -6,19 +6,19 @@ use yard_common::state::{JobState, TaskState};
 use yard_sim::world::World;
 
 planted! {
-    "acked_submissions_survive": a_job_that_is_lost,
-    "acked_submissions_survive": a_job_that_nobody_asked_for,
-    "one_terminal_state": a_terminal_state_that_is_left,
-    "one_terminal_state": a_task_that_ends_twice,
-    "requests_idempotent": a_request_with_two_answers,
-    "cancel_sticks": a_cancelled_task_that_runs_again,
-    "cancel_sticks": a_cancelled_task_that_never_ends,
-    "waits_respected": a_held_job_that_starts,
-    "waits_respected": a_grant_on_a_drained_node,
-    "pending_reason_matches": an_explanation_by_which_machines_are_full,
-    "pending_reason_matches": an_explanation_that_forgets_a_plan,
-    "every_job_ends": a_job_that_is_left_behind,
-    "trials_once": a_trial_that_starts_without_parameters,
+    "acked_submissions_survive": detects_lost_acknowledged_job,
+    "acked_submissions_survive": detects_job_without_a_request,
+    "one_terminal_state": detects_job_leaving_a_terminal_state,
+    "one_terminal_state": detects_task_leaving_a_terminal_state,
+    "requests_idempotent": detects_different_replies_to_one_request,
+    "cancel_sticks": detects_grant_to_a_cancelled_task,
+    "cancel_sticks": detects_cancelled_task_that_never_finishes,
+    "waits_respected": detects_grant_to_a_held_job,
+    "waits_respected": detects_grant_on_a_draining_node,
+    "pending_reason_matches": detects_pending_reason_that_wrongly_claims_full_nodes,
+    "pending_reason_matches": detects_pending_reason_that_contradicts_the_plan,
+    "every_job_ends": detects_job_that_never_finishes,
+    "trials_once": detects_trial_started_without_parameters,
 }
 
 fn detects_lost_acknowledged_job() -> DetectedViolation {

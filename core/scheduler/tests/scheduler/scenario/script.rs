@@ -26,7 +26,7 @@
 
 use super::args::{Args, parse_array, parse_duration_ms, parse_gpu_request, parse_node_range};
 use super::show;
-use crate::support::{self, Lab};
+use crate::support::{self, TestCluster};
 use yard_common::ExitCause;
 use yard_common::amount::{Amounts, Bytes};
 use yard_common::gpu::{GPU_PARTS, GpuDevice};
@@ -42,7 +42,7 @@ use yard_core::state::Allocation;
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget};
 
 pub(crate) struct Script {
-    pub(crate) cluster: Lab,
+    pub(crate) cluster: TestCluster,
     cache: Cache,
     pub(crate) inputs: SchedulerInputs,
     /// The commands so far, for failure messages.
@@ -52,7 +52,7 @@ pub(crate) struct Script {
 impl Script {
     pub(crate) fn new() -> Script {
         let inputs = SchedulerInputs::default();
-        Script { cluster: Lab::new(), cache: Cache::default(), inputs, history: Vec::new() }
+        Script { cluster: TestCluster::new(), cache: Cache::default(), inputs, history: Vec::new() }
     }
 
     /// Runs one command, and returns its output.
@@ -96,7 +96,7 @@ impl Script {
                 .for_each(|id| self.finish_tasks(id.parse().expect("a number"), &args)),
             "start" | "checkpoint" | "exit" => self.report_attempt(command, first_arg, &args),
             "reap" => self.reap(first_arg),
-            "wait" => self.cluster.wait(parse_duration_ms(first_arg)),
+            "wait" => self.cluster.advance_time(parse_duration_ms(first_arg)),
             "drain" | "undrain" | "lose" | "return" => {
                 self.run_node_command(command, first_arg, &args)
             }
@@ -105,21 +105,21 @@ impl Script {
             "explain" => return self.explain(&args),
             "jobs" => return show::format_jobs(&self.cluster.state),
             "nodes" => return show::format_nodes(&self.cluster.state),
-            "events" => return show::format_events(self.cluster.events()),
+            "events" => return show::format_events(self.cluster.last_events()),
             other => panic!("no such command: {other}"),
         }
         String::new()
     }
 
     fn apply_config(&mut self, command: ConfigCommand) {
-        self.cluster.ok(self.cluster.user(), Command::Config(command));
+        self.cluster.apply_ok(self.cluster.admin_actor(), Command::Config(command));
     }
 
     fn add_user(&mut self, name: &str) {
         let grants = vec![Grant { workspace: None, role: Role::Admin }];
         let add_user =
             AccessCommand::AddUser { name: name.into(), unix_login: Some(name.into()), grants };
-        self.cluster.ok(self.cluster.user(), Command::Access(add_user));
+        self.cluster.apply_ok(self.cluster.admin_actor(), Command::Access(add_user));
     }
 
     fn queue_id(&self, name: &str) -> QueueId {
@@ -149,7 +149,7 @@ impl Script {
 
     fn set_queue_open(&mut self, name: &str, starts_tasks: bool) {
         let id = self.queue_id(name);
-        let config = QueueConfig { starts_tasks, ..self.cluster.state.queues[id].set.clone() };
+        let config = QueueConfig { starts_tasks, ..self.cluster.state.queues[id].settings.clone() };
         self.apply_config(ConfigCommand::SetQueue(id, config));
     }
 
@@ -181,9 +181,9 @@ impl Script {
             TokenScope::Join(args.get("pool").map_or(self.cluster.pool, |name| self.pool_id(name)));
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
-        self.cluster.ok(self.cluster.user(), Command::Access(add_token));
+        self.cluster.apply_ok(self.cluster.admin_actor(), Command::Access(add_token));
         let cpus = args.number_or("cpus", 8);
-        let mut inventory = support::inventory(name, cpus, &[], 1);
+        let mut inventory = support::node_inventory(name, cpus, &[], 1);
         inventory.devices =
             args.list("gpus").iter().flat_map(|text| parse_devices(name, text)).collect();
         inventory.labels = args.labels("labels");
@@ -194,14 +194,14 @@ impl Script {
         }
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        self.cluster.ok(Actor::Bearer, Command::Node(join));
+        self.cluster.apply_ok(Actor::Bearer, Command::Node(join));
     }
 
     fn submit(&mut self, text: &str) -> String {
         let mut shape_texts = text.split(" | ");
         let mut group_texts = shape_texts.next().unwrap_or_default().split(" / ");
         let job_args = Args::new(group_texts.next().unwrap_or_default());
-        let mut compiled = support::single();
+        let mut compiled = support::single_task_job();
         compiled.name = job_args.positional[0].into();
         compiled.shape.groups =
             group_texts.map(|group_text| parse_group(&Args::new(group_text))).collect();
@@ -223,7 +223,7 @@ impl Script {
             ..self.cluster.submission(compiled)
         };
         let owner = self.owner_id(&job_args);
-        let request_id = self.cluster.request();
+        let request_id = self.cluster.next_request_id();
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
         match self.cluster.apply(Actor::User(owner), Some(request_id), command).reply {
             Ok(Reply::Job(job)) => format!("job {job}\n"),
@@ -301,7 +301,7 @@ impl Script {
     /// Plans and commits, and asserts that apply added all spares and stopped all victims.
     fn commit(&mut self) -> String {
         let result = self.plan();
-        match self.cluster.ok(Actor::Leader, Command::Plan(result.plan.clone())) {
+        match self.cluster.apply_ok(Actor::Leader, Command::Plan(result.plan.clone())) {
             Reply::Planned { placements } => {
                 let state = &self.cluster.state;
                 for addition in result.plan.node_additions.iter().flatten() {
@@ -319,7 +319,7 @@ impl Script {
                     result.plan.preemptions().iter().flat_map(|preemption| &preemption.victims)
                 {
                     assert!(
-                        state.allocations[*victim].cause.is_some(),
+                        state.allocations[*victim].stop_cause.is_some(),
                         "{}",
                         self.history.join("\n")
                     );
@@ -335,8 +335,9 @@ impl Script {
         let allocation_id = AllocationId(allocation_id);
         let exit_code = args.number_or("code", 0) as i32;
         let allocation = self.cluster.state.allocations[allocation_id].clone();
-        let task_count = args.number_or("tasks", allocation.left().len().into()) as u32;
-        let chain = allocation.chain.slice(allocation.ended, allocation.ended + task_count);
+        let task_count = args.number_or("tasks", allocation.remaining_chain().len().into()) as u32;
+        let chain =
+            allocation.chain.slice(allocation.ended_tasks, allocation.ended_tasks + task_count);
         let exit_of = |link: &ChainLink| Exit {
             link: *link,
             cause: ExitCause::Exited(exit_code),
@@ -344,8 +345,8 @@ impl Script {
             rank: None,
         };
         let exits: Vec<_> = chain.0.iter().map(exit_of).collect();
-        let is_last = allocation.left().len() == task_count;
-        let is_gang = allocation.shares.len() > 1;
+        let is_last = allocation.remaining_chain().len() == task_count;
+        let is_gang = allocation.assignments.len() > 1;
         let report_kinds = [
             is_gang.then_some(ReportKind::Ready),
             Some(ReportKind::Started(chain)),
@@ -353,7 +354,7 @@ impl Script {
             is_last.then_some(ReportKind::Reaped),
         ];
         for kind in report_kinds.into_iter().flatten() {
-            for assignment in &allocation.shares {
+            for assignment in &allocation.assignments {
                 self.report(
                     assignment.node,
                     Allocation::assignment_id(allocation_id, assignment),
@@ -369,7 +370,7 @@ impl Script {
             assignment: assignment_id,
             kind,
         }];
-        self.cluster.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+        self.cluster.apply_ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
     }
 
     /// Runs `start`, `checkpoint` or `exit`: sends an attempt's reports from the named nodes, or
@@ -380,13 +381,14 @@ impl Script {
         let chain = allocation.chain.slice(0, 1);
         // The exit cause of a stopped attempt is the cause of the stop.
         let own_cause = ExitCause::Exited(args.number_or("code", 1) as i32);
-        let cause = allocation.cause.filter(|_| args.get("code").is_none()).unwrap_or(own_cause);
+        let cause =
+            allocation.stop_cause.filter(|_| args.get("code").is_none()).unwrap_or(own_cause);
         let exit = Exit { link: chain.0[0], cause, overridden_status: None, rank: None };
         let report_kinds = match action {
             "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],
             "checkpoint" => {
                 let answers_stop = false;
-                vec![support::checkpoint(self.cluster.now_ms, answers_stop)]
+                vec![support::checkpoint_report(self.cluster.now_ms, answers_stop)]
             }
             _ if args.has_word("stuck") => vec![ReportKind::Exited(vec![exit])],
             _ => vec![ReportKind::Exited(vec![exit]), ReportKind::Reaped],
@@ -394,7 +396,9 @@ impl Script {
         let named_nodes = args.positional[1..].iter().filter(|word| **word != "stuck");
         let named_nodes: Vec<NodeId> = named_nodes.map(|name| self.node_id(name)).collect();
         for kind in report_kinds {
-            for assignment in allocation.shares.iter().filter(|assignment| !assignment.is_over()) {
+            for assignment in
+                allocation.assignments.iter().filter(|assignment| !assignment.is_over())
+            {
                 let is_up = self.cluster.state.nodes[assignment.node].state == NodeState::Up;
                 if is_up && (named_nodes.is_empty() || named_nodes.contains(&assignment.node)) {
                     self.report(
@@ -426,16 +430,16 @@ impl Script {
                 NodeCommand::Drain { node, schedule }
             }
             "undrain" => NodeCommand::Undrain(node),
-            "lose" => return self.cluster.lose(node),
-            _ => return self.cluster.bring_back(node),
+            "lose" => return self.cluster.mark_lost(node),
+            _ => return self.cluster.mark_reachable(node),
         };
-        self.cluster.ok(self.cluster.user(), Command::Node(command));
+        self.cluster.apply_ok(self.cluster.admin_actor(), Command::Node(command));
     }
 
     fn run_job_command(&mut self, action: &str, id: &str) {
         let job = JobId(id.parse().expect("a number"));
         let reason = "as asked".to_string();
-        self.cluster.job(match action {
+        self.cluster.apply_job_command(match action {
             "cancel" => JobCommand::Cancel { job, tasks: None, reason },
             "hold" => JobCommand::Hold { job, reason },
             _ => JobCommand::Release(job),
@@ -470,7 +474,7 @@ fn parse_group(args: &Args<'_>) -> Group {
         cpus: RequestedAmount::Exactly(cpus * 1000),
         memory: RequestedAmount::Exactly(args.bytes("memory").unwrap_or(1 << 30)),
         gpus: args.get("gpus").map(parse_gpu_request).unwrap_or_default(),
-        ..support::group(1, 1)
+        ..support::group_of_nodes(1, 1)
     }
 }
 

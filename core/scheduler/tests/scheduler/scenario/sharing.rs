@@ -24,16 +24,21 @@ impl Script {
             ..QueuePolicy::DEFAULT
         });
         let queue_id = self.cluster.state.queues.find(name).expect(name);
-        let config = QueueConfig { policy, ..self.cluster.state.queues[queue_id].set.clone() };
-        self.cluster
-            .ok(self.cluster.user(), Command::Config(ConfigCommand::SetQueue(queue_id, config)));
+        let config = QueueConfig { policy, ..self.cluster.state.queues[queue_id].settings.clone() };
+        self.cluster.apply_ok(
+            self.cluster.admin_actor(),
+            Command::Config(ConfigCommand::SetQueue(queue_id, config)),
+        );
     }
 
     /// Runs `workspace`, which creates one with a weight and a guarantee, or `reserve`.
     pub(super) fn run_sharing_command(&mut self, action: &str, name: &str, args: &Args<'_>) {
         let cluster = &mut self.cluster;
         if action == "workspace" {
-            cluster.ok(cluster.user(), Command::Config(ConfigCommand::AddWorkspace(name.into())));
+            cluster.apply_ok(
+                cluster.admin_actor(),
+                Command::Config(ConfigCommand::AddWorkspace(name.into())),
+            );
         }
         let workspace = cluster.state.workspaces.find(name).expect(name);
         let weight = args.number_or("weight", 1) as u32;
@@ -53,7 +58,7 @@ impl Script {
                 duration_ms: args.duration_ms("for").expect("a length"),
             })),
         };
-        cluster.ok(cluster.user(), Command::Sharing(command));
+        cluster.apply_ok(cluster.admin_actor(), Command::Sharing(command));
     }
 
     /// The estimated start of a job's first task, as text.
@@ -82,8 +87,8 @@ impl Script {
             } else {
                 ExitCause::StoppedWithGang
             };
-            self.cluster.exit(node, allocation_id, cause);
-            self.cluster.reap(node, allocation_id);
+            self.cluster.report_exited(node, allocation_id, cause);
+            self.cluster.report_reaped(node, allocation_id);
         }
     }
 }
