@@ -215,7 +215,7 @@ fn run_array(cluster: &mut TestCluster, job: JobId, bad_node: NodeId) -> u32 {
         });
         cluster.report_reaped(node, allocation);
     }
-    cluster.state.jobs[job].tasks.counts().of(yard_common::state::TaskState::Failed)
+    cluster.state.jobs[job].tasks.counts().in_state(yard_common::state::TaskState::Failed)
 }
 
 #[test]
