@@ -89,6 +89,8 @@ mod world;
 
 /// The special exit codes of `yard`; see docs/cli.md. Most other failures exit with 1.
 mod exit_code {
+    /// The cluster refused the request, or a check found a problem.
+    pub(crate) const REJECTED: i32 = 1;
     /// The command line or the job file is invalid.
     pub(crate) const USAGE: i32 = 64;
     pub(crate) const NOT_FOUND: i32 = 66;
