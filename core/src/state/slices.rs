@@ -19,13 +19,15 @@ use yard_common::id::{DenseId, FeatureLevel};
 /// Jobs make up most of the state, so they are split by id into this many slices.
 const JOB_SLICES: u16 = 64;
 
-/// Defines one slice for each listed field of the state.
+/// Defines one slice for each listed field of the state, as `field => "label"`. The label is the
+/// slice's name in the reports of the consistency check and in the recorded hashes of each schema.
+/// So it must not change, even if the field is renamed.
 macro_rules! fields {
-    ($($field:ident),+ $(,)?) => {
-        /// The names of the fields, in the order of their slices.
-        const FIELD_NAMES: &[&str] = &[$(stringify!($field)),+];
+    ($($field:ident => $label:literal),+ $(,)?) => {
+        /// The labels of the fields, in the order of their slices.
+        const FIELD_LABELS: &[&str] = &[$($label),+];
 
-        /// The hash of the field with this index in `FIELD_NAMES`.
+        /// The hash of the field with this index in `FIELD_LABELS`.
         fn hash_of_field(state: &State, index: u16) -> u64 {
             // This pattern has no `..`, so a new field that is in no slice does not compile.
             let State { jobs: _, $($field),+ } = state;
@@ -36,19 +38,61 @@ macro_rules! fields {
                 }
                 to_skip -= 1;
             )+
-            let field_count = FIELD_NAMES.len();
+            let field_count = FIELD_LABELS.len();
             unreachable!("there are {field_count} fields, and this is number {index}: {to_skip}")
         }
     };
 }
 
 fields! {
-    cluster, incarnation, feature_level, leader, membership, applied, clock, history_hash, digest,
-    workspaces, experiments, experiment_names, principals, tokens, revocations, secrets, pools,
-    queues, settings, mounts, mount_names, holdings, nodes, pending, dependents, ended, shapes,
-    allocations, reservations, dedup, timers, usage, members, member_last, level_version,
-    missing, past, rolls, repairs, flexible, services, managed_pools, machines, machine_last,
-    machine_index, outbox, sharing, spending,
+    cluster => "cluster",
+    incarnation => "incarnation",
+    feature_level => "feature_level",
+    leader => "leader",
+    membership => "membership",
+    applied_index => "applied",
+    clock => "clock",
+    history_hash => "history_hash",
+    digest => "digest",
+    workspaces => "workspaces",
+    experiments => "experiments",
+    experiment_names => "experiment_names",
+    principals => "principals",
+    tokens => "tokens",
+    revocations => "revocations",
+    secrets => "secrets",
+    pools => "pools",
+    queues => "queues",
+    settings => "settings",
+    volumes => "mounts",
+    volume_names => "mount_names",
+    quota_table => "holdings",
+    nodes => "nodes",
+    pending_jobs => "pending",
+    dependents => "dependents",
+    finished_jobs => "ended",
+    request_shapes => "shapes",
+    allocations => "allocations",
+    resource_promises => "reservations",
+    dedup => "dedup",
+    timers => "timers",
+    usage => "usage",
+    members => "members",
+    last_member_id => "member_last",
+    level_version => "level_version",
+    missing_paths => "missing",
+    evictable_jobs => "past",
+    arbiter_sets => "rolls",
+    repairs => "repairs",
+    expandable_allocations => "flexible",
+    services => "services",
+    managed_pools => "managed_pools",
+    machines => "machines",
+    last_machine_id => "machine_last",
+    machine_index => "machine_index",
+    outbox => "outbox",
+    sharing => "sharing",
+    spending => "spending",
 }
 
 /// For each schema, the feature level that introduced it and the number of fields that it hashes.
@@ -100,13 +144,13 @@ impl HashSchema {
     }
 }
 
-/// The human-readable name of a slice.
+/// The name of a slice in reports: the label of its field, or its part of the jobs.
 #[must_use]
 pub fn slice_name(slice: u16) -> String {
     match slice.checked_sub(JOB_SLICES) {
         None => format!("jobs, part {} of {JOB_SLICES}", slice + 1),
         Some(field_index) => {
-            FIELD_NAMES.get(usize::from(field_index)).map_or("nothing", |name| name).to_string()
+            FIELD_LABELS.get(usize::from(field_index)).map_or("nothing", |label| label).to_string()
         }
     }
 }
@@ -156,22 +200,22 @@ mod tests {
     /// The names of slices that differ.
     fn differing_slices(left: &State, right: &State) -> Vec<String> {
         let pairs = slice_hashes(left).into_iter().zip(slice_hashes(right));
-        let differing = pairs.enumerate().filter(|(_, (left, right))| left != right);
-        differing.map(|(slice, _)| slice_name(slice as u16)).collect()
+        let differing_pairs = pairs.enumerate().filter(|(_, (left, right))| left != right);
+        differing_pairs.map(|(slice, _)| slice_name(slice as u16)).collect()
     }
 
     #[test]
     fn a_changed_field_changes_only_its_own_slice() {
         let state = State::default();
         assert!(differing_slices(&state, &state.clone()).is_empty());
-        let mut other = state.clone();
-        other.applied = LogIndex(7);
-        assert_eq!(differing_slices(&state, &other), ["applied"]);
-        other = State { feature_level: feature::USER_QUOTAS, ..state.clone() };
-        assert_eq!(differing_slices(&state, &other), ["feature_level"]);
-        let mut other = state.clone();
-        other.settings.insert("a".into(), "b".into());
-        assert_eq!(differing_slices(&state, &other), ["settings"]);
+        let mut changed_state = state.clone();
+        changed_state.applied = LogIndex(7);
+        assert_eq!(differing_slices(&state, &changed_state), ["applied"]);
+        changed_state = State { feature_level: feature::USER_QUOTAS, ..state.clone() };
+        assert_eq!(differing_slices(&state, &changed_state), ["feature_level"]);
+        let mut changed_state = state.clone();
+        changed_state.settings.insert("a".into(), "b".into());
+        assert_eq!(differing_slices(&state, &changed_state), ["settings"]);
         assert_eq!(slice_name(state.schema().slice_count - 1), "level_version");
         assert_eq!(slice_name(63), "jobs, part 64 of 64");
     }
@@ -181,7 +225,7 @@ mod tests {
         let (_, field_count) = SCHEMAS.last().unwrap();
         assert_eq!(
             usize::from(*field_count),
-            FIELD_NAMES.len(),
+            FIELD_LABELS.len(),
             "a new field needs a schema of its own"
         );
         for (&(level, count), &(next_level, next_count)) in SCHEMAS.iter().zip(&SCHEMAS[1..]) {
