@@ -109,13 +109,14 @@ impl CausePattern {
 impl From<RetryCause> for CausePattern {
     /// A cause with a number matches only that number; without one, it matches its whole kind.
     fn from(cause: RetryCause) -> CausePattern {
-        let exactly = |number: u32, to_cause: fn(i32) -> ExitCause| {
+        let exact_pattern = |number: u32, to_cause: fn(i32) -> ExitCause| {
             CausePattern::Exactly(to_cause(i32::try_from(number).unwrap_or(i32::MAX)))
         };
         match cause {
-            RetryCause::Exited(Some(code)) => exactly(code, ExitCause::Exited),
-            RetryCause::Signaled(Some(signal)) => exactly(signal, ExitCause::Signaled),
+            RetryCause::Exited(Some(code)) => exact_pattern(code, ExitCause::Exited),
+            RetryCause::Signaled(Some(signal)) => exact_pattern(signal, ExitCause::Signaled),
             RetryCause::GpuFault(Some(xid)) => CausePattern::Exactly(ExitCause::GpuFault(xid)),
+            // The payload of a `Kind` is ignored, so its values below are arbitrary.
             RetryCause::Exited(None) => CausePattern::Kind(ExitCause::Exited(1)),
             RetryCause::Signaled(None) => CausePattern::Kind(ExitCause::Signaled(1)),
             RetryCause::GpuFault(None) => CausePattern::Kind(ExitCause::GpuFault(0)),
@@ -137,9 +138,9 @@ impl From<RetryCause> for CausePattern {
 /// tasks with the same status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RetryCounts {
-    /// The retries spent of [`RetryPolicy::infra`]. The count can exceed that limit by one, if the
-    /// loss of a spot machine was first counted as a reclaim, and was charged here later, when no
-    /// retry remained.
+    /// The retries spent of [`RetryPolicy::infra`]. The count can exceed that limit by one: the
+    /// loss of a spot machine may first count as a preemption, and be moved to this budget later,
+    /// even if the budget is already spent.
     #[n(0)]
     pub infra: u16,
     /// The retries spent of [`RetryPolicy::user`].

@@ -78,36 +78,37 @@ impl IdleTimer {
     pub fn record_sample(&mut self, now_ms: u64, counters: ActivityCounters, scale: NoiseScale) {
         let elapsed_ms = now_ms.saturating_sub(self.sampled_at_ms);
         let rank_count = u64::from(scale.rank_count.max(1));
-        let previous = self.last_counters;
-        let noise_over =
+        let previous_counters = self.last_counters;
+        let noise_during =
             |noise_per_s: u64, duration_ms: u64| noise_per_s.saturating_mul(duration_ms) / 1_000;
         // Adds a counter's increase to its bucket, and returns whether the bucket has overflowed.
         let fill_bucket =
             |bucket: &mut LeakyBucket, increase: u64, noise_per_s: u64, burst: u64| {
                 // With a short stall threshold, limit the burst to the noise of that period.
-                let burst = burst.min(noise_over(noise_per_s, scale.stall_threshold_ms));
+                let burst = burst.min(noise_during(noise_per_s, scale.stall_threshold_ms));
                 bucket.fill(
                     increase,
-                    noise_over(noise_per_s.saturating_mul(rank_count), elapsed_ms),
+                    noise_during(noise_per_s.saturating_mul(rank_count), elapsed_ms),
                     burst,
                 )
             };
-        let cpu_us = counters.cpu_us.saturating_sub(previous.cpu_us);
-        let io_bytes = counters.io_bytes.saturating_sub(previous.io_bytes);
-        let net_bytes = counters.net_bytes.saturating_sub(previous.net_bytes);
+        let cpu_us = counters.cpu_us.saturating_sub(previous_counters.cpu_us);
+        let io_bytes = counters.io_bytes.saturating_sub(previous_counters.io_bytes);
+        let net_bytes = counters.net_bytes.saturating_sub(previous_counters.net_bytes);
         let cpu_noise_us_per_s = STALL_NOISE_CPU_MILLI * 1_000;
-        let used_cpu =
+        let is_cpu_active =
             fill_bucket(&mut self.cpu_bucket, cpu_us, cpu_noise_us_per_s, NOISE_BURST_CPU_US);
-        let used_io =
+        let is_io_active =
             fill_bucket(&mut self.io_bucket, io_bytes, STALL_NOISE_BYTES_PER_S, NOISE_BURST_BYTES);
-        let used_net = fill_bucket(
+        let is_net_active = fill_bucket(
             &mut self.net_bucket,
             net_bytes,
             STALL_NOISE_BYTES_PER_S,
             NOISE_BURST_BYTES,
         );
-        let wrote_logs = counters.log_bytes != previous.log_bytes;
-        self.was_active = wrote_logs || counters.is_gpu_busy || used_cpu || used_io || used_net;
+        let has_new_logs = counters.log_bytes != previous_counters.log_bytes;
+        self.was_active =
+            has_new_logs || counters.is_gpu_busy || is_cpu_active || is_io_active || is_net_active;
         let extended_idle_ms = self.idle_ms.saturating_add(elapsed_ms.min(STALL_SAMPLE_GAP_MS_MAX));
         self.idle_ms = if self.was_active { 0 } else { extended_idle_ms };
         self.sampled_at_ms = now_ms.max(self.sampled_at_ms);

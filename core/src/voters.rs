@@ -33,8 +33,7 @@ pub struct MembershipView {
     pub caught_up: BTreeSet<MemberId>,
 }
 
-/// The leader's next step toward the desired membership. The names of the variants appear in the
-/// coordinator's log messages.
+/// The leader's next step toward the desired membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum MembershipStep {
@@ -79,14 +78,14 @@ impl MembershipView {
         }
         let is_outside_raft =
             |id: &MemberId| !self.voters.contains(id) && !self.learners.contains(id);
-        let mut departed =
+        let mut departed_members =
             members.iter().filter(|(id, member)| member.is_leaving && is_outside_raft(id));
-        if let Some((id, _)) = departed.next().filter(|_| !self.is_changing) {
+        if let Some((id, _)) = departed_members.next().filter(|_| !self.is_changing) {
             return MembershipStep::Left(*id);
         }
-        let mut joined =
+        let mut joined_members =
             members.iter().filter(|(_, member)| member.join_record.is_some() && !member.is_leaving);
-        if let Some((id, _)) = joined.find(|(id, _)| is_outside_raft(id)) {
+        if let Some((id, _)) = joined_members.find(|(id, _)| is_outside_raft(id)) {
             return MembershipStep::Listen(*id);
         }
         let desired_voters = self.desired_voters(members);
@@ -168,16 +167,16 @@ mod tests {
         }
     }
 
-    /// The records of the members that have `joined`. Those in `promoted` were requested as voters,
-    /// and those in `leaving` are marked for removal.
+    /// The records of members that have joined or are marked for removal. An operator has requested
+    /// the promotion of those in `requested_voter_ids`.
     fn member_records(
-        joined: &[u64],
-        promoted: &[u64],
-        leaving: &[u64],
+        joined_ids: &[u64],
+        requested_voter_ids: &[u64],
+        leaving_ids: &[u64],
     ) -> OrderedMap<MemberId, Member> {
         let mut members = OrderedMap::default();
-        for id in ids(joined).union(&ids(leaving)) {
-            let credentials = JoinRecord {
+        for id in ids(joined_ids).union(&ids(leaving_ids)) {
+            let join_record = JoinRecord {
                 token: TokenId::from_u128(1),
                 secret_sha256: [0; 32],
                 key_sha256: [0; 32],
@@ -185,9 +184,9 @@ mod tests {
             };
             let member = Member {
                 address: "a:1".into(),
-                join_record: joined.contains(&id.0).then_some(credentials),
-                is_promotion_requested: promoted.contains(&id.0),
-                is_leaving: leaving.contains(&id.0),
+                join_record: joined_ids.contains(&id.0).then_some(join_record),
+                is_promotion_requested: requested_voter_ids.contains(&id.0),
+                is_leaving: leaving_ids.contains(&id.0),
             };
             members.insert(*id, member);
         }
@@ -205,9 +204,13 @@ mod tests {
 
     #[test]
     fn the_number_of_voters_stays_odd_unless_a_promotion_is_requested() {
-        let next_step = |voters: &[u64], learners: &[u64], promoted: &[u64]| {
-            let joined: Vec<u64> = voters[1..].iter().chain(learners).copied().collect();
-            healthy_view(voters, learners).next_step(&member_records(&joined, promoted, &[]))
+        let next_step = |voters: &[u64], learners: &[u64], requested_voter_ids: &[u64]| {
+            let joined_ids: Vec<u64> = voters[1..].iter().chain(learners).copied().collect();
+            healthy_view(voters, learners).next_step(&member_records(
+                &joined_ids,
+                requested_voter_ids,
+                &[],
+            ))
         };
         assert_eq!(next_step(&[1], &[2], &[]), MembershipStep::Nothing);
         assert_eq!(next_step(&[1], &[2], &[2]), MembershipStep::Vote(ids(&[1, 2])));
@@ -233,12 +236,12 @@ mod tests {
     #[test]
     fn a_lagging_or_unresponsive_learner_is_not_promoted() {
         let records = member_records(&[2, 3], &[], &[]);
-        let mut lagging = healthy_view(&[1], &[2, 3]);
-        lagging.caught_up.remove(&MemberId(3));
-        assert_eq!(lagging.next_step(&records), MembershipStep::Nothing);
-        let mut unresponsive = healthy_view(&[1], &[2, 3]);
-        unresponsive.responsive.remove(&MemberId(2));
-        assert_eq!(unresponsive.next_step(&records), MembershipStep::Nothing);
+        let mut lagging_view = healthy_view(&[1], &[2, 3]);
+        lagging_view.caught_up.remove(&MemberId(3));
+        assert_eq!(lagging_view.next_step(&records), MembershipStep::Nothing);
+        let mut unresponsive_view = healthy_view(&[1], &[2, 3]);
+        unresponsive_view.responsive.remove(&MemberId(2));
+        assert_eq!(unresponsive_view.next_step(&records), MembershipStep::Nothing);
     }
 
     #[test]

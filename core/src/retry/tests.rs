@@ -57,6 +57,7 @@ fn rule(pattern: CausePattern, limit: u16) -> RetryRule {
 
 #[test]
 fn every_cause_is_charged_to_its_own_budget() {
+    let first_backoff_ms = RetryPolicy::default().backoff_min_ms;
     for &(cause, charge) in CAUSES {
         for (infra, user, preempted) in
             [(0, 0, Some(0)), (1, 0, Some(0)), (0, 1, Some(0)), (0, 0, Some(1)), (1, 1, None)]
@@ -69,10 +70,10 @@ fn every_cause_is_charged_to_its_own_budget() {
                 }
                 Charge::Nothing => (true, 0, RetryCounts::default()),
                 Charge::User => {
-                    (user > 0, 10_000, RetryCounts { user: 1, ..RetryCounts::default() })
+                    (user > 0, first_backoff_ms, RetryCounts { user: 1, ..RetryCounts::default() })
                 }
                 Charge::Infra => {
-                    let delay_ms = if cause == ExitCause::NodeLost { 0 } else { 10_000 };
+                    let delay_ms = if cause == ExitCause::NodeLost { 0 } else { first_backoff_ms };
                     (infra > 0, delay_ms, RetryCounts { infra: 1, ..RetryCounts::default() })
                 }
                 Charge::Preempted => (
@@ -174,8 +175,8 @@ fn rules_do_not_apply_to_final_causes_or_requested_stops() {
     for (cause, outcome) in causes.iter().zip(outcomes) {
         assert_eq!(decide(*cause, &policy, counts), RetryVerdict::Finish(outcome));
     }
-    let suspended = decide(ExitCause::Suspended, &policy, counts);
-    assert_eq!(suspended, RetryVerdict::Retry { delay_ms: 0, counts });
+    let suspended_verdict = decide(ExitCause::Suspended, &policy, counts);
+    assert_eq!(suspended_verdict, RetryVerdict::Retry { delay_ms: 0, counts });
 }
 
 /// A job on spot machines may be preempted more often than its `u16` counter can count.
@@ -260,12 +261,12 @@ fn any_policy() -> impl Strategy<Value = RetryPolicy> {
     let preempted = prop::option::of(0u16..4);
     let limits = (0u16..6, 0u16..6, preempted);
     (limits, rules, any::<u64>(), any::<u64>()).prop_map(
-        |((infra, user, preempted), rules, first_ms, second_ms)| RetryPolicy {
+        |((infra, user, preempted), rules, backoff_a_ms, backoff_b_ms)| RetryPolicy {
             infra,
             user,
             preempted,
-            backoff_min_ms: first_ms.min(second_ms),
-            backoff_max_ms: first_ms.max(second_ms),
+            backoff_min_ms: backoff_a_ms.min(backoff_b_ms),
+            backoff_max_ms: backoff_a_ms.max(backoff_b_ms),
             rules: rules.into_iter().map(|(pattern, limit)| rule(pattern, limit)).collect(),
             reset_runtime_ms: None,
         },

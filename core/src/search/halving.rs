@@ -68,6 +68,7 @@ impl Search {
         // The work up to the highest new rung is already done, so the trial passes all lower rungs.
         // A finished trial also passes the highest.
         trial.rungs_passed = new_rungs.end as u8 - u8::from(!report.is_finished);
+        // The trial is paused at the new rung until `promote_at_rung` makes it active again.
         if !report.is_finished {
             trial.status = TrialStatus::Paused;
         }
@@ -90,8 +91,9 @@ impl Search {
         let Some(halving) = objective.halving.filter(|halving| halving.pauses_trials) else {
             return Vec::new();
         };
-        let disqualified = self.trials.iter().filter(|(_, trial)| trial.is_disqualified());
-        let rung_count = disqualified.map(|(_, trial)| trial.rung_scores.len()).max().unwrap_or(0);
+        let disqualified_trials = self.trials.iter().filter(|(_, trial)| trial.is_disqualified());
+        let rung_count =
+            disqualified_trials.map(|(_, trial)| trial.rung_scores.len()).max().unwrap_or(0);
         (0..rung_count).flat_map(|rung| self.promote(objective, halving, rung)).collect()
     }
 
@@ -108,7 +110,7 @@ impl Search {
             .collect();
         ranked_trials.sort_by_key(|(loss, ..)| *loss);
         let slot_count = (ranked_trials.len() / halving.factor.max(2) as usize).max(1);
-        let used_slots = ranked_trials
+        let used_slot_count = ranked_trials
             .iter()
             .filter(|(.., trial)| {
                 usize::from(trial.rungs_passed) > rung && !trial.is_disqualified()
@@ -124,7 +126,7 @@ impl Search {
             // Whether the best trial without a slot is just as good.
             let is_tied =
                 ranked_trials.get(slot_count).is_some_and(|(next_loss, ..)| next_loss == loss);
-            let has_slot = !is_tied || used_slots + promoted_trials.len() < slot_count;
+            let has_slot = !is_tied || used_slot_count + promoted_trials.len() < slot_count;
             if is_waiting && has_slot && trial.rung_scores[rung].is_finite() {
                 promoted_trials.push(*task);
             }

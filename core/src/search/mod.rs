@@ -36,10 +36,11 @@ pub struct SearchPolicy {
     /// The limit on GPU time; see [`GPU_HOUR`] for the unit.
     #[n(2)]
     pub gpu_time_max: Option<u64>,
-    /// The finished search that this one extends: it starts with that search's trials.
+    /// The finished search that this one extends, and whose trials it inherits.
     #[n(3)]
     pub extends: Option<JobId>,
-    /// The coordinator memory of its trials, which counts toward the owner's quota.
+    /// The memory that the trials occupy on each coordinator, which counts toward the owner's
+    /// quota.
     #[n(4)]
     pub memory_bytes: u64,
 }
@@ -226,7 +227,8 @@ impl Job {
         search.ranking(&policy.objective).into_iter().next().filter(|(_, trial)| trial.has_result())
     }
 
-    /// Whether the search blocks a task, until it has parameters or is promoted.
+    /// Whether the search blocks a task, because its trial has no parameters yet or awaits a
+    /// promotion.
     #[must_use]
     pub fn is_blocked_by_search(&self, task: TaskIndex) -> bool {
         self.search.is_some()
@@ -241,14 +243,14 @@ impl Job {
             return Vec::new();
         };
         let running_max = self.compiled.array.as_ref().and_then(|array| array.running_max);
-        let free_slots = running_max
+        let startable_count = running_max
             .unwrap_or(u32::MAX)
             .saturating_sub(search.count_with_status(TrialStatus::Active));
         let blocked_ranges =
             self.tasks.iter().filter(|(_, status)| status.phase == TaskPhase::Blocked);
         let blocked_tasks = blocked_ranges.flat_map(|(range, _)| range.indices());
         let unsampled_tasks = blocked_tasks.filter(|task| !search.trials.contains(task));
-        unsampled_tasks.take(SEARCH_SAMPLES_MAX.min(free_slots as usize)).collect()
+        unsampled_tasks.take(SEARCH_SAMPLES_MAX.min(startable_count as usize)).collect()
     }
 }
 

@@ -4,7 +4,7 @@ use super::TrialStatus::{Active, Completed, Failed, Paused, Stopped};
 use super::*;
 use proptest::prelude::*;
 
-/// The state of a trial in the oracle.
+/// The state of a trial in the model that serves as the test oracle.
 #[derive(Clone)]
 struct ModelTrial {
     /// The loss at each rung. Infinity stands for every value that is not finite.
@@ -13,16 +13,16 @@ struct ModelTrial {
     rungs_passed: usize,
 }
 
-fn objective(factor: u32, pauses: bool, maximizes: bool) -> Objective {
-    let halving = Some(Halving { min_steps: 1, factor, pauses_trials: pauses });
+fn objective(factor: u32, pauses_trials: bool, maximizes: bool) -> Objective {
+    let halving = Some(Halving { min_steps: 1, factor, pauses_trials });
     Objective { metric: "loss".into(), maximizes, halving }
 }
 
 /// Minimizes the metric with a factor of 3, and stops the trials that are not promoted.
 fn default_objective() -> Objective {
-    let pauses = false;
+    let pauses_trials = false;
     let maximizes = false;
-    objective(3, pauses, maximizes)
+    objective(3, pauses_trials, maximizes)
 }
 
 fn search_with_trials(trial_count: u32) -> Search {
@@ -40,7 +40,8 @@ fn first_report(objective: &Objective, step: u64, value: f64) -> TrialReport {
     report
 }
 
-/// The documented rule, implemented by counting. The trial at `reporter_index` reports `loss`.
+/// Applies the documented promotion rule by counting, after the trial at `reporter_index` has
+/// reported `loss`.
 fn oracle(trials: &mut [ModelTrial], reporter_index: usize, loss: f64, halving: Halving) {
     let reporter = &mut trials[reporter_index];
     let rung = reporter.losses.len();
@@ -62,13 +63,16 @@ fn oracle(trials: &mut [ModelTrial], reporter_index: usize, loss: f64, halving: 
             else {
                 continue;
             };
-            let better_count = rung_losses.iter().filter(|other| *other < trial_loss).count();
-            let equal_count = rung_losses.iter().filter(|other| *other == trial_loss).count();
-            let used_slots = trials
+            let better_count =
+                rung_losses.iter().filter(|other_loss| *other_loss < trial_loss).count();
+            let equal_count =
+                rung_losses.iter().filter(|other_loss| *other_loss == trial_loss).count();
+            let used_slot_count = trials
                 .iter()
                 .filter(|trial| trial.rungs_passed > rung && !has_diverged(trial))
                 .count();
-            let wins_tie = promotes_ties && better_count < slot_count && used_slots < slot_count;
+            let wins_tie =
+                promotes_ties && better_count < slot_count && used_slot_count < slot_count;
             if better_count + equal_count <= slot_count || wins_tie {
                 trials[task].status = Active;
                 trials[task].rungs_passed = rung + 1;
@@ -83,20 +87,21 @@ fn oracle(trials: &mut [ModelTrial], reporter_index: usize, loss: f64, halving: 
 proptest! {
     #[test]
     fn halving_agrees_with_an_oracle(
-        (factor, pauses, maximizes) in (2..5u32, any::<bool>(), any::<bool>()),
+        (factor, pauses_trials, maximizes) in (2..5u32, any::<bool>(), any::<bool>()),
         reports in prop::collection::vec((0..24u32, prop_oneof![
             4 => -1e3..1e3,
             4 => prop::sample::select(&[-1.0, -0.0, 0.0, 2.0][..]),
             1 => prop::sample::select(&[f64::NAN, f64::INFINITY, f64::NEG_INFINITY][..]),
         ]), 0..150),
     ) {
-        let objective = objective(factor, pauses, maximizes);
+        let objective = objective(factor, pauses_trials, maximizes);
         let mut search = search_with_trials(24);
         let new_trial = ModelTrial { losses: Vec::new(), status: Active, rungs_passed: 0 };
         let mut model = vec![new_trial; 24];
         for (task, value) in reports {
             let ModelTrial { status, rungs_passed, .. } = model[task as usize];
-            let report = first_report(&objective, u64::from(factor).pow(rungs_passed as u32), value);
+            let rung_step = u64::from(factor).pow(rungs_passed as u32);
+            let report = first_report(&objective, rung_step, value);
             search.record_report(&objective, task, &report);
             let decided_trials = search.record_report(&objective, task, &report);
             prop_assert!(decided_trials.is_empty(), "a repeated report decides nothing");

@@ -8,6 +8,8 @@ use yard_common::id::{PrincipalId, WorkspaceId};
 
 /// The [`fair_share_cost`] of one GPU, or of 16 CPUs.
 pub const GPU_COST: u64 = 80_000;
+/// The CPUs, in thousandths, that cost as much as one GPU.
+const CPU_MILLI_PER_GPU: u64 = 16_000;
 /// Fractional bits of an average, so that an update after a millisecond is not lost to rounding.
 const AVERAGE_FRACTION_BITS: u32 = 26;
 /// Fractional bits of a decay factor.
@@ -22,7 +24,7 @@ pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
 #[must_use]
 pub fn fair_share_cost(usage: &QuotaUsage) -> u64 {
     let gpu_cost = usage.gpu_parts.saturating_mul(GPU_COST / u64::from(GPU_PARTS));
-    let cpu_cost = usage.amounts.cpu_milli.saturating_mul(GPU_COST / 16_000);
+    let cpu_cost = usage.amounts.cpu_milli.saturating_mul(GPU_COST / CPU_MILLI_PER_GPU);
     gpu_cost.saturating_add(cpu_cost)
 }
 
@@ -37,7 +39,7 @@ pub struct UsageAccount {
     average_fixed_point: u64,
     #[n(2)]
     updated_at_ms: u64,
-    /// When aging last promoted a job of this user and that job started, in cluster time.
+    /// When a job of this user last started because aging had promoted it, in cluster time.
     #[n(3)]
     pub promoted_at_ms: u64,
 }
@@ -121,11 +123,11 @@ impl Sharing {
     /// owner.
     pub(crate) fn update_running_cost(
         &mut self,
-        payers: &QuotaSubjects,
+        subjects: &QuotaSubjects,
         now_ms: u64,
         update: impl Fn(u64) -> u64,
     ) {
-        for key in [(payers.workspace, None), (payers.workspace, Some(payers.owner))] {
+        for key in [(subjects.workspace, None), (subjects.workspace, Some(subjects.owner))] {
             let account = self.account(key).advanced_to(now_ms, self.settings.half_life_ms);
             self.accounts.insert(
                 key,
@@ -147,7 +149,7 @@ fn decay(elapsed_ms: u64, half_life_ms: u64) -> u128 {
         term_index += 1;
         term = ((term * exponent) >> FACTOR_FRACTION_BITS) / term_index;
     }
-    sum >> (elapsed_ms / half_life_ms).min(127)
+    sum >> (elapsed_ms / half_life_ms).min(u64::from(u128::BITS - 1))
 }
 
 #[cfg(test)]

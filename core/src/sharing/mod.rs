@@ -72,7 +72,7 @@ pub enum SharingCommand {
     /// Removes the reservation with this name.
     #[n(3)]
     Unreserve(#[n(0)] Box<str>),
-    /// Records the cluster time since which an attempt's GPUs have been idle, which shows a
+    /// Records the cluster time since which an attempt's GPUs have been idle, so that users see a
     /// warning. `None` clears the mark.
     #[n(4)]
     MarkIdle(#[n(0)] AllocationId, #[n(1)] Option<u64>),

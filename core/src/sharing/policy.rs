@@ -16,7 +16,7 @@ pub struct QueuePolicy {
     #[n(2)]
     pub uses_fair_share: bool,
     /// Aging: how long a job waits before it is promoted ahead of others. 0 means never, and `None`
-    /// the default of [`QueuePolicy::promotes_after_ms`].
+    /// means the default; see [`QueuePolicy::effective_aging_ms`].
     #[n(3)]
     pub aging_ms: Option<u64>,
     /// Whether the queue's jobs may preempt others.

@@ -1,4 +1,4 @@
-//! Preemption rules. The scheduler chooses victims by them, and apply checks them again.
+//! Preemption rules. The scheduler chooses victims by them, and `State::apply` checks them again.
 
 use crate::command::AssignmentChoice;
 use crate::mutant;
@@ -105,7 +105,7 @@ impl State {
         is_candidate.then(|| allocation.started_at_ms().saturating_add(min_run_ms))
     }
 
-    /// Whether `job` may take the resources of the preemptible job `victim`. `is_guaranteed` says
+    /// Whether `job` may take the resources of the preemptible job `victim`. `is_guaranteed` is
     /// whether `job` fits within its workspace's guarantee. `victim_workspace_usage` is the total
     /// of all running jobs of the victim's workspace.
     #[must_use]
@@ -124,11 +124,11 @@ impl State {
         let is_victim_over_guarantee = !entitlement
             .covers(victim_workspace_usage, victim.uses_gpus)
             || mutant!("guarantee_preempted");
-        self.queues[job.queue].settings.policy().may_preempt
-            && if job.workspace == victim.workspace {
-                outranks
-            } else {
-                is_victim_over_guarantee && (outranks || is_guaranteed)
-            }
+        let has_claim = if job.workspace == victim.workspace {
+            outranks
+        } else {
+            is_victim_over_guarantee && (outranks || is_guaranteed)
+        };
+        self.queues[job.queue].settings.policy().may_preempt && has_claim
     }
 }

@@ -78,8 +78,8 @@ impl ReservationWindow {
 }
 
 impl State {
-    /// A job may start on a node only if no other workspace's reservation begins there within this
-    /// time. It is the job's longest duration, or less if the job can be preempted sooner.
+    /// How long a node must stay free of other workspaces' reservations for the job to start on it.
+    /// This is the job's longest duration, or less if the job can be preempted sooner.
     #[must_use]
     pub fn clearance_ms(&self, job: &Job) -> u64 {
         let duration_ms_max = job.compiled.occupancy_ms().unwrap_or(ASSUMED_JOB_DURATION_MS);

@@ -15,12 +15,13 @@ fn timer_after(samples: &[(u64, ActivityCounters)], scale: NoiseScale) -> IdleTi
     timer
 }
 
-/// One sample every five seconds. `counters_of` returns the cumulative counters of the nth sample.
+/// `count` samples, five seconds apart. `counters_of` maps a sample's index to its cumulative
+/// counters.
 fn samples_every_5_s(
     count: u64,
     counters_of: impl Fn(u64) -> ActivityCounters,
 ) -> Vec<(u64, ActivityCounters)> {
-    (0..count).map(|nth| (nth * 5_000, counters_of(nth))).collect()
+    (0..count).map(|sample_index| (sample_index * 5_000, counters_of(sample_index))).collect()
 }
 
 #[test]
@@ -46,15 +47,18 @@ fn idle_time_accumulates_and_any_activity_resets_it() {
 #[test]
 fn heartbeats_count_as_noise_and_slow_work_as_activity() {
     // A polling thread uses 40 ms of CPU and 4 KiB every 5 s.
-    let heartbeats = |nth| ActivityCounters {
-        cpu_us: nth * 40_000,
-        io_bytes: nth * 4_096,
-        net_bytes: nth * 4_096,
+    let heartbeats = |sample_index| ActivityCounters {
+        cpu_us: sample_index * 40_000,
+        io_bytes: sample_index * 4_096,
+        net_bytes: sample_index * 4_096,
         ..ActivityCounters::default()
     };
     assert_eq!(timer_after(&samples_every_5_s(200, heartbeats), ONE_RANK).idle_ms(), 995_000);
     // Twice the noise allowance counts as activity.
-    let slow_work = |nth| ActivityCounters { cpu_us: nth * 100_000, ..ActivityCounters::default() };
+    let slow_work = |sample_index| ActivityCounters {
+        cpu_us: sample_index * 100_000,
+        ..ActivityCounters::default()
+    };
     assert!(timer_after(&samples_every_5_s(200, slow_work), ONE_RANK).idle_ms() < 60_000);
     // The noise allowance scales with the number of ranks.
     let eight_ranks = NoiseScale { rank_count: 8, ..ONE_RANK };
@@ -182,14 +186,15 @@ proptest! {
         let mut timer = IdleTimer::new(0, ActivityCounters::default());
         let mut reporter = StallReporter::default();
         let mut now_ms = 0;
-        for (nth, gap_ms) in gaps_ms.into_iter().enumerate() {
+        for (sample_index, gap_ms) in gaps_ms.into_iter().enumerate() {
             now_ms += gap_ms.min(threshold_ms / 4).max(1);
             let noise_multiple = 3 * u64::from(rank_count);
             let cpu_us = noise_multiple * STALL_NOISE_CPU_MILLI * now_ms;
             // The noise allowance is less than 2 bytes per millisecond.
             let bytes = noise_multiple * 2 * now_ms;
+            let log_bytes = sample_index as u64 + 1;
             let counters = match activity_kind {
-                0 => ActivityCounters { log_bytes: nth as u64 + 1, ..ActivityCounters::default() },
+                0 => ActivityCounters { log_bytes, ..ActivityCounters::default() },
                 1 => ActivityCounters { cpu_us, ..ActivityCounters::default() },
                 2 => ActivityCounters { io_bytes: bytes, ..ActivityCounters::default() },
                 3 => ActivityCounters { net_bytes: bytes, ..ActivityCounters::default() },
@@ -197,7 +202,8 @@ proptest! {
             };
             timer.record_sample(now_ms, counters, scale);
             let is_reported_stalled = false;
-            let report = reporter.take_due_report(&timer, now_ms, Some(threshold_ms), is_reported_stalled);
+            let report =
+                reporter.take_due_report(&timer, now_ms, Some(threshold_ms), is_reported_stalled);
             prop_assert_eq!(report, None, "at {} of {}", now_ms, threshold_ms);
         }
     }
@@ -215,8 +221,10 @@ proptest! {
         for gap_ms in gaps_ms {
             now_ms += gap_ms;
             timer.record_sample(now_ms, ActivityCounters::default(), scale);
-            let is_reported = !reports.is_empty();
-            reports.extend(reporter.take_due_report(&timer, now_ms, Some(threshold_ms), is_reported));
+            let is_reported_stalled = !reports.is_empty();
+            let report =
+                reporter.take_due_report(&timer, now_ms, Some(threshold_ms), is_reported_stalled);
+            reports.extend(report);
         }
         let expected_count = usize::from(now_ms >= threshold_ms);
         prop_assert_eq!(reports.len(), expected_count);

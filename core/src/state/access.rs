@@ -40,7 +40,8 @@ impl Principal {
     /// Whether a certificate of this user with this issue time is still valid.
     #[must_use]
     pub fn accepts_certificate_issued_at(&self, issued_wall_ms: u64) -> bool {
-        self.valid_from_wall_ms.is_none_or(|valid_from| issued_wall_ms >= valid_from)
+        self.valid_from_wall_ms
+            .is_none_or(|valid_from_wall_ms| issued_wall_ms >= valid_from_wall_ms)
     }
 
     /// Whether the user has at least `role` in a workspace or, for `None`, in the whole cluster.

@@ -183,9 +183,10 @@ impl Allocation {
     /// preparing or stopping.
     #[must_use]
     pub fn stalled_since_ms(&self) -> Option<u64> {
-        let unfinished = self.assignments.iter().filter(|assignment| !assignment.is_over());
+        let unfinished_assignments =
+            self.assignments.iter().filter(|assignment| !assignment.is_over());
         let mut latest_since_ms = None;
-        for assignment in unfinished {
+        for assignment in unfinished_assignments {
             latest_since_ms = latest_since_ms.max(Some(assignment.stalled_since_ms?));
         }
         latest_since_ms
@@ -231,12 +232,13 @@ impl Allocation {
     }
 
     /// Whether `links`, which are task ranges with their attempt numbers, match the chain from
-    /// position `start` on, and none of their tasks was recalled. A recalled task may already run
+    /// `start_position` on, and none of their tasks was recalled. A recalled task may already run
     /// elsewhere, so the node must not report on it.
     #[must_use]
-    pub fn matches_links(&self, start: u32, links: &[ChainLink]) -> bool {
-        let links_end = links.iter().fold(start, |end, link| end.saturating_add(link.tasks.len));
-        links_end <= self.chain_len && self.chain.has_links_at(start, links)
+    pub fn matches_links(&self, start_position: u32, links: &[ChainLink]) -> bool {
+        let end_position =
+            links.iter().fold(start_position, |end, link| end.saturating_add(link.tasks.len));
+        end_position <= self.chain_len && self.chain.has_links_at(start_position, links)
     }
 
     /// The part of the chain that has neither ended nor been recalled.

@@ -1,7 +1,7 @@
-//! An index of retained records by owner, for fair eviction.
+//! An index of retained entries, such as finished jobs, by owner. It makes their eviction fair.
 //!
-//! **Invariant.** The owner with the greatest total weight loses its oldest record first. So an
-//! owner cannot evict the records of a lighter owner, however many records it creates.
+//! **Invariant.** The owner with the greatest total weight loses its oldest entry first. So an
+//! owner cannot evict the entries of a lighter owner, however many entries it creates.
 
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
@@ -99,11 +99,11 @@ impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
 
     /// Whether the totals match the entries. Used by the audit of the state.
     pub(super) fn is_consistent(&self) -> bool {
-        let mut rebuilt = Self::default();
+        let mut rebuilt_index = Self::default();
         for ((owner, created_at_ms, entry), weight) in self.iter() {
-            rebuilt.insert(owner.clone(), *created_at_ms, entry.clone(), *weight);
+            rebuilt_index.insert(owner.clone(), *created_at_ms, entry.clone(), *weight);
         }
-        rebuilt == *self
+        rebuilt_index == *self
     }
 }
 
@@ -113,14 +113,14 @@ mod tests {
 
     /// Evicts entries until the total weight is at most `weight_max`, and returns them.
     fn evict_down_to(index: &mut ByOwner<char, u32>, weight_max: u64) -> Vec<(char, u32)> {
-        let mut evicted = Vec::new();
+        let mut evicted_entries = Vec::new();
         while index.total_weight() > weight_max {
             let (owner, created_at_ms, entry) = *index.next_to_evict().unwrap();
             index.remove(owner, created_at_ms, entry);
             assert!(index.is_consistent());
-            evicted.push((owner, entry));
+            evicted_entries.push((owner, entry));
         }
-        evicted
+        evicted_entries
     }
 
     #[test]

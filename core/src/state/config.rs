@@ -83,8 +83,8 @@ impl Pool {
     }
 
     /// Whether a node with this inventory has yet to complete its setup. For a node of a managed
-    /// pool (`is_managed`), setup includes the start of its agent: a job that was placed earlier
-    /// might never start.
+    /// pool (`is_managed`), setup includes the first connection of its agent: a job that was placed
+    /// before that might never start.
     #[must_use]
     pub fn is_setup_due(&self, inventory: &Inventory, is_managed: bool) -> bool {
         let completion_report = inventory
@@ -128,8 +128,9 @@ impl Pool {
         &self,
         inventory: &Inventory,
     ) -> impl Iterator<Item = (&str, MissingCapabilityReason)> {
-        let required = self.required_capabilities.iter().flatten();
-        required.filter_map(|name| Some((&**name, inventory.missing_capability_reason(name)?)))
+        let required_capabilities = self.required_capabilities.iter().flatten();
+        required_capabilities
+            .filter_map(|name| Some((&**name, inventory.missing_capability_reason(name)?)))
     }
 
     /// Whether jobs write to the pool's volumes, and so end only once their data is saved.
@@ -148,7 +149,7 @@ impl Pool {
     }
 }
 
-/// A queue of pending tasks. Their order is in [`super::job::Pending`].
+/// A queue of pending tasks. Their order is in [`super::job::PendingIndex`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Queue {
     /// Unique name.

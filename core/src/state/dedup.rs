@@ -1,9 +1,9 @@
 //! Idempotency: stores the replies to requests, so that a retry gets the original reply.
 //!
 //! A request that created a job is kept as long as the job. Other requests are kept for
-//! `DEDUP_RETENTION_MS`, and at most `DEDUP_ENTRIES_MAX` of them. Beyond that limit, the actor with the
-//! most requests loses its oldest one. So a flood of requests from one actor cannot make another
-//! actor's retry take effect twice.
+//! `DEDUP_RETENTION_MS`, and at most `DEDUP_ENTRIES_MAX` of them. Beyond that limit, the actor with
+//! the most requests loses its oldest one. So a flood of requests from one actor cannot make
+//! another actor's retry take effect twice.
 
 use super::by_owner::ByOwner;
 use crate::command::{Actor, Reply};
@@ -24,7 +24,7 @@ pub struct DedupTable {
     /// The requests that created no job, by age.
     #[n(1)]
     by_age: OrderedMap<(u64, Actor, RequestId), ()>,
-    /// The same requests by actor; `None` below `feature::USER_QUOTAS`.
+    /// The same requests by actor, each with a weight of 1; `None` below `feature::USER_QUOTAS`.
     #[n(2)]
     by_actor: Option<ByOwner<Actor, RequestId>>,
 }
@@ -124,17 +124,18 @@ impl DedupTable {
 
     /// The time, actor and id of the next request to evict, if one is due.
     fn next_to_evict(&self, now_ms: u64) -> Option<(u64, Actor, RequestId)> {
-        let (oldest, ()) = self.by_age.first()?;
-        let (oldest_at_ms, _, _) = *oldest;
+        let (oldest_request, ()) = self.by_age.first()?;
+        let (oldest_at_ms, _, _) = *oldest_request;
         if oldest_at_ms.saturating_add(DEDUP_RETENTION_MS) <= now_ms {
-            return Some(*oldest);
+            return Some(*oldest_request);
         }
         if self.by_age.len() <= DEDUP_ENTRIES_MAX {
             return None;
         }
         let oldest_of_busiest_actor = self.by_actor.as_ref().and_then(ByOwner::next_to_evict);
-        oldest_of_busiest_actor
-            .map_or(Some(*oldest), |(actor, at_ms, request)| Some((*at_ms, *actor, *request)))
+        oldest_of_busiest_actor.map_or(Some(*oldest_request), |(actor, at_ms, request)| {
+            Some((*at_ms, *actor, *request))
+        })
     }
 }
 
@@ -152,14 +153,14 @@ mod tests {
             if has_actor_index {
                 dedup.enable_actor_index();
             }
-            let mut send = |actor, number: usize| {
+            let mut record_request = |actor, number: usize| {
                 let outcome = RequestOutcome::Other(number as u64, Reply::Done);
                 let request = RequestId::from_u128(number as u128);
                 dedup.insert(actor, request, RequestRecord { command_hash: 0, outcome });
                 dedup.evict_due(number as u64);
             };
-            send(bob, 0);
-            (1..=DEDUP_ENTRIES_MAX).for_each(|number| send(ann, number));
+            record_request(bob, 0);
+            (1..=DEDUP_ENTRIES_MAX).for_each(|number| record_request(ann, number));
             let is_stored =
                 |actor, number| dedup.get(actor, RequestId::from_u128(number)).is_some();
             assert_eq!((is_stored(bob, 0), is_stored(ann, 1)), (has_actor_index, !has_actor_index));

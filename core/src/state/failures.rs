@@ -67,8 +67,8 @@ impl FailuresByNode {
             record.consecutive_failures >= CONSECUTIVE_FAILURES_TO_AVOID_NODE
                 && record.is_recent(now_ms)
         };
-        let mut failing = self.0.iter().filter(fails_repeatedly);
-        failing.next().filter(|_| failing.next().is_none())
+        let mut failing_records = self.0.iter().filter(fails_repeatedly);
+        failing_records.next().filter(|_| failing_records.next().is_none())
     }
 
     /// The node that the job should avoid, because its tasks fail repeatedly on that node only.
@@ -85,16 +85,17 @@ impl FailuresByNode {
     /// full, the node with the oldest failure is dropped.
     pub(crate) fn record_failure(&mut self, failure: FailureOnNode) {
         let position = self.0.iter().position(|record| record.node == failure.node);
-        let previous = position.map(|index| self.0.remove(index));
+        let previous_record = position.map(|index| self.0.remove(index));
         if self.0.len() >= FAILED_NODES_MAX {
             self.0.remove(0);
         }
         self.0.push(FailureOnNode {
-            consecutive_failures: previous
+            consecutive_failures: previous_record
                 .map_or(0, |record| record.consecutive_failures)
                 .saturating_add(failure.consecutive_failures),
-            has_succeeded_elsewhere: previous.is_some_and(|record| record.has_succeeded_elsewhere),
-            is_blamed_on_node: previous.is_some_and(|record| record.is_blamed_on_node),
+            has_succeeded_elsewhere: previous_record
+                .is_some_and(|record| record.has_succeeded_elsewhere),
+            is_blamed_on_node: previous_record.is_some_and(|record| record.is_blamed_on_node),
             ..failure
         });
     }
@@ -128,7 +129,7 @@ impl FailuresByNode {
             record.node != node || !tasks.contains(record.task) && awaits_retry(record.task)
         });
         let sole_failing_node = self.sole_failing_node(now_ms).map(|record| record.node);
-        let mut blamed = Vec::new();
+        let mut blamed_failures = Vec::new();
         for record in &mut self.0 {
             if record.node == node {
                 record.consecutive_failures = 0;
@@ -139,9 +140,9 @@ impl FailuresByNode {
             if !record.is_blamed_on_node && (is_same_task || sole_failing_node == Some(record.node))
             {
                 record.is_blamed_on_node = true;
-                blamed.push(*record);
+                blamed_failures.push(*record);
             }
         }
-        blamed
+        blamed_failures
     }
 }

@@ -97,7 +97,7 @@ impl State {
             let resolver = self
                 .allocations
                 .get(resolver_id)
-                .filter(|other| other.attempt() == allocation.attempt())?;
+                .filter(|candidate| candidate.attempt() == allocation.attempt())?;
             Some((resolver_id, resolver.assignments.first()?.node))
         })
     }

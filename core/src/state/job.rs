@@ -98,7 +98,7 @@ pub struct Job {
     /// The job's work queue, if it is a batch scoring job.
     #[n(23)]
     pub work_queue: Option<Box<WorkQueue>>,
-    /// Why a scheduling policy, such as preemption, last stopped one of the job's attempts.
+    /// The latest preemption of one of the job's attempts, for another job or for a reservation.
     #[n(24)]
     pub last_eviction: Option<Box<PreemptionRecord>>,
 }
@@ -178,8 +178,8 @@ impl Job {
     }
 
     /// Whether the job mounts the volume with this name in its workspace. Searches the canonical
-    /// text of the spec, so that every program version gets the same result. A role with that name
-    /// may match too.
+    /// text of the spec, so that every program version gets the same result. The search can also
+    /// match a role of the job that has the same name.
     #[must_use]
     pub fn mounts_volume(&self, name: &str) -> bool {
         let mut required_capabilities =
@@ -224,7 +224,7 @@ impl Job {
         let failed_count = self.tasks.counts().in_state(TaskState::Failed);
         if self.work_queue.as_ref().is_some_and(|work_queue| work_queue.is_merged) {
             JobState::Succeeded
-        } else if self.cancellations.iter().any(|cancel| cancel.tasks == all_tasks) {
+        } else if self.cancellations.iter().any(|cancellation| cancellation.tasks == all_tasks) {
             JobState::Cancelled
         } else if self.best_trial().is_some()
             && failed_count < all_tasks.len
@@ -244,17 +244,17 @@ impl Job {
     }
 
     /// Records a cancellation, and drops the oldest one if the list is full.
-    pub(crate) fn record_cancellation(&mut self, cancel: CancelRecord) {
+    pub(crate) fn record_cancellation(&mut self, cancellation: CancelRecord) {
         if self.cancellations.len() >= CANCEL_RECORDS_MAX {
             self.cancellations.remove(0);
         }
-        self.cancellations.push(cancel);
+        self.cancellations.push(cancellation);
     }
 
     /// The earliest recorded cancellation of a task.
     #[must_use]
     pub fn cancellation_of(&self, task: TaskIndex) -> Option<&CancelRecord> {
-        self.cancellations.iter().find(|cancel| cancel.tasks.contains(task))
+        self.cancellations.iter().find(|cancellation| cancellation.tasks.contains(task))
     }
 
     /// Whether the number of failed tasks has reached the array's limit, so that no more start.
@@ -306,7 +306,7 @@ pub type PendingIndex = OrderedMap<PendingKey, ()>;
 
 /// The jobs of one queue that have a queued task, in order.
 pub fn pending_jobs_of(pending: &PendingIndex, queue: QueueId) -> impl Iterator<Item = JobId> {
-    let first = PendingKey { queue, inverted_priority: 0, job: JobId(0) };
-    let last = PendingKey { queue, inverted_priority: u32::MAX, job: JobId(u64::MAX) };
-    pending.range(first..=last).map(|(key, ())| key.job)
+    let first_key = PendingKey { queue, inverted_priority: 0, job: JobId(0) };
+    let last_key = PendingKey { queue, inverted_priority: u32::MAX, job: JobId(u64::MAX) };
+    pending.range(first_key..=last_key).map(|(key, ())| key.job)
 }

@@ -72,21 +72,23 @@ impl State {
 
     /// How many more machines a pool may order now.
     ///
-    /// Machines whose VMs are down do not count toward the pool's `max`. But a pool never has more
-    /// than twice `max` machines, so that they do not accumulate while a provider is unable to
-    /// delete them.
+    /// Machines whose VMs are down do not count toward the pool's `machines_max`. But a pool never
+    /// has more than twice that number, so that such machines do not accumulate while a provider is
+    /// unable to delete them.
     #[must_use]
     pub fn orderable_machines(&self, pool: PoolId) -> u32 {
-        let max = self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
-        let mut toward_max_count = 0;
+        let machines_max =
+            self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
+        let mut counted_machines = 0;
         let mut live_count = 0;
         for (_, machine) in self.machines_of(pool) {
-            toward_max_count += u32::from(machine.counts_toward_max());
+            counted_machines += u32::from(machine.counts_toward_max());
             live_count += 1;
         }
         let cluster_headroom = MACHINES_MAX.saturating_sub(self.machine_index.live.len()) as u32;
-        max.saturating_sub(toward_max_count)
-            .min((2 * max).saturating_sub(live_count))
+        machines_max
+            .saturating_sub(counted_machines)
+            .min((2 * machines_max).saturating_sub(live_count))
             .min(cluster_headroom)
     }
 
@@ -128,10 +130,10 @@ impl State {
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
         let managed_pool = self.managed_pools.get(&pool)?;
         let expected_gpus = managed_pool.estimated_resources(shape)?.gpus;
-        let shape_record = &managed_pool.shape_infos[managed_pool.shape_index(shape)?];
-        let source = shape_record.source.as_ref();
+        let shape_info = &managed_pool.shape_infos[managed_pool.shape_index(shape)?];
+        let source = shape_info.source.as_ref();
         let measured_gpus =
-            source.map_or(shape_record.measured.as_ref()?.gpus, |source| source.device_count);
+            source.map_or(shape_info.measured.as_ref()?.gpus, |source| source.device_count);
         if measured_gpus < expected_gpus {
             let machine = source.map(|source| source.name.clone()).unwrap_or_default();
             return Some(MissingGpus { machine, expected: expected_gpus, actual: measured_gpus });
@@ -148,7 +150,7 @@ impl State {
 
     /// Whether `ProvisionCommand::Delete` is accepted without `force`: the machine never joined,
     /// its node is lost, or it has drained, evacuated its outputs and logs, and left the arbiter
-    /// set.
+    /// set. The wait to leave that set has a timeout.
     #[must_use]
     pub fn may_delete(&self, machine: &Machine) -> bool {
         if machine.phase >= MachinePhase::Deleting {
@@ -165,12 +167,12 @@ impl State {
                 evacuation.number == machine.evacuation_number && evacuation.unsaved.is_none()
             });
         let idle_since_ms = machine.phase_since_ms.max(machine.idle_since_ms.unwrap_or(0));
-        let has_left_arbiters =
+        let is_arbiter_wait_over =
             !self.rolls.includes(id) || idle_since_ms + ARBITER_EXIT_TIMEOUT_MS <= self.now_ms();
         machine.phase == MachinePhase::Draining
             && node.is_idle()
             && is_evacuated
-            && has_left_arbiters
+            && is_arbiter_wait_over
     }
 
     /// The id of the machine with this name, if it may join with this token and secret.

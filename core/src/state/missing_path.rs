@@ -98,7 +98,7 @@ impl MissingPathRecord {
     pub(crate) fn record_reported_missing(
         &mut self,
         id: NodeId,
-        absence: &AbsentPath,
+        absent_path: &AbsentPath,
         wall_ms: u64,
     ) {
         let since_wall_ms = match self.status(id) {
@@ -106,7 +106,7 @@ impl MissingPathRecord {
             Some(PathStatus::CheckPending | PathStatus::Present) | None => wall_ms,
         };
         let is_confirmed = true;
-        self.set_status(id, PathStatus::Missing(absence.clone(), since_wall_ms, is_confirmed));
+        self.set_status(id, PathStatus::Missing(absent_path.clone(), since_wall_ms, is_confirmed));
     }
 
     /// Records that a job did not find the path on a node. Returns whether the check got a new
@@ -142,8 +142,8 @@ impl MissingPathRecord {
     }
 
     /// Whether the record is still relevant: some node lacks the path, and a job missed it
-    /// recently. If other nodes have the path, the record keeps jobs off the node, so no job can
-    /// miss it there again; it is therefore kept longer.
+    /// recently. The record is kept longer if other nodes have the path, because it then keeps jobs
+    /// off the node that lacks the path, so no new miss can refresh it.
     fn is_relevant(&self, now_ms: u64) -> bool {
         let is_missing =
             self.node_statuses.iter().any(|(_, status)| matches!(status, PathStatus::Missing(..)));
@@ -175,27 +175,28 @@ impl State {
     #[must_use]
     pub fn nodes_lacking_paths(&self, job: &Job) -> Vec<(NodeId, &AbsentPath)> {
         let mut lacking_nodes: Vec<(NodeId, &AbsentPath)> = Vec::new();
-        let Some(required) =
+        let Some(required_paths) =
             job.compiled.required_paths.as_ref().filter(|_| !self.missing.is_empty())
         else {
             return lacking_nodes;
         };
         for record in &self.missing {
             let candidates = record.node_statuses.iter().filter_map(|(id, status)| match status {
-                PathStatus::Missing(absence, ..)
-                    if required.paths().any(|path| absence.covers(path)) =>
+                PathStatus::Missing(absent_path, ..)
+                    if required_paths.paths().any(|path| absent_path.covers(path)) =>
                 {
-                    Some((*id, absence))
+                    Some((*id, absent_path))
                 }
                 PathStatus::Missing(..) | PathStatus::CheckPending | PathStatus::Present => None,
             });
-            let mut unlisted = candidates
+            let mut unlisted_nodes = candidates
                 .filter(|(id, _)| !lacking_nodes.iter().any(|(listed_id, _)| listed_id == id));
-            if let Some(first_unlisted) = unlisted.next()
+            if let Some(first_unlisted_node) = unlisted_nodes.next()
                 && self.can_run_on_nodes_with_path(record, job)
             {
-                let additional: Vec<_> = std::iter::once(first_unlisted).chain(unlisted).collect();
-                lacking_nodes.extend(additional);
+                let additional_nodes: Vec<_> =
+                    std::iter::once(first_unlisted_node).chain(unlisted_nodes).collect();
+                lacking_nodes.extend(additional_nodes);
             }
         }
         lacking_nodes
@@ -260,8 +261,8 @@ impl State {
                     >= count_statuses(|status| matches!(status, PathStatus::Missing(..)))
         };
         self.missing.iter().filter(is_common).filter_map(move |record| match record.status(id) {
-            Some(PathStatus::Missing(absence, since_wall_ms, _)) => {
-                Some((absence, *since_wall_ms, &record.check))
+            Some(PathStatus::Missing(absent_path, since_wall_ms, _)) => {
+                Some((absent_path, *since_wall_ms, &record.check))
             }
             Some(PathStatus::CheckPending | PathStatus::Present) | None => None,
         })
@@ -274,7 +275,7 @@ impl State {
         self.nodes.get(id).is_some_and(|node| self.check_node_allowed(request, pools, node).is_ok())
     }
 
-    /// The index of a path's record in `State::missing`. Creates the record if necessary, and
+    /// The index of a path's record in `State::missing_paths`. Creates the record if necessary, and
     /// evicts the oldest one if the list is full.
     pub(crate) fn find_or_insert_missing_path(
         &mut self,

@@ -79,7 +79,7 @@ const LEVEL_VERSION_FIELD: u32 = 36;
 
 /// The state that all coordinators agree on.
 ///
-/// The field names are also the names of the slices in the reports of the consistency check.
+/// The consistency check reports each field under a fixed label, which `slices.rs` assigns.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct State {
     /// The cluster's id; `None` before initialization.
@@ -170,8 +170,7 @@ pub struct State {
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
-    /// Resources that the scheduler has promised to pending tasks. The node reservations of
-    /// operators are in `sharing`.
+    /// Resources that the scheduler has promised to pending tasks.
     #[n(30)]
     pub reservations: OrderedMap<(JobId, TaskIndex), ResourcePromise>,
     /// The outcomes of earlier requests, so that a retry has no second effect.
@@ -315,9 +314,9 @@ impl State {
         self.clock.cluster_ms
     }
 
-    /// The issue time for a user's new certificate, in milliseconds UTC since 1970. It follows the
-    /// leader's clock, as revocations do: a certificate dated by a coordinator whose clock is ahead
-    /// would survive the next revocation.
+    /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It follows
+    /// the leader's clock, as revocations do: a certificate dated by a coordinator whose clock is
+    /// ahead would survive the next revocation.
     #[must_use]
     pub fn certificate_issue_wall_ms(&self, user: &Principal) -> u64 {
         self.clock.wall_ms.max(user.valid_from_wall_ms.unwrap_or(0))

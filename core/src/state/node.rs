@@ -278,7 +278,8 @@ impl Node {
     /// drained it.
     #[must_use]
     pub fn may_grant(&self, device: &GpuDevice) -> bool {
-        device.healthy && !self.drained_gpus.iter().any(|drained| *drained.uuid == *device.uuid)
+        device.healthy
+            && !self.drained_gpus.iter().any(|drained_gpu| *drained_gpu.uuid == *device.uuid)
     }
 
     /// The free parts of a device; 0 if the device may not be granted.
@@ -320,13 +321,14 @@ impl Node {
     /// # Panics
     /// If they are not free. The caller must check that first.
     pub(crate) fn acquire(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
-        // Compare the request with what is free, and not the new total with the capacity. A node
-        // may report less than is already held, such as a disk that shrank, and can still take a
-        // share that needs none of that resource.
-        let used = self.used.checked_add(amounts).filter(|_| amounts.fits(&self.free_amounts()));
-        let used =
-            used.filter(|sum| sum.fits(&self.inventory.amounts) || !mutant!("shrunk_is_broken"));
-        self.used = used.unwrap_or_else(|| panic!("node {} overcommitted", self.name));
+        // Compare the request with the free resources, and not the new total with the capacity. A
+        // node may report less than is already held, for example if its disk shrank, and can still
+        // take an assignment that needs none of that resource.
+        let new_used =
+            self.used.checked_add(amounts).filter(|_| amounts.fits(&self.free_amounts()));
+        let new_used = new_used
+            .filter(|sum| sum.fits(&self.inventory.amounts) || !mutant!("shrunk_is_broken"));
+        self.used = new_used.unwrap_or_else(|| panic!("node {} overcommitted", self.name));
         if gpus.devices.is_empty() {
             return;
         }
@@ -346,16 +348,16 @@ impl Node {
     /// # Panics
     /// If they were not held.
     pub fn release(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
-        let used = self.used.checked_sub(amounts);
-        self.used = used.unwrap_or_else(|| panic!("node {} freed more than held", self.name));
+        let new_used = self.used.checked_sub(amounts);
+        self.used = new_used.unwrap_or_else(|| panic!("node {} freed more than held", self.name));
         if gpus.devices.is_empty() {
             return;
         }
         let used_parts = self.used_device_parts.make_mut();
         for position in gpus.devices.positions() {
-            let remaining = used_parts[position].checked_sub(gpus.parts);
-            used_parts[position] =
-                remaining.unwrap_or_else(|| panic!("GPU {position} of {} freed twice", self.name));
+            let remaining_parts = used_parts[position].checked_sub(gpus.parts);
+            used_parts[position] = remaining_parts
+                .unwrap_or_else(|| panic!("GPU {position} of {} freed twice", self.name));
         }
     }
 }

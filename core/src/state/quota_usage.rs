@@ -177,7 +177,7 @@ impl QuotaTable {
         if self.quotas.is_empty() {
             return None;
         }
-        subjects.keys().into_iter().find_map(|key| self.excess_of(key, requested))
+        subjects.keys().into_iter().find_map(|scoped_key| self.excess_of(scoped_key, requested))
     }
 
     /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys`].
@@ -213,14 +213,16 @@ impl QuotaTable {
             ("jobs", quota.jobs, held.jobs, requested.jobs),
             ("job_bytes", quota.job_bytes, held.job_bytes, requested.job_bytes),
         ];
-        checks.into_iter().find_map(|(resource, limit, held, amount)| {
-            let limit = limit.filter(|limit| amount > 0 && held.saturating_add(amount) > *limit)?;
-            Some(QuotaExcess { scope, reason, resource, limit, held, requested: amount })
+        checks.into_iter().find_map(|(resource, limit, held, requested_amount)| {
+            let limit = limit.filter(|limit| {
+                requested_amount > 0 && held.saturating_add(requested_amount) > *limit
+            })?;
+            Some(QuotaExcess { scope, reason, resource, limit, held, requested: requested_amount })
         })
     }
 
-    /// Like [`QuotaTable::first_excess`], for the default per-user quotas. Each of them applies unless an
-    /// operator has set a quota on that resource for the user.
+    /// Like [`QuotaTable::first_excess`], for the default per-user quotas. Each of them applies
+    /// unless an operator has set a quota on that resource for the user.
     #[must_use]
     pub fn default_quota_excess(
         &self,
@@ -228,31 +230,34 @@ impl QuotaTable {
         requested: &QuotaUsage,
     ) -> Option<QuotaExcess> {
         let scope = QuotaScope::Owner(owner);
-        let configured = self.quotas.get(&scope).copied().unwrap_or_default();
+        let configured_quota = self.quotas.get(&scope).copied().unwrap_or_default();
         let held = self.get(QuotaKey::Owner(owner));
         let checks = [
-            ("jobs", configured.jobs, OWNER_JOBS_MAX, held.jobs, requested.jobs),
+            ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, held.jobs, requested.jobs),
             (
                 "job_bytes",
-                configured.job_bytes,
+                configured_quota.job_bytes,
                 OWNER_JOB_BYTES_MAX,
                 held.job_bytes,
                 requested.job_bytes,
             ),
         ];
-        checks.into_iter().find_map(|(resource, configured, limit, held, amount)| {
-            let is_exceeded =
-                configured.is_none() && amount > 0 && held.saturating_add(amount) > limit;
-            let reason = PendingReason::OwnerLimit;
-            is_exceeded.then_some(QuotaExcess {
-                scope,
-                reason,
-                resource,
-                limit,
-                held,
-                requested: amount,
-            })
-        })
+        checks.into_iter().find_map(
+            |(resource, configured_limit, limit, held, requested_amount)| {
+                let is_exceeded = configured_limit.is_none()
+                    && requested_amount > 0
+                    && held.saturating_add(requested_amount) > limit;
+                let reason = PendingReason::OwnerLimit;
+                is_exceeded.then_some(QuotaExcess {
+                    scope,
+                    reason,
+                    resource,
+                    limit,
+                    held,
+                    requested: requested_amount,
+                })
+            },
+        )
     }
 
     /// The totals in which to reserve quota for a request that exceeds a quota; empty if it exceeds
@@ -344,11 +349,11 @@ impl QuotaTable {
     pub(crate) fn subtract(&mut self, subjects: &QuotaSubjects, removed: &QuotaUsage) {
         for (key, _, _) in subjects.keys() {
             let held = self.totals.get_mut(&key);
-            let remaining = held.as_deref().copied().unwrap_or_default().checked_sub(removed);
-            let remaining =
-                remaining.unwrap_or_else(|| panic!("{key:?} released more than it held"));
+            let remaining_usage = held.as_deref().copied().unwrap_or_default().checked_sub(removed);
+            let remaining_usage =
+                remaining_usage.unwrap_or_else(|| panic!("{key:?} released more than it held"));
             match held {
-                Some(held) if remaining != QuotaUsage::default() => *held = remaining,
+                Some(held) if remaining_usage != QuotaUsage::default() => *held = remaining_usage,
                 Some(_) => drop(self.totals.remove(&key)),
                 None => (),
             }

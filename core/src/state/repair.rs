@@ -166,18 +166,18 @@ impl State {
         let sizing = job.compiled.sizing();
         let size_max = *job.compiled.running_node_range(sizing.group_index.into()).end();
         let may_grow = allocation.may_grow_until_ms.is_some_and(|until_ms| now_ms < until_ms);
-        let growth =
+        let growth_node_count =
             if may_grow { size_max - allocation.group_size(sizing.group_index) } else { 0 };
         let spare_count = u32::try_from(allocation.spares().len()).unwrap_or(u32::MAX);
-        (sizing.spares + growth).saturating_sub(spare_count)
+        (sizing.spares + growth_node_count).saturating_sub(spare_count)
     }
 
     /// Whether the scheduler has work: a task is queued, or an attempt can use more nodes.
     #[must_use]
     pub fn has_scheduling_work(&self, now_ms: u64) -> bool {
-        let wants_more_nodes =
+        let can_use_more_nodes =
             |id: &AllocationId| self.extra_nodes_wanted(&self.allocations[*id], now_ms) > 0;
-        !self.pending.is_empty() || self.flexible.iter().any(|(id, ())| wants_more_nodes(id))
+        !self.pending.is_empty() || self.flexible.iter().any(|(id, ())| can_use_more_nodes(id))
     }
 
     /// Whether a node with these GPUs could join the gang of an attempt, and is not in it yet. A
@@ -198,7 +198,7 @@ impl State {
         });
         node.pool == gang_node.pool
             && topology_label
-                .is_none_or(|key| fit::label_of(node, key) == fit::label_of(gang_node, key))
+                .is_none_or(|label| fit::label_of(node, label) == fit::label_of(gang_node, label))
             && fit::model_of(node, gpus)
                 .zip(gang_models.next())
                 .is_none_or(|(node_model, gang_model)| node_model == gang_model)

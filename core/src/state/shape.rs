@@ -1,7 +1,7 @@
 //! The resource requests of tasks, interned by content: equal requests share one id.
 //!
-//! A request's type is `TaskShape`. It is unrelated to the shapes of managed pools, which are machine
-//! types.
+//! A request's type is `TaskShape`, so this file calls it a *shape*. It is unrelated to the shapes
+//! of managed pools, which are machine types.
 
 use crate::job::TaskShape;
 use crate::table::{OrderedMap, Shared, Table};

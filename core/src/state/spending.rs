@@ -27,11 +27,12 @@ impl State {
         costs
     }
 
-    /// What the scope of each budget has spent in the period that contains `wall_ms`.
+    /// The spending of each budget's scope, in the budget's period that contains `wall_ms`.
     #[must_use]
     pub fn spent_by_budget(&self, costs: &Costs, wall_ms: u64) -> BTreeMap<BudgetKey, MachineTime> {
         let keys = self.spending.budgets.iter().map(|(key, _)| *key);
-        let mut spent: BTreeMap<_, _> = keys.map(|key| (key, MachineTime::default())).collect();
+        let mut spent_by_key: BTreeMap<_, _> =
+            keys.map(|key| (key, MachineTime::default())).collect();
         for period in BudgetPeriod::ALL {
             let days = period.days(day_of(wall_ms));
             for (cost_key, cost) in
@@ -41,13 +42,13 @@ impl State {
                 let workspace =
                     self.workspaces.find(&cost_key.workspace).map(BudgetScope::Workspace);
                 for scope in pool.into_iter().chain(workspace) {
-                    if let Some(sum) = spent.get_mut(&BudgetKey { scope, period }) {
+                    if let Some(sum) = spent_by_key.get_mut(&BudgetKey { scope, period }) {
                         *sum = sum.plus(cost.time);
                     }
                 }
             }
         }
-        spent
+        spent_by_key
     }
 
     /// The exhausted budget that keeps a pool from ordering machines, either at all or for this
@@ -86,8 +87,8 @@ impl State {
         let pool_name = &self.pools[machine.pool].name;
         let mut increments = Vec::new();
         for (day, part_ms) in split_by_day(duration_ms, end_wall_ms) {
-            let increase = meter.advance(machine.hourly_price_micros, part_ms);
-            for (workspace_id, time) in meter.divide_among_payers(increase) {
+            let meter_increase = meter.advance(machine.hourly_price_micros, part_ms);
+            for (workspace_id, time) in meter.divide_among_payers(meter_increase) {
                 let workspace = workspace_id.and_then(|id| self.workspaces.get(id));
                 let workspace_name =
                     workspace.map(|workspace| workspace.name.clone()).unwrap_or_default();

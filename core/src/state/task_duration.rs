@@ -33,9 +33,9 @@ impl TaskDuration {
     /// 1 to `CHAIN_TASKS_MAX`.
     #[must_use]
     pub fn chain_len_max(&self) -> u32 {
-        let task_count = u64::from(self.task_count).saturating_mul(CHAIN_DURATION_MS)
+        let chain_len = u64::from(self.task_count).saturating_mul(CHAIN_DURATION_MS)
             / self.total_duration_ms.max(1);
-        u32::try_from(task_count).unwrap_or(u32::MAX).clamp(1, CHAIN_TASKS_MAX)
+        u32::try_from(chain_len).unwrap_or(u32::MAX).clamp(1, CHAIN_TASKS_MAX)
     }
 }
 

@@ -106,6 +106,7 @@ impl UsageTable {
         let mut part_end_wall_ms = end_wall_ms;
         // If the duration reaches back before 1970 by the wall clock, the rest is charged to day 0.
         while remaining_ms > 0 {
+            // A part that ends exactly at midnight belongs to the previous day.
             let since_midnight_ms = (part_end_wall_ms.max(1) - 1) % DAY_MS + 1;
             let part_ms = if part_end_wall_ms == 0 {
                 remaining_ms
@@ -119,8 +120,8 @@ impl UsageTable {
             part_end_wall_ms = part_end_wall_ms.saturating_sub(part_ms);
         }
         while self.rows.len() > USAGE_ROWS_MAX {
-            let Some(oldest) = self.rows.first().map(|(key, _)| key.clone()) else { break };
-            self.rows.remove(&oldest);
+            let Some(oldest_key) = self.rows.first().map(|(key, _)| key.clone()) else { break };
+            self.rows.remove(&oldest_key);
         }
     }
 

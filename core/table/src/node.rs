@@ -1,4 +1,4 @@
-//! The nodes of the B+ tree behind [`crate::Ordered`].
+//! The nodes of the B+ tree behind [`crate::OrderedMap`].
 //!
 //! **Invariant:** all leaves have the same depth, no node is empty or has more than [`FANOUT`]
 //! items, and a branch has a copy of the first key of each child.
@@ -190,9 +190,9 @@ fn insert_or_split<T>(items: &mut Vec<T>, index: usize, item: T) -> Option<Vec<T
     }
     // With ascending keys, a split in the middle would leave every node half empty.
     let split_index = if index == FANOUT { FANOUT } else { FANOUT / 2 };
-    let mut upper = items.split_off(split_index);
-    let (part, index) =
-        if index < split_index { (items, index) } else { (&mut upper, index - split_index) };
-    part.insert(index, item);
-    Some(upper)
+    let mut upper_items = items.split_off(split_index);
+    let (target_items, index) =
+        if index < split_index { (items, index) } else { (&mut upper_items, index - split_index) };
+    target_items.insert(index, item);
+    Some(upper_items)
 }

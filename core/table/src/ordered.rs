@@ -38,8 +38,8 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
         self.len == 0
     }
 
-    /// Like [`Node::find_leaf`], with a fast path: most maps have a single leaf, and need no dynamic
-    /// call of `is_before`.
+    /// Like [`Node::find_leaf`], with a fast path: most maps have a single leaf, and need no
+    /// dynamic call of `is_before`.
     fn find_leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         match self.root.as_deref() {
             None => (&[], None),
@@ -302,21 +302,21 @@ mod tests {
     fn a_deep_tree_equals_a_btreemap_while_it_grows_and_shrinks() {
         let mut map = OrderedMap::default();
         let mut oracle = BTreeMap::new();
-        let mut random = 1u64;
+        let mut random_state = 1u64;
         let mut clones = Vec::new();
         let mut heights = Vec::new();
         for step in 0..8_000 {
             // A linear congruential generator, of which only the high bits are used.
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let key = (random >> 33) % 300;
+            random_state = random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let key = (random_state >> 33) % 300;
             // In the growth phase, three of four steps insert. All other steps remove.
             let is_growth_phase = step % 4_000 < 1_000;
-            if is_growth_phase && random >> 62 > 0 {
+            if is_growth_phase && random_state >> 62 > 0 {
                 assert_eq!(map.insert(key, step), oracle.insert(key, step));
             } else {
                 assert_eq!(map.remove(&key), oracle.remove(&key));
             }
-            let key = (random >> 20) % 300;
+            let key = (random_state >> 20) % 300;
             assert_eq!(map.get_mut(&key), oracle.get_mut(&key));
             assert_eq!(map.floor(&key), oracle.range(..=key).next_back());
             assert_eq!(map.lower_bound_by(|probe| *probe < key), oracle.range(key..).next());

@@ -254,17 +254,17 @@ impl<K: DenseId, T: Clone> Table<K, T> {
             .map(|(index, record)| (K::from_index(index), record))
     }
 
-    /// Calls `visit` with each id whose record may differ from that in `older`, an earlier version
-    /// of this table. These are the ids on the pages that the two versions do not share. Costs one
-    /// pointer comparison per page.
-    pub fn for_each_changed_id(&self, older: &Table<K, T>, mut visit: impl FnMut(K)) {
+    /// Calls `on_changed` with each id whose record may differ from that in `old_table`, an earlier
+    /// version of this table. These are the ids on the pages that the two versions do not share.
+    /// Costs one pointer comparison per page.
+    pub fn for_each_changed_id(&self, old_table: &Table<K, T>, mut on_changed: impl FnMut(K)) {
         let mut new_position = 0;
         let mut old_position = 0;
         loop {
             let new_branch_number =
                 (new_position < self.root.len()).then(|| self.branch_number_at(new_position));
-            let old_branch_number =
-                (old_position < older.root.len()).then(|| older.branch_number_at(old_position));
+            let old_branch_number = (old_position < old_table.root.len())
+                .then(|| old_table.branch_number_at(old_position));
             let Some(branch_number) = new_branch_number.into_iter().chain(old_branch_number).min()
             else {
                 return;
@@ -272,7 +272,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
             new_position += usize::from(new_branch_number == Some(branch_number));
             old_position += usize::from(old_branch_number == Some(branch_number));
             let new_branch = self.branch(branch_number);
-            let old_branch = older.branch(branch_number);
+            let old_branch = old_table.branch(branch_number);
             if is_same_page(new_branch, old_branch) {
                 continue;
             }
@@ -287,7 +287,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
                         leaf.is_some_and(|slots| slots[slot_index].is_some())
                     };
                     if has_record(new_leaf) || has_record(old_leaf) {
-                        visit(K::from_index(
+                        on_changed(K::from_index(
                             (branch_number * BRANCH_LEN + leaf_index) * LEAF_LEN + slot_index,
                         ));
                     }
@@ -342,17 +342,19 @@ impl<C, K: DenseId, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
 
 impl<'b, C, K: DenseId, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
-        let invalid = DecodeError::message;
+        let decode_error = DecodeError::message;
         let mut table = Table::default();
         if decoder.array()? != Some(2) {
-            return Err(invalid("a table is an array of two"));
+            return Err(decode_error("a table is an array of two"));
         }
         let next_index = decoder.u64()? as usize;
-        let item_count = decoder.array()?.ok_or_else(|| invalid("a table has a length"))?;
+        let item_count = decoder.array()?.ok_or_else(|| decode_error("a table has a length"))?;
         for _ in 0..item_count / 2 {
             let index = decoder.u64()? as usize;
             if index < table.next_index || index >= next_index {
-                return Err(invalid("record ids of a table must rise and stay below the next"));
+                return Err(decode_error(
+                    "record ids of a table must rise and stay below the next",
+                ));
             }
             table.append_at(index, T::decode(decoder, ctx)?);
         }

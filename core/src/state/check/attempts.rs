@@ -1,5 +1,5 @@
 //! Audits attempts: the agreement of tasks and allocations, the size of gangs, quota usage, and the
-//! reference counts of interned resource requests (`RequestShapes`).
+//! reference counts of interned resource requests (`ShapeTable`).
 
 use super::{Auditor, Rule};
 use crate::state::{Allocation, QuotaKey, QuotaUsage, State, TaskPhase};
@@ -18,10 +18,13 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
         check_gang(state, id, allocation, auditor);
         for (offset, (index, attempt)) in (0u32..).zip(allocation.remaining_chain().tasks()) {
             let position = allocation.ended_tasks + offset;
-            let duplicate =
+            let other_attempt =
                 active_attempts.insert((allocation.job, index), (id, attempt, position));
-            auditor.require(Rule::Attempt, duplicate.is_none(), || {
-                format!("task {}[{index}] has two attempts: {duplicate:?}, {id}", allocation.job)
+            auditor.require(Rule::Attempt, other_attempt.is_none(), || {
+                format!(
+                    "task {}[{index}] has two attempts: {other_attempt:?}, {id}",
+                    allocation.job
+                )
             });
         }
     }
@@ -45,7 +48,7 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Au
             let Some(allocation) = status.phase.allocation() else { continue };
             for index in task_range.indices() {
                 active_task_count += 1;
-                let in_allocation = active_attempts
+                let allocation_and_attempt = active_attempts
                     .get(&(id, index))
                     .map(|(allocation_id, attempt, _)| (*allocation_id, *attempt));
                 let describe = || format!("task {id}[{index}], allocation and attempt");
@@ -53,7 +56,7 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Au
                     rule,
                     describe,
                     &Some((allocation, status.attempt)),
-                    &in_allocation,
+                    &allocation_and_attempt,
                 );
                 check_progress(state, id, index, status.phase, active_attempts, auditor);
             }
@@ -92,10 +95,10 @@ fn check_progress(
     };
     auditor.require(Rule::Attempt, is_consistent, || {
         let state = allocation.state;
-        let started = allocation.started_tasks;
+        let started_tasks = allocation.started_tasks;
         format!(
             "task {job}[{index}] is {phase:?} at position {position}; \
-             allocation {id} is {state}, {started} started"
+             allocation {id} is {state}, {started_tasks} started"
         )
     });
 }
@@ -105,17 +108,23 @@ fn check_progress(
 fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
     let Allocation {
         chain,
-        chain_len: len,
-        started_tasks: started,
-        ended_tasks: ended,
-        startable_tasks: startable,
+        chain_len,
+        started_tasks,
+        ended_tasks,
+        startable_tasks,
         state,
-        stop_cause: cause,
+        stop_cause,
         ..
     } = allocation;
-    let is_in_order = ended < len && ended <= started && started <= len && *len <= chain.len();
-    auditor.require(Rule::Chain, is_in_order && startable <= len, || {
-        format!("allocation {id}: ended {ended}, started {started}, keep {startable}, len {len}")
+    let is_in_order = ended_tasks < chain_len
+        && ended_tasks <= started_tasks
+        && started_tasks <= chain_len
+        && *chain_len <= chain.len();
+    auditor.require(Rule::Chain, is_in_order && startable_tasks <= chain_len, || {
+        format!(
+            "allocation {id}: ended {ended_tasks}, started {started_tasks}, \
+             keep {startable_tasks}, len {chain_len}"
+        )
     });
     let distinct_tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();
     let describe = || format!("allocation {id}, different tasks");
@@ -125,12 +134,12 @@ fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Auditor)
         format!("allocation {id}: a gang with a chain")
     });
     let is_consistent = match state {
-        AttemptState::Preparing | AttemptState::Running => cause.is_none(),
-        AttemptState::Stopping => cause.is_some(),
+        AttemptState::Preparing | AttemptState::Running => stop_cause.is_none(),
+        AttemptState::Stopping => stop_cause.is_some(),
         AttemptState::Ended => false,
     };
     auditor.require(Rule::Chain, is_consistent, || {
-        format!("allocation {id} is {state} with {cause:?}")
+        format!("allocation {id} is {state} with {stop_cause:?}")
     });
 }
 
@@ -213,11 +222,11 @@ fn check_request_shapes(state: &State, auditor: &mut Auditor) {
     let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
         *recomputed.entry(job.request_shape).or_default() += 1;
-        let is_same = state
+        let is_interned = state
             .shapes
             .try_get(job.request_shape)
             .is_some_and(|shape| **shape == job.compiled.shape);
-        auditor.require(rule, is_same, || {
+        auditor.require(rule, is_interned, || {
             format!("shape {} of job {id} is another", job.request_shape)
         });
     }

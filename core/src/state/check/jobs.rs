@@ -28,23 +28,23 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
 /// its list of queued tasks.
 fn check_task_counts(id: JobId, job: &Job, auditor: &mut Auditor) {
     let mut recomputed: BTreeMap<TaskState, u32> = BTreeMap::new();
-    let mut expected_first = job.tasks.range().first;
+    let mut expected_first_index = job.tasks.range().first;
     for (task_range, status) in job.tasks.iter() {
         auditor.require_eq(
             Rule::TaskCounts,
             || format!("job {id}, begin of run"),
             &task_range.first,
-            &expected_first,
+            &expected_first_index,
         );
-        expected_first = task_range.end();
+        expected_first_index = task_range.end();
         *recomputed.entry(status.phase.state()).or_default() += task_range.len;
     }
-    let end = job.tasks.range().end();
+    let end_index = job.tasks.range().end();
     auditor.require_eq(
         Rule::TaskCounts,
         || format!("job {id}, end of its runs"),
-        &end,
-        &expected_first,
+        &end_index,
+        &expected_first_index,
     );
     for task_state in TaskState::ALL {
         let stored = job.tasks.counts().in_state(*task_state);
@@ -112,12 +112,12 @@ fn check_dependency_count(state: &State, id: JobId, job: &Job, auditor: &mut Aud
     if job.state.is_terminal() || state.timers.iter().any(is_due_dependency_timer) {
         return;
     }
-    let unfinished = job
+    let unfinished_dependencies = job
         .compiled
         .dependencies
         .whole_jobs()
         .filter(|(dependency, _)| is_unfinished(state, *dependency));
-    let unfinished_count = unfinished.count() as u32;
+    let unfinished_count = unfinished_dependencies.count() as u32;
     auditor.require_eq(
         Rule::Dependents,
         || format!("job {id} waits for"),
@@ -198,8 +198,8 @@ fn check_pending(state: &State, auditor: &mut Auditor) {
 
 /// The dependency index matches the unfinished jobs, and every job that they depend on exists.
 fn check_dependents(state: &State, auditor: &mut Auditor) {
-    let unfinished = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-    let recomputed: BTreeSet<(JobId, JobId)> = unfinished
+    let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
+    let recomputed: BTreeSet<(JobId, JobId)> = unfinished_jobs
         .flat_map(|(id, job)| {
             job.compiled.dependencies.job_ids().map(move |dependency| (dependency, id))
         })
@@ -223,15 +223,16 @@ fn check_finished_jobs(state: &State, auditor: &mut Auditor) {
     check_evictable_jobs(state, auditor);
 }
 
-/// The per-owner index, `State::past`, holds exactly the finished jobs that no job depends on.
+/// `State::evictable_jobs` holds exactly the finished jobs that no job depends on.
 fn check_evictable_jobs(state: &State, auditor: &mut Auditor) {
     let is_indexed = state.feature_level >= feature::USER_QUOTAS;
     let dependencies: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
-    let evictable = state.jobs.iter().filter(|(id, _)| is_indexed && !dependencies.contains(id));
+    let evictable_jobs =
+        state.jobs.iter().filter(|(id, _)| is_indexed && !dependencies.contains(id));
     let index_entry = |(id, job): (JobId, &Job)| {
         Some(((job.owner, job.finished_at?.cluster_ms, id), job.retention_weight()))
     };
-    let recomputed: BTreeMap<_, u64> = evictable.filter_map(index_entry).collect();
+    let recomputed: BTreeMap<_, u64> = evictable_jobs.filter_map(index_entry).collect();
     let stored: BTreeMap<_, u64> = state.past.iter().map(|(key, weight)| (*key, *weight)).collect();
     auditor.require_eq(Rule::FinishedJobs, || "ended jobs by owner".into(), &stored, &recomputed);
     let is_consistent = state.past.is_consistent();

@@ -93,8 +93,8 @@ fn check_services_and_pools(state: &State, auditor: &mut Auditor) {
     let rule = Rule::Services;
     for (&id, _) in state.services.iter() {
         let principal = state.principals.get(id);
-        let is_valid =
-            principal.is_some_and(|user| user.grants.is_empty() && user.unix_login.is_none());
+        let is_valid = principal
+            .is_some_and(|principal| principal.grants.is_empty() && principal.unix_login.is_none());
         auditor.require(rule, is_valid, || format!("service {id} has the principal {principal:?}"));
     }
     for (&id, pool) in state.managed_pools.iter() {
@@ -110,7 +110,9 @@ fn check_services_and_pools(state: &State, auditor: &mut Auditor) {
         let has_join_token =
             state.tokens.iter().any(|(_, token)| token.scope == TokenScope::Join(id));
         auditor.require(Rule::Machines, !has_join_token, || format!("pool {id} has a join token"));
-        for (_, expires_at_ms) in pool.shape_infos.iter().filter_map(|shape| shape.unconfirmed) {
+        for (_, expires_at_ms) in
+            pool.shape_infos.iter().filter_map(|shape_info| shape_info.unconfirmed)
+        {
             let has_timer = state.timers.contains(expires_at_ms, Timer::ShapeMeasurement(id));
             auditor
                 .require(Rule::Timers, has_timer, || format!("pool {id}: a shape never expires"));

@@ -77,8 +77,8 @@ pub enum Rule {
     ContentCounts,
     /// Every referenced object exists.
     References,
-    /// Promised resources and repairs belong to pending tasks, and promised nodes exist. Also
-    /// covers fair-share accounts, holds and node reservations.
+    /// Promised resources and repairs belong to pending tasks, and promised nodes exist. Fair-share
+    /// accounts, holds and node reservations agree with the jobs and nodes.
     Reservations,
     /// At least one enabled user is an admin of the whole cluster.
     Admin,

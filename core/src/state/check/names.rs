@@ -18,17 +18,17 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
     let stored: BTreeMap<_, _> =
         state.experiment_names.iter().map(|(key, id)| (key, *id)).collect();
     let experiments: Vec<_> = state.experiments.iter().collect();
-    let names = experiments
+    let experiment_names = experiments
         .iter()
         .map(|(id, experiment)| ((experiment.workspace, experiment.name.clone()), *id));
-    let names: Vec<_> = names.collect();
-    let recomputed = names.iter().map(|(key, id)| (key, *id)).collect();
+    let experiment_names: Vec<_> = experiment_names.collect();
+    let recomputed = experiment_names.iter().map(|(key, id)| (key, *id)).collect();
     auditor.require_eq(Rule::Names, || "experiments".into(), &stored, &recomputed);
     let stored: BTreeMap<_, _> = state.mount_names.iter().map(|(key, id)| (key, *id)).collect();
-    let names =
+    let volume_names =
         state.mounts.iter().map(|(id, volume)| ((volume.workspace, volume.name.clone()), id));
-    let names: Vec<_> = names.collect();
-    let recomputed = names.iter().map(|(key, id)| (key, *id)).collect();
+    let volume_names: Vec<_> = volume_names.collect();
+    let recomputed = volume_names.iter().map(|(key, id)| (key, *id)).collect();
     auditor.require_eq(Rule::Names, || "volumes".into(), &stored, &recomputed);
     check_content_counts(state, auditor);
     check_users(state, auditor);

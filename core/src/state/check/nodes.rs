@@ -16,12 +16,12 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
         check_used_resources(state, id, node, auditor);
     }
     for (id, allocation) in state.allocations.iter() {
-        let on_removed_node = allocation
+        let stray_assignment = allocation
             .assignments
             .iter()
             .find(|assignment| state.nodes.get(assignment.node).is_none());
-        auditor.require(Rule::NodeAccounting, on_removed_node.is_none(), || {
-            format!("allocation {id} has a share on a node that is gone: {on_removed_node:?}")
+        auditor.require(Rule::NodeAccounting, stray_assignment.is_none(), || {
+            format!("allocation {id} has a share on a node that is gone: {stray_assignment:?}")
         });
     }
     for (id, _) in state.missing.iter().flat_map(|missing_path| &missing_path.node_statuses) {
@@ -83,13 +83,13 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, auditor: &mut Au
     let spares = spares.filter(|spare| spare.node == id).map(|spare| (spare.amounts, spare.gpus));
     let held_resources: Vec<(Amounts, GpuGrant)> =
         assignments.chain(leftovers).chain(spares).collect();
-    let used =
+    let recomputed_used =
         held_resources.iter().try_fold(Amounts::ZERO, |sum, (amounts, _)| sum.checked_add(amounts));
     auditor.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, used"),
         &Some(node.used),
-        &used,
+        &recomputed_used,
     );
     let device_count = node.inventory.devices.len();
     let describe = || format!("node {id}, devices");
@@ -125,27 +125,35 @@ fn check_pools(state: &State, auditor: &mut Auditor) {
         let nodes: Vec<_> = state.nodes.iter().filter(|(_, node)| node.pool == id).collect();
         let describe = || format!("pool {id}, nodes");
         auditor.require_eq(Rule::Pools, describe, &(pool.node_count as usize), &nodes.len());
-        let shapes =
-            state.managed_pools.get(&id).into_iter().flat_map(|managed| managed.known_resources());
+        let shapes = state
+            .managed_pools
+            .get(&id)
+            .into_iter()
+            .flat_map(|managed_pool| managed_pool.known_resources());
         let node_resources =
             nodes.iter().map(|(_, node)| (node.inventory.amounts, node.inventory.devices.clone()));
         let shape_resources = shapes.map(|shape| (shape.amounts, shape.devices()));
         let resources: Vec<_> = node_resources.chain(shape_resources).collect();
-        let smallest = resources.iter().fold(None, |smallest, (amounts, devices)| {
-            Some(SmallestNode::including_node(smallest, amounts, devices.len() as u32))
+        let smallest_node = resources.iter().fold(None, |smallest_node, (amounts, devices)| {
+            Some(SmallestNode::including_node(smallest_node, amounts, devices.len() as u32))
         });
         auditor.require_eq(
             Rule::Pools,
             || format!("pool {id}, smallest node"),
             &pool.smallest_node,
-            &smallest,
+            &smallest_node,
         );
-        let mut sizes = Vec::new();
+        let mut node_sizes = Vec::new();
         for (amounts, devices) in &resources {
-            NodeSize::add_node(&mut sizes, amounts, devices);
+            NodeSize::add_node(&mut node_sizes, amounts, devices);
         }
-        let sizes = (state.feature_level >= feature::NODE_FAULTS).then_some(sizes);
-        auditor.require_eq(Rule::Pools, || format!("pool {id}, sizes"), &pool.node_sizes, &sizes);
+        let node_sizes = (state.feature_level >= feature::NODE_FAULTS).then_some(node_sizes);
+        auditor.require_eq(
+            Rule::Pools,
+            || format!("pool {id}, sizes"),
+            &pool.node_sizes,
+            &node_sizes,
+        );
     }
     for (id, node) in state.nodes.iter() {
         let exists = state.pools.get(node.pool).is_some();

@@ -12,6 +12,7 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
     check_spares(state, auditor);
 }
 
+/// Each repair belongs to a waiting task, has a valid target size, and has an expiry timer.
 fn check_repairs(state: &State, auditor: &mut Auditor) {
     let rule = Rule::Reservations;
     auditor.require(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
@@ -33,12 +34,14 @@ fn check_repairs(state: &State, auditor: &mut Auditor) {
     }
 }
 
+/// Each allocation has at most its number of spares, on available nodes outside its gang. The index
+/// of expandable allocations and the nodes' lists of spares match the allocations.
 fn check_spares(state: &State, auditor: &mut Auditor) {
-    let mut recomputed_flexible = BTreeSet::new();
+    let mut recomputed_expandable = BTreeSet::new();
     let mut recomputed_spares = Vec::new();
     for (id, allocation) in state.allocations.iter() {
         let sizing = state.jobs.get(allocation.job).and_then(|job| job.compiled.sizing);
-        recomputed_flexible.extend(sizing.map(|_| id));
+        recomputed_expandable.extend(sizing.map(|_| id));
         let sizing = sizing.unwrap_or_default();
         let spares = allocation.spares();
         // An allocation may exceed its number of spares only while it is stopping: the extra ones
@@ -60,13 +63,13 @@ fn check_spares(state: &State, auditor: &mut Auditor) {
             recomputed_spares.push((spare.node, id));
         }
     }
-    let stored_flexible: BTreeSet<AllocationId> =
+    let stored_expandable: BTreeSet<AllocationId> =
         state.flexible.iter().map(|(id, ())| *id).collect();
     auditor.require_eq(
         Rule::Gang,
         || "allocations that may get more nodes".into(),
-        &stored_flexible,
-        &recomputed_flexible,
+        &stored_expandable,
+        &recomputed_expandable,
     );
     let stored_spares = state
         .nodes

@@ -47,11 +47,11 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
     }
 }
 
-/// An allocation has a stall deadline exactly if it is stalled and its job has a stall limit.
+/// An allocation has a stall deadline exactly if it is stalled and its job has a stall timeout.
 fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
-    let stall_limit_ms =
+    let stall_timeout_ms =
         state.jobs.get(allocation.job).and_then(|job| job.compiled.stall_timeout_ms);
-    let needs_deadline = allocation.stalled_since_ms().is_some() && stall_limit_ms.is_some();
+    let needs_deadline = allocation.stalled_since_ms().is_some() && stall_timeout_ms.is_some();
     auditor.require(Rule::Timers, needs_deadline == allocation.stall_stop_at_ms.is_some(), || {
         let since_ms = allocation.stalled_since_ms();
         let at_ms = allocation.stall_stop_at_ms;
@@ -72,17 +72,17 @@ fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, auditor
 
 /// A stop that waits for a checkpoint has a timer, and its deadlines are in order.
 fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
-    let Some(times) = allocation.stop_times() else { return };
-    let is_in_order = times.checkpoint_wait.is_none_or(|wait| {
+    let Some(stop_times) = allocation.stop_times() else { return };
+    let is_in_order = stop_times.checkpoint_wait.is_none_or(|wait| {
         wait.until_ms <= wait.until_max_ms
-            && times.kill_at_ms.is_none_or(|kill_at_ms| wait.until_max_ms <= kill_at_ms)
+            && stop_times.kill_at_ms.is_none_or(|kill_at_ms| wait.until_max_ms <= kill_at_ms)
     });
     auditor.require(
         Rule::Timers,
         is_in_order && allocation.state == AttemptState::Stopping,
-        || format!("allocation {id} is {} with {times:?}", allocation.state),
+        || format!("allocation {id} is {} with {stop_times:?}", allocation.state),
     );
-    if let Some(wait) = times.checkpoint_wait {
+    if let Some(wait) = stop_times.checkpoint_wait {
         let has_all_nodes = allocation
             .assignments
             .iter()
@@ -178,9 +178,9 @@ fn check_node(state: &State, id: NodeId, auditor: &mut Auditor) {
         require_timer(state, cordon.check_at_ms, Timer::HealthCheck(id), auditor);
     }
     let assignments = state.allocations.iter().flat_map(|(_, allocation)| &allocation.assignments);
-    let mut unfinished =
+    let mut unfinished_assignments =
         assignments.filter(|assignment| assignment.node == id && !assignment.is_over());
-    if node.state == NodeState::Lost && unfinished.next().is_some() {
+    if node.state == NodeState::Lost && unfinished_assignments.next().is_some() {
         let is_set = state.timers.iter().any(|(_, timer)| timer == Timer::Tolerance(id));
         auditor.require(Rule::Timers, is_set, || format!("lost node {id} is waited for for ever"));
     }
