@@ -63,22 +63,22 @@ fn a_new_cluster_has_an_admin_and_default_objects() {
 #[test]
 fn a_cluster_is_initialized_once_and_with_valid_names() {
     let mut cluster = TestCluster::new();
-    let initialize = |admin: &str, unix: &str| {
+    let initialize = |admin_name: &str, unix_login: &str| {
         let cluster_id = ClusterId::from_u128(8);
-        let unix = Some(unix.to_string());
+        let unix_login = Some(unix_login.to_string());
         Command::Cluster(ClusterCommand::Initialize {
             cluster: cluster_id,
-            admin_name: admin.into(),
-            unix_login: unix,
+            admin_name: admin_name.into(),
+            unix_login,
         })
     };
     let already_initialized = cluster.apply_refused(Actor::Leader, initialize("eve", "eve"));
     assert_eq!(already_initialized.code(), ErrorCode::WrongState);
     cluster.state = State::default();
     cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
-    for (admin, unix) in [("Eve", "eve"), ("", "eve"), ("eve", "root"), ("eve", "0")] {
-        let rejection = cluster.apply_refused(Actor::Leader, initialize(admin, unix));
-        assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{admin} {unix}");
+    for (admin_name, unix_login) in [("Eve", "eve"), ("", "eve"), ("eve", "root"), ("eve", "0")] {
+        let rejection = cluster.apply_refused(Actor::Leader, initialize(admin_name, unix_login));
+        assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{admin_name} {unix_login}");
         assert!(cluster.state.cluster.is_none() && cluster.state.principals.is_empty());
     }
     let not_initialized =
@@ -111,18 +111,18 @@ fn membership_is_recorded_before_the_cluster_is_initialized() {
     let mut cluster = TestCluster::new();
     cluster.state = State::default();
     let voters: BTreeSet<_> = (1..=3).map(MemberId).collect();
-    let set_membership =
-        |voters, joint| Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: joint });
-    cluster.apply_ok(Actor::Leader, set_membership(voters.clone(), None));
+    let set_voters =
+        |voters, next_voters| Command::Cluster(ClusterCommand::SetVoters { voters, next_voters });
+    cluster.apply_ok(Actor::Leader, set_voters(voters.clone(), None));
     assert_eq!(cluster.state.membership.id.0, cluster.state.applied);
     let new_voters: BTreeSet<_> = (3..=5).map(MemberId).collect();
-    cluster.apply_ok(Actor::Leader, set_membership(voters.clone(), Some(new_voters)));
+    cluster.apply_ok(Actor::Leader, set_voters(voters.clone(), Some(new_voters)));
     assert!(cluster.state.membership.is_voter(MemberId(5)));
-    let too_many = (0..10).map(MemberId).collect();
-    for (voters, joint) in
-        [(too_many, None), (BTreeSet::new(), None), (voters, Some(BTreeSet::new()))]
+    let too_many_voters = (0..10).map(MemberId).collect();
+    for (voters, next_voters) in
+        [(too_many_voters, None), (BTreeSet::new(), None), (voters, Some(BTreeSet::new()))]
     {
-        let rejection = cluster.apply_refused(Actor::Leader, set_membership(voters, joint));
+        let rejection = cluster.apply_refused(Actor::Leader, set_voters(voters, next_voters));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
     assert!(cluster.state.membership.is_voter(MemberId(5)), "the membership is unchanged");
@@ -213,19 +213,22 @@ fn a_restored_cluster_reuses_no_id_of_an_earlier_incarnation() {
         FirstIds { job: job.0, allocation: allocation.0, node: node.0, user: user.0 }
     };
     // The second restore of the backup is one minute after the first.
-    let first = ids_after_restore(&mut cluster, 1_700_000_000, 3_600_000);
-    let second = ids_after_restore(&mut cluster, 1_700_000_060, 3_660_000);
-    assert_eq!(first.job, 37_010_000, "skips a million ids plus 10,000 per second of backup age");
-    assert!(first.job > old_job.0);
-    assert_eq!(second.job - first.job, 600_000);
+    let first_ids = ids_after_restore(&mut cluster, 1_700_000_000, 3_600_000);
+    let second_ids = ids_after_restore(&mut cluster, 1_700_000_060, 3_660_000);
+    assert_eq!(
+        first_ids.job, 37_010_000,
+        "skips a million ids plus 10,000 per second of backup age"
+    );
+    assert!(first_ids.job > old_job.0);
+    assert_eq!(second_ids.job - first_ids.job, 600_000);
     // Each incarnation has its own range of 2^20 allocation ids.
-    assert_eq!(first.allocation, 1_700_000_000 << 20);
-    assert_eq!(second.allocation - first.allocation, 60 << 20);
+    assert_eq!(first_ids.allocation, 1_700_000_000 << 20);
+    assert_eq!(second_ids.allocation - first_ids.allocation, 60 << 20);
     // Node and user ids skip 10,000 plus 4 per second of backup age.
-    assert_eq!((second.node - first.node, second.user - first.user), (240, 240));
-    assert!(first.node - old_node.0 > 24_400 && first.user > 24_400);
-    let far_future = ids_after_restore(&mut cluster, 1_900_000_000, u64::MAX);
-    assert_eq!(far_future.job, 4_000_000_000_000_000, "the skip of job ids has a limit");
+    assert_eq!((second_ids.node - first_ids.node, second_ids.user - first_ids.user), (240, 240));
+    assert!(first_ids.node - old_node.0 > 24_400 && first_ids.user > 24_400);
+    let far_future_ids = ids_after_restore(&mut cluster, 1_900_000_000, u64::MAX);
+    assert_eq!(far_future_ids.job, 4_000_000_000_000_000, "the skip of job ids has a limit");
 }
 
 #[test]
@@ -331,10 +334,10 @@ fn a_user_has_at_most_one_role_per_existing_workspace() {
     );
     let unknown_workspace = vec![grant(Some(WorkspaceId(404)), Role::User)];
     assert_eq!(rejection_code(&mut cluster, add_user(unknown_workspace)), ErrorCode::NotFound);
-    let too_many =
+    let too_many_grants =
         (0..=limits::GRANTS_MAX as u32).map(|id| grant(Some(WorkspaceId(id)), Role::User));
     assert_eq!(
-        rejection_code(&mut cluster, add_user(too_many.collect())),
+        rejection_code(&mut cluster, add_user(too_many_grants.collect())),
         ErrorCode::InvalidArgument
     );
     apply_as_admin(
@@ -396,14 +399,14 @@ fn all_invalid_tokens_get_the_same_rejection() {
     apply_as_admin(&mut cluster, add_token(2, TokenScope::Join(pool)));
     apply_as_admin(&mut cluster, add_token(3, TokenScope::Member));
     apply_as_admin(&mut cluster, add_token(4, TokenScope::Renew(node)));
-    for (token_id, secret) in [
+    for (token_id, secret_sha256) in [
         (404, SECRET_SHA256),
         (1, [0; 32]),
         (2, SECRET_SHA256),
         (3, SECRET_SHA256),
         (4, SECRET_SHA256),
     ] {
-        let rejection = cluster.apply_refused(Actor::Bearer, redeem_login(token_id, secret));
+        let rejection = cluster.apply_refused(Actor::Bearer, redeem_login(token_id, secret_sha256));
         assert_eq!(rejection, Rejection::BadToken, "token {token_id}");
     }
     let join = |token_id| {
@@ -484,8 +487,8 @@ fn disabling_a_user_removes_their_tokens() {
     cluster.apply_ok(eve, Command::Access(add_token(3, TokenScope::Login(bob))));
     let eve_id = principal_id(eve);
     apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: eve_id, is_disabled: true });
-    let remaining: Vec<_> = cluster.state.tokens.iter().map(|(id, _)| *id).collect();
-    assert_eq!(remaining, [TokenId::from_u128(2)]);
+    let remaining_tokens: Vec<_> = cluster.state.tokens.iter().map(|(id, _)| *id).collect();
+    assert_eq!(remaining_tokens, [TokenId::from_u128(2)]);
     assert_eq!(
         rejection_code(&mut cluster, add_token(4, TokenScope::Login(eve_id))),
         ErrorCode::Revoked
@@ -575,13 +578,13 @@ fn certificates_issued_before_a_revocation_are_invalid() {
     let bob = cluster.add_user("bob", vec![]);
     let ann = principal_id(ann);
     let bob = principal_id(bob);
-    let valid_from =
+    let valid_from_wall_ms =
         |cluster: &TestCluster, user| cluster.state.principals[user].valid_from_wall_ms;
     apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: bob, is_disabled: false });
-    assert_eq!(valid_from(&cluster, bob), None, "enabling an enabled user revokes nothing");
+    assert_eq!(valid_from_wall_ms(&cluster, bob), None, "enabling an enabled user revokes nothing");
     apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
     apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
-    assert_eq!(valid_from(&cluster, bob), Some(START_WALL_MS + 1_000));
+    assert_eq!(valid_from_wall_ms(&cluster, bob), Some(START_WALL_MS + 1_000));
     let user = &cluster.state.principals[bob];
     assert!(
         !user.accepts_certificate_issued_at(START_WALL_MS)
@@ -599,12 +602,12 @@ fn certificates_issued_before_a_revocation_are_invalid() {
         cluster.now_ms += 1_000;
         apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: bob, is_disabled });
         let expected = START_WALL_MS + valid_from_offset_s * 1_000;
-        assert_eq!(valid_from(&cluster, bob), Some(expected), "disabled: {is_disabled}");
+        assert_eq!(valid_from_wall_ms(&cluster, bob), Some(expected), "disabled: {is_disabled}");
     }
     // The next leader may have a clock that is behind.
     cluster.now_ms -= 2_000;
     apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
-    assert_eq!(valid_from(&cluster, bob), Some(START_WALL_MS + 5_000));
+    assert_eq!(valid_from_wall_ms(&cluster, bob), Some(START_WALL_MS + 5_000));
     let self_revocation =
         cluster.apply_refused(Actor::User(ann), Command::Access(AccessCommand::RevokeUser(ann)));
     assert_eq!(self_revocation.code(), ErrorCode::WrongState, "users cannot revoke themselves");
@@ -639,8 +642,9 @@ fn revocations_are_dropped_after_their_certificates_expire() {
     cluster.advance_time(10_000);
     assert_eq!(cluster.state.revocations.len(), 2);
     apply_as_admin(&mut cluster, revoke(&[3], now_wall_ms + 50_000));
-    let remaining: Vec<_> = cluster.state.revocations.iter().map(|(serial, _)| serial[0]).collect();
-    assert_eq!(remaining, [2, 3]);
+    let remaining_serials: Vec<_> =
+        cluster.state.revocations.iter().map(|(serial, _)| serial[0]).collect();
+    assert_eq!(remaining_serials, [2, 3]);
     for serial in [&[][..], &[0; limits::SERIAL_BYTES_MAX + 1]] {
         let code = rejection_code(&mut cluster, revoke(serial, u64::MAX));
         assert_eq!(code, ErrorCode::InvalidArgument, "{} bytes", serial.len());

@@ -20,8 +20,8 @@ fn a_task_runs_and_succeeds() {
     let job = cluster.submit(single_task_job());
     assert_eq!(cluster.state.pending.len(), 1);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    let desired = cluster.state.desired_set(node).unwrap();
-    assert_eq!(desired.assignments[0].phase, DesiredPhase::Run, "no other node to wait for");
+    let desired_set = cluster.state.desired_set(node).unwrap();
+    assert_eq!(desired_set.assignments[0].phase, DesiredPhase::Run, "no other node to wait for");
     cluster.report_started(node, allocation, 1);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
@@ -151,11 +151,9 @@ fn cluster_with_pool_volume() -> (TestCluster, NodeId) {
     let definition = r#"{"kind":"nfs","source":"nas:/a"}"#.to_string();
     let add_volume = ConfigCommand::AddVolume { workspace, name: name.clone(), definition };
     cluster.apply_ok(cluster.admin_actor(), Command::Config(add_volume));
-    let mounts = Some(vec![PoolMount { workspace, name, path: "/data".into() }]);
-    let set_pool = ConfigCommand::SetPool(
-        cluster.pool,
-        PoolConfig { volumes: mounts, ..PoolConfig::default() },
-    );
+    let volumes = Some(vec![PoolMount { workspace, name, path: "/data".into() }]);
+    let set_pool =
+        ConfigCommand::SetPool(cluster.pool, PoolConfig { volumes, ..PoolConfig::default() });
     cluster.apply_ok(cluster.admin_actor(), Command::Config(set_pool));
     let node = cluster.join_node("a", 4, &[]);
     let capabilities = ["mount.nfs", "save"];
@@ -292,8 +290,8 @@ fn a_chain_runs_in_order_and_its_unstarted_tasks_can_be_recalled() {
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Failed 2:Running 3-5:Preparing 6-9:Queued");
     cluster.cancel(job, Some(TaskRange { first: 4, len: 3 }));
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[0].startable_tasks, 3);
-    let unstarted = cluster.state.allocations[allocation].chain.slice(3, 6);
-    cluster.report(node, allocation, ReportKind::Recalled(unstarted));
+    let unstarted_tasks = cluster.state.allocations[allocation].chain.slice(3, 6);
+    cluster.report(node, allocation, ReportKind::Recalled(unstarted_tasks));
     let expected_states =
         "0:Succeeded 1:Failed 2:Running 3:Queued 4-5:Cancelled 6:Cancelled 7-9:Queued";
     assert_eq!(cluster.task_states(job), expected_states);
@@ -325,8 +323,8 @@ fn an_array_starts_no_more_tasks_after_too_many_failures() {
     assert_eq!(cluster.task_states(job), expected_states);
     cluster.report_started(node, chain_allocation, 1);
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_tasks, 3);
-    let unstarted = cluster.state.allocations[chain_allocation].chain.slice(3, 6);
-    cluster.report(node, chain_allocation, ReportKind::Recalled(unstarted));
+    let unstarted_tasks = cluster.state.allocations[chain_allocation].chain.slice(3, 6);
+    cluster.report(node, chain_allocation, ReportKind::Recalled(unstarted_tasks));
     assert_eq!(
         cluster.task_states(job),
         "0-1:Failed 2:Running 3-9:Cancelled 10:Running 11-99:Cancelled"
@@ -439,20 +437,20 @@ fn dependencies_release_or_fail_jobs_transitively() {
     let dependency = cluster.submit(single_task_job());
     let on_success_of = |job| Dependencies { on_success: vec![job], ..Dependencies::default() };
     let on_failure_of = |job| Dependencies { on_failure: vec![job], ..Dependencies::default() };
-    let after_success = cluster.submit(job_with_dependencies(on_success_of(dependency)));
-    let after_failure = cluster.submit(job_with_dependencies(on_failure_of(dependency)));
-    let transitive = cluster.submit(job_with_dependencies(on_success_of(after_failure)));
-    assert_eq!(cluster.task_states(after_success), "0:Blocked");
+    let job_after_success = cluster.submit(job_with_dependencies(on_success_of(dependency)));
+    let job_after_failure = cluster.submit(job_with_dependencies(on_failure_of(dependency)));
+    let transitive_job = cluster.submit(job_with_dependencies(on_success_of(job_after_failure)));
+    assert_eq!(cluster.task_states(job_after_success), "0:Blocked");
     let allocation = cluster.place(dependency, FIRST_TASK, &[node]);
     cluster.run_to_end(node, allocation, ExitCause::Exited(0));
-    assert_eq!(cluster.task_states(after_success), "0:Queued");
+    assert_eq!(cluster.task_states(job_after_success), "0:Queued");
     assert_eq!(
-        cluster.task_states(after_failure),
+        cluster.task_states(job_after_failure),
         "0:Failed",
         "the job waits for a failure that can no longer happen"
     );
-    assert_eq!(cluster.task_states(transitive), "0:Failed", "the failure propagates");
-    let cause = cluster.state.jobs[transitive].tasks.get(0).unwrap().cause;
+    assert_eq!(cluster.task_states(transitive_job), "0:Failed", "the failure propagates");
+    let cause = cluster.state.jobs[transitive_job].tasks.get(0).unwrap().cause;
     assert_eq!(cause, Some(ExitCause::DependencyFailed));
 }
 
@@ -568,8 +566,8 @@ fn an_attempt_that_its_agent_does_not_know_is_retried() {
 }
 
 /// A single-task job with these dependencies.
-fn job_with_dependencies(after: Dependencies) -> yard_core::job::CompiledJob {
-    yard_core::job::CompiledJob { dependencies: after, ..single_task_job() }
+fn job_with_dependencies(dependencies: Dependencies) -> yard_core::job::CompiledJob {
+    yard_core::job::CompiledJob { dependencies, ..single_task_job() }
 }
 
 #[test]
@@ -614,10 +612,10 @@ fn promised_resources_are_released_when_their_task_or_node_is_removed() {
     let promises = vec![promise(0, node_a), promise(1, node_a), promise(2, node_b)];
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
     cluster.cancel(job, Some(TaskRange::one(0)));
-    let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     cluster.apply_ok(
         cluster.admin_actor(),
-        Command::Node(NodeCommand::Drain { node: node_b, schedule: drain_plan }),
+        Command::Node(NodeCommand::Drain { node: node_b, schedule }),
     );
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node_b)));
     let promised_tasks: Vec<_> =

@@ -21,12 +21,12 @@ fn populated_state() -> State {
     let node_b = cluster.join_node("b", 4, &["h100"]);
     let running_job = cluster.submit(gang_of(2, 2));
     cluster.place(running_job, TaskRange::one(0), &[node_a, node_b]);
-    let mut blocked_job = single_task_job();
-    blocked_job.dependencies.on_success = vec![running_job];
-    cluster.submit(blocked_job);
-    let mut retried_job = job_with_gpus(1);
-    retried_job.retry.user = 1;
-    let backoff_job = cluster.submit(retried_job);
+    let mut blocked_compiled = single_task_job();
+    blocked_compiled.dependencies.on_success = vec![running_job];
+    cluster.submit(blocked_compiled);
+    let mut backoff_compiled = job_with_gpus(1);
+    backoff_compiled.retry.user = 1;
+    let backoff_job = cluster.submit(backoff_compiled);
     let assignments =
         vec![AssignmentChoice { node: node_a, group_index: 0, gpus: whole_gpus([0]) }];
     let placement = Placement { job: backoff_job, tasks: vec![TaskRange::one(0)], assignments };
@@ -45,9 +45,8 @@ fn populated_state() -> State {
     let admin = cluster.admin_actor();
     cluster
         .apply_ok(admin, Command::Config(ConfigCommand::AddVolume { workspace, name, definition }));
-    let drain_plan = DrainSchedule { delay_ms: 60_000, grace_ms: None, reason: String::new() };
-    cluster
-        .apply_ok(admin, Command::Node(NodeCommand::Drain { node: node_b, schedule: drain_plan }));
+    let schedule = DrainSchedule { delay_ms: 60_000, grace_ms: None, reason: String::new() };
+    cluster.apply_ok(admin, Command::Node(NodeCommand::Drain { node: node_b, schedule }));
     let provider = cluster.add_provider("cloud");
     let pool = cluster.add_managed_pool("gpu", machines::default_provisioning(provider));
     let machine_ids = cluster.order_machines(pool, 1);
@@ -200,9 +199,12 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
 
 #[test]
 fn every_corruption_is_detected() {
-    for (number, (rule, corrupt)) in corruptions().into_iter().enumerate() {
-        let violated = violated_rules(corrupt);
-        assert!(violated.contains(&rule), "corruption {number} of {rule:?}: found {violated:?}");
+    for (index, (rule, corrupt)) in corruptions().into_iter().enumerate() {
+        let reported_rules = violated_rules(corrupt);
+        assert!(
+            reported_rules.contains(&rule),
+            "corruption {index} of {rule:?}: found {reported_rules:?}"
+        );
     }
 }
 

@@ -350,7 +350,7 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
     let token = fixture.login_token;
     let secret_sha256 = SECRET_SHA256;
     let name = "c".to_string();
-    let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     let commands = vec![
         NodeCommand::Join { token, secret_sha256, name, inventory: inventory.clone() },
         NodeCommand::UpdateInventory { node, inventory },
@@ -362,7 +362,7 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
         NodeCommand::Lost(MarkLost { node, lease, membership }),
         NodeCommand::ReachableAgain { node, lease },
         NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
-        NodeCommand::Drain { node, schedule: drain_plan },
+        NodeCommand::Drain { node, schedule },
         NodeCommand::Undrain(node),
         NodeCommand::ConfirmDead(node),
         NodeCommand::Remove(node),
@@ -396,14 +396,14 @@ fn job_commands(fixture: &Fixture, job: JobId) -> Vec<Command> {
 fn all_commands(fixture: &Fixture) -> Vec<Command> {
     let voters = BTreeSet::from([MemberId(1)]);
     let cluster_id = ClusterId::from_u128(1);
-    let admin = "x".to_string();
+    let admin_name = "x".to_string();
     let node = fixture.node;
     let mut commands = vec![
         Command::Plan(Plan::default()),
         Command::Report(NodeReport { node, reports: Vec::new() }),
         Command::Cluster(ClusterCommand::Initialize {
             cluster: cluster_id,
-            admin_name: admin,
+            admin_name,
             unix_login: None,
         }),
         Command::Cluster(ClusterCommand::LeaderStarted),

@@ -29,7 +29,7 @@ fn a_recalled_task_does_not_inherit_the_success_of_the_previous_task() {
     cluster.report_started(node, allocation, 1);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
-    let unstarted = cluster.state.allocations[allocation].chain.slice(1, 3);
-    cluster.report(node, allocation, ReportKind::Recalled(unstarted));
+    let unstarted_tasks = cluster.state.allocations[allocation].chain.slice(1, 3);
+    cluster.report(node, allocation, ReportKind::Recalled(unstarted_tasks));
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Queued 2:Queued");
 }

@@ -1,6 +1,6 @@
 //! Checkpoints that attempts report, and stops that wait for one.
 
-use crate::support::{self, *};
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_common::state::JobState;
@@ -13,9 +13,9 @@ use yard_core::limits::*;
 use yard_core::state::pending_jobs_of;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
-/// The policy's notice period: how long a stop waits for a checkpoint, or for progress on one.
+/// How long a stop waits for a checkpoint, or for progress on one.
 const NOTICE_MS: u64 = 120_000;
-/// The policy's limit on the whole wait for a checkpoint.
+/// The limit on the whole wait for a checkpoint, even if the job reports progress.
 const CHECKPOINT_WAIT_LIMIT_MS: u64 = 600_000;
 /// The grace period of the test jobs, between the stop signal and the kill.
 const GRACE_MS: u64 = 30_000;
@@ -117,8 +117,8 @@ impl RunningGang {
 
     /// Drains the second node with an immediate deadline.
     fn drain(&mut self) {
-        let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: Some(0), reason: String::new() };
-        self.apply_node_command(NodeCommand::Drain { node: self.nodes[1], schedule: drain_plan });
+        let schedule = DrainSchedule { delay_ms: 0, grace_ms: Some(0), reason: String::new() };
+        self.apply_node_command(NodeCommand::Drain { node: self.nodes[1], schedule });
         self.cluster.advance_time(0);
     }
 
@@ -336,24 +336,24 @@ fn a_deadline_shortens_the_checkpoint_wait_and_the_grace_period() {
         "the remaining time is the grace period"
     );
     // A shutdown is announced during a drain.
-    let mut drained = RunningGang::new();
-    drained.report(0, ReportKind::CheckpointProgress);
-    drained.drain();
-    drained.announce_shutdown(8_000);
+    let mut drained_gang = RunningGang::new();
+    drained_gang.report(0, ReportKind::CheckpointProgress);
+    drained_gang.drain();
+    drained_gang.announce_shutdown(8_000);
     assert!(
-        drained.stop_timing() == StopTiming::with_wait(6_000, 2_000)
-            && drained.have_desired_sets_changed()
+        drained_gang.stop_timing() == StopTiming::with_wait(6_000, 2_000)
+            && drained_gang.have_desired_sets_changed()
     );
-    drained.cluster.advance_time(6_000);
-    assert_eq!(drained.stop_timing(), StopTiming::without_wait(2_000));
+    drained_gang.cluster.advance_time(6_000);
+    assert_eq!(drained_gang.stop_timing(), StopTiming::without_wait(2_000));
     assert_eq!(
-        drained.cluster.state.allocations[drained.allocation].stop_cause,
+        drained_gang.cluster.state.allocations[drained_gang.allocation].stop_cause,
         Some(ExitCause::Drained)
     );
     // Only from `RECOVERY` on does a shutdown shorten the grace period of a job without a policy.
     for (level, grace_ms) in [(feature::FILE_SERVERS, GRACE_MS), (feature::RECOVERY, 8_000)] {
         let mut without_policy =
-            RunningGang::in_cluster(TestCluster::at_level(level), support::gang_of(2, 1));
+            RunningGang::in_cluster(TestCluster::at_level(level), gang_of(2, 1));
         without_policy.announce_shutdown(8_000);
         assert_eq!(without_policy.stop_timing(), StopTiming::without_wait(grace_ms));
     }
@@ -437,16 +437,17 @@ fn the_fallback_checkpoint_and_the_node_are_recorded_from_the_results_level() {
         for step in [3, 5, 5] {
             gang.cluster.report(gang.nodes[1], gang.allocation, periodic_checkpoint(step));
         }
-        let latest = gang.cluster.state.jobs[gang.job].checkpoint_of(0).unwrap();
+        let last_checkpoint = gang.cluster.state.jobs[gang.job].checkpoint_of(0).unwrap();
         let step_of = |fallback: Option<(Box<str>, u64)>| fallback.map(|(_, step)| step);
-        let node_and_fallback_step = (latest.node, step_of(latest.fallback.clone()));
+        let node_and_fallback_step =
+            (last_checkpoint.node, step_of(last_checkpoint.fallback.clone()));
         if level < feature::RESULTS {
             assert_eq!(node_and_fallback_step, (None, None));
             continue;
         }
         assert_eq!(node_and_fallback_step, (Some(gang.nodes[1]), Some(3)));
         assert_eq!(
-            step_of(latest.fallback_for("/other", 4)),
+            step_of(last_checkpoint.fallback_for("/other", 4)),
             Some(3),
             "the job could not use step 5"
         );

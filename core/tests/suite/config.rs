@@ -154,11 +154,8 @@ fn a_referenced_pool_cannot_be_removed() {
     let node = cluster.join_node("a", 4, &[]);
     cluster.pool = default_pool;
     assert!(reject_as_admin(&mut cluster, remove.clone()).to_string().contains("nodes: 1"));
-    let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
-    cluster.apply_ok(
-        cluster.admin_actor(),
-        Command::Node(NodeCommand::Drain { node, schedule: drain_plan }),
-    );
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node)));
     let queue = cluster.queue;
     let restricted_to_pool = QueueConfig { pools: vec![pool], ..QueueConfig::default() };
@@ -321,14 +318,18 @@ fn settings_and_volume_definitions_have_a_size_limit() {
     assert_eq!(cluster.state.workspaces[workspace].object_count, 0);
 }
 
-/// Reports a node's capabilities, each as a name and the missing prerequisite, if any.
-fn report_capabilities(cluster: &mut TestCluster, node: NodeId, reported: &[(&str, Option<&str>)]) {
-    let to_capability = |(name, missing_prerequisite): &(&str, Option<&str>)| Capability {
+/// Reports a node's capabilities. Each is a name and, if it is unavailable, the reason.
+fn report_capabilities(
+    cluster: &mut TestCluster,
+    node: NodeId,
+    names_and_reasons: &[(&str, Option<&str>)],
+) {
+    let to_capability = |(name, unavailable_reason): &(&str, Option<&str>)| Capability {
         name: (*name).into(),
         details: "".into(),
-        unavailable_reason: missing_prerequisite.map(Into::into),
+        unavailable_reason: unavailable_reason.map(Into::into),
     };
-    let mut capabilities: Vec<Capability> = reported.iter().map(to_capability).collect();
+    let mut capabilities: Vec<Capability> = names_and_reasons.iter().map(to_capability).collect();
     capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     let capabilities = Some(capabilities.into());
     let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].inventory).clone() };
@@ -350,11 +351,11 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     };
     let pool_mount =
         |name: &str, path: &str| PoolMount { workspace, name: name.into(), path: path.into() };
-    let set_mounts = |mounts: Vec<PoolMount>| {
-        ConfigCommand::SetPool(pool, PoolConfig { volumes: Some(mounts), ..PoolConfig::default() })
+    let set_volumes = |volumes: Vec<PoolMount>| {
+        ConfigCommand::SetPool(pool, PoolConfig { volumes: Some(volumes), ..PoolConfig::default() })
     };
     assert!(
-        reject_as_admin(&mut cluster, set_mounts(vec![pool_mount("sets", "/data")]))
+        reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "/data")]))
             .to_string()
             .contains("sets")
     );
@@ -362,19 +363,20 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
         panic!("no volume")
     };
     // A mount point must be absolute and unique.
-    reject_as_admin(&mut cluster, set_mounts(vec![pool_mount("sets", "data")]));
+    reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "data")]));
     reject_as_admin(
         &mut cluster,
-        set_mounts(vec![pool_mount("sets", "/a"), pool_mount("sets", "/a")]),
+        set_volumes(vec![pool_mount("sets", "/a"), pool_mount("sets", "/a")]),
     );
-    apply_as_admin(&mut cluster, set_mounts(vec![pool_mount("sets", "/data")]));
+    apply_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "/data")]));
     assert!(cluster.state.nodes[node].is_unhealthy, "the node has reported no capabilities yet");
     let capabilities = [("mount.nfs", None), ("save", None)];
     report_capabilities(&mut cluster, node, &capabilities);
     assert!(!cluster.state.nodes[node].is_unhealthy);
     // The volume's server does not respond to this node.
-    let required = cluster.state.pools[pool].required_capabilities.clone().unwrap();
-    let volume_capability = required.iter().find(|name| name.starts_with("volume.")).unwrap();
+    let required_capabilities = cluster.state.pools[pool].required_capabilities.clone().unwrap();
+    let volume_capability =
+        required_capabilities.iter().find(|name| name.starts_with("volume.")).unwrap();
     report_capabilities(
         &mut cluster,
         node,
@@ -390,7 +392,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     apply_as_admin(&mut cluster, ConfigCommand::SetPool(pool, PoolConfig::default()));
     let rejection = reject_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
     assert!(matches!(rejection, Rejection::InUse(..)), "{rejection}");
-    apply_as_admin(&mut cluster, set_mounts(Vec::new()));
+    apply_as_admin(&mut cluster, set_volumes(Vec::new()));
     apply_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
     assert_eq!(
         (cluster.state.pools[pool].required_capabilities.clone(), cluster.state.check()),
@@ -401,9 +403,8 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     let pool = old_cluster.pool;
     let workspace = old_cluster.workspace;
     apply_as_admin(&mut old_cluster, add_volume("nas:/sets"));
-    let mounts = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
-    let set_pool =
-        ConfigCommand::SetPool(pool, PoolConfig { volumes: mounts, ..PoolConfig::default() });
+    let volumes = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
+    let set_pool = ConfigCommand::SetPool(pool, PoolConfig { volumes, ..PoolConfig::default() });
     assert!(matches!(
         reject_as_admin(&mut old_cluster, set_pool),
         Rejection::FeatureLevelTooLow { .. }
@@ -430,11 +431,11 @@ fn the_secret_of_a_pool_volume_cannot_be_removed() {
     let pool = cluster.pool;
     let volume = add_ssh_volume(&mut cluster, workspace);
     let pool_mount = |path: &str| PoolMount { workspace, name: "files".into(), path: path.into() };
-    let set_mounts = |mounts: Vec<PoolMount>| {
-        ConfigCommand::SetPool(pool, PoolConfig { volumes: Some(mounts), ..PoolConfig::default() })
+    let set_volumes = |volumes: Vec<PoolMount>| {
+        ConfigCommand::SetPool(pool, PoolConfig { volumes: Some(volumes), ..PoolConfig::default() })
     };
     assert!(
-        reject_as_admin(&mut cluster, set_mounts(vec![pool_mount("/data")]))
+        reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("/data")]))
             .to_string()
             .contains("no secret key")
     );
@@ -444,14 +445,14 @@ fn the_secret_of_a_pool_volume_cannot_be_removed() {
         AccessCommand::PutSecret { workspace, name: name.clone(), ciphertext, version: 1 };
     cluster.apply_ok(admin, Command::Access(put_secret));
     // Mount points must not be nested.
-    reject_as_admin(&mut cluster, set_mounts(vec![pool_mount("/data"), pool_mount("/data/own")]));
-    apply_as_admin(&mut cluster, set_mounts(vec![pool_mount("/data"), pool_mount("/data2")]));
+    reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("/data"), pool_mount("/data/own")]));
+    apply_as_admin(&mut cluster, set_volumes(vec![pool_mount("/data"), pool_mount("/data2")]));
     let drop_secret =
         || Command::Access(AccessCommand::DropSecret { workspace, name: name.clone() });
     assert!(matches!(cluster.apply_refused(admin, drop_secret()), Rejection::InUse(..)));
     let with_missing_secret = SSH_VOLUME.replace("\"key\"", "\"none\"");
     reject_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, with_missing_secret.clone()));
-    apply_as_admin(&mut cluster, set_mounts(Vec::new()));
+    apply_as_admin(&mut cluster, set_volumes(Vec::new()));
     cluster.apply_ok(admin, drop_secret());
     apply_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, with_missing_secret));
 }
@@ -478,21 +479,21 @@ fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
         );
         add_ssh_volume(&mut cluster, workspace);
     }
-    let mounts = Some(vec![PoolMount {
+    let volumes = Some(vec![PoolMount {
         workspace: team_workspace,
         name: "files".into(),
         path: "/a/b".into(),
     }]);
     apply_as_admin(
         &mut cluster,
-        ConfigCommand::SetPool(pool, PoolConfig { volumes: mounts, ..PoolConfig::default() }),
+        ConfigCommand::SetPool(pool, PoolConfig { volumes, ..PoolConfig::default() }),
     );
-    let required = cluster.state.pools[pool].required_capabilities.clone().unwrap();
+    let required_capabilities = cluster.state.pools[pool].required_capabilities.clone().unwrap();
     for workspace in [default_workspace, team_workspace] {
         let volumes = pool_volumes(&cluster.state, pool, workspace);
         let (_, pool_volume) = &volumes[0];
         assert!(
-            required.contains(pool_volume.reachability_capability.as_ref().unwrap()),
+            required_capabilities.contains(pool_volume.reachability_capability.as_ref().unwrap()),
             "{volumes:?}"
         );
     }
@@ -501,7 +502,7 @@ fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
         .unwrap()
         .reachability_capability
         .unwrap();
-    assert!(!required.contains(&other_capability));
+    assert!(!required_capabilities.contains(&other_capability));
 
     // A job's own mount at, below or above the path replaces the pool's volume.
     let volumes = || pool_volumes(&cluster.state, pool, default_workspace);
@@ -574,10 +575,10 @@ fn bucket_options_wait_for_the_feature_level_and_for_agents_that_apply_them() {
     let pool = cluster.pool;
     let node = cluster.join_node("n1", 4, &[]);
     create(&mut cluster, add_volume(with_bucket_options));
-    let mounts = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
+    let volumes = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
     apply_as_admin(
         &mut cluster,
-        ConfigCommand::SetPool(pool, PoolConfig { volumes: mounts, ..PoolConfig::default() }),
+        ConfigCommand::SetPool(pool, PoolConfig { volumes, ..PoolConfig::default() }),
     );
     let capabilities = [(capability::BUCKET_OPTIONS, None), ("mount.s3", None), ("save", None)];
     report_capabilities(&mut cluster, node, &capabilities[1..]);

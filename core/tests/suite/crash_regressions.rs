@@ -22,10 +22,10 @@ fn a_disk_that_shrinks_below_its_allocations_blocks_only_jobs_that_need_disk() {
     for level in 0..=FEATURE_LEVEL_MAX.0 {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
         let node = cluster.join_node("n1", 4, &[]);
-        let mut disk_heavy_job = single_task_job();
-        disk_heavy_job.shape.groups[0].disk = Bytes(60 * GIB);
-        let first_job = cluster.submit(disk_heavy_job.clone());
-        let second_job = cluster.submit(disk_heavy_job);
+        let mut disk_heavy_compiled = single_task_job();
+        disk_heavy_compiled.shape.groups[0].disk = Bytes(60 * GIB);
+        let first_job = cluster.submit(disk_heavy_compiled.clone());
+        let second_job = cluster.submit(disk_heavy_compiled);
         let disk_allocation = cluster.place(first_job, TaskRange::one(0), &[node]);
         update_inventory(&mut cluster, node, |inventory| inventory.amounts.disk_bytes = 30 * GIB);
         let ordinary_job = cluster.submit(single_task_job());

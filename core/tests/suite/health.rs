@@ -40,14 +40,14 @@ fn update_inventory(
     let mut inventory = (*cluster.state.nodes[node].inventory).clone();
     change(&mut inventory);
     let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
-    let outcome = cluster.apply(Actor::Node(node), None, command).reply;
-    outcome.map(drop)
+    let reply = cluster.apply(Actor::Node(node), None, command).reply;
+    reply.map(drop)
 }
 
-fn condition(kind: ConditionKind, device: Option<u16>) -> Condition {
+fn condition(kind: ConditionKind, device_index: Option<u16>) -> Condition {
     Condition {
         kind,
-        device_index: device,
+        device_index,
         since_wall_ms: 5,
         reason: "why".into(),
         persists_until_reboot: false,
@@ -121,8 +121,8 @@ fn only_existing_gpus_can_be_drained_and_their_number_is_limited() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 8, &["H100"]);
     let admin = cluster.admin_actor();
-    let drain_gpu = |gpu: &str, reason: String| {
-        Command::Node(NodeCommand::DrainGpu { node, gpu_uuid: gpu.into(), reason })
+    let drain_gpu = |gpu_uuid: &str, reason: String| {
+        Command::Node(NodeCommand::DrainGpu { node, gpu_uuid: gpu_uuid.into(), reason })
     };
     cluster.apply_refused(admin, drain_gpu("GPU-b-0", String::new()));
     cluster.apply_refused(admin, drain_gpu("GPU-a-0", "x".repeat(REASON_BYTES_MAX + 1)));
@@ -178,7 +178,8 @@ fn invalid_conditions_are_rejected() {
         assert!(result.is_err());
     };
     let slow_gpu = || condition(ConditionKind::GpuSlow, Some(0));
-    // The conditions are a duplicate, on a GPU that does not exist, unsorted, and too long.
+    // The invalid lists have, in turn: a duplicate, a GPU that does not exist, the wrong order, and
+    // a reason that is too long.
     assert_rejected(vec![slow_gpu(), slow_gpu()]);
     assert_rejected(vec![condition(ConditionKind::GpuSlow, Some(1))]);
     assert_rejected(vec![condition(ConditionKind::ClockOff, None), slow_gpu()]);
@@ -205,9 +206,10 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job_ids = cordon_by_failures(&mut cluster, node).join(", ");
-    let reason = cluster.state.nodes[node].cordon_details.as_ref().unwrap().reason_key.to_string();
+    let reason_key =
+        cluster.state.nodes[node].cordon_details.as_ref().unwrap().reason_key.to_string();
     assert_eq!(
-        reason,
+        reason_key,
         format!("attempts of jobs {job_ids} failed here, at last: {GPU_CHECK_FAILED}")
     );
     // A check that an operator requests does not lift the cordon early.

@@ -21,7 +21,7 @@ fn join_with_image_support(cluster: &mut TestCluster, name: &str) -> NodeId {
     node
 }
 
-/// A node's command that pins the digest that consists of `digest_byte`.
+/// A node's command to pin a digest in which every byte is `digest_byte`.
 fn pin_command(node: NodeId, allocation: AllocationId, digest_byte: u8) -> Command {
     Command::Node(NodeCommand::PinImage { node, allocation, digest: Digest([digest_byte; 32]) })
 }
@@ -113,10 +113,13 @@ fn a_job_gets_a_default_image_only_if_all_its_pools_agree() {
 
     let preload =
         |images: Vec<String>| PoolConfig { preload_images: Some(images), ..PoolConfig::default() };
-    let too_many = preload(vec!["a".into(); IMAGES_PRELOADED_MAX + 1]);
-    for change in
-        [image_change("A B"), image_change("a.sqsh"), preload(vec!["/a.sqsh".into()]), too_many]
-    {
+    let too_many_images = preload(vec!["a".into(); IMAGES_PRELOADED_MAX + 1]);
+    for change in [
+        image_change("A B"),
+        image_change("a.sqsh"),
+        preload(vec!["/a.sqsh".into()]),
+        too_many_images,
+    ] {
         assert!(matches!(
             cluster.apply_refused(admin, set_pool(change)),
             Rejection::InvalidArgument { .. }

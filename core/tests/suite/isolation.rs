@@ -17,8 +17,8 @@ use yard_core::provision::{Capacity, Observation, ProvisioningSettings};
 const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };
 const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: None };
 
-/// Three coordinators, nodes that are each other's arbiters, and a failure detector that runs twice
-/// a second.
+/// A cluster with three coordinators, nodes that are each other's arbiters, and a failure detector
+/// that runs twice a second.
 struct Fleet {
     cluster: TestCluster,
     detector: FailureDetector,
@@ -49,7 +49,7 @@ impl Fleet {
         for _ in 0..node_count {
             let node =
                 self.cluster.join_node(&format!("n{}", self.cluster.state.nodes.len()), 4, &[]);
-            // The detail of `GANG` is the port on which the agent accepts its peers.
+            // The `details` of `GANG` hold the port on which the agent accepts its peers.
             let capabilities = [(capability::FENCING, ""), (capability::GANG, "7101")];
             let to_capability = |(name, details): (&str, &str)| Capability {
                 name: name.into(),
@@ -87,10 +87,10 @@ impl Fleet {
     /// Drains an idle node and immediately shuts it down, which grants it a maintenance window.
     fn drain_and_shut_down(&mut self, node: u32) {
         let node = NodeId(node);
-        let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+        let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
         self.cluster.apply_ok(
             self.cluster.admin_actor(),
-            Command::Node(NodeCommand::Drain { node, schedule: drain_plan }),
+            Command::Node(NodeCommand::Drain { node, schedule }),
         );
         let shutdown = NodeCommand::ShuttingDown { node, duration_ms: 120_000 };
         self.cluster.apply_ok(Actor::Node(node), Command::Node(shutdown));
@@ -112,14 +112,10 @@ impl Fleet {
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
-            let DetectorVerdict {
-                commands,
-                arbiter_requests,
-                next_arbiter_set: new_arbiter_set,
-                ..
-            } = self.run_failure_detector();
+            let DetectorVerdict { commands, arbiter_requests, next_arbiter_set, .. } =
+                self.run_failure_detector();
             let commands = commands.into_iter().map(Command::Node);
-            for command in commands.chain(new_arbiter_set.map(Command::Cluster)) {
+            for command in commands.chain(next_arbiter_set.map(Command::Cluster)) {
                 self.cluster.apply_ok(Actor::Leader, command);
             }
             let state = &self.cluster.state;
@@ -151,7 +147,8 @@ impl Fleet {
             let votes: Vec<LeaseVote> = self.unreachable.iter().map(promise).collect();
             self.detector.record_reply(member, &heartbeat_ages_ms, &votes, now_ms);
         }
-        self.detector.evaluate(state, |_| None, now_ms)
+        let no_reported_lease = |_| None;
+        self.detector.evaluate(state, no_reported_lease, now_ms)
     }
 
     fn lost_nodes(&self) -> Vec<u32> {
@@ -271,8 +268,8 @@ fn the_first_node_back_from_a_partition_does_not_get_the_others_marked_lost_imme
 fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
     let mut fleet = Fleet::with_nodes(3);
     fleet.partition_with_jobs(&[0], Isolation { lease_ms: Some(30_000), ..STRICT });
-    let desired = fleet.cluster.state.desired_set(NodeId(0)).unwrap();
-    assert_eq!(desired.assignments[0].lease_extra_ms, Some(27_000));
+    let desired_set = fleet.cluster.state.desired_set(NodeId(0)).unwrap();
+    assert_eq!(desired_set.assignments[0].lease_extra_ms, Some(27_000));
     fleet.run_for(29_000);
     assert_eq!(
         (fleet.lost_nodes(), fleet.loss_wait(0)),
@@ -312,10 +309,10 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
         [FENCED, STRICT].map(|isolation| partition_survival_ms(&fleet, isolation)),
         [60_000, 3_000]
     );
-    let strict = Some(IsolationClass::Strict);
+    let strict_class = Some(IsolationClass::Strict);
     fleet.set_pool_settings(PoolConfig {
         fence_ms: Some(10_000),
-        isolation: strict,
+        isolation: strict_class,
         ..Default::default()
     });
     // A change from a client that predates both settings keeps them.

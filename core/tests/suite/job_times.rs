@@ -17,12 +17,12 @@ fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
         cluster.report_started(node, allocation, 1);
         let generation_and_limit = |cluster: &TestCluster| {
-            let desired = cluster.state.desired_set(node).unwrap();
-            (desired.fence.generation, desired.assignments[0].time_limit_ms)
+            let desired_set = cluster.state.desired_set(node).unwrap();
+            (desired_set.fence.generation, desired_set.assignments[0].time_limit_ms)
         };
         let (old_generation, old_limit_ms) = generation_and_limit(&cluster);
-        let change = JobAdjustment { time_limit_ms: Some(90_000), ..JobAdjustment::default() };
-        cluster.apply_job_command(JobCommand::Adjust { job, adjustment: change });
+        let adjustment = JobAdjustment { time_limit_ms: Some(90_000), ..JobAdjustment::default() };
+        cluster.apply_job_command(JobCommand::Adjust { job, adjustment });
         let (new_generation, new_limit_ms) = generation_and_limit(&cluster);
         if level == feature::INITIAL {
             // At this level, nodes do not receive the limit, so the desired set does not change.

@@ -29,8 +29,8 @@ fn golden_files() -> Vec<PathBuf> {
 }
 
 /// The nodes of a job's gang at its minimum size.
-fn gang_nodes(spec: &JobSpec) -> Vec<GangNode<'static>> {
-    let compiled = compile::compile(spec, &CompileContext::EMPTY);
+fn gang_nodes(job_spec: &JobSpec) -> Vec<GangNode<'static>> {
+    let compiled = compile::compile(job_spec, &CompileContext::EMPTY);
     let nodes_of_group = |(group_index, group): (usize, &yard_core::job::Group)| {
         let group_index = u8::try_from(group_index).unwrap();
         let node = GangNode { group_index, address: "", rank_count: group.ranks_per_node };
@@ -42,8 +42,8 @@ fn gang_nodes(spec: &JobSpec) -> Vec<GangNode<'static>> {
 
 /// Renders the launch specs of a job, omitting the lines in `default_settings`.
 fn render_job(yaml: &str, default_settings: &[String]) -> String {
-    let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
-    let nodes = gang_nodes(&spec);
+    let job_spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
+    let nodes = gang_nodes(&job_spec);
     let amounts = Amounts { cpu_milli: 8_000, ..Amounts::ZERO };
     let route_to = |node: &GangNode<'_>| Route {
         address: node.address.into(),
@@ -54,28 +54,28 @@ fn render_job(yaml: &str, default_settings: &[String]) -> String {
     let network = Network { subnet, routes: nodes.iter().map(route_to).collect() };
     let compile_for_node = |node_index| {
         let gang = Gang { network: Some(&network), ..Gang::new(&nodes, node_index, amounts) };
-        compile(&spec, &gang, &DataSources::NONE).unwrap()
+        compile(&job_spec, &gang, &DataSources::NONE).unwrap()
     };
     let specs_by_node: Vec<(usize, LaunchSpec)> =
         (0..nodes.len()).map(|node_index| (node_index, compile_for_node(node_index))).collect();
     let mut text = String::new();
     for equal_specs in specs_by_node.chunk_by(|(_, left), (_, right)| left == right) {
-        let (first_node, launch) = &equal_specs[0];
+        let (first_node, launch_spec) = &equal_specs[0];
         let (last_node, _) = &equal_specs[equal_specs.len() - 1];
-        let (processes, settings) = render_spec(launch);
+        let (processes, settings) = render_spec(launch_spec);
         let settings = settings.iter().filter(|line| !default_settings.contains(line));
         let settings: String = settings.map(|line| format!("  {line}\n")).collect();
         text += &format!("nodes {first_node} to {last_node}\n{processes}{settings}");
         // The spec must also survive an encoding round trip.
-        let bytes = minicbor::to_vec(launch).unwrap();
-        assert_eq!(minicbor::decode::<LaunchSpec>(&bytes).unwrap(), *launch);
+        let bytes = minicbor::to_vec(launch_spec).unwrap();
+        assert_eq!(minicbor::decode::<LaunchSpec>(&bytes).unwrap(), *launch_spec);
     }
     text
 }
 
 /// Renders a launch spec: a description of the processes, and one line per setting. A new field
 /// causes a compile error until it is handled here.
-fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
+fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
     let LaunchSpec {
         // `render_processes` renders these.
         start_mode: _,
@@ -115,8 +115,8 @@ fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
         tracker: _,
         trial: _,
         worker: _,
-    } = launch;
-    let processes = render_processes(launch);
+    } = launch_spec;
+    let processes = render_processes(launch_spec);
     let python_options =
         python_options.as_ref().map_or(String::new(), |options| format!(" {options:?}"));
     let settings = vec![
@@ -144,19 +144,19 @@ fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
 }
 
 /// Renders how the processes are started, their programs and their environment.
-fn render_processes(launch: &LaunchSpec) -> String {
-    let mut text = render_starts(&launch.start_mode);
-    text += &format!("  program\n{}", render_program(&launch.program));
-    if let Some(prepare) = &launch.prepare {
+fn render_processes(launch_spec: &LaunchSpec) -> String {
+    let mut text = render_starts(&launch_spec.start_mode);
+    text += &format!("  program\n{}", render_program(&launch_spec.program));
+    if let Some(prepare) = &launch_spec.prepare {
         let program = render_program(&prepare.program);
         text += &format!("  prepare {} ms\n{}", prepare.timeout_ms, program);
     }
-    for Wrapper { name, text: script } in &launch.wrappers {
+    for Wrapper { name, text: script } in &launch_spec.wrappers {
         let lines: String = script.lines().map(|line| format!("    {line}\n")).collect();
         text += &format!("  wrapper {name}\n{lines}");
     }
-    text += &render_variables("variables", &launch.launcher_variables);
-    text += &render_variables("env", &launch.env);
+    text += &render_variables("variables", &launch_spec.launcher_variables);
+    text += &render_variables("env", &launch_spec.env);
     text
 }
 

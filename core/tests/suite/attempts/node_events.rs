@@ -30,9 +30,9 @@ fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     let rejection = cluster.apply_refused(Actor::Node(node_a), reaped_report.clone());
     assert_eq!(rejection, Rejection::Stale(Object::Node(node_a)), "a lost node must return first");
     cluster.mark_reachable(node_a);
-    let desired = cluster.state.desired_set(node_a).unwrap();
+    let desired_set = cluster.state.desired_set(node_a).unwrap();
     assert!(
-        matches!(desired.assignments[0].phase, DesiredPhase::Stop { grace_ms: 0, .. }),
+        matches!(desired_set.assignments[0].phase, DesiredPhase::Stop { grace_ms: 0, .. }),
         "the agent must kill the old attempt and confirm it"
     );
     assert_eq!(
@@ -66,13 +66,13 @@ fn a_reboot_frees_the_node_and_requeues_its_tasks() {
 /// A job that survives this many reboots counts as never failing.
 const REBOOTS_TRIED: usize = 50;
 
-/// Reboots a job's node whenever the job has run for `run_ms`, with `retry.healthy_ms` set to
-/// `healthy_ms`. Returns the number of reboots until the job fails, at most `REBOOTS_TRIED`.
-fn reboots_until_failure(run_ms: u64, healthy_ms: Option<u64>) -> usize {
+/// Reboots a job's node whenever the job has run for `run_ms`. `reset_runtime_ms` is that of the
+/// job's retry policy. Returns the number of reboots until the job fails, at most `REBOOTS_MAX`.
+fn reboots_until_failure(run_ms: u64, reset_runtime_ms: Option<u64>) -> usize {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let mut compiled = single_task_job();
-    compiled.retry.reset_runtime_ms = healthy_ms;
+    compiled.retry.reset_runtime_ms = reset_runtime_ms;
     let job = cluster.submit(compiled);
     for reboot_count in 0..REBOOTS_TRIED {
         if cluster.task_states(job) != "0:Queued" {
@@ -147,12 +147,8 @@ fn a_drain_stops_running_attempts_at_its_deadline() {
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.report_started(node, allocation, 1);
-    let drain_plan =
-        DrainSchedule { delay_ms: 1_000, grace_ms: Some(9_000), reason: "disk".into() };
-    cluster.apply_ok(
-        cluster.admin_actor(),
-        Command::Node(NodeCommand::Drain { node, schedule: drain_plan }),
-    );
+    let schedule = DrainSchedule { delay_ms: 1_000, grace_ms: Some(9_000), reason: "disk".into() };
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
     cluster.advance_time(5_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.advance_time(5_000);

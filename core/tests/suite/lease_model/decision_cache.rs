@@ -43,7 +43,8 @@ pub(crate) struct HolderStatus {
 }
 
 impl DecisionCache {
-    /// The cached result of [`World::deliver_renewal`].
+    /// The cached result of [`World::deliver_renewal`]: the index of the membership under which the
+    /// member acknowledges the renewal, or `None` if it refuses.
     pub(crate) fn handle_renewal(
         &mut self,
         world: &World,

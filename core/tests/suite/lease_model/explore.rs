@@ -19,7 +19,7 @@ pub(crate) struct Exploration {
 
 /// Explores all states. Stops at the first violation.
 pub(crate) fn explore(world: &World) -> Exploration {
-    let mut decisions = DecisionCache::default();
+    let mut decision_cache = DecisionCache::default();
     let initial_state = ModelState::initial(world);
     let mut index_by_state: BTreeMap<u128, u32> = BTreeMap::from([(initial_state.pack(), 0)]);
     // For each state, its predecessor's index and the transition that first reached it. The
@@ -37,12 +37,16 @@ pub(crate) fn explore(world: &World) -> Exploration {
         let mut next_frontier = Vec::new();
         for state in frontier {
             let state_index = index_by_state[&state.pack()];
-            if state.check_for_violation(world, &mut decisions, &mut exploration.reached_states) {
+            if state.check_for_violation(
+                world,
+                &mut decision_cache,
+                &mut exploration.reached_states,
+            ) {
                 exploration.violation_path = Some(path_to(&predecessors, state_index));
                 exploration.state_count = index_by_state.len();
                 return exploration;
             }
-            state.add_successors(world, &mut decisions, &mut successors);
+            state.add_successors(world, &mut decision_cache, &mut successors);
             exploration.transition_count += successors.len();
             for (transition, mut successor) in successors.drain(..) {
                 if world.has_instant_disks {

@@ -173,14 +173,14 @@ impl ModelState {
     pub(crate) fn check_for_violation(
         &self,
         world: &World,
-        decisions: &mut DecisionCache,
+        decision_cache: &mut DecisionCache,
         reached_states: &mut BTreeSet<&'static str>,
     ) -> bool {
-        let holder_status = decisions.holder_status(world, self);
-        let committed = self.committed_state(world);
+        let holder_status = decision_cache.holder_status(world, self);
+        let committed_state = self.committed_state(world);
         let has_just_acked = |member_state: &MemberState| member_state.acked_ages.contains(&0);
-        if let Some(lost_lease) = committed.lost_lease {
-            let is_holders_lease = u64::from(self.holder_lease) <= lost_lease.0;
+        if let Some(lost_lease) = committed_state.lost_lease {
+            let is_holder_lease_lost = u64::from(self.holder_lease) <= lost_lease.0;
             if self.members.iter().any(has_just_acked) {
                 reached_states.insert("lost while a member still answers");
             }
@@ -188,7 +188,7 @@ impl ModelState {
                 reached_states.insert("lost under a lease that the holder never heard of");
             }
             reached_states.insert("lost");
-            return is_holders_lease
+            return is_holder_lease_lost
                 && (holder_status.is_held || !holder_status.are_processes_dead);
         }
         if holder_status.is_held {
@@ -227,15 +227,15 @@ impl ModelState {
     pub(crate) fn add_successors(
         &self,
         world: &World,
-        decisions: &mut DecisionCache,
+        decision_cache: &mut DecisionCache,
         successors: &mut Vec<(Transition, ModelState)>,
     ) {
         successors.push((Transition::Tick, self.after_tick(world.expired_age())));
         for member in (0..MEMBER_COUNT as u8).filter(|&member| world.is_ever_voter(member)) {
-            self.add_message_transitions(world, decisions, member, successors);
+            self.add_message_transitions(world, decision_cache, member, successors);
             self.add_disk_transitions(world, member, successors);
         }
-        self.add_leader_transitions(world, decisions, successors);
+        self.add_leader_transitions(world, decision_cache, successors);
     }
 
     /// The state one step of time later.
@@ -264,7 +264,7 @@ impl ModelState {
     fn add_message_transitions(
         &self,
         world: &World,
-        decisions: &mut DecisionCache,
+        decision_cache: &mut DecisionCache,
         member: u8,
         successors: &mut Vec<(Transition, ModelState)>,
     ) {
@@ -275,7 +275,7 @@ impl ModelState {
             let age_max = if lease == self.holder_lease { expired_age } else { 0 };
             for age in 0..=age_max {
                 let Some(membership_index) =
-                    decisions.handle_renewal(world, member_state, &self.log, (lease, age))
+                    decision_cache.handle_renewal(world, member_state, &self.log, (lease, age))
                 else {
                     continue;
                 };
@@ -322,7 +322,7 @@ impl ModelState {
             });
             successors.push((Transition::Ack { member }, state));
         }
-        self.add_promise_transitions(world, decisions, member, successors);
+        self.add_promise_transitions(world, decision_cache, member, successors);
     }
 
     /// Adds the transitions in which the leader requests a promise from a member, or the member
@@ -330,22 +330,22 @@ impl ModelState {
     fn add_promise_transitions(
         &self,
         world: &World,
-        decisions: &mut DecisionCache,
+        decision_cache: &mut DecisionCache,
         member: u8,
         successors: &mut Vec<(Transition, ModelState)>,
     ) {
         let member_state = &self.members[usize::from(member)];
-        let committed = self.committed_state(world);
+        let committed_state = self.committed_state(world);
         let vote_bit = |membership_index: u8| self.vote_bit(world, membership_index);
         let ignores_membership = world.has_weakening(Weakening::MembershipIgnored);
         let applied_membership_index =
             world.apply_log(&self.log[..usize::from(member_state.applied_len)]).membership_index;
-        if committed.lost_lease.is_none() {
-            match decisions.handle_promise_request(
+        if committed_state.lost_lease.is_none() {
+            match decision_cache.handle_promise_request(
                 world,
                 member_state,
                 &self.log,
-                committed.lease.0,
+                committed_state.lease.0,
             ) {
                 PromiseReply::Promised(membership_index) => {
                     let state = self.with_member_changed(member, |member_state| {
@@ -361,7 +361,7 @@ impl ModelState {
                 }
                 PromiseReply::MustPersist => {
                     let state = self.with_member_changed(member, |member_state| {
-                        member_state.promised_lease = committed.lease.0 as u8;
+                        member_state.promised_lease = committed_state.lease.0 as u8;
                         member_state.pending_promise_membership =
                             if ignores_membership { 0 } else { applied_membership_index };
                     });
@@ -382,11 +382,11 @@ impl ModelState {
         if member_state.promised_lease == member_state.promised_lease_on_disk {
             return None;
         }
-        let committed = self.committed_state(world);
+        let committed_state = self.committed_state(world);
         let (mut grantor, pending_promise) = world.build_grantor(member_state, &self.log);
         let promise = grantor.confirm_durable(pending_promise.unwrap());
         let is_for_current_lease =
-            promise.lease == committed.lease && committed.lost_lease.is_none();
+            promise.lease == committed_state.lease && committed_state.lost_lease.is_none();
         let vote_bits = if is_for_current_lease {
             self.vote_bit(world, world.membership_index_of(&promise))
         } else {
@@ -473,17 +473,17 @@ impl ModelState {
     fn add_leader_transitions(
         &self,
         world: &World,
-        decisions: &mut DecisionCache,
+        decision_cache: &mut DecisionCache,
         successors: &mut Vec<(Transition, ModelState)>,
     ) {
-        let committed = self.committed_state(world);
+        let committed_state = self.committed_state(world);
         let latest_membership_index = world.apply_log(&self.log).membership_index;
         let mut propose = |entry: Entry| {
             let mut state = self.clone();
             state.log.push(entry);
             successors.push((Transition::Propose(entry), state));
         };
-        let is_membership_committed = committed.membership_index == latest_membership_index;
+        let is_membership_committed = committed_state.membership_index == latest_membership_index;
         if is_membership_committed
             && usize::from(latest_membership_index) + 1 < world.memberships.len()
         {
@@ -492,13 +492,14 @@ impl ModelState {
         let lift_count = self.log.iter().filter(|entry| **entry == Entry::Lift).count();
         let is_loss_proposed = self.log.iter().any(|entry| matches!(entry, Entry::Lost(_)));
         // The first lease is 1, and each committed lift adds one.
-        let is_lift_uncommitted = lift_count as u64 + 1 > committed.lease.0;
+        let is_lift_uncommitted = lift_count as u64 + 1 > committed_state.lease.0;
         let may_lift = lift_count < usize::from(world.lifts_max);
         for membership_index in 0..=latest_membership_index {
             if is_loss_proposed || is_lift_uncommitted {
                 break;
             }
-            match world.build_vote(&self.members, committed.lease, membership_index).outcome() {
+            match world.build_vote(&self.members, committed_state.lease, membership_index).outcome()
+            {
                 VoteOutcome::Lost(_) => propose(Entry::Lost(membership_index)),
                 VoteOutcome::Lift(_) if membership_index == latest_membership_index && may_lift => {
                     propose(Entry::Lift);
@@ -515,7 +516,7 @@ impl ModelState {
             let mut state = self.clone();
             state.committed_len += 1;
             let newly_committed = world.apply_log(&self.log[..usize::from(state.committed_len)]);
-            if newly_committed.lease != committed.lease {
+            if newly_committed.lease != committed_state.lease {
                 state
                     .members
                     .iter_mut()
@@ -523,10 +524,12 @@ impl ModelState {
             }
             successors.push((Transition::Commit, state));
         }
-        if committed.lost_lease.is_none() && u64::from(self.holder_lease) < committed.lease.0 {
+        if committed_state.lost_lease.is_none()
+            && u64::from(self.holder_lease) < committed_state.lease.0
+        {
             let mut state = self.clone();
-            state.previous_lease_age = decisions.holder_status(world, self).renewal_age;
-            state.holder_lease = committed.lease.0 as u8;
+            state.previous_lease_age = decision_cache.holder_status(world, self).renewal_age;
+            state.holder_lease = committed_state.lease.0 as u8;
             for member_state in &mut state.members {
                 member_state.acked_ages = [world.expired_age(); MEMBERSHIPS_MAX];
                 member_state.in_flight_ack_age = world.expired_age();
