@@ -1,5 +1,5 @@
 //! The program `yard`: the commands of `yard-cli`, and those that need a daemon's code. It is a
-//! library so that tests can build a later version of it.
+//! library so that upgrade tests can build it with a newer version number.
 //!
 //! - `dispatch` runs a command here, or passes it to `yard-cli`.
 //! - `daemon` runs coordinators, agents and providers; `install` makes systemd services of them.
@@ -31,7 +31,7 @@ pub fn main_with_settings(build: Build, setting_names: &'static [&'static str]) 
     if let Some(exit_code) = run_internal_subprogram() {
         return exit_code;
     }
-    // clap takes only static strings.
+    // The long version is leaked, because clap takes only static strings.
     yard_cli::start(build.version, build.long_version().leak(), |cli| {
         dispatch::run(cli, build, setting_names)
     })

@@ -1,4 +1,4 @@
-//! `yard`: the one binary. On systems other than Linux, it has only the client commands.
+//! The entry point of `yard`. On systems other than Linux, it has only the client commands.
 
 #![forbid(unsafe_code)]
 
@@ -14,6 +14,6 @@ fn main() -> ExitCode {
     let version = env!("CARGO_PKG_VERSION");
     let check_registry_login =
         |_: &[u8], _: &str| Err("can be checked only by yard on Linux".into());
-    let program = yard_cli::ProgramHooks { settings: &[], check_registry_login };
-    yard_cli::start(version, version, |cli| yard_cli::run(cli, program))
+    let hooks = yard_cli::ProgramHooks { settings: &[], check_registry_login };
+    yard_cli::start(version, version, |cli| yard_cli::run(cli, hooks))
 }

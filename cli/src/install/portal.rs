@@ -11,9 +11,10 @@ use yard_runtime::config::template;
 
 /// Installs the portal as a service.
 pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
-    let install = &args.service.install;
+    let install_args = &args.service.install;
+    // The two paths differ when installing into an image: the local one is below `--root`.
     let InstallPaths { target: config_path, local: local_config_path } =
-        install_paths(&install.root, install.config.as_ref(), DEFAULT_CONFIG_PATH);
+        install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let url = args.url.as_ref().map(ToString::to_string);
     let (new_config_text, coordinators, directory) = if local_config_path.exists() {
         let config = read_config(&local_config_path)?;

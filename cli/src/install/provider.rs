@@ -12,9 +12,10 @@ use yard_runtime::config::template;
 
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
-    let install = &args.service.install;
+    let install_args = &args.service.install;
+    // The two paths differ when installing into an image: the local one is below `--root`.
     let InstallPaths { target: config_path, local: local_config_path } =
-        install_paths(&install.root, install.config.as_ref(), DEFAULT_CONFIG_PATH);
+        install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let (new_config_text, config) = if local_config_path.exists() {
         let config = read_config(&local_config_path)?;
         if args.driver.as_ref().is_some_and(|driver| driver != config.driver_name) {
@@ -29,11 +30,12 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         (Some(text), config)
     };
     let metadata_host = config.as_ref().and_then(|config| config.driver_settings.metadata_host());
-    let is_restricted = args.restrict_metadata || metadata::is_installed(&install.root);
+    let should_restrict_metadata =
+        args.restrict_metadata || metadata::is_installed(&install_args.root);
     let mut firewall_steps = Vec::new();
-    if is_restricted {
+    if should_restrict_metadata {
         let user = service::account_name(&args.service, Daemon::Provider)?;
-        firewall_steps = metadata::steps(install, metadata_host, &user)?;
+        firewall_steps = metadata::steps(install_args, metadata_host, &user)?;
     } else if metadata_host.is_some() {
         print_message(metadata::UNRESTRICTED_WARNING);
     }
@@ -49,8 +51,8 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         directory: config.map_or(DEFAULT_DIRECTORY.into(), |config| config.directory),
     };
     let exit_code = service::install(&args.service, service, firewall_steps)?;
-    if is_restricted {
-        metadata::activate(install)?;
+    if should_restrict_metadata {
+        metadata::activate(install_args)?;
     }
     Ok(exit_code)
 }
@@ -75,17 +77,16 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     check_privileges(Path::new("/"))?;
     let config_path =
         install_paths(Path::new("/"), args.config.as_ref(), DEFAULT_CONFIG_PATH).target;
-    let directory = configured_data_dir(&config_path)?;
-    let machine_count = yard_provider::host::count_machines(&directory);
-    let machine_count =
-        machine_count.map_err(|error| Failure::new(exit::REFUSED, error.message, ""))?;
+    let data_dir = configured_data_dir(&config_path)?;
+    let machine_count = yard_provider::host::count_machines(&data_dir)
+        .map_err(|error| Failure::new(exit::REFUSED, error.message, ""))?;
     if machine_count > 0 {
         let message =
             format!("cannot uninstall the provider: this host has {machine_count} machines");
         let hint = format!(
             "run `yard pool scale POOL 0 --wait` for their pools; if the cluster no longer exists, \
              kill their processes and remove {}",
-            directory.join("vms").display()
+            data_dir.join("vms").display()
         );
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
@@ -93,7 +94,7 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
         print_message(metadata::RULE_KEPT_NOTE);
     }
     let consequence = "unless another instance runs, its pools can no longer create or delete VMs";
-    remove::uninstall_service(args, Daemon::Provider, &config_path, &directory, consequence)
+    remove::uninstall_service(args, Daemon::Provider, &config_path, &data_dir, consequence)
 }
 
 /// The data directory according to a configuration file, which may be missing or incomplete.

@@ -12,24 +12,24 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::input::confirm;
 use yard_cli::output::print_message;
 
-/// Removes an agent from this machine.
+/// Removes an agent from this machine. With `force`, its running assignments are killed.
 pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, Failure> {
     check_privileges(Path::new("/"))?;
     let config_path =
         install_paths(Path::new("/"), args.config.as_ref(), agent::DEFAULT_CONFIG_PATH).target;
     let options = agent::load_options_or_defaults(&config_path)?;
-    let directory = &options.data_dir;
+    let data_dir = &options.data_dir;
     let busy_failure = |count: usize| {
         let message =
             format!("cannot uninstall the agent: {count} assignments are running on this node");
         let hint = "run yard node drain NAME --wait first, or kill them with --force";
         Failure::new(exit::REFUSED, message, hint)
     };
-    let running_count = count_running_assignments(directory)?;
+    let running_count = count_running_assignments(data_dir)?;
     if running_count > 0 && !force {
         return Err(busy_failure(running_count));
     }
-    let node = yard_agent::join::read_joined_node(directory).ok().flatten();
+    let node = yard_agent::join::read_joined_node(data_dir).ok().flatten();
     let unit_path = Daemon::Agent.unit_file();
     print_message(&format!("{} will be stopped and removed", unit_path.display()));
     if let Some(node) = &node {
@@ -49,14 +49,14 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     print_purge_notice(
         args,
         &config_path,
-        directory,
+        data_dir,
         "the node's certificate, and job logs and outputs",
     );
     confirm("Continue?", args.yes)?;
     let was_active = systemd::is_active(Daemon::Agent.unit_name());
     stop_and_disable(Daemon::Agent)?;
     // Count again: an assignment may have started before the agent stopped.
-    let running_count = count_running_assignments(directory)?;
+    let running_count = count_running_assignments(data_dir)?;
     if running_count > 0 && !force {
         if was_active {
             systemd::systemctl(&["enable", "--now", Daemon::Agent.unit_name()])?;
@@ -65,15 +65,15 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     }
     let cgroups = options.detect_all_cgroups(node.as_ref().map(|node| node.name.as_str()));
     if force {
-        let result = yard_agent::kill_all(directory, &cgroups);
+        let result = yard_agent::kill_all(data_dir, &cgroups);
         result.map_err(|error| Failure::local(&error, "try again"))?;
     }
-    yard_agent::kill_file_server(directory);
+    yard_agent::kill_file_server(data_dir);
     // No assignment is running now, so the cgroups are empty.
     cgroups.remove();
     remove_unit(Daemon::Agent)?;
     remove_file_if_exists(Path::new(super::LOGIND_CONFIG_PATH))?;
-    finish_uninstall(args, &config_path, directory)
+    finish_uninstall(args, &config_path, data_dir)
 }
 
 /// Removes a coordinator from this machine.
@@ -97,9 +97,9 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
              {member}"
         ));
     }
-    let keys = options.keys_dir.display();
+    let keys_dir = options.keys_dir.display();
     let contents = format!(
-        "the coordinator's certificate, Raft log, CA keys and secret encryption keys ({keys})"
+        "the coordinator's certificate, Raft log, CA keys and secret encryption keys ({keys_dir})"
     );
     print_purge_notice(args, &config_path, data_dir, &contents);
     confirm("Continue?", args.yes)?;
@@ -119,32 +119,32 @@ pub(super) fn uninstall_service(
     args: &UninstallArgs,
     daemon: Daemon,
     config_path: &Path,
-    directory: &Path,
+    data_dir: &Path,
     consequence: &str,
 ) -> Result<u8, Failure> {
     print_message(&format!(
         "{} will be stopped and removed; {consequence}",
         daemon.unit_file().display()
     ));
-    print_purge_notice(args, config_path, directory, "the service's certificate");
+    print_purge_notice(args, config_path, data_dir, "the service's certificate");
     confirm("Continue?", args.yes)?;
     stop_and_disable(daemon)?;
     remove_unit(daemon)?;
-    finish_uninstall(args, config_path, directory)
+    finish_uninstall(args, config_path, data_dir)
 }
 
 /// Prints whether the configuration and the data directory will be deleted or kept. `contents`
 /// describes the important data in them.
-fn print_purge_notice(args: &UninstallArgs, config_path: &Path, directory: &Path, contents: &str) {
+fn print_purge_notice(args: &UninstallArgs, config_path: &Path, data_dir: &Path, contents: &str) {
     let config_path = config_path.display();
-    let directory = directory.display();
+    let data_dir = data_dir.display();
     if args.purge {
         print_message(&format!(
-            "{config_path} and {directory} will be deleted permanently, including {contents}"
+            "{config_path} and {data_dir} will be deleted permanently, including {contents}"
         ))
     } else {
         print_message(&format!(
-            "{config_path} and {directory} are kept; --purge deletes them, including {contents}"
+            "{config_path} and {data_dir} are kept; --purge deletes them, including {contents}"
         ))
     }
 }
@@ -153,10 +153,10 @@ fn print_purge_notice(args: &UninstallArgs, config_path: &Path, directory: &Path
 fn finish_uninstall(
     args: &UninstallArgs,
     config_path: &Path,
-    directory: &Path,
+    data_dir: &Path,
 ) -> Result<u8, Failure> {
     if args.purge {
-        let result = yard_agent_base::tree::remove_data_directory(directory);
+        let result = yard_agent_base::tree::remove_data_directory(data_dir);
         result.map_err(|error| {
             Failure::local(&error, "fix the problem, and run the command again")
         })?;
@@ -169,8 +169,8 @@ fn finish_uninstall(
     Ok(0)
 }
 
-fn count_running_assignments(directory: &Path) -> Result<usize, Failure> {
-    yard_agent::count_live_shims(directory).map_err(|error| Failure::local(&error, ""))
+fn count_running_assignments(data_dir: &Path) -> Result<usize, Failure> {
+    yard_agent::count_live_shims(data_dir).map_err(|error| Failure::local(&error, ""))
 }
 
 fn stop_and_disable(daemon: Daemon) -> Result<(), Failure> {

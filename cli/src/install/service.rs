@@ -56,8 +56,8 @@ pub(super) fn install(
     let ServiceDescription { daemon, config_path, is_configured, directory, runs_machines, .. } =
         service;
     let user = account_name(args, daemon)?;
-    let needs_server = args.server.is_empty() && service.coordinators.is_empty();
-    if needs_server && args.token_file.is_some() && !has_identity(&directory) {
+    let has_no_coordinators = args.server.is_empty() && service.coordinators.is_empty();
+    if has_no_coordinators && args.token_file.is_some() && !has_identity(&directory) {
         let message =
             format!("{} lists no coordinators, so the service cannot start", config_path.display());
         let fix = "pass --server HOST:PORT";
@@ -80,9 +80,9 @@ pub(super) fn install(
     ];
     let token_path = directory.join(TOKEN_FILE);
     let can_log_in = args.token_file.is_some() || token_path.exists() || has_identity(&directory);
-    if let Some(file) = &args.token_file {
-        let text = read_token(&args.install, file)?;
-        steps.push(Step::Secret { path: token_path, text, owner: user });
+    if let Some(token_file) = &args.token_file {
+        let token_text = read_token(&args.install, token_file)?;
+        steps.push(Step::Secret { path: token_path, text: token_text, owner: user });
     }
     steps.extend([
         Step::File { path: daemon.unit_file(), text: unit, keep_existing: false },
@@ -123,8 +123,11 @@ fn configuration_step(
         return Ok(Step::File { path, text: text.into(), keep_existing: true });
     }
     if !service.coordinators.is_empty() {
-        let listed = service.coordinators.join(",");
-        let message = format!("--server conflicts with {}, which lists {listed}", path.display());
+        let listed_coordinators = service.coordinators.join(",");
+        let message = format!(
+            "--server conflicts with {}, which lists {listed_coordinators}",
+            path.display()
+        );
         return Err(Failure::usage(
             message,
             "omit --server, or change `coordinators` in that file",

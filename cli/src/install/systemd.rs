@@ -27,7 +27,8 @@ pub(super) fn is_active(unit: &str) -> bool {
     })
 }
 
-/// Runs `systemctl` with these arguments, and fails if it does.
+/// Runs `systemctl` with these arguments. Returns an error if it cannot start or exits with a
+/// failure.
 pub(super) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     let command_line = format!("systemctl {}", arguments.join(" "));
     let result = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();

@@ -166,10 +166,16 @@ WantedBy=multi-user.target
     )
 }
 
-/// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`.
-pub(super) fn service(paths: UnitPaths<'_>, unit: &str, user: &str, runs_machines: bool) -> String {
+/// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`. `runs_machines` means that
+/// the service runs machines as child processes.
+pub(super) fn service(
+    paths: UnitPaths<'_>,
+    unit_name: &str,
+    user: &str,
+    runs_machines: bool,
+) -> String {
     let UnitPaths { program, config_path, directory, .. } = paths;
-    let command = unit.trim_start_matches("yard-");
+    let command = unit_name.trim_start_matches("yard-");
     // `StateDirectory=` makes systemd set the directory's owner, which cannot be done in an image.
     let state_settings =
         directory.strip_prefix("/var/lib").map_or(String::new(), |relative_path| {
@@ -185,7 +191,7 @@ pub(super) fn service(paths: UnitPaths<'_>, unit: &str, user: &str, runs_machine
     let refused_exit_code = yard_service::EXIT_REFUSED;
     format!(
         "\
-{HEADER}{unit}
+{HEADER}{unit_name}
 [Unit]
 Description=Trainyard {command} service
 Wants=network-online.target
