@@ -296,7 +296,7 @@ pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> 
             let to_cell = |value: &Value| match value {
                 Value::String(text) => text.clone(),
                 Value::Null => String::new(),
-                other => other.to_string(),
+                non_string => non_string.to_string(),
             };
             csv_line(&keys) + &csv_line(&fields.values().map(to_cell).collect::<Vec<String>>())
         }

@@ -52,12 +52,14 @@ pub fn moment(wall_ms: u64) -> String {
 
 /// Formats a size in the largest binary unit in which it is at least 1: `64GiB`, `1.5TiB`.
 pub fn bytes(size_bytes: u64) -> String {
+    /// Each unit is 2^10 times the previous one.
+    const BITS_PER_UNIT: usize = 10;
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut unit_index = 0;
-    while unit_index + 1 < units.len() && size_bytes >> (10 * (unit_index + 1)) > 0 {
+    while unit_index + 1 < units.len() && size_bytes >> (BITS_PER_UNIT * (unit_index + 1)) > 0 {
         unit_index += 1;
     }
-    let unit_bytes = 1u64 << (10 * unit_index);
+    let unit_bytes = 1u64 << (BITS_PER_UNIT * unit_index);
     // One decimal place, rounded down, so that a size is never overstated.
     let tenths = u128::from(size_bytes % unit_bytes) * 10 / u128::from(unit_bytes);
     match tenths {
@@ -100,7 +102,7 @@ fn format_fixed_point(value: u64, scale: u64, places: usize) -> String {
 }
 
 /// Formats a protobuf enum value in Pascal case, without its prefix: `NODE_STATE_UP` becomes `Up`.
-/// A value that this version does not know becomes `Unknown(number)`.
+/// `name` is `None` for a value that this version does not know, which becomes `Unknown(number)`.
 pub fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
     let Some(name) = name.and_then(|name| name.strip_prefix(prefix)) else {
         return format!("Unknown({number})");
@@ -114,7 +116,7 @@ pub fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
     out
 }
 
-/// Defines, for each listed API enum, a function that formats its values with [`word`].
+/// Defines, for each listed API enum, a function that formats its values with [`enum_value_name`].
 macro_rules! enum_name_functions {
     ($($(#[$doc:meta])* $name:ident($type:ident, $prefix:literal);)+) => {$(
         $(#[$doc])*

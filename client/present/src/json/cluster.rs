@@ -1,4 +1,5 @@
-//! The cluster, its coordinators, its services and its settings.
+//! The cluster, its coordinators, its services and its settings. The released keys call a
+//! coordinator a `member`.
 
 use super::all;
 use crate::text;
@@ -173,10 +174,11 @@ impl Replication {
             }
         };
         // For each kind of data: its lost, its unavailable and its under-replicated items.
-        let mut problem_groups =
+        let mut affected_data_by_state =
             status.kinds.iter().flat_map(view::replication::affected_data_by_state);
         Self {
-            healthy: problem_groups.all(|(_, data)| data.is_none_or(|data| data.items == 0)),
+            healthy: affected_data_by_state
+                .all(|(_, data)| data.is_none_or(|data| data.items == 0)),
             kinds: status.kinds.iter().map(|kind| (kind.name.clone(), kind.into())).collect(),
             members: status.members.iter().map(convert_storage).collect(),
             uncopied: affected_data_or_empty(status.uncopied.as_ref()),

@@ -1,4 +1,7 @@
 //! Why a task is waiting, running or has failed: `yard why` and `yard plan`.
+//!
+//! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
+//! and `unheard` for unreachable.
 
 use super::{Cause, Checkpoint, LateOutput, Mount, PreparingStep, Stamp, StuckProcesses, all};
 use crate::text;

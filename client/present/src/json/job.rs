@@ -1,4 +1,7 @@
-//! Jobs, tasks and attempts. The released key `shares` lists an attempt's assignments.
+//! Jobs, tasks and attempts.
+//!
+//! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
+//! and `cut_off` for partitioned.
 
 use super::{Amounts, Cause, Stamp, all};
 use crate::text;

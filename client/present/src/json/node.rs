@@ -1,4 +1,7 @@
 //! Nodes with their GPUs, health conditions and cached images.
+//!
+//! The released keys use `facts` for the inventory, `told` for reported, and `member` for a
+//! coordinator. `silent_ms` is the age of the last heartbeat.
 
 use super::{Amounts, Machine, NodeFacts, all};
 use crate::text;

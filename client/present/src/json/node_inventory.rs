@@ -1,5 +1,7 @@
-//! A node's inventory: the hardware, software and problems that its agent reports. The released key
-//! and type names call the inventory `facts`.
+//! A node's inventory: the hardware, software and problems that its agent reports.
+//!
+//! The released keys and type names use `facts` for the inventory, `told` for reported, and `late`
+//! for logs whose export is delayed.
 
 use super::all;
 use schemars::JsonSchema;

@@ -1,4 +1,7 @@
 //! Queues, workspaces, users, their quotas, and scheduler settings.
+//!
+//! In the API, `HolderLimit` is a quota, and `Holding` (the field `held`) is the usage that counts
+//! toward it.
 
 use super::{Amounts, all, none_if_empty};
 use crate::text;

@@ -74,6 +74,7 @@ fn released_keys_keep_their_names_and_types() {
             assert!(current_entries.contains(&entry), "{name} no longer has the released {entry}");
         }
     }
+    // With `UPDATE` set, the keys that were added are recorded as released.
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(path, &current_listing).unwrap();
     } else {

@@ -62,7 +62,7 @@ pub fn warnings(
     let old_cluster_role = role_in(old_grants, "");
     let cluster_role = role_in(new_grants, "");
     let remove_command = format!("yard user set {user} --role none");
-    let role = role_name(cluster_role);
+    let cluster_role_name = role_name(cluster_role);
     if cluster_role > old_cluster_role {
         let old_role_name = if old_cluster_role == Role::Unspecified {
             "none".into()
@@ -70,17 +70,17 @@ pub fn warnings(
             role_name(old_cluster_role)
         };
         lines.push(format!(
-            "this widens access: {user} is now {role} in all workspaces; to undo it: yard user set \
-             {user} --role {old_role_name}; to change the role in one workspace, add --workspace \
-             NAME"
+            "this widens access: {user} is now {cluster_role_name} in all workspaces; to undo it: \
+             yard user set {user} --role {old_role_name}; to change the role in one workspace, add \
+             --workspace NAME"
         ));
     }
     for workspace in changed_workspaces.iter().filter(|name| !name.is_empty()) {
         let workspace_grant = new_grants.iter().find(|grant| grant.workspace == *workspace);
         if cluster_role > workspace_grant.map_or(Role::Unspecified, Grant::role) {
             lines.push(format!(
-                "{user} is still {role} in workspace {workspace}, through the cluster-wide role; \
-                 to remove that role: {remove_command}"
+                "{user} is still {cluster_role_name} in workspace {workspace}, through the \
+                 cluster-wide role; to remove that role: {remove_command}"
             ));
             return lines;
         }
@@ -101,8 +101,8 @@ pub fn warnings(
         }
     } else if old_cluster_role != Role::Unspecified {
         lines.push(format!(
-            "{user} also has access to all other workspaces, as {role}; to remove that role: \
-             {remove_command}"
+            "{user} also has access to all other workspaces, as {cluster_role_name}; to remove \
+             that role: {remove_command}"
         ));
     }
     lines
@@ -124,7 +124,7 @@ pub fn missing_account_warning(user: &User) -> Option<String> {
 /// A warning if a user shares a Unix account with a user of other workspaces.
 pub fn shared_account_warning(user: &User, all_users: &[User]) -> Option<String> {
     let allows_submit = |grant: &&Grant| grant.role() >= Role::User;
-    let can_submit = |account: &User| account.grants.iter().any(|grant| allows_submit(&grant));
+    let can_submit = |candidate: &User| candidate.grants.iter().any(|grant| allows_submit(&grant));
     // Whether `first` can submit to a workspace to which `second` cannot.
     let has_extra_workspace = |first: &User, second: &User| {
         let mut submit_grants = first.grants.iter().filter(allows_submit);

@@ -12,6 +12,10 @@ pub const COLORS: [u8; 6] = [36, 33, 35, 32, 34, 31];
 const LABEL_WIDTH: usize = 10;
 /// The width of the y-axis and the margins, in characters.
 const AXIS_WIDTH: usize = 3;
+// The limits on the size of the plot area, in characters.
+const PLOT_COLUMNS_MIN: usize = 10;
+const PLOT_COLUMNS_MAX: usize = 200;
+const PLOT_ROWS_MIN: usize = 2;
 /// The code point of the Braille character without dots. Each dot adds a bit to it.
 const BRAILLE_BLANK: u32 = 0x2800;
 const DOT_COLUMNS_PER_CELL: usize = 2;
@@ -52,18 +56,22 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
     let steps = || all_points().map(|point| point.step);
     let value_range = finite_values().reduce(f64::min).zip(finite_values().reduce(f64::max));
     let step_range = steps().min().zip(steps().max()).filter(|(first, last)| first < last);
-    let (Some((low, high)), Some((first_step, last_step))) = (value_range, step_range) else {
+    let (Some((value_min, value_max)), Some((first_step, last_step))) = (value_range, step_range)
+    else {
         return out;
     };
-    let columns = size.columns.saturating_sub(LABEL_WIDTH + AXIS_WIDTH).clamp(10, 200);
-    let rows = size.rows.max(2);
+    let columns = size
+        .columns
+        .saturating_sub(LABEL_WIDTH + AXIS_WIDTH)
+        .clamp(PLOT_COLUMNS_MIN, PLOT_COLUMNS_MAX);
+    let rows = size.rows.max(PLOT_ROWS_MIN);
     let x_max = (DOT_COLUMNS_PER_CELL * columns - 1) as f64;
     let y_max = (DOT_ROWS_PER_CELL * rows - 1) as f64;
     let dot_position = |point: &MetricPoint| {
         let x_fraction = (point.step - first_step) as f64 / (last_step - first_step) as f64;
         // The values are halved, so that their differences cannot overflow to infinity.
-        let y_fraction = if low < high {
-            (high / 2.0 - point.value / 2.0) / (high / 2.0 - low / 2.0)
+        let y_fraction = if value_min < value_max {
+            (value_max / 2.0 - point.value / 2.0) / (value_max / 2.0 - value_min / 2.0)
         } else {
             0.5
         };
@@ -75,16 +83,16 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
     }
     // If the range is so narrow that both labels would be equal, they need more digits.
     let needs_more_digits = !is_system_metric(name)
-        && low < high
-        && format_value(name, low) == format_value(name, high);
+        && value_min < value_max
+        && format_value(name, value_min) == format_value(name, value_max);
     let axis_label = |value: f64| {
         if needs_more_digits { format!("{:?}", value as f32) } else { format_value(name, value) }
     };
     for (row_index, row) in cells.iter().enumerate() {
         let (label, axis) = if row_index == 0 {
-            (axis_label(high), '┤')
+            (axis_label(value_max), '┤')
         } else if row_index == rows - 1 {
-            (axis_label(low), '┤')
+            (axis_label(value_min), '┤')
         } else {
             (String::new(), '│')
         };

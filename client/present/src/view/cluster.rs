@@ -169,7 +169,8 @@ fn feature_level_note(status: &v1::StatusResponse) -> Option<String> {
     let outdated_members: Vec<&v1::Member> =
         reachable_members().filter(|member| !supports_next_level(member)).collect();
     let are_all_outdated = outdated_members.len() == reachable_members().count();
-    // An unreachable coordinator's levels are unknown, so the note cannot claim that all are ready.
+    // The levels of an unreachable coordinator are unknown, so the note must not claim that all
+    // coordinators support the next one.
     let has_unreachable_member = reachable_members().count() < staying_members().count();
     if are_all_outdated || (outdated_members.is_empty() && has_unreachable_member) {
         return None;
@@ -201,16 +202,16 @@ fn notes(status: &v1::StatusResponse) -> Vec<String> {
     let is_voter = |member: &&v1::Member| {
         matches!(member.role(), v1::MemberRole::Leader | v1::MemberRole::Follower)
     };
-    let voters = status.members.iter().filter(is_voter).count();
-    let learners = status.members.len() - voters;
-    if voters > 0 && voters.is_multiple_of(2) {
-        let tolerated_losses = (voters - 1) / 2;
+    let voter_count = status.members.iter().filter(is_voter).count();
+    let learner_count = status.members.len() - voter_count;
+    if voter_count > 0 && voter_count.is_multiple_of(2) {
+        let tolerated_losses = (voter_count - 1) / 2;
         notes.push(format!(
-            "{voters} voters tolerate the loss of {tolerated_losses}, the same as {}; use an odd \
-             number",
-            voters - 1
+            "{voter_count} voters tolerate the loss of {tolerated_losses}, the same as {}; use an \
+             odd number",
+            voter_count - 1
         ));
-    } else if learners > 0 {
+    } else if learner_count > 0 {
         notes.push(
             "a learner becomes a voter once it has caught up, if the number of voters stays \
              odd; `yard cluster add` promotes it without waiting"

@@ -1,6 +1,8 @@
-//! The wording of constraints: why a task is pending, and which changes would let it start.
+//! Describes constraints: why a task is pending, and which changes would let it start.
 //!
-//! The coordinator fills the API's `text` fields with these functions, and clients print them.
+//! The coordinator fills the API's `text` fields with these functions, and clients print them. In
+//! the API, a `what` field and its type `What` are the kind of a constraint, a change or a quota
+//! scope.
 
 use crate::text;
 use yard_common::gpu::GPU_PARTS;
@@ -10,25 +12,25 @@ use yard_proto::v1::constraint::What;
 /// The maximum number of node names in one list.
 const NODE_NAMES_MAX: usize = 16;
 
-/// The text of a constraint that a client received, at cluster time `now_ms`.
+/// The text of a constraint that a client received, with times relative to `now_cluster_ms`.
 ///
 /// The coordinator's text is preferred, because it may include details that the structured fields
 /// lack. Node counts and queue positions need no such details, so the client words them itself, and
 /// their text does not depend on the coordinator's version.
-pub fn text(constraint: &v1::Constraint, now_ms: u64) -> String {
+pub fn text(constraint: &v1::Constraint, now_cluster_ms: u64) -> String {
     match &constraint.what {
         Some(kind @ What::Nodes(group_list)) if !group_list.groups.is_empty() => {
-            describe(kind, now_ms)
+            describe(kind, now_cluster_ms)
         }
-        Some(kind @ What::Position(_)) => describe(kind, now_ms),
+        Some(kind @ What::Position(_)) => describe(kind, now_cluster_ms),
         _ if !constraint.text.is_empty() => constraint.text.clone(),
-        Some(kind) => describe(kind, now_ms),
+        Some(kind) => describe(kind, now_cluster_ms),
         None => "a constraint unknown to this version".into(),
     }
 }
 
-/// Describes a constraint in one or more lines, with times relative to cluster time `now_ms`.
-pub fn describe(constraint: &What, now_ms: u64) -> String {
+/// Describes a constraint in one or more lines, with times relative to `now_cluster_ms`.
+pub fn describe(constraint: &What, now_cluster_ms: u64) -> String {
     match constraint {
         What::Held(reason) => format!("held: {reason}"),
         What::Suspended(reason) => format!("suspended: {reason}"),
@@ -38,8 +40,12 @@ pub fn describe(constraint: &What, now_ms: u64) -> String {
                 v1::HiddenJobs { jobs: dependencies.hidden, ..v1::HiddenJobs::default() };
             format!("waits for {}", describe_jobs(visible_jobs, Some(hidden_jobs)))
         }
-        What::NotBeforeClusterMs(at_ms) => format!("not before: {}", relative_time(*at_ms, now_ms)),
-        What::BackoffClusterMs(at_ms) => format!("next attempt: {}", relative_time(*at_ms, now_ms)),
+        What::NotBeforeClusterMs(at_ms) => {
+            format!("not before: {}", relative_time(*at_ms, now_cluster_ms))
+        }
+        What::BackoffClusterMs(at_ms) => {
+            format!("next attempt: {}", relative_time(*at_ms, now_cluster_ms))
+        }
         What::QueueClosed(queue) => format!("queue {queue} is closed and starts no jobs"),
         What::Throttle(v1::Throttle { running, max }) => {
             format!("{running} of at most {max} tasks of the array hold resources")
@@ -49,8 +55,10 @@ pub fn describe(constraint: &What, now_ms: u64) -> String {
             group_list.groups.iter().map(describe_group).collect::<Vec<_>>().join("\n")
         }
         What::Claimed(claims) => {
-            let describe_claim =
-                |claim: &v1::Claim| format!("{}{}", claim.job_id, usage_suffix(claim.nodes, 0));
+            let describe_claim = |claim: &v1::Claim| {
+                let gpu_parts = 0;
+                format!("{}{}", claim.job_id, usage_suffix(claim.nodes, gpu_parts))
+            };
             let visible_jobs = claims.claims.iter().map(describe_claim).collect();
             format!(
                 "reserved for jobs ahead in the queue: {}",
@@ -84,8 +92,8 @@ pub fn describe(constraint: &What, now_ms: u64) -> String {
         What::Lacking(lacking_nodes) => {
             missing(lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)))
         }
-        What::Repair(repair_status) => repair(repair_status, None, now_ms),
-        What::Machines(pool_waits) => super::pool_wait::describe(pool_waits, now_ms),
+        What::Repair(repair_status) => repair(repair_status, None, now_cluster_ms),
+        What::Machines(pool_waits) => super::pool_wait::describe(pool_waits, now_cluster_ms),
     }
 }
 
@@ -177,7 +185,7 @@ pub fn avoided(nodes: &[v1::AvoidedNode], excluded_node: Option<&str>) -> String
 
 /// Describes a gang that waits for replacement nodes. `nodes_min` is the smallest size at which the
 /// gang may restart, if the caller knows it.
-pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_ms: u64) -> String {
+pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_cluster_ms: u64) -> String {
     let cause = text::cause(&repair.cause.unwrap_or_default());
     let reserved_count = u32::try_from(repair.nodes.len()).unwrap_or(u32::MAX);
     let needed_nodes = format_nodes(repair.needed);
@@ -195,15 +203,18 @@ pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_ms: u64) -> Strin
         let reaping_nodes = format_nodes(repair.reaping);
         lines.push(format!("processes of the last attempt have not exited yet on {reaping_nodes}"));
     }
-    if let Some(at_ms) = repair.smaller_cluster_ms {
+    if let Some(shrink_at_ms) = repair.smaller_cluster_ms {
         let minimum_suffix =
             nodes_min.map(|count| format!(" (at least {count})")).unwrap_or_default();
         lines.push(format!(
             "restarts with fewer nodes{minimum_suffix}: {}",
-            relative_time(at_ms, now_ms)
+            relative_time(shrink_at_ms, now_cluster_ms)
         ));
     }
-    lines.push(format!("returns to its queue: {}", relative_time(repair.until_cluster_ms, now_ms)));
+    lines.push(format!(
+        "returns to its queue: {}",
+        relative_time(repair.until_cluster_ms, now_cluster_ms)
+    ));
     lines.join("\n")
 }
 
@@ -277,8 +288,8 @@ fn format_quantity(resource: &str, value: u64) -> String {
 }
 
 /// Formats a future cluster time as `in 5m`, rounded up to the second. A past time is `now`.
-pub(super) fn relative_time(at_ms: u64, now_ms: u64) -> String {
-    match at_ms.saturating_sub(now_ms) {
+pub(super) fn relative_time(at_cluster_ms: u64, now_cluster_ms: u64) -> String {
+    match at_cluster_ms.saturating_sub(now_cluster_ms) {
         0 => "now".into(),
         remaining_ms => format!("in {}", text::duration(remaining_ms.saturating_add(999))),
     }
@@ -324,6 +335,7 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
     if group.lacks_gpus {
         return out + ", and no node has a GPU";
     }
+    // The number of nodes that could run the group if they were empty.
     let suitable_count = group.ever;
     let all_nodes = format_nodes(group.nodes);
     let free_count = group.free;
@@ -340,11 +352,11 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
         let mut parts =
             vec![format_cpus(most_free.cpu_milli), format_memory(most_free.memory_bytes)];
         parts.extend((most_free.disk_bytes > 0).then(|| format_disk(most_free.disk_bytes)));
-        let free_gpus = u64::from(group.most_free_gpus) * u64::from(GPU_PARTS);
-        parts.extend((group.gpu_parts > 0).then(|| format_gpus(free_gpus)));
+        let free_gpu_parts = u64::from(group.most_free_gpus) * u64::from(GPU_PARTS);
+        parts.extend((group.gpu_parts > 0).then(|| format_gpus(free_gpu_parts)));
         // The maximum is taken over the nodes that could ever run the group. If there are none, it
         // is taken over the nodes that are merely too small.
-        let node_phrase = if group.ever > 0 { "one matching node" } else { "any one node" };
+        let node_phrase = if suitable_count > 0 { "one matching node" } else { "any one node" };
         out.push_str(&format!("\nat most {} are free on {node_phrase}", parts.join(", ")));
     }
     if group.memory_reserved_bytes > 0 {
@@ -372,11 +384,12 @@ pub(super) fn describe_request(group: &v1::GroupNumbers) -> String {
         }),
     ];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
+    let node_count = group.wanted;
     if parts.is_empty() {
-        return format_nodes(group.wanted);
+        return format_nodes(node_count);
     }
-    let each_suffix = if group.wanted == 1 { "" } else { " each" };
-    format!("{} with {}{each_suffix}", format_nodes(group.wanted), parts.join(", "))
+    let each_suffix = if node_count == 1 { "" } else { " each" };
+    format!("{} with {}{each_suffix}", format_nodes(node_count), parts.join(", "))
 }
 
 /// The nodes that cannot run a group, counted by reason.

@@ -49,7 +49,8 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
     Listing { kind: "Cost", columns, rows: rows.iter().map(to_row).collect() }
 }
 
-/// The lines below the table: the total cost, and notes on how complete it is.
+/// The lines below the table: the total cost, and notes on the costs that it omits or may
+/// overstate.
 pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
     let sum_rows = |amount_of: fn(&v1::CostRow) -> u64| {
         report.rows.iter().map(amount_of).fold(0, u64::saturating_add)

@@ -60,7 +60,8 @@ pub fn compare(sides: &[Side; 2]) -> Vec<Difference> {
     let [left, right] = sides;
     let mut differences = Vec::new();
     for (left_fields, right_fields) in field_sections(left).iter().zip(&field_sections(right)) {
-        for field in left_fields.keys().chain(right_fields.keys()).collect::<BTreeSet<_>>() {
+        let field_paths: BTreeSet<_> = left_fields.keys().chain(right_fields.keys()).collect();
+        for field in field_paths {
             let left_value = left_fields.get(field);
             let right_value = right_fields.get(field);
             if left_value != right_value {

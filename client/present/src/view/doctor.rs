@@ -107,8 +107,10 @@ pub fn of_cluster(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Finding>
 /// Notes about pools whose lease is short for the size of the cluster. They are not findings: with
 /// enough CPU on the coordinators, a short lease is a valid way to detect failures sooner.
 pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
-    let nodes = pools.iter().map(|pool| pool.nodes as usize).sum();
-    let Some(recommended_ms) = heartbeat::recommended_lease_ms(nodes) else { return Vec::new() };
+    let node_count = pools.iter().map(|pool| pool.nodes as usize).sum();
+    let Some(recommended_ms) = heartbeat::recommended_lease_ms(node_count) else {
+        return Vec::new();
+    };
     let note_for = |pool: &v1::Pool| {
         let configured_ms = pool.settings.as_ref().map(|settings| settings.lease_ms);
         let lease_ms = configured_ms.filter(|lease_ms| *lease_ms > 0).unwrap_or(LEASE_MS_DEFAULT);
@@ -116,7 +118,7 @@ pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
         let recommended = text::duration(recommended_ms);
         (pool.nodes > 0 && lease_ms < recommended_ms).then(|| {
             format!(
-                "note: pool {name} has a lease of {}, which is short for a cluster of {nodes} \
+                "note: pool {name} has a lease of {}, which is short for a cluster of {node_count} \
                  nodes; busy coordinators may mark healthy nodes Lost. Set longest_lease_ms to at \
                  least {recommended_ms} on every coordinator, restart them in turn, and run: yard \
                  pool set {name} --lease {recommended}",
@@ -139,6 +141,7 @@ pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
         let reason = node.cordon.as_ref().map_or("", |cordon| cordon.reason.as_str());
         let problem = format!("node {} is cordoned and accepts no new jobs: {reason}", node.name);
         let undrain_command = format!("yard node undrain {}", node.name);
+        // `machines` has the addresses of the machines that claim this node's identity.
         let is_cloned = node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty());
         let fix = if is_cloned {
             format!("{REJOIN_CLONE_COMMANDS}; then: {undrain_command}")
@@ -262,9 +265,12 @@ pub fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
             count => format!(" and {} others", count - 1),
         };
         let first_node = names[0];
-        let advice = "shows details; after the repair: yard node check";
         let problem = format!("{first_node}{others_suffix}: {kind}: {reason}");
-        finding(problem, format!("`yard node show {first_node}` {advice} {first_node}"))
+        let fix = format!(
+            "`yard node show {first_node}` shows details; after the repair: yard node check \
+     {first_node}"
+        );
+        finding(problem, fix)
     };
     names_by_condition.into_iter().take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }

@@ -74,6 +74,9 @@ impl Escapes {
                 output.push(C1_LEAD_BYTE);
                 parse_text_byte(byte, output)
             }
+            // After ESC, `[` starts a control sequence, and `]`, `P`, `X`, `^` or `_` a control
+            // string. The bytes from space to `/` continue the escape sequence, and any other byte
+            // ends it.
             (ParserState::AfterEscape | ParserState::ControlStringEscape, b'[') => {
                 ParserState::ControlSequence
             }
@@ -122,8 +125,9 @@ mod tests {
     /// Filters `text` as one chunk, and asserts that filtering byte by byte gives the same result.
     fn filter_text(text: &str) -> String {
         let output = Escapes::default().filter(text.as_bytes());
-        let mut escapes = Escapes::default();
-        let bytewise_output = text.as_bytes().iter().flat_map(|byte| escapes.filter(&[*byte]));
+        let mut bytewise_filter = Escapes::default();
+        let bytewise_output =
+            text.as_bytes().iter().flat_map(|byte| bytewise_filter.filter(&[*byte]));
         assert_eq!(bytewise_output.collect::<Vec<u8>>(), output, "{text:?}");
         String::from_utf8(output).unwrap()
     }

@@ -73,6 +73,7 @@ fn kind_and_description(event: &Event) -> (&'static str, String) {
             )
         }
         Some(What::Budget(change)) => ("budget", super::budget::change(change)),
+        // A finished job was removed from the replicated state.
         Some(What::Forgotten(removal)) => ("forgotten", format!("job {}", removal.job_id)),
         None => ("unknown", "an event from a newer version".into()),
     }
@@ -133,14 +134,14 @@ mod tests {
         let stall_line = |since_cluster_ms| {
             let stall_change =
                 v1::SilenceChanged { job_id: 8, tasks, attempt: 2, since_cluster_ms };
-            super::item(&event(What::Silence(stall_change))).text
+            item(&event(What::Silence(stall_change))).text
         };
         assert!(stall_line(Some(5)).ends_with("8[3-4] attempt 2 has done nothing for 0s\n"));
         assert!(stall_line(None).ends_with("silence    8[3-4] attempt 2 does something again\n"));
         let node_transition =
             v1::NodeMoved { node_id: 7, state: v1::NodeState::Lost.into(), ..Default::default() };
         assert!(
-            super::item(&event(What::Node(node_transition)))
+            item(&event(What::Node(node_transition)))
                 .text
                 .ends_with("node       removed-node-7 is Lost\n")
         );

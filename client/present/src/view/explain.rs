@@ -68,7 +68,7 @@ fn task_label(job: &v1::Job, explanation: &v1::Explanation) -> String {
     }
 }
 
-/// The explanation without the state, for callers that have just printed it.
+/// The explanation without its headline, for callers that have just printed the task's state.
 pub fn details(response: &v1::ExplainResponse) -> String {
     report::render(&build_blocks(response))
 }
@@ -77,52 +77,52 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
     let explanation = response.explanation.clone().unwrap_or_default();
     let now = response.now.unwrap_or_default();
     let job = response.job.clone().unwrap_or_default();
-    let mut out = Vec::new();
+    let mut blocks = Vec::new();
     match v1::Outlook::try_from(explanation.outlook) {
         Ok(v1::Outlook::Starts) => {
-            out.push(Block::Statement("the job starts in the next scheduling round".into()))
+            blocks.push(Block::Statement("the job starts in the next scheduling round".into()))
         }
-        Ok(v1::Outlook::Waits) => push_pending_reason(&mut out, &job, &explanation, now),
+        Ok(v1::Outlook::Waits) => push_pending_reason(&mut blocks, &job, &explanation, now),
         Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
     }
     for remark in &explanation.remarks {
-        out.push(match Remark::decode(remark) {
+        blocks.push(match Remark::decode(remark) {
             Remark::Note(note) => sanitized_item(note),
             Remark::Warning(warning) => Block::Warning(text::harmless(warning)),
         });
     }
-    out.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));
+    blocks.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));
     // The changes come after the remarks, which would otherwise look like further changes.
     if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
-        out.push(Block::Statement("any of these would let it start immediately:".into()));
+        blocks.push(Block::Statement("any of these would let it start immediately:".into()));
         for change in &explanation.changes {
-            out.push(sanitized_item(&change_text(change)));
+            blocks.push(sanitized_item(&change_text(change)));
         }
     }
     if let Some(progress) = &explanation.progress {
-        push_progress(&mut out, progress, now);
-        push_size_and_spares(&mut out, &job, progress);
+        push_progress(&mut blocks, progress, now);
+        push_size_and_spares(&mut blocks, &job, progress);
     }
     if let Some(checkpoint) = &explanation.checkpoint {
         let should_show_task = false;
         let description = super::checkpoint::describe(checkpoint, should_show_task, &now);
-        out.push(Block::Statement(format!("last checkpoint: {description}")));
+        blocks.push(Block::Statement(format!("last checkpoint: {description}")));
     }
     if let Some(failure) = &explanation.failure {
-        push_failure(&mut out, failure, now, &task_label(&job, &explanation));
+        push_failure(&mut blocks, failure, now, &task_label(&job, &explanation));
     }
-    out
+    blocks
 }
 
 fn push_pending_reason(
-    out: &mut Vec<Block>,
+    blocks: &mut Vec<Block>,
     job: &v1::Job,
     explanation: &v1::Explanation,
     now: v1::Stamp,
 ) {
-    out.push(Block::Statement(format!("pending reason: {}", text::reason(explanation.reason))));
+    blocks.push(Block::Statement(format!("pending reason: {}", text::reason(explanation.reason))));
     for constraint in &explanation.constraints {
-        out.push(sanitized_item(&constraint::text(constraint, now.cluster_ms)));
+        blocks.push(sanitized_item(&constraint::text(constraint, now.cluster_ms)));
     }
     let constraint_kinds =
         || explanation.constraints.iter().flat_map(|constraint| &constraint.what);
@@ -130,7 +130,7 @@ fn push_pending_reason(
     let is_in_repair = constraint_kinds().any(|kind| matches!(kind, What::Repair(_)));
     let node_counts_include_spares = has_node_counts && !is_in_repair;
     if job.spares > 0 && node_counts_include_spares {
-        out.push(sanitized_item(&format!("the requested nodes include spares: {}", job.spares)));
+        blocks.push(sanitized_item(&format!("the requested nodes include spares: {}", job.spares)));
     }
 }
 
@@ -147,7 +147,7 @@ pub(crate) fn change_text(change: &v1::Change) -> String {
     }
 }
 
-fn push_progress(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
+fn push_progress(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     let state = text::attempt_state(progress.state).to_lowercase();
     let age_ms = progress
         .granted_cluster_ms
@@ -157,12 +157,11 @@ fn push_progress(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::S
         Some(0..1_000) => ", scheduled just now".into(),
         Some(age_ms) => format!(", scheduled {} ago", text::duration(age_ms)),
     };
-    out.push(Block::Statement(format!("attempt {} is {state}{age_suffix}", progress.attempt)));
-    if progress.ready < progress.shares {
-        out.push(Block::Detail(format!(
-            "{} of {} nodes are ready",
-            progress.ready, progress.shares
-        )));
+    blocks.push(Block::Statement(format!("attempt {} is {state}{age_suffix}", progress.attempt)));
+    let ready_count = progress.ready;
+    let node_count = progress.shares;
+    if ready_count < node_count {
+        blocks.push(Block::Detail(format!("{ready_count} of {node_count} nodes are ready")));
     }
     if let Some(deadline_at_ms) = progress.deadline_cluster_ms {
         let remaining_time = text::duration(deadline_at_ms.saturating_sub(now.cluster_ms));
@@ -171,9 +170,10 @@ fn push_progress(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::S
         } else {
             "time limit"
         };
-        out.push(Block::Detail(format!("{remaining_time} left until its {limit_name}")));
+        blocks.push(Block::Detail(format!("{remaining_time} left until its {limit_name}")));
     }
-    out.extend(progress.unheard.iter().flat_map(super::isolation::unreachable_node_blocks));
+    let unreachable_nodes = &progress.unheard;
+    blocks.extend(unreachable_nodes.iter().flat_map(super::isolation::unreachable_node_blocks));
     let checkpoint_deadlines =
         progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);
     if let Some((deadline_at_ms, latest_deadline_at_ms)) = checkpoint_deadlines {
@@ -185,40 +185,40 @@ fn push_progress(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::S
             line +=
                 &format!(", or {} if the job reports progress", time_until(latest_deadline_at_ms));
         }
-        out.push(Block::Detail(line));
+        blocks.push(Block::Detail(line));
     }
     for preparing_step in &progress.preparing {
-        out.push(Block::Detail(step(preparing_step, now)));
+        blocks.push(Block::Detail(step(preparing_step, now)));
     }
-    out.extend(super::mounts::unavailable_details(&progress.mounts, now.wall_ms));
-    push_stall_details(out, progress, now);
+    blocks.extend(super::mounts::unavailable_details(&progress.mounts, now.wall_ms));
+    push_stall_details(blocks, progress, now);
     for stuck_processes in &progress.stuck {
         let description = text::harmless(&stuck_processes.text);
-        out.push(Block::Detail(format!(
+        blocks.push(Block::Detail(format!(
             "killed on {} and does not end: {description}",
             stuck_processes.node
         )));
     }
-    for late_logs in &progress.late {
-        let description = text::harmless(&late_logs.text);
-        out.push(Block::Detail(format!(
+    for delayed_export in &progress.late {
+        let description = text::harmless(&delayed_export.text);
+        blocks.push(Block::Detail(format!(
             "output does not arrive from {}: {description}",
-            late_logs.node
+            delayed_export.node
         )));
     }
 }
 
 /// Adds a line if the attempt has fewer nodes than its job could use, and one for its spares.
-fn push_size_and_spares(out: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport) {
+fn push_size_and_spares(blocks: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport) {
     let nodes_max: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
-    if progress.shares < nodes_max {
-        let node_count = progress.shares;
-        out.push(Block::Detail(format!(
+    let node_count = progress.shares;
+    if node_count < nodes_max {
+        blocks.push(Block::Detail(format!(
             "using {node_count} of up to {nodes_max} nodes; grows at a checkpoint if more are free"
         )));
     }
     if job.spares > 0 {
-        out.push(Block::Detail(format!("spares: {}", super::job::describe_spares(job))));
+        blocks.push(Block::Detail(format!("spares: {}", super::job::describe_spares(job))));
     }
 }
 
@@ -238,21 +238,22 @@ pub fn step(preparing_step: &v1::PreparingStep, now: v1::Stamp) -> String {
 
 /// Adds the details of a stall: its duration, when the attempt will be killed, and which ranks
 /// behave differently from the rest.
-fn push_stall_details(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
+fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     if let Some(stall_duration_ms) = progress.silent_ms {
         let duration = text::duration(stall_duration_ms);
         let stalled_at = text::moment(now.wall_ms.saturating_sub(stall_duration_ms));
-        out.push(Block::Detail(format!(
+        blocks.push(Block::Detail(format!(
             "no rank wrote, computed or moved anything for {duration}, since {stalled_at}"
         )));
     }
     if let Some(kill_at_ms) = progress.stall_cluster_ms {
         let remaining_time = text::duration(kill_at_ms.saturating_sub(now.cluster_ms));
-        out.push(Block::Detail(format!("the attempt is killed in {remaining_time} (stall.kill)")));
+        blocks
+            .push(Block::Detail(format!("the attempt is killed in {remaining_time} (stall.kill)")));
     }
     if !progress.silent_nodes.is_empty() {
         let nodes = progress.silent_nodes.join(", ");
-        out.push(Block::Detail(format!("all ranks on {nodes} are stalled; others are not")));
+        blocks.push(Block::Detail(format!("all ranks on {nodes} are stalled; others are not")));
     }
     let Some(contrast) = &progress.contrast else { return };
     let ranks: Vec<String> = contrast.ranks.iter().map(describe_stalled_rank).collect();
@@ -261,14 +262,14 @@ fn push_stall_details(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: 
     match v1::RankContrastKind::try_from(contrast.kind) {
         Ok(v1::RankContrastKind::FellSilentFirst) => {
             let lead_time = text::duration(contrast.lead_ms);
-            out.push(Block::Detail(format!(
+            blocks.push(Block::Detail(format!(
                 "first to stall was {ranks}, {lead_time} before the next of {rank_count}"
             )))
         }
-        Ok(v1::RankContrastKind::Silent) => out.push(Block::Detail(format!(
+        Ok(v1::RankContrastKind::Silent) => blocks.push(Block::Detail(format!(
             "stalled, while most of {rank_count} ranks are not: {ranks}"
         ))),
-        Ok(v1::RankContrastKind::Active) => out.push(Block::Detail(format!(
+        Ok(v1::RankContrastKind::Active) => blocks.push(Block::Detail(format!(
             "not stalled, while most of {rank_count} ranks are: {ranks}"
         ))),
         Ok(v1::RankContrastKind::Unspecified) | Err(_) => {}
@@ -281,7 +282,7 @@ fn describe_stalled_rank(rank: &v1::SilentRank) -> String {
 }
 
 fn push_failure(
-    out: &mut Vec<Block>,
+    blocks: &mut Vec<Block>,
     failure: &v1::FailureReport,
     now: v1::Stamp,
     task_name: &str,
@@ -305,16 +306,16 @@ fn push_failure(
         let age = text::duration(now.wall_ms.saturating_sub(ended_at.wall_ms));
         line += &format!(", {age} ago");
     }
-    out.push(Block::Statement(line));
-    out.push(Block::Detail(format!("whose fault: {}", text::whose_fault(&cause))));
+    blocks.push(Block::Statement(line));
+    blocks.push(Block::Detail(format!("whose fault: {}", text::whose_fault(&cause))));
     for fact in &failure.facts {
-        out.push(Block::Detail(text::harmless(fact)));
+        blocks.push(Block::Detail(text::harmless(fact)));
     }
     if let Some(peak_bytes) = failure.memory_peak_bytes {
         let limit = failure.memory_limit_bytes.map(text::bytes);
         let limit_suffix = limit.map_or(String::new(), |limit| format!(" of {limit}"));
         let peak = text::bytes(peak_bytes);
-        out.push(Block::Detail(format!("memory at its peak: {peak}{limit_suffix}")));
+        blocks.push(Block::Detail(format!("memory at its peak: {peak}{limit_suffix}")));
     }
     let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
     let lines: Vec<&str> = stderr_tail.lines().collect();
@@ -322,9 +323,9 @@ fn push_failure(
     if !last_lines.is_empty() {
         let is_preparation = cause.kind() == v1::ExitKind::PrepareFailed;
         let log_name = if is_preparation { "the preparation log" } else { "its standard error" };
-        out.push(Block::Detail(format!("the last lines of {log_name}:")));
+        blocks.push(Block::Detail(format!("the last lines of {log_name}:")));
         for line in last_lines {
-            out.push(Block::Log(text::harmless(line)));
+            blocks.push(Block::Log(text::harmless(line)));
         }
     }
     match v1::NextStep::try_from(failure.next) {
@@ -334,10 +335,10 @@ fn push_failure(
                 .map(|retry_at_ms| retry_at_ms.saturating_sub(now.cluster_ms));
             let delay_suffix = delay_ms
                 .map_or(String::new(), |delay_ms| format!(" in {}", text::duration(delay_ms)));
-            out.push(Block::Detail(format!("next: the task is retried{delay_suffix}")));
+            blocks.push(Block::Detail(format!("next: the task is retried{delay_suffix}")));
         }
         Ok(v1::NextStep::None) => {
-            out.push(Block::Detail("next: nothing; the task is not retried".into()))
+            blocks.push(Block::Detail("next: nothing; the task is not retried".into()))
         }
         Ok(v1::NextStep::Unspecified) | Err(_) => {}
     }
@@ -346,12 +347,12 @@ fn push_failure(
         "" => {
             let task_name = text::quoted(task_name);
             let attempt = failure.attempt;
-            out.push(Block::Detail(format!(
+            blocks.push(Block::Detail(format!(
                 "try: yard logs {task_name} --stderr --attempt {attempt}"
             )));
         }
         hint => {
-            out.push(Block::Detail(format!("try: {}", text::harmless(hint))));
+            blocks.push(Block::Detail(format!("try: {}", text::harmless(hint))));
         }
     }
 }

@@ -39,9 +39,10 @@ fn server_row(server: &v1::FileServer) -> Row {
 }
 
 pub(crate) fn state_name_and_tone(server: &v1::FileServer) -> (&'static str, Tone) {
+    let is_starting = server.starts;
     if server.problem.is_empty() {
         ("Serving", Tone::Good)
-    } else if server.starts {
+    } else if is_starting {
         ("Starting", Tone::Busy)
     } else {
         ("Away", Tone::Bad)
@@ -66,7 +67,7 @@ fn mounting_jobs_and_pools(server: &v1::FileServer) -> String {
     // Writing to a String never fails.
     if unlisted_count > 0 {
         let _ = if out.is_empty() {
-            write!(out, "{}", crate::text::count(unlisted_count as u64, "job"))
+            write!(out, "{}", text::count(unlisted_count as u64, "job"))
         } else {
             write!(out, " and {unlisted_count} others")
         };
@@ -96,19 +97,19 @@ pub fn describe(server: &v1::FileServer) -> String {
 
 /// A line for each directory that a node serves.
 pub(super) fn served_directory_lines(served_directories: &[v1::ServedDirectory]) -> String {
-    let to_line = |served: &v1::ServedDirectory| {
-        let status_suffix = match (served.problem.as_str(), served.bytes) {
+    let to_line = |served_directory: &v1::ServedDirectory| {
+        let status_suffix = match (served_directory.problem.as_str(), served_directory.bytes) {
             ("", 0) => String::new(),
             ("", capacity_bytes) => {
                 format!(
                     ", {} of {} free",
-                    text::bytes(served.free_bytes),
+                    text::bytes(served_directory.free_bytes),
                     text::bytes(capacity_bytes)
                 )
             }
             (problem, _) => format!(": {problem}"),
         };
-        text::harmless(&format!("serves  {}{status_suffix}", served.directory)) + "\n"
+        text::harmless(&format!("serves  {}{status_suffix}", served_directory.directory)) + "\n"
     };
     served_directories.iter().map(to_line).collect()
 }

@@ -46,10 +46,10 @@ pub fn largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
     rows
 }
 
-/// The listing of a usage report, with the largest rows first. `group` is the title of the first
-/// column. Except in CSV, the last column is a bar that compares the rows.
+/// The listing of a usage report, with the largest rows first. `group_title` is the title of the
+/// first column. Except in CSV, the last column is a bar that compares the rows.
 #[must_use]
-pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
+pub fn usage(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
     const BAR_COLUMN_INDEX: usize = 7;
     let sorted_rows = largest_first(rows);
     let largest_amounts = sorted_rows.first().and_then(|row| row.amounts).unwrap_or_default();
@@ -92,7 +92,7 @@ pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listin
         let value = to_value(json::Usage::from(row));
         Row { cells, value, name: row.name.clone(), tones: vec![(BAR_COLUMN_INDEX, Tone::Busy)] }
     };
-    let mut columns = vec![column(group.to_uppercase()), column("GPU")];
+    let mut columns = vec![column(group_title.to_uppercase()), column("GPU")];
     columns.extend(
         ["GPU-HOURS", "CPU-HOURS", "COST", "LOST", "IDLE"].map(|title| column(title).right()),
     );

@@ -8,9 +8,9 @@ use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
-/// Describes an isolation class with its time limit: `cut_off_ms` is how long ranks may keep
-/// running on a partitioned node. `None` if that is 0, which means that the cluster did not report
-/// it.
+/// Describes an isolation class with its time limit. `cut_off_ms` is how long ranks may keep
+/// running on a partitioned node. Returns `None` if it is 0, which means that the cluster did not
+/// report a limit.
 pub fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
     let class_name = text::isolation(class).to_lowercase();
     let time_limit = text::duration(cut_off_ms);
@@ -38,17 +38,18 @@ pub fn of_pool(pool: &v1::Pool) -> String {
 }
 
 /// The unreachable nodes of an attempt, as lines of `yard why`.
-pub fn unheard(unreachable: &v1::UnheardNodes) -> String {
-    report::render(&unreachable_node_blocks(unreachable))
+pub fn unheard(unreachable_nodes: &v1::UnheardNodes) -> String {
+    report::render(&unreachable_node_blocks(unreachable_nodes))
 }
 
-pub(super) fn unreachable_node_blocks(unreachable: &v1::UnheardNodes) -> [Block; 3] {
-    let names: Vec<String> = unreachable.nodes.iter().map(|name| text::harmless(name)).collect();
-    let unlisted_count = (unreachable.count as usize).saturating_sub(names.len());
+pub(super) fn unreachable_node_blocks(unreachable_nodes: &v1::UnheardNodes) -> [Block; 3] {
+    let names: Vec<String> =
+        unreachable_nodes.nodes.iter().map(|name| text::harmless(name)).collect();
+    let unlisted_count = (unreachable_nodes.count as usize).saturating_sub(names.len());
     let unlisted_suffix =
         if unlisted_count > 0 { format!(" and {unlisted_count} more") } else { String::new() };
     let name_list = names.join(", ");
-    let explanation = text::harmless(&unreachable.text);
+    let explanation = text::harmless(&unreachable_nodes.text);
     let hint = format!(
         "if you are sure that they are powered off: yard node confirm-dead {}",
         names.join(" ")
@@ -61,6 +62,6 @@ pub(super) fn unreachable_node_blocks(unreachable: &v1::UnheardNodes) -> [Block;
 }
 
 /// The unreachable nodes of an attempt, as JSON.
-pub fn unheard_value(unreachable: &v1::UnheardNodes) -> Value {
-    to_value(json::UnreachableNodes::from(unreachable))
+pub fn unheard_value(unreachable_nodes: &v1::UnheardNodes) -> Value {
+    to_value(json::UnreachableNodes::from(unreachable_nodes))
 }

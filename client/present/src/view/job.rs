@@ -1,4 +1,6 @@
 //! The listings and descriptions of jobs, tasks and attempts.
+//!
+//! The API uses `silent` for stalled, `granted` for scheduled, and `shares` for assignments.
 
 use super::facts;
 use crate::json::{self, to_value};
@@ -187,8 +189,8 @@ pub fn on(job: &v1::Job) -> String {
     }
 }
 
-/// Describes the job's spare nodes: those that it holds, and how many it requests if it holds
-/// fewer.
+/// Describes the job's spare nodes: the names of those that it holds, and the requested number if
+/// it holds fewer.
 pub(super) fn describe_spares(job: &v1::Job) -> String {
     let held_count = job.spares_held_count;
     // `job.spares` is per allocation, so this is 0 while the job has no allocation.
@@ -213,11 +215,10 @@ pub fn value(job: &v1::Job) -> Value {
     to_value(json::Job::from(job))
 }
 
-/// The text of `yard show`: the job's properties, the already rendered `timeline`, and the spec,
-/// which is given as JSON.
+/// The text of `yard show`: the job's properties, the already rendered `timeline`, and the spec.
 pub fn describe(
     job: &v1::Job,
-    spec: &str,
+    spec_json: &str,
     code: Option<&v1::CodeRef>,
     metrics: Option<&v1::TaskMetrics>,
     timeline: &str,
@@ -269,7 +270,7 @@ pub fn describe(
         ),
     ]);
     out.push_str(timeline);
-    if let Ok(mut spec) = serde_json::from_str::<Value>(spec) {
+    if let Ok(mut spec) = serde_json::from_str::<Value>(spec_json) {
         elide_parameter_rows(&mut spec, job.id);
         hide_confidential(&mut spec);
         out.push_str("\nspec (what differs from the defaults)\n");

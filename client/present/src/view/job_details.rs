@@ -1,5 +1,4 @@
-//! The output of `yard show`, with a job's timeline, outputs and spec, and the output of `yard
-//! set`.
+//! The output of `yard set`, and that of `yard show` with a job's timeline, outputs and spec.
 
 use super::{job, lines_of, outputs, timeline};
 use crate::json::{self, to_value};
@@ -27,8 +26,8 @@ pub fn item(
     ));
     let has_earlier_attempts =
         latest_attempts.page.as_ref().is_some_and(|page| !page.next_key.is_empty());
-    // `leaving` has the drains and maintenance notices of the job's nodes.
-    let mut sections = lines_of(&response.leaving);
+    let drain_and_maintenance_notices = &response.leaving;
+    let mut sections = lines_of(drain_and_maintenance_notices);
     sections.push_str(&super::progress::describe(&response));
     sections.push_str(&timeline::render(&job, &latest_attempts.attempts, has_earlier_attempts));
     if !job.archived
@@ -43,7 +42,7 @@ pub fn item(
 }
 
 /// A job before and after `yard set`; `text` lists the differences.
-pub fn adjusted(job_id: u64, before: &v1::Job, after: &v1::Job, text: String) -> Item {
-    let value = to_value(json::AdjustedJob { before: before.into(), after: after.into() });
+pub fn adjusted(job_id: u64, old_job: &v1::Job, new_job: &v1::Job, text: String) -> Item {
+    let value = to_value(json::AdjustedJob { before: old_job.into(), after: new_job.into() });
     Item::new("Adjusted", job_id.to_string(), value, text)
 }

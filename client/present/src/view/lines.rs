@@ -25,7 +25,7 @@ pub struct Style {
     pub columns: usize,
 }
 
-/// The line buffers of all ranks for one stream, either stdout or stderr.
+/// Merges one stream of all ranks, either stdout or stderr. It buffers each rank's unfinished line.
 #[derive(Debug)]
 pub struct Lines {
     style: Style,
@@ -49,7 +49,7 @@ struct RankBuffer {
 }
 
 impl Lines {
-    /// An empty buffer.
+    /// Creates a merger with empty buffers.
     pub fn new(style: Style) -> Lines {
         Lines { style, ranks: BTreeMap::new(), buffered_bytes: 0, progress_bar_rank: None }
     }
@@ -194,14 +194,14 @@ mod tests {
     const TAGGED: Style = Style { tags: true, times: false, columns: 0 };
     const TERMINAL: Style = Style { columns: 80, ..TAGGED };
 
-    /// The bytes that `Lines` writes for these chunks, each of which is a rank and its text.
+    /// The bytes that `LineMerger` writes for these chunks, each of which is a rank and its text.
     fn merge_chunks(style: Style, chunks: &[(u32, &str)]) -> String {
-        let mut lines = Lines::new(style);
+        let mut merger = Lines::new(style);
         let mut out = Vec::new();
         for (rank, text) in chunks {
-            lines.take(*rank, 0, text.as_bytes(), &mut out);
+            merger.take(*rank, 0, text.as_bytes(), &mut out);
         }
-        lines.end(None, &mut out);
+        merger.end(None, &mut out);
         String::from_utf8(out).unwrap()
     }
 
@@ -254,24 +254,24 @@ mod tests {
 
     #[test]
     fn progress_bar_updates_do_not_grow_the_buffer() {
-        let mut lines = Lines::new(TERMINAL);
+        let mut merger = Lines::new(TERMINAL);
         let mut out = Vec::new();
         for step in 0..100_000 {
             out.clear();
-            lines.take(0, 0, format!("\rstep {step}").as_bytes(), &mut out);
+            merger.take(0, 0, format!("\rstep {step}").as_bytes(), &mut out);
         }
         assert!(
-            lines.buffered_bytes < 100
-                && lines.buffered_bytes == lines.ranks[&0].unfinished_line.len()
+            merger.buffered_bytes < 100
+                && merger.buffered_bytes == merger.ranks[&0].unfinished_line.len()
         );
         out.clear();
-        lines.end(None, &mut out);
+        merger.end(None, &mut out);
         assert_eq!(screen(std::str::from_utf8(&out).unwrap()), "[r0] step 99999\n");
     }
 
     #[test]
     fn terminal_shows_the_newest_progress_bar_below_complete_lines() {
-        let mut lines = Lines::new(TERMINAL);
+        let mut merger = Lines::new(TERMINAL);
         let mut out = Vec::new();
         for (rank, text, expected_screen) in [
             (0, "start\n", "[r0] start\n"),
@@ -282,12 +282,12 @@ mod tests {
             (0, "\r100%\n", "[r0] start\n[r1] hello\n[r0] 100%\n[r1] 50%"),
             (1, "\rok\n", "[r0] start\n[r1] hello\n[r0] 100%\n[r1] ok\n"),
         ] {
-            lines.take(rank, 0, text.as_bytes(), &mut out);
+            merger.take(rank, 0, text.as_bytes(), &mut out);
             assert_eq!(screen(std::str::from_utf8(&out).unwrap()), expected_screen, "{text:?}");
         }
         // A long progress bar is truncated, so that it does not wrap.
         out.clear();
-        lines.take(0, 0, format!("\r{}", "x".repeat(500)).as_bytes(), &mut out);
+        merger.take(0, 0, format!("\r{}", "x".repeat(500)).as_bytes(), &mut out);
         assert_eq!(screen(std::str::from_utf8(&out).unwrap()).len(), TERMINAL.columns - 1);
     }
 
@@ -299,11 +299,11 @@ mod tests {
 
     #[test]
     fn line_is_prefixed_with_the_time_of_its_first_byte() {
-        let mut lines = Lines::new(Style { times: true, ..TAGGED });
+        let mut merger = Lines::new(Style { times: true, ..TAGGED });
         let mut out = Vec::new();
-        lines.take(3, 1_000, b"ab", &mut out);
-        lines.take(3, 9_000, b"c\nd\n", &mut out);
-        lines.take(3, 0, b"e\n", &mut out);
+        merger.take(3, 1_000, b"ab", &mut out);
+        merger.take(3, 9_000, b"c\nd\n", &mut out);
+        merger.take(3, 0, b"e\n", &mut out);
         let expected = "1970-01-01T00:00:01Z [r3] abc\n1970-01-01T00:00:09Z [r3] d\n\
                         -                    [r3] e\n";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
@@ -311,18 +311,18 @@ mod tests {
 
     #[test]
     fn unfinished_lines_are_buffered_up_to_the_limit() {
-        let mut lines = Lines::new(TAGGED);
+        let mut merger = Lines::new(TAGGED);
         let mut out = Vec::new();
         let half_of_limit = vec![b'x'; BUFFERED_BYTES_MAX / 2];
         assert!(
-            !lines.take(0, 0, &half_of_limit, &mut out)
-                && !lines.take(1, 0, &half_of_limit, &mut out)
+            !merger.take(0, 0, &half_of_limit, &mut out)
+                && !merger.take(1, 0, &half_of_limit, &mut out)
         );
         assert!(out.is_empty());
-        assert!(lines.take(1, 0, b"y", &mut out), "exceeding the limit is reported");
+        assert!(merger.take(1, 0, b"y", &mut out), "exceeding the limit is reported");
         assert_eq!(out.len(), half_of_limit.len() + "[r1] y\n".len());
-        assert_eq!(lines.buffered_bytes, half_of_limit.len());
-        lines.end(Some(0), &mut out);
-        assert_eq!(lines.buffered_bytes, 0);
+        assert_eq!(merger.buffered_bytes, half_of_limit.len());
+        merger.end(Some(0), &mut out);
+        assert_eq!(merger.buffered_bytes, 0);
     }
 }

@@ -77,7 +77,8 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
         )));
         out.push('\n');
     }
-    out.push_str(&super::mounts::lines(&inventory.mounts, inventory.told_wall_ms));
+    let reported_wall_ms = inventory.told_wall_ms;
+    out.push_str(&super::mounts::lines(&inventory.mounts, reported_wall_ms));
     out.push_str(&super::file_servers::served_directory_lines(&inventory.served));
     for gpu in &inventory.gpus {
         out.push_str(&harmless(&format!("now  {}", gpu_line(gpu))));
@@ -153,8 +154,9 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
         ),
     );
     add_if(gpu.numa_node.is_some(), format!("NUMA {}", gpu.numa_node()));
-    add_if(true, format!("{} in use", text::bytes(gpu.memory_used_bytes)));
-    add_if(true, format!("{} % busy", gpu.busy_percent));
+    let always = true;
+    add_if(always, format!("{} in use", text::bytes(gpu.memory_used_bytes)));
+    add_if(always, format!("{} % busy", gpu.busy_percent));
     add_if(gpu.temperature_c > 0, format!("{} °C", gpu.temperature_c));
     add_if(gpu.power_mw > 0, format!("{}/{} W", gpu.power_mw / 1_000, gpu.power_limit_mw / 1_000));
     add_if(gpu.sm_clock_mhz > 0, format!("{}/{} MHz", gpu.sm_clock_mhz, gpu.sm_clock_max_mhz));

@@ -1,4 +1,4 @@
-//! The settings and status of a managed pool, as text and JSON.
+//! The settings and status of a managed pool, as text.
 
 use super::doctor::{Finding, finding};
 use super::vm::{self, one_line};
@@ -13,7 +13,7 @@ const SHOWN_MAX: usize = 10;
 /// The titles of the columns that a list of pools gains if one of them is managed.
 pub(super) const TITLES: [&str; 4] = ["PROVIDER", "MIN", "MAX", "MACHINES"];
 
-/// The cells for [`TITLES`].
+/// The cells for [`COLUMN_TITLES`].
 pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     let Some((pool, settings)) = pool.and_then(|pool| Some((pool, pool.settings.as_ref()?))) else {
         return TITLES.map(|_| NONE.into());
@@ -32,9 +32,9 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     [settings.provider.clone(), min, max, machines(pool) + problem]
 }
 
-/// The number of machines whose state satisfies `is_wanted`.
-pub fn count(pool: &v1::ManagedPool, is_wanted: impl Fn(v1::MachineState) -> bool) -> u32 {
-    pool.machines.iter().filter(|group| is_wanted(group.state())).map(|group| group.count).sum()
+/// The number of machines whose state satisfies `is_counted`.
+pub fn count(pool: &v1::ManagedPool, is_counted: impl Fn(v1::MachineState) -> bool) -> u32 {
+    pool.machines.iter().filter(|group| is_counted(group.state())).map(|group| group.count).sum()
 }
 
 /// The machines by state: `1 booting, 2 busy`, or `none`.
@@ -63,7 +63,7 @@ pub fn size(settings: &v1::Provisioning) -> String {
 /// A line for each shape, with its resources and price, or the provider's error.
 pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
-    let line = |(choice, status): (&v1::ShapeChoice, &v1::ShapeStatus)| {
+    let shape_line = |(choice, status): (&v1::ShapeChoice, &v1::ShapeStatus)| {
         let resources_text = match (&status.measured, &choice.resources, &status.described) {
             (Some(measured), ..) => {
                 format!("{} ({})", describe_resources(measured), describe_measurement(status))
@@ -75,17 +75,15 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
             (None, None, None) if status.error.is_some() => "unusable".into(),
             (None, None, None) => "not described by the provider yet".into(),
         };
-        let price = choice.price_micros.map(|price| format!("; {}/h", text::price(price)));
+        let price = choice.price_micros.map(|micros| format!("; {}/h", text::price(micros)));
         let error = status.error.as_ref().map(|error| format!("; {}", vm::provider_error(error)));
-        let price = price.unwrap_or_default();
-        let error = error.unwrap_or_default();
-        let fallback = choice
+        let fallback_price = choice
             .fallback_price_micros
             .map(|micros| format!("; {}/h on demand", text::price(micros)));
-        let price = price + &fallback.unwrap_or_default();
-        one_line(&format!("{}: {resources_text}{price}{error}", choice.name))
+        let suffixes: String = [price, fallback_price, error].into_iter().flatten().collect();
+        one_line(&format!("{}: {resources_text}{suffixes}", choice.name))
     };
-    choices.zip(&pool.shapes).map(line).collect()
+    choices.zip(&pool.shapes).map(shape_line).collect()
 }
 
 /// Where and when a shape was measured.
@@ -174,7 +172,7 @@ fn usage(time: &v1::MachineTime) -> String {
         return "0 machine-hours".into();
     }
     let total_ms = u128::from(time.total_ms);
-    let percent = |ms: u64| (u128::from(ms) * 100 + total_ms / 2) / total_ms;
+    let percent = |duration_ms: u64| (u128::from(duration_ms) * 100 + total_ms / 2) / total_ms;
     format!(
         "{} machine-hours: {}% busy, {}% idle, {}% booting",
         format_hours(time.total_ms),
@@ -184,9 +182,9 @@ fn usage(time: &v1::MachineTime) -> String {
     )
 }
 
-/// Hours with two decimal places.
-pub(super) fn format_hours(ms: u64) -> String {
-    let hundredths = ms.saturating_add(HOUR_MS / 200) / (HOUR_MS / 100);
+/// Formats a duration as hours, rounded to two decimal places.
+pub(super) fn format_hours(duration_ms: u64) -> String {
+    let hundredths = duration_ms.saturating_add(HOUR_MS / 200) / (HOUR_MS / 100);
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
 
@@ -199,8 +197,11 @@ fn cost(time: &v1::MachineTime, hourly_micros: u64) -> String {
     let rate = text::price(hourly_micros);
     match time.unpriced_ms {
         0 => format!("{spent} so far, now {rate}/h"),
-        ms => {
-            format!("{spent} so far, now {rate}/h; {} machine-hours had no price", format_hours(ms))
+        unpriced_ms => {
+            format!(
+                "{spent} so far, now {rate}/h; {} machine-hours had no price",
+                format_hours(unpriced_ms)
+            )
         }
     }
 }
@@ -218,15 +219,15 @@ pub fn no_provider(pool: &v1::ManagedPool) -> Option<(String, String)> {
 pub fn pause(name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
     let is_stopped = pool.waste.as_ref().is_some_and(|waste| waste.stopped);
     let is_breaker_open = is_stopped || pool.paused_for_ms.is_some();
-    let breaker = || pool_waste::circuit_breaker(name, pool).filter(|_| is_breaker_open);
-    let Finding { problem, fix } = exhausted_budgets(pool).next().or_else(breaker)?;
+    let breaker_finding = || pool_waste::circuit_breaker(name, pool).filter(|_| is_breaker_open);
+    let Finding { problem, fix } = exhausted_budgets(pool).next().or_else(breaker_finding)?;
     Some((problem, fix))
 }
 
 fn exhausted_budgets(pool: &v1::ManagedPool) -> impl Iterator<Item = Finding> {
-    let exhausted =
+    let exhausted_budgets =
         pool.budgets.iter().filter(|pool_budget| pool_budget.level() == v1::BudgetLevel::Exhausted);
-    exhausted.map(|pool_budget| {
+    exhausted_budgets.map(|pool_budget| {
         finding(
             budget::exhausted(pool_budget),
             budget::raise_hint(&pool_budget.key.clone().unwrap_or_default()),
@@ -285,10 +286,17 @@ fn recent_error_lines(errors: &[v1::MachineError]) -> String {
         return String::new();
     }
     let recent_errors = &errors[errors.len().saturating_sub(SHOWN_MAX)..];
-    let lines = recent_errors.iter().map(|failure| {
-        let repetitions =
-            if failure.count > 1 { format!(" ({} times)", failure.count) } else { String::new() };
-        format!("  {}  {}{repetitions}\n", text::moment(failure.wall_ms), error(failure))
+    let lines = recent_errors.iter().map(|machine_error| {
+        let repetitions = if machine_error.count > 1 {
+            format!(" ({} times)", machine_error.count)
+        } else {
+            String::new()
+        };
+        format!(
+            "  {}  {}{repetitions}\n",
+            text::moment(machine_error.wall_ms),
+            error(machine_error)
+        )
     });
     let title = "recent errors (`yard machine show MACHINE` prints the boot log):\n";
     std::iter::once(title.to_string()).chain(lines).collect()

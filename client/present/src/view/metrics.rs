@@ -1,4 +1,4 @@
-//! Metrics as text and JSON: points, latest values, and columns of other tables.
+//! Metrics as text and JSON: stored points, latest values, and columns of other tables.
 
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
@@ -42,7 +42,7 @@ pub(crate) fn format_exact(value: f64) -> String {
 /// A table with a row for each point of each series.
 #[must_use]
 pub fn points(all_series: &[MetricSeries]) -> Listing {
-    let row = |series: &MetricSeries, point: &MetricPoint| Row {
+    let point_row = |series: &MetricSeries, point: &MetricPoint| Row {
         cells: vec![
             series.task.to_string(),
             series.attempt.to_string(),
@@ -60,7 +60,7 @@ pub fn points(all_series: &[MetricSeries]) -> Listing {
         columns: ["TASK", "ATTEMPT", "RANK", "NAME", "STEP", "WALL_MS", "VALUE"].map(column).into(),
         rows: all_series
             .iter()
-            .flat_map(|series| series.points.iter().map(move |point| row(series, point)))
+            .flat_map(|series| series.points.iter().map(move |point| point_row(series, point)))
             .collect(),
     }
 }
@@ -86,16 +86,19 @@ fn display_order(name: &str) -> (bool, bool) {
     (!is_loss, !is_quality_metric)
 }
 
-/// The latest values of a task's `count` most important metrics, such as `loss=0.31 accuracy=0.9 (2
-/// more)`.
+/// The latest values of a task's `shown_max` most important metrics, such as `loss=0.31 acc=0.9`,
+/// and the number of the others.
 #[must_use]
-pub fn brief(task: &TaskMetrics, count: usize) -> String {
+pub fn brief(task: &TaskMetrics, shown_max: usize) -> String {
     let mut values: Vec<&MetricValue> = task.values.iter().collect();
     values.sort_by_key(|metric| display_order(&metric.name));
-    let shown =
-        values.iter().take(count).map(|metric| format!("{}={}", metric.name, number(metric.value)));
-    let more = (values.len() > count).then(|| format!("({} more)", values.len() - count));
-    shown.chain(more).collect::<Vec<_>>().join(" ")
+    let shown_values = values
+        .iter()
+        .take(shown_max)
+        .map(|metric| format!("{}={}", metric.name, number(metric.value)));
+    let omitted_note =
+        (values.len() > shown_max).then(|| format!("({} more)", values.len() - shown_max));
+    shown_values.chain(omitted_note).collect::<Vec<_>>().join(" ")
 }
 
 /// Adds the keys `metrics` and `progress` to the JSON of a job or task.
@@ -141,14 +144,14 @@ pub fn add_columns(
     tasks: &[Option<&TaskMetrics>],
     format: Format,
 ) {
-    let title = |name: &str| {
-        if listing.columns.iter().any(|existing| existing.title.eq_ignore_ascii_case(name)) {
+    let unique_title = |name: &str| {
+        if listing.columns.iter().any(|column| column.title.eq_ignore_ascii_case(name)) {
             format!("metrics.{name}")
         } else {
             name.into()
         }
     };
-    let columns: Vec<_> = names.iter().map(|name| column(title(name)).right()).collect();
+    let columns: Vec<_> = names.iter().map(|name| column(unique_title(name)).right()).collect();
     listing.columns.splice(column_index..column_index, columns);
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let cell = |name: &&str| match format {
@@ -172,8 +175,8 @@ pub fn sort(listing: &mut Listing, tasks: &[Option<&TaskMetrics>], name: &str, d
     listing.rows = rows.into_iter().map(|(_, row)| row).collect();
 }
 
-/// The first few distinct warnings of the tasks. A warning that only some tasks have names the
-/// first of them.
+/// The first few distinct warnings of the tasks. If only some tasks have a warning, its line names
+/// the first such task.
 pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<String> {
     let mut tasks_by_warning = BTreeMap::<&String, Vec<_>>::new();
     let mut task_count = 0;
@@ -183,8 +186,8 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
         }
         task_count += 1;
     }
-    let line = |(warning, affected_tasks): (&String, Vec<&TaskMetrics>)| {
-        // Warnings about batch scoring already begin with their job field.
+    let warning_line = |(warning, affected_tasks): (&String, Vec<&TaskMetrics>)| {
+        // The prefix names the job field. Warnings about batch scoring already begin with theirs.
         let field_prefix = if warning.starts_with("batch") { "" } else { "metrics: " };
         let TaskMetrics { job_id, task, .. } = affected_tasks[0];
         let scope = match affected_tasks.len() {
@@ -194,7 +197,7 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
         };
         format!("{field_prefix}{}{scope}", crate::text::harmless(warning))
     };
-    tasks_by_warning.into_iter().take(WARNINGS_SHOWN).map(line).collect()
+    tasks_by_warning.into_iter().take(WARNINGS_SHOWN).map(warning_line).collect()
 }
 
 #[cfg(test)]

@@ -79,9 +79,11 @@ pub fn stamp(stamp: Option<&v1::Stamp>) -> Value {
 
 /// A horizontal bar whose length is proportional to `part / whole`, for the last column of a table.
 fn bar(part: u64, whole: u64) -> String {
-    const COLUMNS: u128 = 20;
-    let length = (u128::from(part) * COLUMNS + u128::from(whole / 2)).checked_div(whole.into());
-    "█".repeat(length.unwrap_or(0).min(COLUMNS) as usize)
+    const BAR_WIDTH_MAX: u128 = 20;
+    // Adding half of the divisor rounds to the nearest length.
+    let length =
+        (u128::from(part) * BAR_WIDTH_MAX + u128::from(whole / 2)).checked_div(whole.into());
+    "█".repeat(length.unwrap_or(0).min(BAR_WIDTH_MAX) as usize)
 }
 
 /// Formats an object's fields as aligned `NAME   value` lines. Fields with an empty value are
@@ -89,8 +91,8 @@ fn bar(part: u64, whole: u64) -> String {
 pub fn facts(fields: &[(&str, String)]) -> String {
     let shown_fields = fields.iter().filter(|(_, value)| !value.is_empty());
     let width = shown_fields.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let sanitize = |text: &str| crate::text::harmless(text).replace('\n', " ");
-    shown_fields.map(|(name, text)| format!("{name:width$}  {}\n", sanitize(text))).collect()
+    let to_single_line = |text: &str| crate::text::harmless(text).replace('\n', " ");
+    shown_fields.map(|(name, text)| format!("{name:width$}  {}\n", to_single_line(text))).collect()
 }
 
 /// Joins messages from a server, one per line, without their control characters and line breaks.

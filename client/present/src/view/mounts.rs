@@ -21,7 +21,7 @@ pub(super) fn lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
         job_ids.dedup();
         let jobs = match job_ids[..] {
             [] => ", not in use".into(),
-            [job] => format!(", job {job}"),
+            [job_id] => format!(", job {job_id}"),
             _ => format!(", {} jobs", job_ids.len()),
         };
         let line = format!("volume  {} {}{state}{jobs}", mount.kind, mount.source);
@@ -30,19 +30,19 @@ pub(super) fn lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
     out
 }
 
-/// A line for each unavailable volume that a job waits for, such as `/data: 10.0.0.4:/sets does not
-/// answer on n1, for 40s`.
+/// A line for each unavailable volume that a job waits for, with its mount points, its problem and
+/// the duration of that problem.
 pub(super) fn unavailable_details(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
-    let mut out = Vec::new();
+    let mut blocks = Vec::new();
     for mount in mounts {
         let paths: Vec<&str> = mount.uses.iter().map(|mount_use| mount_use.path.as_str()).collect();
         let paths = paths.join(", ");
         let duration = problem_duration(mount, now_wall_ms);
         let v1::MountFacts { source, problem, node, .. } = mount;
         let line = format!("{paths}: {source} {problem} on {node}, for {duration}");
-        out.push(Block::Detail(harmless(&line)));
+        blocks.push(Block::Detail(harmless(&line)));
     }
-    out
+    blocks
 }
 
 fn problem_duration(mount: &v1::MountFacts, now_wall_ms: u64) -> String {

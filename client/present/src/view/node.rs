@@ -12,7 +12,7 @@ const CAPABILITY_COLUMNS: usize = 90;
 /// The index of the `STATE` column in [`listing`].
 const STATE_COLUMN: usize = 1;
 
-/// Nodes as a list.
+/// The listing of nodes.
 pub fn listing(nodes: &[v1::Node]) -> Listing {
     let columns = vec![
         column("NAME"),
@@ -117,10 +117,12 @@ fn health_kinds(
 /// The age of the node's last heartbeat, and the coordinator that relays its control stream, if
 /// any.
 fn last_seen(node: &v1::Node) -> String {
-    let ago = node.silent_ms.map_or(NONE.into(), |ms| format!("{} ago", text::duration(ms)));
+    let heartbeat_age_ms = node.silent_ms;
+    let age_text =
+        heartbeat_age_ms.map_or(NONE.into(), |age_ms| format!("{} ago", text::duration(age_ms)));
     match node.through_member_id {
-        Some(member_id) => format!("{ago} through m{member_id}"),
-        None => ago,
+        Some(relay_id) => format!("{age_text} through m{relay_id}"),
+        None => age_text,
     }
 }
 
@@ -194,14 +196,14 @@ pub fn describe(node: &v1::Node) -> String {
     }
     out.push_str(&health_lines(node));
     for spare in &node.spares {
-        let job = spare.job_id;
+        let job_id = spare.job_id;
         let reserved = format_amounts(&spare.amounts);
         out.push_str(&format!(
-            "hot spare of job {job}, which reserves {reserved} and runs nothing here\n"
+            "hot spare of job {job_id}, which reserves {reserved} and runs nothing here\n"
         ));
     }
-    for job in &node.reserved_for_job_ids {
-        out.push_str(&format!("reserved for job {job}, which lost nodes: yard why {job}\n"));
+    for job_id in &node.reserved_for_job_ids {
+        out.push_str(&format!("reserved for job {job_id}, which lost nodes: yard why {job_id}\n"));
     }
     for leftover in &node.leftovers {
         let status = if leftover.in_doubt {
@@ -222,7 +224,8 @@ fn continue_last_field(fields: &str, lines: impl Iterator<Item = String>) -> Str
     lines.map(|line| indent.clone() + &line + "\n").collect()
 }
 
-/// The agent's capabilities, wrapped, then each missing one with its reason on a line of its own.
+/// The agent's capabilities as wrapped lines, followed by a line for each missing capability with
+/// its reason.
 fn capability_lines(node: &v1::Node) -> Vec<String> {
     let describe_capability = |capability: &v1::NodeCapability| {
         let name = &capability.name;
@@ -232,11 +235,16 @@ fn capability_lines(node: &v1::Node) -> Vec<String> {
             (reason, _) => format!("not {name}: {reason}"),
         }
     };
-    let (present, missing): (Vec<_>, Vec<_>) =
+    let (present_capabilities, missing_capabilities): (Vec<_>, Vec<_>) =
         node.capabilities.iter().partition(|capability| capability.lacks.is_empty());
-    let present: Vec<String> = present.into_iter().map(describe_capability).collect();
-    let mut lines = wrap(&present.join("; "));
-    lines.extend(missing.into_iter().flat_map(|capability| wrap(&describe_capability(capability))));
+    let present_capabilities: Vec<String> =
+        present_capabilities.into_iter().map(describe_capability).collect();
+    let mut lines = wrap(&present_capabilities.join("; "));
+    lines.extend(
+        missing_capabilities
+            .into_iter()
+            .flat_map(|capability| wrap(&describe_capability(capability))),
+    );
     lines
 }
 
@@ -278,8 +286,8 @@ pub fn shortage(node: &v1::Node) -> Option<String> {
         .then(|| format!("has {} that jobs hold: {effect}", shortages.join(" and ")))
 }
 
-/// A line for each health condition, with its kind, start time, cause and effect on new jobs. Then
-/// a line for each GPU that an operator has drained.
+/// A line for each health condition, with its kind, start time, cause and effect on new jobs,
+/// followed by a line for each GPU that an operator took out of service.
 fn health_lines(node: &v1::Node) -> String {
     let mut out = String::new();
     for condition in &node.health {
@@ -299,14 +307,14 @@ fn health_lines(node: &v1::Node) -> String {
         };
         out.push_str(&format!("{kind}{since}: {reason}{effect}{until_reboot}{gpu_suffix}\n"));
     }
-    for drained_gpu in &node.held_back {
-        let reason = text::harmless(if drained_gpu.reason.is_empty() {
+    for withheld_gpu in &node.held_back {
+        let reason = text::harmless(if withheld_gpu.reason.is_empty() {
             "no reason given"
         } else {
-            &drained_gpu.reason
+            &withheld_gpu.reason
         });
-        let since = text::moment(drained_gpu.since_wall_ms);
-        out.push_str(&format!("held back since {since}: {reason}  {}\n", drained_gpu.gpu));
+        let since = text::moment(withheld_gpu.since_wall_ms);
+        out.push_str(&format!("held back since {since}: {reason}  {}\n", withheld_gpu.gpu));
     }
     out
 }
@@ -322,11 +330,9 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
         bytes => format!("has  {} of cached inputs, packages and job code\n", text::bytes(bytes)),
     };
     let inventory_lines = inventory.map(super::machine::describe).unwrap_or_default();
-    let text = describe(&node)
-        + &vm_lines
-        + &super::lines_of(&response.leaving)
-        + &inventory_lines
-        + &cache_line;
+    let drain_and_notice_lines = super::lines_of(&response.leaving);
+    let text =
+        describe(&node) + &vm_lines + &drain_and_notice_lines + &inventory_lines + &cache_line;
     Item::new("Node", node.name, value, text)
 }
 
@@ -375,10 +381,10 @@ mod tests {
             "n7,Up,Draining: new disk,default,1/2/1,56/64,512GiB,2,0.1.0,1s ago,7,,2 h100,-"
         );
         assert_eq!(value(&sample_node())["gpus"][1]["healthy"], false);
-        let relayed = v1::Node { through_member_id: Some(2), ..sample_node() };
-        let text = listing(std::slice::from_ref(&relayed)).render(Format::Csv);
+        let relayed_node = v1::Node { through_member_id: Some(2), ..sample_node() };
+        let text = listing(std::slice::from_ref(&relayed_node)).render(Format::Csv);
         assert!(text.contains(",1s ago through m2,"), "{text}");
-        assert_eq!(value(&relayed)["through_member"], 2);
+        assert_eq!(value(&relayed_node)["through_member"], 2);
     }
 
     #[test]
@@ -413,11 +419,11 @@ mod tests {
         };
         let node = |total, allocated| v1::Node { amounts: total, used: allocated, ..sample_node() };
         assert_eq!(shortage(&node(amounts(8, 9), amounts(8, 9))), None);
-        let shrunk = node(amounts(8 << 30, 300 << 20), amounts(1 << 30, 600 << 20));
+        let shrunk_node = node(amounts(8 << 30, 300 << 20), amounts(1 << 30, 600 << 20));
         let expected = "has 300MiB of the 600MiB disk that jobs hold: running jobs continue, but \
                          no new job that needs this resource starts";
-        assert_eq!(shortage(&shrunk).as_deref(), Some(expected));
-        assert!(describe(&shrunk).contains(expected));
+        assert_eq!(shortage(&shrunk_node).as_deref(), Some(expected));
+        assert!(describe(&shrunk_node).contains(expected));
     }
 
     #[test]

@@ -13,19 +13,20 @@ const NAMES_MAX: usize = 16;
 /// no features, so they are not compared.
 #[must_use]
 pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
-    let release = |version: &str| version_numbers(version).map(|[major, minor, _]| (major, minor));
-    let coordinator_release = release(coordinator_version);
+    let major_minor =
+        |version: &str| version_numbers(version).map(|[major, minor, _]| (major, minor));
+    let coordinator_release = major_minor(coordinator_version);
     // The key is an agent version, and the features that those agents lack.
     let mut node_names_by_version: BTreeMap<(&str, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for node in nodes {
-        let agent_release = release(&node.agent_version);
+        let agent_release = major_minor(&node.agent_version);
         if agent_release.is_none() || agent_release >= coordinator_release {
             continue;
         }
         let is_reported =
             |name: &str| node.capabilities.iter().any(|capability| capability.name == name);
         let missing_features = AGENT_FEATURES.iter().filter(|feature| {
-            let first_release = release(feature.since);
+            let first_release = major_minor(feature.since);
             agent_release < first_release
                 && first_release <= coordinator_release
                 && !is_reported(feature.name)
@@ -36,7 +37,10 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
             .or_default()
             .push(&node.name);
     }
-    let describe = |((agent_version, missing_features), names): ((&str, Vec<&str>), Vec<&str>)| {
+    let to_finding = |((agent_version, missing_features), names): (
+        (&str, Vec<&str>),
+        Vec<&str>,
+    )| {
         let mut node_list = names[..names.len().min(NAMES_MAX)].join(", ");
         if names.len() > NAMES_MAX {
             node_list += &format!(" and {} more", names.len() - NAMES_MAX);
@@ -55,7 +59,7 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         );
         finding(problem, fix)
     };
-    node_names_by_version.into_iter().map(describe).collect()
+    node_names_by_version.into_iter().map(to_finding).collect()
 }
 
 #[cfg(test)]
@@ -71,18 +75,25 @@ mod tests {
         let versions = ["0.1.0", "0.2.0", "0.2.0", "0.3.0", "0.3.1", "0.10.0", ""];
         let nodes =
             (1..).zip(versions).map(|(number, version)| node(&format!("n{number}"), version));
-        let reported = findings(&nodes.collect::<Vec<_>>(), "0.3.1");
-        let [first, second] = &reported[..] else { panic!("{reported:?}") };
-        assert!(first.problem.contains("0.1.0 is older than 0.3.1, on 1 node: n1."), "{first:?}");
-        assert!(first.problem.contains("multi-node MPI"), "{first:?}");
-        assert!(second.problem.contains("on 2 nodes: n2, n3."), "{second:?}");
-        assert!(second.problem.contains("conda"), "{second:?}");
-        assert!(!second.problem.contains("MPI") && !second.problem.contains("restore"));
+        let version_findings = findings(&nodes.collect::<Vec<_>>(), "0.3.1");
+        let [oldest_finding, newer_finding] = &version_findings[..] else {
+            panic!("{version_findings:?}")
+        };
+        assert!(
+            oldest_finding.problem.contains("0.1.0 is older than 0.3.1, on 1 node: n1."),
+            "{oldest_finding:?}"
+        );
+        assert!(oldest_finding.problem.contains("multi-node MPI"), "{oldest_finding:?}");
+        assert!(newer_finding.problem.contains("on 2 nodes: n2, n3."), "{newer_finding:?}");
+        assert!(newer_finding.problem.contains("conda"), "{newer_finding:?}");
+        assert!(
+            !newer_finding.problem.contains("MPI") && !newer_finding.problem.contains("restore")
+        );
     }
 
     #[test]
     fn long_node_list_is_truncated() {
-        let reported = findings(&vec![node("n", "0.3.0"); NAMES_MAX + 2], "0.4.0");
-        assert!(reported[0].problem.ends_with("n, n and 2 more"), "{reported:?}");
+        let version_findings = findings(&vec![node("n", "0.3.0"); NAMES_MAX + 2], "0.4.0");
+        assert!(version_findings[0].problem.ends_with("n, n and 2 more"), "{version_findings:?}");
     }
 }

@@ -19,7 +19,8 @@ use yard_proto::v1;
 
 /// The most attempts, tasks or nodes that a warning lists; the rest are only counted.
 pub(super) const LISTED_MAX: usize = 3;
-/// The `response_rows` of a list that the row limit does not truncate.
+/// The `response_rows` argument of [`abbreviated_list`] for a list that the row limit cannot
+/// truncate.
 const COMPLETE_LIST: usize = 0;
 
 /// All warnings, for the end of `yard run`; empty if there are none.
@@ -30,8 +31,9 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
             response.outputs.iter().filter(|row| row.name == name.as_str()).collect();
         let problems = output_problems(job, (name.as_str(), output), &rows, &response.outputs);
         lines.extend(problems.iter().map(|problem| format!("warning: output {name}: {problem}")));
-        let uncopied = rows.iter().filter(|row| !job.is_array && row.files > 0 && row.copies == 0);
-        lines.extend(uncopied.take(LISTED_MAX).map(|row| {
+        let uncopied_rows =
+            rows.iter().filter(|row| !job.is_array && row.files > 0 && row.copies == 0);
+        lines.extend(uncopied_rows.take(LISTED_MAX).map(|row| {
             if row.evacuated {
                 // A node is evacuated only after its jobs have ended.
                 let has_job_ended = true;
@@ -90,13 +92,15 @@ pub(super) fn output_problems(
     problems
 }
 
-/// Joins the first few items, and counts the others. `response_rows` is as for `format_count`.
+/// Joins the first few items, and counts the others. For `response_rows`, see [`format_count`].
 fn abbreviated_list(mut items: Vec<String>, response_rows: usize) -> String {
-    let omitted = items.len().saturating_sub(LISTED_MAX);
+    let omitted_count = items.len().saturating_sub(LISTED_MAX);
     items.truncate(LISTED_MAX);
-    match omitted {
+    match omitted_count {
         0 => items.join(", "),
-        _ => format!("{} and {} more", items.join(", "), format_count(omitted, response_rows)),
+        _ => {
+            format!("{} and {} more", items.join(", "), format_count(omitted_count, response_rows))
+        }
     }
 }
 
@@ -122,9 +126,11 @@ pub(super) fn undeclared_paragraphs(
         shown_attempts.map(|rows| describe_attempt_files(job, spec, rows)).collect();
     let job_id = job.id;
     if rows_by_attempt.len() > LISTED_MAX {
-        let omitted = format_count(rows_by_attempt.len() - LISTED_MAX, response.undeclared.len());
-        paragraphs
-            .push(format!("{omitted} more attempts left such files: yard show {job_id} -o json"));
+        let omitted_count =
+            format_count(rows_by_attempt.len() - LISTED_MAX, response.undeclared.len());
+        paragraphs.push(format!(
+            "{omitted_count} more attempts left such files: yard show {job_id} -o json"
+        ));
     }
     if has_ended(job) && !response.busy_nodes.is_empty() {
         let nodes = abbreviated_list(response.busy_nodes.clone(), COMPLETE_LIST);
@@ -136,22 +142,23 @@ pub(super) fn undeclared_paragraphs(
 /// Describes the undeclared files of one attempt, which has one row per node.
 fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]) -> String {
     let v1::JobOutput { name, task, attempt, .. } = rows[0];
-    let (writer, target) = match (job.is_array, job.attempt) {
+    let (subject, download_source) = match (job.is_array, job.attempt) {
         // Tasks that run in turn on a node share a working directory, whose files are listed under
         // the first of these tasks.
         (true, _) => ("the job's tasks".into(), format!("{}[{task}]:{name}", job.id)),
         (false, 0 | 1) => ("the job".into(), format!("{}:{name}", job.id)),
         (false, _) => (format!("attempt {attempt}"), format!("{}:{name}", job.id)),
     };
-    let until =
+    let expires_at =
         text::moment(rows.iter().filter_map(|row| row.node_until_wall_ms).min().unwrap_or(0));
     let notes = rows.iter().filter(|row| !row.note.is_empty()).take(LISTED_MAX);
     let notes: String = notes.map(|row| format!("\n  on {}: {}", row.node, row.note)).collect();
     if rows.iter().all(|row| row.files == 0) {
-        let suffix = if notes.is_empty() { format!("; they expired at {until}") } else { notes };
-        return format!("{writer} wrote files that are not in an output{suffix}");
+        let suffix =
+            if notes.is_empty() { format!("; they expired at {expires_at}") } else { notes };
+        return format!("{subject} wrote files that are not in an output{suffix}");
     }
-    let mut command = format!("yard files get {}", text::quoted(&target));
+    let mut command = format!("yard files get {}", text::quoted(&download_source));
     if job.attempt > 1 {
         command.push_str(&format!(" --attempt {attempt}"));
     }
@@ -169,21 +176,21 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
         format!("to keep such files, declare them: outputs: {{results: {{path: {path}}}}}")
     });
     format!(
-        "{writer} wrote {written_files}\n  \
-         kept on {nodes} until {until}\n  \
+        "{subject} wrote {written_files}\n  \
+         kept on {nodes} until {expires_at}\n  \
          to download: {command}\n  \
          {fix}{notes}"
     )
 }
 
-/// The fix for a job that appears to have saved checkpoints to a relative path, instead of the
-/// absolute `checkpoint.dir`: an undeclared entry has the name that `checkpoint.dir` had in the
-/// directory of the submission.
+/// The fix for a job that appears to have saved checkpoints to a relative path instead of to the
+/// absolute `checkpoint.dir`. The evidence is an undeclared entry whose name is the first component
+/// of `checkpoint.dir` below `workdir`, or else its last component.
 fn misplaced_checkpoints_fix(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<String> {
     let dir = Path::new(spec.checkpoint.as_ref()?.dir.as_str());
-    let relative =
+    let relative_dir =
         spec.workdir.as_ref().and_then(|workdir| dir.strip_prefix(workdir.as_str()).ok());
-    let name = relative.and_then(|path| path.iter().next()).or(dir.file_name())?.to_str()?;
+    let name = relative_dir.and_then(|path| path.iter().next()).or(dir.file_name())?.to_str()?;
     rows.iter().flat_map(|row| &row.largest).any(|entry| entry.name == name).then(|| {
         format!(
             "{name}/ is not checkpoint.dir ({}), so no attempt resumes from it: save to \
@@ -196,6 +203,7 @@ fn misplaced_checkpoints_fix(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<
 /// Returns a summary such as "5MiB in out/, which is not an output", and the name of the largest
 /// entry.
 fn summarize_files(rows: &[&v1::JobOutput]) -> (String, String) {
+    // The key is an entry's name, and its suffix: a slash for a directory.
     let mut sizes: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for entry in rows.iter().flat_map(|row| &row.largest) {
         let slash = if entry.kind() == v1::FileKind::Directory { "/" } else { "" };
@@ -258,9 +266,10 @@ mod tests {
             "warning: output model: empty: the job wrote nothing to out in its working directory"
         );
         assert_eq!(warnings_with(row("model", "n2", 5)), "");
-        let unreachable = v1::JobOutput { problem: "the node is gone".into(), ..row("", "n2", 0) };
+        let unreachable_node_row =
+            v1::JobOutput { problem: "the node is gone".into(), ..row("", "n2", 0) };
         assert_eq!(
-            warnings_with(unreachable),
+            warnings_with(unreachable_node_row),
             "note: cannot check the job's files on n2: the node is gone"
         );
     }
@@ -288,14 +297,18 @@ mod tests {
         let kind = v1::FileKind::Directory.into();
         let out_dir =
             v1::FileEntry { name: "out".into(), kind, size_bytes: 5 << 20, ..Default::default() };
-        let files = v1::JobOutput { largest: vec![out_dir], ..row("workdir", "n2", (5 << 20) + 9) };
+        let undeclared_row =
+            v1::JobOutput { largest: vec![out_dir], ..row("workdir", "n2", (5 << 20) + 9) };
         let expected = "\
 warning: attempt 1 wrote 5MiB in out/ and 9B in other files, which are not outputs
   kept on n2 until 2027-01-15T08:00:00Z
   to download: yard files get 812:workdir --attempt 1
   to keep such files, declare them: outputs: {results: {path: \"out\"}}";
-        assert_eq!(warnings(2, &[], &[files]), expected);
-        let expired = warnings(1, &[], &[row("workdir", "n2", 0)]);
-        assert!(expired.ends_with("they expired at 2027-01-15T08:00:00Z"), "{expired}");
+        assert_eq!(warnings(2, &[], &[undeclared_row]), expected);
+        let expired_warning = warnings(1, &[], &[row("workdir", "n2", 0)]);
+        assert!(
+            expired_warning.ends_with("they expired at 2027-01-15T08:00:00Z"),
+            "{expired_warning}"
+        );
     }
 }

@@ -69,8 +69,9 @@ fn stored_output_lines(
         let mut lines =
             [vec![command], output_problems(job, (name, output), &rows, job_rows)].concat();
         lines.extend(unknown_nodes.by_ref().take(LISTED_MAX).map(unknown_status_line));
-        if let more @ 1.. = unknown_nodes.count() as u64 {
-            lines.push(format!("status unknown on {}", text::count(more, "more node")));
+        let omitted_count = unknown_nodes.count() as u64;
+        if omitted_count > 0 {
+            lines.push(format!("status unknown on {}", text::count(omitted_count, "more node")));
         }
         return lines;
     }
@@ -146,6 +147,7 @@ pub(super) fn location_line(row: &v1::JobOutput, has_ended: bool) -> String {
     let location = match (node_until_wall_ms, row.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
         (Some(_), 0) => format!("only on {node}{node_until}: {}", no_copy_reason(row)),
+        // The dates are in ISO format, so their texts compare in chronological order.
         (Some(_), _) if copies_until < node_until => {
             format!("on {node}{node_until}, and on {coordinators}{copies_until}")
         }
@@ -218,8 +220,10 @@ mod tests {
     fn an_array_names_the_nodes_whose_outputs_may_be_lost() {
         let spec = JobSpec::from_yaml("command: x\noutputs: [model]").unwrap();
         let job = v1::Job { is_array: true, ..v1::Job::default() };
-        let removed = v1::JobOutput { problem: "the node was removed".into(), ..output("", 0, 0) };
-        let response = v1::ListOutputsResponse { outputs: vec![removed; 5], ..Default::default() };
+        let removed_node_row =
+            v1::JobOutput { problem: "the node was removed".into(), ..output("", 0, 0) };
+        let response =
+            v1::ListOutputsResponse { outputs: vec![removed_node_row; 5], ..Default::default() };
         let text = render(&job, &spec, &response, 0);
         assert!(text.contains("status on n3 unknown: the node was removed"), "{text}");
         assert!(text.contains("status unknown on 2 more nodes"), "{text}");
@@ -231,25 +235,25 @@ mod tests {
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let workspace = "default".into();
         let name = "train".into();
-        let running = v1::Job { id: 812, attempt: 1, name, workspace, ..v1::Job::default() };
+        let running_job = v1::Job { id: 812, attempt: 1, name, workspace, ..v1::Job::default() };
         let state = v1::JobState::Succeeded.into();
         let ended = Some(v1::Stamp::default());
-        let job = v1::Job { state, ended, ..running.clone() };
+        let job = v1::Job { state, ended, ..running_job.clone() };
         let show = |job, outputs: &[v1::JobOutput], now_wall_ms| {
             let response =
                 v1::ListOutputsResponse { outputs: outputs.into(), ..Default::default() };
             render(job, &spec, &response, now_wall_ms)
         };
-        let lost = v1::JobOutput {
+        let lost_node_row = v1::JobOutput {
             node_until_wall_ms: None,
             problem: "the node is gone".into(),
             ..output("gone", 5 << 20, 1)
         };
-        let model = v1::JobOutput {
+        let model_row = v1::JobOutput {
             copies_until_wall_ms: Some(1_900_000_000_000),
             ..output("model", 3 << 20, 2)
         };
-        let rows = [output("big", 1_200 << 20, 0), lost, model];
+        let rows = [output("big", 1_200 << 20, 0), lost_node_row, model_row];
         let expected = "
 outputs
   big    1.1GiB in 2 files, only on n3 until 2027-01-15: outputs over 256MiB are not copied to \
@@ -273,15 +277,21 @@ coordinators
             evacuated_line(2, "").ends_with("on 2 coordinators until 2027-01-15, moved from n3")
         );
         assert!(evacuated_line(0, "no space").ends_with("lost with n3: no space"));
-        let unreachable = v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
-        let text = show(&job, &[unreachable], 0);
+        let unreachable_node_row =
+            v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
+        let text = show(&job, &[unreachable_node_row], 0);
         assert!(text.contains("status on n3 unknown: it reboots"), "{text}");
         assert!(!text.contains("not found"), "{text}");
         assert!(show(&job, &[], 0).contains("not found on any node"));
-        let expired = show(&job, &[], 1_800_000_000_000);
-        assert!(expired.contains("deleted: it expired at 1970-01-15T00:00:00Z"), "{expired}");
+        let expired_text = show(&job, &[], 1_800_000_000_000);
+        assert!(
+            expired_text.contains("deleted: it expired at 1970-01-15T00:00:00Z"),
+            "{expired_text}"
+        );
         let spec_without_outputs = JobSpec::from_yaml("command: x").unwrap();
         assert_eq!(render(&job, &spec_without_outputs, &Default::default(), 0), "");
-        assert!(show(&running, &rows[..1], 0).contains("on n3; copied when the attempt finishes"));
+        assert!(
+            show(&running_job, &rows[..1], 0).contains("on n3; copied when the attempt finishes")
+        );
     }
 }

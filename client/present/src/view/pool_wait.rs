@@ -9,12 +9,11 @@ use yard_common::gpu::GPU_PARTS;
 use yard_proto::v1;
 use yard_proto::v1::PoolWaitKind as Kind;
 
-/// A line with the cause of each wait, followed by its fix if it has one. `now_ms` is the cluster
-/// time.
-pub fn describe(waits: &v1::PoolWaits, now_ms: u64) -> String {
+/// A line with the cause of each wait, followed by its fix if it has one.
+pub fn describe(waits: &v1::PoolWaits, now_cluster_ms: u64) -> String {
     let lines = waits.waits.iter().map(|wait| match fix(wait) {
-        Some(fix) => format!("{}\n{fix}", cause(wait, now_ms)),
-        None => cause(wait, now_ms),
+        Some(fix) => format!("{}\n{fix}", cause(wait, now_cluster_ms)),
+        None => cause(wait, now_cluster_ms),
     });
     lines.collect::<Vec<_>>().join("\n")
 }
@@ -42,7 +41,9 @@ pub fn brief(wait: &v1::PoolWait) -> Option<String> {
 
 /// The warning at submission for a job that neither the nodes nor the managed pools can run.
 pub fn warning(waits: &[v1::PoolWait]) -> Option<v1::Warning> {
-    let causes: Vec<String> = waits.iter().map(|wait| cause(wait, 0)).collect();
+    // The causes that apply at submission do not depend on the current time.
+    let now_cluster_ms = 0;
+    let causes: Vec<String> = waits.iter().map(|wait| cause(wait, now_cluster_ms)).collect();
     Some(v1::Warning {
         field: String::new(),
         message: format!("the job will stay queued: {}", causes.join("; ")),
@@ -50,22 +51,22 @@ pub fn warning(waits: &[v1::PoolWait]) -> Option<v1::Warning> {
     })
 }
 
-/// The cause of a wait in one line. `now_ms` is the cluster time.
-pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
+/// The cause of a wait in one line.
+pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
     let v1::PoolWait { pool, shape, provider, error, machines, max, .. } = wait;
-    let next_try = relative_time(wait.retry_cluster_ms.unwrap_or(0), now_ms);
+    let next_try = relative_time(wait.retry_cluster_ms.unwrap_or(0), now_cluster_ms);
     match wait.kind() {
         Kind::Machines => {
             let request_age_ms =
-                wait.requested_cluster_ms.map(|at_ms| now_ms.saturating_sub(at_ms));
-            let requested = match request_age_ms {
+                wait.requested_cluster_ms.map(|at_ms| now_cluster_ms.saturating_sub(at_ms));
+            let age_suffix = match request_age_ms {
                 Some(0..1_000) => ", requested just now".into(),
-                Some(ms) => format!(", requested {} ago", text::duration(ms)),
+                Some(age_ms) => format!(", requested {} ago", text::duration(age_ms)),
                 None => String::new(),
             };
             let error = (!error.is_empty()).then(|| format!("; the provider retries: {error}"));
             format!(
-                "waiting for {} of pool {pool}{requested}{}",
+                "waiting for {} of pool {pool}{age_suffix}{}",
                 vm_count(*machines),
                 error.unwrap_or_default()
             )
@@ -134,24 +135,24 @@ fn circuit_breaker_cause(wait: &v1::PoolWait, next_try: &str) -> String {
 
 fn shape_misfit_cause(wait: &v1::PoolWait) -> String {
     let v1::PoolWait { pool, shape, .. } = wait;
-    let details = wait.misfit.clone().unwrap_or_default();
-    if let Some(missing) = &details.missing_gpus {
+    let misfit = wait.misfit.clone().unwrap_or_default();
+    if let Some(missing_gpus) = &misfit.missing_gpus {
         return format!(
             "the VMs of pool {pool} lack GPUs: {}",
-            pool_waste::describe_missing_gpus(shape, missing)
+            pool_waste::describe_missing_gpus(shape, missing_gpus)
         );
     }
     let mut cause = format!(
         "the job does not fit shape {shape} of pool {pool}: {}",
-        compare_request_with_shape(&details)
+        compare_request_with_shape(&misfit)
     );
-    if !details.advice.is_empty() {
-        cause += &format!(" ({})", text::harmless(&details.advice));
+    if !misfit.advice.is_empty() {
+        cause += &format!(" ({})", text::harmless(&misfit.advice));
     }
-    if !details.measured_machine.is_empty() {
+    if !misfit.measured_machine.is_empty() {
         // The age is rounded down to whole seconds.
-        let age = text::duration(details.measured_age_ms / 1_000 * 1_000);
-        cause += &format!("; measured on machine {} {age} ago", details.measured_machine);
+        let age = text::duration(misfit.measured_age_ms / 1_000 * 1_000);
+        cause += &format!("; measured on machine {} {age} ago", misfit.measured_machine);
     }
     cause
 }
@@ -251,11 +252,11 @@ mod tests {
             v1::PoolWait { requested_cluster_ms: Some(5_000), ..wait(Kind::Machines) };
         let zone = "a".into();
         let error = "no capacity".into();
-        let backoff =
+        let backoff_wait =
             v1::PoolWait { zone, error, retry_cluster_ms: Some(75_000), ..wait(Kind::Backoff) };
         assert_eq!(
             describe(
-                &v1::PoolWaits { waits: vec![waiting_for_vms, backoff, wait(Kind::AtMax)] },
+                &v1::PoolWaits { waits: vec![waiting_for_vms, backoff_wait, wait(Kind::AtMax)] },
                 45_000
             ),
             "waiting for 2 VMs of pool gpu, requested 40s ago\n\

@@ -101,11 +101,11 @@ pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
 /// A finding for each shape whose VMs have fewer GPUs than expected, which indicates a faulty
 /// image.
 pub fn image_faults(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
-    let fault = |shape: &v1::ShapeStatus| {
+    let finding_for_shape = |shape: &v1::ShapeStatus| {
         let problem = describe_missing_gpus(&shape.name, shape.missing_gpus.as_ref()?);
         Some(finding(problem, image_fix(pool_name)))
     };
-    pool.shapes.iter().filter_map(fault).collect()
+    pool.shapes.iter().filter_map(finding_for_shape).collect()
 }
 
 /// The message that a machine has fewer GPUs than its shape should have.
@@ -131,13 +131,13 @@ pub(super) fn image_fix(pool_name: &str) -> String {
 /// Lists the offerings that the pool orders only as a last resort; empty if there are none.
 pub(super) fn describe_avoided_offerings(pool: &v1::ManagedPool) -> String {
     let offerings = pool.waste.as_ref().map_or(&[][..], |waste| &waste.avoided);
-    let Some(first) = offerings.first() else { return String::new() };
+    let Some(first_offering) = offerings.first() else { return String::new() };
     let offering_name = |offering: &v1::AvoidedOffering| {
         vm::describe_offering(&offering.shape, &offering.zone)
             + if offering.fallback { " (on demand)" } else { "" }
     };
     let names: Vec<String> = offerings.iter().map(offering_name).collect();
-    let duration = text::duration(first.for_ms);
+    let duration = text::duration(first_offering.for_ms);
     format!("{}, for {duration}: VMs were lost there soon after their boot", names.join(", "))
 }
 

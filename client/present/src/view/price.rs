@@ -74,9 +74,9 @@ mod tests {
 
     #[test]
     fn a_note_has_the_total_and_the_fallback() {
-        let gang = v1::VmPrice { vms_max: 4, fallback: true, ..price("big", Some(920_000)) };
+        let gang_price = v1::VmPrice { vms_max: 4, fallback: true, ..price("big", Some(920_000)) };
         assert_eq!(
-            notes(&[gang, price("small", None)]),
+            notes(&[gang_price, price("small", None)]),
             [
                 "the job may start up to 4 VMs in pool gpu (big, spot): 0.92/h each, at most \
                  3.68/h in total; on-demand fallback: no price is set",

@@ -1,4 +1,4 @@
-//! The progress of a search or a batch scoring job, for `run`, `show` and `why`.
+//! The progress of a search or a batch scoring job, for `yard run`, `yard show` and `yard why`.
 
 use super::metrics::number;
 use super::search;
@@ -22,12 +22,14 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
     let mut parts = vec![format!("{done} of {items} items ({percent}%)")];
     parts.extend((failed > 0).then(|| format!("{failed} failed")));
     parts.extend((done > 0).then(|| format!("{} items/s", number(items_per_second))));
-    parts.extend(remaining_ms(details).map(|ms| format!("{} left", text::duration(ms))));
+    parts.extend(
+        remaining_ms(details).map(|time_left_ms| format!("{} left", text::duration(time_left_ms))),
+    );
     parts.extend((done == items && !merged && job.ended.is_none()).then(|| "merging".into()));
     Some(parts.join(", "))
 }
 
-/// A line that names the best trial or the file of merged results; `None` until either exists.
+/// A line that names the best trial or the file of merged results; `None` if neither exists yet.
 #[must_use]
 pub fn result(details: &GetJobResponse) -> Option<String> {
     let merged_batch = details.batch.filter(|batch| batch.merged);
@@ -51,7 +53,7 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
     } else {
         "the workers' logs".into()
     };
-    let candidates = [
+    let possible_warnings = [
         (batch.failed > 0).then(|| {
             format!("{} failed; see {failure_location}", text::count(batch.failed.into(), "item"))
         }),
@@ -69,7 +71,7 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
             )
         }),
     ];
-    candidates.into_iter().flatten().collect()
+    possible_warnings.into_iter().flatten().collect()
 }
 
 /// The `search` or `batch` section of `yard show`; empty for other jobs.

@@ -1,11 +1,12 @@
 //! Quotas of workspaces, users and queues, and their current use.
 //!
-//! In the API, `HolderLimit` is the quotas of one such scope, and `Holding` is its current use.
+//! In the API, `HolderLimit` has the quotas of one workspace, user or queue, and `Holding` has its
+//! current use.
 
 use crate::text::{self, NONE};
 use yard_proto::v1::{HolderLimit, Holding};
 
-/// A resource that can have a quota.
+/// The quota and the current use of one resource, formatted for people.
 struct Resource {
     /// The name in sentences.
     name: &'static str,

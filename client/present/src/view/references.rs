@@ -14,7 +14,7 @@ pub fn warnings(
         let noun = if references.volumes.len() == 1 { "volume" } else { "volumes" };
         format!("{noun} {}", listed(references.volumes.iter()))
     });
-    let dependents = [
+    let dependents_with_effects = [
         (volumes, "new mounts will fail"),
         (job_list("waiting", references.waiting.as_ref()), "tasks that start will fail"),
         (
@@ -22,13 +22,13 @@ pub fn warnings(
             "running attempts continue, but retries will fail",
         ),
     ];
-    let warning = |(dependents, effect): (Option<String>, &str)| {
+    let to_warning = |(dependents, effect): (Option<String>, &str)| {
         Some(format!(
             "{removed_object} is used by {}: {effect} until you run `{restore_command}`",
             dependents?
         ))
     };
-    dependents.into_iter().filter_map(warning).collect()
+    dependents_with_effects.into_iter().filter_map(to_warning).collect()
 }
 
 /// Lists the sampled jobs, such as `waiting jobs 3, 4 and 3 more`; `None` if there are none.
@@ -38,7 +38,7 @@ fn job_list(state: &str, sample: Option<&v1::JobSample>) -> Option<String> {
     let noun = if sample.count == 1 { "job" } else { "jobs" };
     Some(match sample.count.saturating_sub(ids.len() as u64) {
         0 => format!("{state} {noun} {}", ids.join(", ")),
-        more => format!("{state} {noun} {} and {more} more", ids.join(", ")),
+        omitted_count => format!("{state} {noun} {} and {omitted_count} more", ids.join(", ")),
     })
 }
 

@@ -1,11 +1,10 @@
-//! The replication of the data that coordinators store outside of the Raft log.
+//! The replication of the data that coordinators store outside the Raft log.
 
 use super::doctor::{Finding, finding};
 use crate::text::{self, count, harmless};
 use yard_proto::v1;
 
-/// Lists the secrets and jobs that the affected items belong to: `secret a/b; jobs 4, 7 and 9
-/// more`.
+/// Lists the secrets and jobs that the affected items belong to, such as `secret a/b; jobs 4, 7`.
 pub fn affected_text(affected: &v1::AffectedData) -> String {
     let job_ids: Vec<String> = affected.job_ids.iter().map(u64::to_string).collect();
     let lists = [
@@ -15,8 +14,8 @@ pub fn affected_text(affected: &v1::AffectedData) -> String {
     lists.into_iter().flatten().collect::<Vec<String>>().join("; ")
 }
 
-/// Lists `names`, which are a sample of `total` objects, and counts the rest. `None` if `total` is
-/// 0.
+/// Lists `sampled_names`, which are a sample of `total` objects, and counts the rest. `None` if
+/// `total` is 0.
 fn sample_list(noun: &str, total: u64, sampled_names: &[String]) -> Option<String> {
     let list = sampled_names.join(", ");
     match (total, total.saturating_sub(sampled_names.len() as u64)) {
@@ -24,7 +23,7 @@ fn sample_list(noun: &str, total: u64, sampled_names: &[String]) -> Option<Strin
         _ if sampled_names.is_empty() => Some(count(total, noun)),
         (1, _) => Some(format!("{noun} {list}")),
         (_, 0) => Some(format!("{noun}s {list}")),
-        (_, more) => Some(format!("{noun}s {list} and {more} more")),
+        (_, omitted_count) => Some(format!("{noun}s {list} and {omitted_count} more")),
     }
 }
 
@@ -117,11 +116,11 @@ pub(super) fn status_lines(
     if lines.is_empty() && total > 0 {
         lines.push(format!("stored data: {}, fully replicated", count(total, "item")));
     }
-    if let Some(jobs) = status.uncopied.as_ref().filter(|jobs| jobs.jobs > 0) {
+    if let Some(uncopied_outputs) = status.uncopied.as_ref().filter(|affected| affected.jobs > 0) {
         lines.push(format!(
             "note: no coordinator has a copy of some outputs of {}: they are too large, empty, \
              evicted or lost. See `yard show JOB`",
-            affected_text(jobs)
+            affected_text(uncopied_outputs)
         ));
     }
     for storage in &status.members {
@@ -205,12 +204,13 @@ mod tests {
         assert_eq!(only_on_node("n1", &status), None);
         status.uncopied = Some(affected_jobs(1, &[4]));
         assert!(status_lines(&status, &[]).contains("a copy of some outputs of job 4"));
-        let unconfirmed = "n1 cannot be queried, and may have the only copy of outputs of job 4";
-        assert_eq!(only_on_node("n1", &status).unwrap(), unconfirmed);
+        let unconfirmed_warning =
+            "n1 cannot be queried, and may have the only copy of outputs of job 4";
+        assert_eq!(only_on_node("n1", &status).unwrap(), unconfirmed_warning);
         status.uncopied_logs = Some(affected_jobs(2, &[4, 7]));
         status.is_confirmed_by_node = true;
-        let confirmed = "n1 has the only copy of outputs of job 4 and logs of jobs 4, 7";
-        assert_eq!(only_on_node("n1", &status).unwrap(), confirmed);
+        let confirmed_warning = "n1 has the only copy of outputs of job 4 and logs of jobs 4, 7";
+        assert_eq!(only_on_node("n1", &status).unwrap(), confirmed_warning);
     }
 
     #[test]

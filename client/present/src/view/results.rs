@@ -11,13 +11,13 @@ use yard_proto::v1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct AttemptDuration {
     ms: u64,
-    /// Whether `ms` covers several tasks of a chain, and so is only an upper bound for each of
-    /// them.
+    /// Whether `duration_ms` covers several tasks of a chain, and so is only an upper bound for
+    /// each of them.
     is_upper_bound: bool,
 }
 
-/// A row for each task. The durations come from `attempts`; a task whose last attempt is not among
-/// them has none.
+/// A row for each task. Each of `runs` is a range of consecutive tasks in the same state. The
+/// durations come from `attempts`; a task whose last attempt is not among them has none.
 pub fn listing(
     job_id: u64,
     runs: &[v1::TaskRun],
@@ -25,8 +25,8 @@ pub fn listing(
     spec: Option<&JobSpec>,
     format: Format,
 ) -> Listing {
-    // People paste the command from a table into a shell, where unquoted brackets are a glob
-    // pattern. Programs split it at spaces, so the other formats have no quotes.
+    // People paste the `yard logs` command from a table into a shell, where unquoted brackets are a
+    // glob pattern. Programs split the command at spaces, so the other formats have no quotes.
     let task_reference = |task: u32| match format {
         Format::Table | Format::Wide => text::quoted(&format!("{job_id}[{task}]")),
         _ => format!("{job_id}[{task}]"),
@@ -39,7 +39,8 @@ pub fn listing(
         })
     };
     let parameters_of = |task: u32| spec.map(|spec| spec.parameters(task)).unwrap_or_default();
-    // All tasks of a job have the same parameter names, so the first task's give the columns.
+    // All tasks of a job have the same parameter names, so the columns are taken from the first
+    // task.
     let first_parameters = tasks().next().map(|(task, _)| parameters_of(task)).unwrap_or_default();
     let mut columns = vec![column("TASK").right()];
     columns.extend(first_parameters.iter().map(|(name, _)| column((*name).to_string())));
@@ -64,11 +65,12 @@ pub fn parameters(
     spec: Option<&JobSpec>,
     task: u32,
 ) -> BTreeMap<String, String> {
-    let sampled = details.search.as_ref().and_then(|search| {
+    let sampled_parameters = details.search.as_ref().and_then(|search| {
         let trial = search.trials.iter().find(|trial| trial.task == task)?;
         Some(super::search::parameters(search, trial))
     });
-    let parameters = sampled.or(spec.map(|spec| spec.parameters(task))).unwrap_or_default();
+    let parameters =
+        sampled_parameters.or(spec.map(|spec| spec.parameters(task))).unwrap_or_default();
     parameters.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 
@@ -78,8 +80,8 @@ fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), AttemptDuration> 
     for attempt in attempts {
         let (Some(started), Some(ended)) = (&attempt.started, &attempt.ended) else { continue };
         let range = attempt.tasks.unwrap_or_default();
-        let ms = ended.cluster_ms.saturating_sub(started.cluster_ms);
-        let duration = AttemptDuration { ms, is_upper_bound: range.len > 1 };
+        let duration_ms = ended.cluster_ms.saturating_sub(started.cluster_ms);
+        let duration = AttemptDuration { ms: duration_ms, is_upper_bound: range.len > 1 };
         for task in range.first..range.first.saturating_add(range.len) {
             durations.insert((task, attempt.attempt), duration);
         }

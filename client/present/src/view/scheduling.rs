@@ -80,35 +80,35 @@ pub fn shares(shares: &[v1::FairShare]) -> Listing {
     };
     let highest_usage = shares.iter().filter_map(usage_per_weight).max().unwrap_or(0).max(1);
     let or_none = |text: String| if text.is_empty() { NONE.into() } else { text };
-    let row = |share: &v1::FairShare| {
+    let to_row = |share: &v1::FairShare| {
         let gpus = text::gpus(share.guaranteed_gpu_parts);
         let cpus = text::cpus(share.guaranteed_cpu_milli);
         let guarantees = [
             (share.guaranteed_gpu_parts > 0).then(|| format!("{gpus} GPUs")),
             (share.guaranteed_cpu_milli > 0).then(|| format!("{cpus} CPUs")),
         ];
-        let running = share.running_milli as f64 / 1e3;
-        let average = share.average_milli as f64 / 1e3;
-        let weight = share.user.is_empty().then_some(share.weight);
+        let running_usage = share.running_milli as f64 / 1e3;
+        let average_usage = share.average_milli as f64 / 1e3;
+        let is_workspace_row = share.user.is_empty();
+        let weight_cell = if is_workspace_row { share.weight.to_string() } else { NONE.into() };
+        let bar_length =
+            (usage_per_weight(share).unwrap_or(0) * BAR_WIDTH_MAX).div_ceil(highest_usage);
         Row {
             cells: vec![
                 share.workspace.clone(),
                 or_none(share.user.clone()),
-                or_none(abbreviated_list(weight)),
+                weight_cell,
                 or_none(abbreviated_list(guarantees.into_iter().flatten())),
-                format!("{running:.2}"),
-                format!("{average:.2}"),
-                "#".repeat(
-                    (usage_per_weight(share).unwrap_or(0) * BAR_WIDTH_MAX).div_ceil(highest_usage)
-                        as usize,
-                ),
+                format!("{running_usage:.2}"),
+                format!("{average_usage:.2}"),
+                "#".repeat(bar_length as usize),
             ],
             value: to_value(json::FairShare::from(share)),
             name: format!("{}/{}", share.workspace, share.user).trim_end_matches('/').into(),
             ..Row::default()
         }
     };
-    Listing { kind: "FairShare", columns, rows: shares.iter().map(row).collect() }
+    Listing { kind: "FairShare", columns, rows: shares.iter().map(to_row).collect() }
 }
 
 /// The table of reservations. `format_time` formats a time in Unix milliseconds.
@@ -120,7 +120,7 @@ pub fn reservations(
     let columns = ["NAME", "WORKSPACE", "STATE", "FROM", "FOR", "POOL", "NODES"].map(column).into();
     // The name and the workspace are empty if the caller may not see the workspace.
     let or_none = |name: &str| if name.is_empty() { NONE.into() } else { name.to_string() };
-    let row = |reservation: &v1::Reservation| Row {
+    let to_row = |reservation: &v1::Reservation| Row {
         cells: vec![
             or_none(&reservation.name),
             or_none(&reservation.workspace),
@@ -134,18 +134,19 @@ pub fn reservations(
         name: reservation.name.clone(),
         ..Row::default()
     };
-    Listing { kind: "Reservation", columns, rows: reservations.iter().map(row).collect() }
+    Listing { kind: "Reservation", columns, rows: reservations.iter().map(to_row).collect() }
 }
 
 /// Warnings that a reservation has fewer nodes than requested, or will preempt running jobs.
 pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item = String> {
     let name = &reservation.name;
-    let reserved = reservation.nodes.len();
-    let requested = reservation.nodes_requested as usize;
+    let reserved_count = reservation.nodes.len();
+    let requested_count = reservation.nodes_requested as usize;
     let name = if name.is_empty() { "of another workspace" } else { name };
     let jobs = abbreviated_list(&reservation.conflicting_job_ids);
-    let shortage = (reserved < requested)
-        .then(|| format!("reservation {name} has only {reserved} of {requested} nodes"));
+    let shortage = (reserved_count < requested_count).then(|| {
+        format!("reservation {name} has only {reserved_count} of {requested_count} nodes")
+    });
     let preemption = (!jobs.is_empty()).then(|| {
         format!("reservation {name} preempts these jobs if they run at its start: {jobs}")
     });

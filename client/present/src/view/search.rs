@@ -9,7 +9,7 @@ use yard_proto::v1::{self, SearchStatus, Trial, TrialState};
 
 /// The number of best trials that a leaderboard shows. It adds at most as many running trials.
 const LEADERBOARD_TRIALS: usize = 5;
-/// The number of trials with identical results from which the program is suspected of ignoring its
+/// If at least this many trials have identical results, the program is suspected of ignoring its
 /// parameters.
 const SUSPICIOUS_TIES: usize = 3;
 
@@ -36,15 +36,15 @@ pub fn best(search: &SearchStatus) -> Option<&Trial> {
 
 /// Updates the value and step of each running trial from the task's latest metrics, if they are
 /// newer.
-pub fn update(search: &mut SearchStatus, latest: &[v1::TaskMetrics]) {
+pub fn update(search: &mut SearchStatus, latest_metrics: &[v1::TaskMetrics]) {
     for trial in search.trials.iter_mut().filter(|trial| trial.state() == TrialState::Running) {
-        let trial_metrics = latest.iter().filter(|metrics| metrics.task == trial.task);
+        let trial_metrics = latest_metrics.iter().filter(|metrics| metrics.task == trial.task);
         let mut values = trial_metrics.flat_map(|metrics| &metrics.values);
-        if let Some(newer) =
+        if let Some(newer_value) =
             values.find(|value| value.name == search.metric && value.step > trial.step)
         {
-            trial.value = Some(newer.value);
-            trial.step = newer.step;
+            trial.value = Some(newer_value.value);
+            trial.step = newer_value.step;
         }
     }
 }
@@ -55,7 +55,7 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
     let mut columns = vec![column("JOB").right(), column("TASK").right(), column("STATE")];
     columns.extend([column(search.metric.clone()).right(), column("STEP").right()]);
     columns.extend(search.parameters.iter().cloned().map(column));
-    let row = |trial: &Trial| {
+    let to_row = |trial: &Trial| {
         let value_and_step = match (trial.value, format) {
             (Some(value), Format::Csv) => {
                 [super::metrics::format_exact(value), trial.step.to_string()]
@@ -73,12 +73,13 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
             ..Row::default()
         }
     };
-    Listing { kind: "Trial", columns, rows: search.trials.iter().map(row).collect() }
+    Listing { kind: "Trial", columns, rows: search.trials.iter().map(to_row).collect() }
 }
 
 /// Counts the trials by state, as in `2 running, 9 stopped of 60 trials`. Trials of other jobs in
 /// `search` are not counted.
 pub(super) fn trial_counts(job: &v1::Job, search: &SearchStatus) -> String {
+    // The key begins with the state's number, so that the counts are in the order of the states.
     let mut counts: BTreeMap<_, u32> = BTreeMap::new();
     for trial in search.trials.iter().filter(|trial| trial.job_id == job.id) {
         *counts.entry((trial.state, state(trial).to_lowercase())).or_default() += 1;
@@ -114,7 +115,7 @@ pub fn best_line(search: &SearchStatus) -> Option<String> {
 /// The table of the best trials, followed by running ones, without colors.
 #[must_use]
 pub fn leaderboard(search: &SearchStatus) -> String {
-    let running = search
+    let running_trials = search
         .trials
         .iter()
         .skip(LEADERBOARD_TRIALS)
@@ -123,7 +124,7 @@ pub fn leaderboard(search: &SearchStatus) -> String {
         .trials
         .iter()
         .take(LEADERBOARD_TRIALS)
-        .chain(running.take(LEADERBOARD_TRIALS))
+        .chain(running_trials.take(LEADERBOARD_TRIALS))
         .cloned()
         .collect();
     let listing = listing(&SearchStatus { trials, ..search.clone() }, Format::Table);
@@ -181,8 +182,9 @@ pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
         "had no checkpoint when paused, and must start over if promoted",
         "save one on request, and see yard logs",
     );
-    let succeeded = search.trials.iter().filter(|trial| trial.state() == TrialState::Succeeded);
-    let values: Vec<f64> = succeeded.filter_map(|trial| trial.value).collect();
+    let succeeded_trials =
+        search.trials.iter().filter(|trial| trial.state() == TrialState::Succeeded);
+    let values: Vec<f64> = succeeded_trials.filter_map(|trial| trial.value).collect();
     // Trials that were stopped early count too, but only values of the same step are comparable.
     let is_tied_or_incomparable =
         |pair: &[Trial]| pair[0].step != pair[1].step || pair[0].value == pair[1].value;

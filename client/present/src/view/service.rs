@@ -55,20 +55,20 @@ fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
         0 => String::new(),
         changed_wall_ms => text::duration(now_wall_ms.saturating_sub(changed_wall_ms)),
     };
-    let active = service.active.clone().unwrap_or_default();
+    let active_instance = service.active.clone().unwrap_or_default();
     let value = to_value(json::Service::from(service));
     let cells = vec![
         service.name.clone(),
         kind_name(service),
         state.into(),
         time_in_state,
-        active.host,
-        active.driver,
+        active_instance.host,
+        active_instance.driver,
         service.standby.len().to_string(),
         service.machines.to_string(),
         service.pools.join(","),
-        active.version,
-        active.account,
+        active_instance.version,
+        active_instance.account,
     ];
     Row { cells, value, name: service.name.clone(), tones: vec![(STATE_COLUMN, tone)] }
 }

@@ -9,11 +9,11 @@ use yard_proto::v1;
 /// The table cell that counts a pool's nodes that have finished the setup, such as `2/4, 1 failed`.
 pub fn cell(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return NONE.into() };
-    let failed = match setup.nodes_failed {
+    let failed_suffix = match setup.nodes_failed {
         0 => String::new(),
         count => format!(", {count} failed"),
     };
-    format!("{}/{}{failed}", setup.nodes_done, pool.nodes)
+    format!("{}/{}{failed_suffix}", setup.nodes_done, pool.nodes)
 }
 
 /// A pool's setup, as JSON.
@@ -24,12 +24,12 @@ pub fn value(pool: &v1::Pool) -> Value {
 /// The setup section of `yard pool show`; empty if the pool has no setup.
 pub fn describe(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return String::new() };
-    let done = setup.nodes_done;
-    let failed = setup.nodes_failed;
-    let pending = setup.nodes_due;
+    let done_count = setup.nodes_done;
+    let failed_count = setup.nodes_failed;
+    let pending_count = setup.nodes_due;
     let mut fields = vec![
         ("setup", format!("revision {}", setup.revision)),
-        ("nodes", format!("{done} done, {failed} failed, {pending} pending")),
+        ("nodes", format!("{done_count} done, {failed_count} failed, {pending_count} pending")),
     ];
     if let Some(script) = &setup.setup {
         fields.push(("time", format!("at most {}", text::duration(script.timeout_ms))));
@@ -55,7 +55,8 @@ pub fn node_value(node: &v1::Node) -> Value {
 pub fn node_line(node: &v1::Node) -> String {
     let Some(setup) = &node.setup else { return String::new() };
     let since = text::moment(setup.since_wall_ms);
-    if setup.told_revision != setup.revision {
+    let reported_revision = setup.told_revision;
+    if reported_revision != setup.revision {
         return format!("revision {} pending", setup.revision);
     }
     let stage = match setup.stage() {

@@ -60,7 +60,8 @@ pub fn portal_warning(response: &LinkSsoResponse) -> Option<String> {
 }
 
 /// Findings about users who cannot use single sign-on until an admin links their accounts again.
-/// There is one for each source of roles, since their fixes differ.
+/// Users with local roles and users with roles from groups get separate findings, since the fixes
+/// differ.
 pub fn findings(users: &[User]) -> Vec<Finding> {
     let finding_for = |role_source: Sso| {
         let is_affected =

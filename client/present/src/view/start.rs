@@ -18,17 +18,17 @@ pub fn shorter_limit(limit_ms: u64) -> String {
 /// The first few items, and how many more there are.
 pub(super) fn abbreviated_list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items = items.into_iter().map(|item| item.to_string());
-    let listed = items.by_ref().take(LISTED_MAX).collect::<Vec<_>>().join(", ");
+    let listed_items = items.by_ref().take(LISTED_MAX).collect::<Vec<_>>().join(", ");
     match items.count() {
-        0 => listed,
-        more => format!("{listed} and {more} more"),
+        0 => listed_items,
+        omitted_count => format!("{listed_items} and {omitted_count} more"),
     }
 }
 
 /// Describes a start estimate: its time, its nodes, and the jobs that it would preempt.
 pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
     let wait = start.in_ms.map(text::duration);
-    let when = match (start.basis(), wait) {
+    let start_time = match (start.basis(), wait) {
         (StartBasis::Free, _) => "now".into(),
         (StartBasis::TimeLimits, Some(wait)) => {
             format!("within {wait}, by the time limits of the jobs ahead")
@@ -52,12 +52,12 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
         }
         _ => "unknown; it depends on jobs that have no time limit or have not started".into(),
     };
-    let mut out = vec![Block::Statement(format!("estimated start: {when}"))];
+    let mut blocks = vec![Block::Statement(format!("estimated start: {start_time}"))];
     if !start.nodes.is_empty() {
-        out.push(Block::Detail(format!("nodes: {}", abbreviated_list(&start.nodes))));
+        blocks.push(Block::Detail(format!("nodes: {}", abbreviated_list(&start.nodes))));
     }
     if start.alternative > 0 {
-        out.push(Block::Detail(format!("with entry {} of any_of", start.alternative)));
+        blocks.push(Block::Detail(format!("with entry {} of any_of", start.alternative)));
     }
     let victims = start.victims.iter().map(|victim| {
         let task = victim.task_index.map(|index| format!("[{index}]")).unwrap_or_default();
@@ -68,9 +68,9 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
     let victims =
         abbreviated_list(victims.chain((start.hidden_victims > 0).then_some(hidden_victims)));
     if !victims.is_empty() {
-        out.push(Block::Detail(format!("preempts: {victims}")));
+        blocks.push(Block::Detail(format!("preempts: {victims}")));
     }
-    out
+    blocks
 }
 
 /// The result of `yard plan`: what would happen to the first task of a job that is submitted now.

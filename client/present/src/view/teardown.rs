@@ -33,7 +33,7 @@ impl PreviousSize {
 pub enum Outlook {
     /// An operator has to act.
     Blocked,
-    /// An operator has to act, unless the cause is brief, such as the election of a leader.
+    /// An operator has to act, unless the cause is transient, such as the election of a leader.
     Doubtful,
     /// The cluster is resolving the obstacle automatically.
     InProgress,
@@ -84,13 +84,13 @@ impl Survey {
         survey
     }
 
-    /// Adds the VMs that `is_wanted` selects from the providers' lists, unless they are already
+    /// Adds the VMs that `should_add` selects from the providers' lists, unless they are already
     /// included. Also adds an obstacle for each provider that could not list its VMs.
-    pub fn add_listed(&mut self, lists: &[v1::ProviderVms], is_wanted: impl Fn(&v1::Vm) -> bool) {
+    pub fn add_listed(&mut self, lists: &[v1::ProviderVms], should_add: impl Fn(&v1::Vm) -> bool) {
         let mut seen_names: BTreeSet<String> = self.vms.iter().map(|vm| vm.name.clone()).collect();
         for list in lists {
             let new_vms =
-                list.vms.iter().filter(|vm| is_wanted(vm) && seen_names.insert(vm.name.clone()));
+                list.vms.iter().filter(|vm| should_add(vm) && seen_names.insert(vm.name.clone()));
             self.vms.extend(new_vms.map(|vm| remaining_listed_vm(vm, list)));
             if !list.error.is_empty() {
                 let problem = format!(
@@ -104,7 +104,8 @@ impl Survey {
         }
     }
 
-    /// The most hopeful outlook of any obstacle; `None` if there is no obstacle.
+    /// The best outlook among the obstacles, which shows whether waiting can still help; `None` if
+    /// there is no obstacle.
     pub fn outlook(&self) -> Option<Outlook> {
         let problem_outlooks = self.problems.iter().map(|(outlook, _)| *outlook);
         self.vms.iter().map(|vm| vm.outlook).chain(problem_outlooks).max()
@@ -125,12 +126,13 @@ impl Survey {
         let counts =
             counts.iter().map(|(status, count)| format!("{count} {}", status.to_lowercase()));
         let counts = counts.collect::<Vec<_>>().join(", ");
-        let remaining = format!("{} left ({counts})", text::count(self.vms.len() as u64, "VM"));
+        let remaining_text =
+            format!("{} left ({counts})", text::count(self.vms.len() as u64, "VM"));
         match (self.vms.is_empty(), self.problems.is_empty()) {
             (true, true) => "no VM is left".into(),
             (true, false) => "cannot confirm that no VM is left".into(),
-            (false, true) => remaining,
-            (false, false) => format!("{remaining}, and there may be more"),
+            (false, true) => remaining_text,
+            (false, false) => format!("{remaining_text}, and there may be more"),
         }
     }
 

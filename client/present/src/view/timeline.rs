@@ -28,23 +28,23 @@ pub(crate) fn shown_attempts(attempts: &[v1::Attempt]) -> impl Iterator<Item = &
 }
 
 fn timeline_events(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<TimelineEvent> {
-    let submitted = job.submitted.unwrap_or_default();
+    let submitted_at = job.submitted.unwrap_or_default();
     let mut events = Vec::new();
-    let mut add = |at: v1::Stamp, event, text: String, attempt: Option<&v1::Attempt>| {
-        let task = attempt.and_then(|attempt| attempt.tasks).map_or(0, |tasks| tasks.first);
+    let mut add_event = |at: v1::Stamp, kind, text: String, attempt: Option<&v1::Attempt>| {
+        let first_task = attempt.and_then(|attempt| attempt.tasks).map_or(0, |tasks| tasks.first);
         let attempt = attempt.map(|attempt| attempt.attempt);
-        events.push(TimelineEvent { at, kind: event, text, attempt, first_task: task });
+        events.push(TimelineEvent { at, kind, text, attempt, first_task });
     };
-    add(submitted, "submitted", "submitted".into(), None);
+    add_event(submitted_at, "submitted", "submitted".into(), None);
     for attempt in shown_attempts(attempts) {
         let label = attempt_label(job, attempt);
         if let Some(cluster_ms) = attempt.granted_cluster_ms {
             // Older coordinators report only the cluster time of the grant, so its wall time is
             // estimated from that of the submission.
-            let since_submit_ms = cluster_ms.saturating_sub(submitted.cluster_ms);
-            let wall_ms = submitted.wall_ms.saturating_add(since_submit_ms);
+            let since_submit_ms = cluster_ms.saturating_sub(submitted_at.cluster_ms);
+            let wall_ms = submitted_at.wall_ms.saturating_add(since_submit_ms);
             let at = attempt.granted.unwrap_or(v1::Stamp { cluster_ms, wall_ms });
-            add(
+            add_event(
                 at,
                 "placed",
                 format!("{label} placed on {}", describe_placement(attempt)),
@@ -52,11 +52,11 @@ fn timeline_events(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<TimelineEvent
             );
         }
         if let Some(at) = attempt.started {
-            add(at, "running", format!("{label} running"), Some(attempt));
+            add_event(at, "running", format!("{label} running"), Some(attempt));
         }
         if let Some(at) = attempt.ended {
             let cause = attempt.cause.as_ref().map_or(String::new(), text::cause);
-            add(at, "attempt_ended", format!("{label} ended: {cause}"), Some(attempt));
+            add_event(at, "attempt_ended", format!("{label} ended: {cause}"), Some(attempt));
         }
     }
     events.sort_by_key(|event| (event.at.cluster_ms, event.first_task));
@@ -94,8 +94,8 @@ fn attempt_label(job: &v1::Job, attempt: &v1::Attempt) -> String {
     }
 }
 
-/// The nodes of an attempt, each with its ranks if the attempt has several, and the attempt's
-/// network.
+/// The nodes of an attempt and its network. If the attempt has several ranks, each node is followed
+/// by its ranks.
 fn describe_placement(attempt: &v1::Attempt) -> String {
     let total_ranks: u32 = attempt.shares.iter().map(|assignment| assignment.ranks).sum();
     let describe_assignment = |assignment: &v1::AttemptShare| match (total_ranks, assignment.ranks)
@@ -107,16 +107,16 @@ fn describe_placement(attempt: &v1::Attempt) -> String {
             format!("{} (ranks {}-{last_rank})", assignment.node, assignment.first_rank)
         }
     };
-    let listed: Vec<String> =
+    let listed_nodes: Vec<String> =
         attempt.shares.iter().take(NODES_SHOWN).map(describe_assignment).collect();
-    let omitted = attempt.shares.len().saturating_sub(NODES_SHOWN);
+    let omitted_count = attempt.shares.len().saturating_sub(NODES_SHOWN);
     let network = match attempt.network.as_str() {
         "" => String::new(),
         network => format!("; network {network}"),
     };
-    match omitted {
-        0 => listed.join(", ") + &network,
-        omitted => format!("{} and {omitted} more{network}", listed.join(", ")),
+    match omitted_count {
+        0 => listed_nodes.join(", ") + &network,
+        omitted_count => format!("{} and {omitted_count} more{network}", listed_nodes.join(", ")),
     }
 }
 
@@ -152,14 +152,14 @@ pub fn attempts(attempts: &[v1::Attempt]) -> Value {
 
 /// The timeline's events as JSON entries.
 pub(crate) fn json_entries(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<json::TimelineEntry> {
-    let entry = |event: TimelineEvent| json::TimelineEntry {
+    let to_entry = |event: TimelineEvent| json::TimelineEntry {
         event: event.kind,
         attempt: event.attempt,
         at: (&event.at).into(),
         since_submit_ms: ms_since_submission(job, &event),
         text: event.text,
     };
-    timeline_events(job, attempts).into_iter().map(entry).collect()
+    timeline_events(job, attempts).into_iter().map(to_entry).collect()
 }
 
 #[cfg(test)]
@@ -170,7 +170,7 @@ mod tests {
     /// The `has_earlier_attempts` argument for a complete list of attempts.
     const NO_EARLIER_ATTEMPTS: bool = false;
 
-    fn attempt(number: u32, granted_ms: u64) -> v1::Attempt {
+    fn attempt(number: u32, granted_at_ms: u64) -> v1::Attempt {
         let stamp = |ms: u64| v1::Stamp { cluster_ms: ms, wall_ms: 1_800_000_000_000 + ms };
         let assignment = |node: &str, first_rank| v1::AttemptShare {
             node: node.into(),
@@ -186,9 +186,9 @@ mod tests {
                 number: 3,
                 ..v1::ExitCause::default()
             }),
-            granted_cluster_ms: Some(granted_ms),
-            started: Some(stamp(granted_ms + 250)),
-            ended: Some(stamp(granted_ms + 70_000)),
+            granted_cluster_ms: Some(granted_at_ms),
+            started: Some(stamp(granted_at_ms + 250)),
+            ended: Some(stamp(granted_at_ms + 70_000)),
             shares: vec![assignment("n1", 0), assignment("n2", 2)],
             ..v1::Attempt::default()
         }
@@ -197,8 +197,8 @@ mod tests {
     #[test]
     fn timeline_lists_attempts_oldest_first() {
         let network = "n".into();
-        let running = v1::Attempt { network, ended: None, ..attempt(2, 80_040) };
-        let text = render(&sample_job(), &[running, attempt(1, 40)], NO_EARLIER_ATTEMPTS);
+        let running_attempt = v1::Attempt { network, ended: None, ..attempt(2, 80_040) };
+        let text = render(&sample_job(), &[running_attempt, attempt(1, 40)], NO_EARLIER_ATTEMPTS);
         let expected = "
 timeline
   +0.00s  2027-01-15T08:00:00Z  submitted
@@ -218,8 +218,8 @@ timeline
         let granted = Some(an_hour_later(40));
         let started = Some(an_hour_later(290));
         let ended = None;
-        let running = v1::Attempt { granted, started, ended, ..attempt(1, 40) };
-        let text = render(&sample_job(), &[running], NO_EARLIER_ATTEMPTS);
+        let running_attempt = v1::Attempt { granted, started, ended, ..attempt(1, 40) };
+        let text = render(&sample_job(), &[running_attempt], NO_EARLIER_ATTEMPTS);
         let expected = "
 timeline
   +0.00s  2027-01-15T08:00:00Z  submitted

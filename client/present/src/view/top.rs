@@ -6,7 +6,7 @@ use crate::output::{Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use yard_proto::v1::Sample;
 
-/// The inactivity after which a task is highlighted: 10 minutes, the default of `stall.warn`.
+/// A task that has been inactive for this long is highlighted. It is the default of `stall.warn`.
 const STALL_WARNING_MS: u64 = 10 * 60 * 1_000;
 /// The percentage of its granted memory at which a task's memory use is highlighted.
 const MEMORY_WARNING_PERCENT: u64 = 90;
@@ -52,9 +52,8 @@ pub fn listing(samples: &[Sample], by_node: bool) -> Listing {
         match totals.last_mut().filter(is_same_row) {
             Some(total) => total.add(sample),
             None => {
-                let first = sample.clone();
                 let mut total = UsageTotal {
-                    first_sample: first,
+                    first_sample: sample.clone(),
                     inactive_ms: u64::MAX,
                     ..UsageTotal::default()
                 };
@@ -129,7 +128,7 @@ impl UsageTotal {
             Some(used) => format!("{used}/{granted}"),
             None => format!("{NONE}/{granted}"),
         };
-        let optional_bytes = |count: Option<u64>| count.map_or(NONE.into(), text::bytes);
+        let optional_bytes = |bytes: Option<u64>| bytes.map_or(NONE.into(), text::bytes);
         let name = match sample.task_index {
             0 => sample.job_id.to_string(),
             task => format!("{}[{task}]", sample.job_id),

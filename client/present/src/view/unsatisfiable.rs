@@ -6,12 +6,12 @@ use yard_proto::v1::constraint::What;
 
 const TOO_FEW_NODES_FIX: &str = "request fewer resources or nodes, or add nodes";
 
-/// The warning for a group (one role of a gang) that too few nodes match. `largest` has the most
-/// CPUs, memory and disk of any node that the job may use. `missing_capability` names a node that
-/// would match if it had that capability.
+/// The warning for a group (one role of a gang) that too few nodes match. `largest_amounts` has the
+/// most CPUs, memory and disk of any node that the job may use. `missing_capability` names a node
+/// that would match if it had that capability.
 pub fn too_few_nodes(
     group: &v1::GroupNumbers,
-    largest: Option<v1::ResourceAmounts>,
+    largest_amounts: Option<v1::ResourceAmounts>,
     missing_capability: Option<&MissingCapability<'_>>,
 ) -> v1::Warning {
     let fix = missing_capability.map(|missing| {
@@ -29,13 +29,13 @@ pub fn too_few_nodes(
     });
     v1::Warning {
         field: if group.name == "main" { String::new() } else { format!("roles.{}", group.name) },
-        message: shortage_message(group, largest),
+        message: shortage_message(group, largest_amounts),
         fix: fix.unwrap_or_else(|| format!("{TOO_FEW_NODES_FIX}; `yard why` shows the details")),
     }
 }
 
-/// The warning of a dry run, from the scheduler's explanation. `missing_capabilities` is the
-/// message about them, if any are missing.
+/// The warning of a dry run, from the scheduler's explanation. `missing_capabilities` describes the
+/// capabilities that the nodes lack, if there are any.
 pub fn from_explanation(
     explanation: &v1::Explanation,
     missing_capabilities: Option<String>,
@@ -50,7 +50,8 @@ pub fn from_explanation(
         TOO_FEW_NODES_FIX.into()
     };
     let first_constraint = explanation.constraints.first().map(|constraint| {
-        // `ever` counts the nodes that could run the group if they were empty.
+        // `ever` counts the nodes that could run the group if they were empty, and `wanted` those
+        // that the group needs.
         let unsatisfiable_group = match &constraint.what {
             Some(What::Nodes(list)) => list.groups.iter().find(|group| group.ever < group.wanted),
             _ => None,
@@ -65,21 +66,25 @@ pub fn from_explanation(
 }
 
 /// A message that compares a group's request with the cluster's nodes.
-fn shortage_message(group: &v1::GroupNumbers, largest: Option<v1::ResourceAmounts>) -> String {
+fn shortage_message(
+    group: &v1::GroupNumbers,
+    largest_amounts: Option<v1::ResourceAmounts>,
+) -> String {
     let requested = group.amounts.unwrap_or_default();
     // The largest node's amount of the first resource that the request exceeds.
-    let exceeded_amount = largest.and_then(|largest| {
-        if requested.cpu_milli > largest.cpu_milli {
-            Some(constraint::format_cpus(largest.cpu_milli))
-        } else if requested.memory_bytes > largest.memory_bytes {
-            Some(constraint::format_memory(largest.memory_bytes))
-        } else if requested.disk_bytes > largest.disk_bytes {
-            Some(constraint::format_disk(largest.disk_bytes))
+    let exceeded_amount = largest_amounts.and_then(|largest_amounts| {
+        if requested.cpu_milli > largest_amounts.cpu_milli {
+            Some(constraint::format_cpus(largest_amounts.cpu_milli))
+        } else if requested.memory_bytes > largest_amounts.memory_bytes {
+            Some(constraint::format_memory(largest_amounts.memory_bytes))
+        } else if requested.disk_bytes > largest_amounts.disk_bytes {
+            Some(constraint::format_disk(largest_amounts.disk_bytes))
         } else {
             None
         }
     });
-    let reason = match (group.ever, exceeded_amount) {
+    let suitable_count = group.ever;
+    let reason = match (suitable_count, exceeded_amount) {
         _ if group.nodes == 0 => "the cluster has no nodes".into(),
         _ if group.lacks_gpus => "no node has a GPU".into(),
         (0, Some(amount)) => format!("the largest node has {amount}"),

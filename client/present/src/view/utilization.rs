@@ -9,20 +9,20 @@ use yard_proto::v1;
 pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) {
     let Some(utilization) = measure(attempt, series) else { return };
     let amounts = attempt.shares.first().and_then(|assignment| assignment.amounts);
-    let of_requested = |requested: Option<String>| {
+    let request_suffix = |requested: Option<String>| {
         requested.map_or_else(String::new, |amount| format!(" of {amount}"))
     };
     let requested_gpus =
         utilization.requested_gpus.map_or("its GPUs".into(), |gpus| text::count(gpus, "GPU"));
-    let of_requested_cpus = of_requested(amounts.map(|amounts| text::cpus(amounts.cpu_milli)));
-    let of_requested_memory =
-        of_requested(amounts.map(|amounts| text::bytes(amounts.memory_bytes)));
+    let cpu_request_suffix = request_suffix(amounts.map(|amounts| text::cpus(amounts.cpu_milli)));
+    let memory_request_suffix =
+        request_suffix(amounts.map(|amounts| text::bytes(amounts.memory_bytes)));
     let parts = [
         utilization.gpu_percent.map(|percent| format!("{percent:.0}% of {requested_gpus}")),
-        utilization.cpus.map(|cpus| format!("{cpus:.2}{of_requested_cpus} CPUs")),
+        utilization.cpus.map(|cpus| format!("{cpus:.2}{cpu_request_suffix} CPUs")),
         utilization
             .memory_bytes
-            .map(|bytes| format!("at most {}{of_requested_memory} memory", text::bytes(bytes))),
+            .map(|bytes| format!("at most {}{memory_request_suffix} memory", text::bytes(bytes))),
     ];
     let parts = super::start::abbreviated_list(parts.into_iter().flatten());
     item.text += &format!("\nused per node in the latest attempt: {parts}\n");
@@ -40,9 +40,9 @@ pub fn measure(attempt: &v1::Attempt, series: &[v1::MetricSeries]) -> Option<jso
         })
     };
     let values = |name: &str| -> Vec<f64> {
-        let matching =
+        let matching_series =
             series.iter().filter(|series| series.name == name && is_in_first_role(series.rank));
-        matching.flat_map(|series| &series.points).map(|point| point.value).collect()
+        matching_series.flat_map(|series| &series.points).map(|point| point.value).collect()
     };
     let mean = |values: Vec<f64>| {
         (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
@@ -53,10 +53,10 @@ pub fn measure(attempt: &v1::Attempt, series: &[v1::MetricSeries]) -> Option<jso
         values("system/memory_bytes").into_iter().map(|bytes| bytes as u64).max();
     // The GPUs of a finished attempt are not known, nor are the amounts on a removed node.
     let amounts = first_assignment.amounts;
-    let gpus = Some(first_assignment.gpu_uuids.len() as u64).filter(|gpus| *gpus > 0);
+    let requested_gpus = Some(first_assignment.gpu_uuids.len() as u64).filter(|count| *count > 0);
     let is_measured = gpu_percent.is_some() || cpus.is_some() || peak_memory_bytes.is_some();
     is_measured.then_some(json::Utilization {
-        requested_gpus: gpus,
+        requested_gpus,
         gpu_percent,
         requested_cpus: amounts.map(|amounts| amounts.cpu_milli as f64 / 1e3),
         cpus,

@@ -1,4 +1,4 @@
-//! The machines of managed pools, as rows and text.
+//! The machines of managed pools, as listings and descriptions.
 
 use super::facts;
 use crate::json::{self, to_value};
@@ -9,10 +9,10 @@ use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
 /// The index of the `STATE` column in [`listing`].
 const STATE_COLUMN: usize = 2;
-/// The most job ids that [`jobs`] lists.
+/// The most job ids that [`describe_jobs`] lists.
 const JOBS_LISTED_MAX: usize = 8;
 
-/// Machines as a list. `now` is the coordinator's current time.
+/// The listing of machines. `now` is the coordinator's current time.
 pub fn listing(machines: &[v1::Machine], now: &v1::Stamp) -> Listing {
     let columns = vec![
         column("NAME"),
@@ -81,7 +81,7 @@ pub fn is_kept(machine: &v1::Machine) -> bool {
     machine.unsaved.is_some() && !is_leaving(machine.state())
 }
 
-/// Why a machine is leaving, or was last rebooted; empty if neither applies.
+/// Why a machine is being removed, or why it was last rebooted; empty if neither applies.
 fn state_reason(machine: &v1::Machine) -> String {
     let reason = reason(machine.reason, machine.error.as_ref());
     match machine.state() {
@@ -142,27 +142,27 @@ pub(super) fn describe_offering(shape: &str, zone: &str) -> String {
 /// `job 8`, `jobs 8 9`, or the number of jobs if there are many.
 pub fn jobs(ids: &[u64]) -> String {
     match ids {
-        [job] => format!("job {job}"),
-        few if few.len() <= JOBS_LISTED_MAX => {
-            format!("jobs {}", few.iter().map(u64::to_string).collect::<Vec<_>>().join(" "))
+        [job_id] => format!("job {job_id}"),
+        _ if ids.len() <= JOBS_LISTED_MAX => {
+            format!("jobs {}", ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" "))
         }
-        many => format!("{} jobs", many.len()),
+        _ => format!("{} jobs", ids.len()),
     }
 }
 
 /// The data of which a machine holds the only copy: `2GiB of outputs and logs of job 8`.
 pub fn unsaved(data: &v1::UnsavedData) -> String {
-    let of_jobs = match data.job_ids.as_slice() {
+    let jobs_suffix = match data.job_ids.as_slice() {
         [] => String::new(),
-        [job] => format!(" of job {job}"),
+        [job_id] => format!(" of job {job_id}"),
         // List all jobs, since the operator must save their files before a forced removal.
         ids => format!(" of jobs {}", ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ")),
     };
     if data.bytes == 0 {
-        // Checkpoints, metrics and served volumes are not measured.
-        return format!("data{of_jobs}");
+        // The data is checkpoints, metrics or a served volume, whose sizes are not measured.
+        return format!("data{jobs_suffix}");
     }
-    format!("{} of outputs and logs{of_jobs}", text::bytes(data.bytes))
+    format!("{} of outputs and logs{jobs_suffix}", text::bytes(data.bytes))
 }
 
 /// The problem and the fix for a machine that [`is_kept`]; `None` for any other machine.
@@ -207,12 +207,12 @@ pub fn details(response: v1::GetMachineResponse) -> Item {
     for error in &response.errors {
         let time = text::moment(error.wall_ms);
         let cause = reason(error.reason, error.error.as_ref());
-        let of_other_machine = if error.machine == machine.name {
+        let other_machine_suffix = if error.machine == machine.name {
             String::new()
         } else {
             format!(" of machine {}, the latest to fail in this way", error.machine)
         };
-        text += &format!("error at {time}{of_other_machine}: {cause}\n");
+        text += &format!("error at {time}{other_machine_suffix}: {cause}\n");
         if !error.boot_log.is_empty() {
             text += "  boot log:\n";
             text.extend(
@@ -248,11 +248,11 @@ fn escape_control_characters(line: &str) -> String {
 
 fn describe(machine: &v1::Machine) -> String {
     // If only a machine's errors are still on record, its times and capacity type are unknown.
-    let ordered_wall_ms = Some(machine.ordered_wall_ms).filter(|ms| *ms > 0);
+    let ordered_wall_ms = Some(machine.ordered_wall_ms).filter(|wall_ms| *wall_ms > 0);
     let time_with_delay = |wall_ms: Option<u64>| {
-        wall_ms.map_or(String::new(), |ms| {
-            let delay = text::span(ms.saturating_sub(machine.ordered_wall_ms));
-            format!("{} ({delay} after the request)", text::moment(ms))
+        wall_ms.map_or(String::new(), |wall_ms| {
+            let delay = text::span(wall_ms.saturating_sub(machine.ordered_wall_ms));
+            format!("{} ({delay} after the request)", text::moment(wall_ms))
         })
     };
     let capacity = ordered_wall_ms.map(|_| text::capacity(machine.capacity).to_lowercase());
@@ -270,7 +270,10 @@ fn describe(machine: &v1::Machine) -> String {
         ("shape", describe_offering(&machine.shape, &machine.zone)),
         ("capacity", capacity.unwrap_or_default()),
         ("VM image", machine.vm_image.clone()),
-        ("ordered for", machine.gang_job_id.map(|job| format!("job {job}")).unwrap_or_default()),
+        (
+            "ordered for",
+            machine.gang_job_id.map(|job_id| format!("job {job_id}")).unwrap_or_default(),
+        ),
         ("requested", ordered_wall_ms.map(text::moment).unwrap_or_default()),
         ("created", time_with_delay(machine.created_wall_ms)),
         ("ready", time_with_delay(machine.ready_wall_ms)),

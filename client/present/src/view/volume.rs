@@ -24,8 +24,8 @@ pub fn details(volume: &v1::Volume) -> Item {
     let mut row = listing.rows.into_iter().next().unwrap_or_default();
     let abilities = abilities(&row.value);
     text.extend(abilities.as_ref().map(describe_abilities));
-    if let Some(users) = users(volume) {
-        text += &format!("mounted by       {users}\n");
+    if let Some(mounted_by) = users(volume) {
+        text += &format!("mounted by       {mounted_by}\n");
     }
     let abilities_json = abilities.map(|abilities| json::VolumeAbilities {
         rename_in_one_step: abilities.renames,
@@ -47,9 +47,9 @@ pub fn details(volume: &v1::Volume) -> Item {
 /// The effect of a new value of `secret` on running jobs: a paragraph for each mounted volume that
 /// uses it.
 pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) -> Vec<String> {
-    let note = |volume: &v1::Volume| {
+    let note_for_volume = |volume: &v1::Volume| {
         let definition: Value = serde_json::from_str(&volume.definition).ok()?;
-        let users = users(volume).filter(|_| definition["secret"] == secret)?;
+        let mounted_by = users(volume).filter(|_| definition["secret"] == secret)?;
         let effect = match (definition["kind"].as_str()?, &definition["options"][bucket::CLIENT]) {
             ("s3", client) if client == "rclone" => "Running mounts switch within 30 seconds",
             ("s3", client) if client == "s3fs" => "Running mounts keep the old key",
@@ -68,25 +68,25 @@ pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) 
             format!("Agents before 0.5.0 keep the old key, and do not report that: {list}.\n  ")
         });
         Some(format!(
-            "warning: volume {} uses this secret, and is mounted by {users}.\n  {effect}.\n  \
+            "warning: volume {} uses this secret, and is mounted by {mounted_by}.\n  {effect}.\n  \
              {old_agents_note}Keep the old key valid until `yard logs` confirms the switch for \
              each job, or writes may be lost.\n  To restart a job with the new key: yard requeue \
              JOB",
             volume.name
         ))
     };
-    volumes.iter().filter_map(note).collect()
+    volumes.iter().filter_map(note_for_volume).collect()
 }
 
 /// Lists the running jobs and the pools that mount a volume; `None` if it is not in use.
 pub fn users(volume: &v1::Volume) -> Option<String> {
     let ids = &volume.running_job_ids;
-    let mut users: Vec<String> = ids.iter().map(|id| format!("job {id}")).collect();
+    let mut descriptions: Vec<String> = ids.iter().map(|id| format!("job {id}")).collect();
     let unlisted_jobs = u64::from(volume.running_jobs).saturating_sub(ids.len() as u64);
-    users
-        .extend((unlisted_jobs > 0).then(|| crate::text::count(unlisted_jobs as u64, "other job")));
-    users.extend(volume.pools.iter().map(|pool| format!("the jobs of pool {pool}")));
-    (!users.is_empty()).then(|| users.join(", "))
+    descriptions
+        .extend((unlisted_jobs > 0).then(|| crate::text::count(unlisted_jobs, "other job")));
+    descriptions.extend(volume.pools.iter().map(|pool| format!("the jobs of pool {pool}")));
+    (!descriptions.is_empty()).then(|| descriptions.join(", "))
 }
 
 /// Lists the jobs that may mount a volume on nodes whose agents cannot rotate keys; `None` if there
@@ -94,7 +94,7 @@ pub fn users(volume: &v1::Volume) -> Option<String> {
 fn jobs_on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String> {
     let listed_job_ids = &volume.running_job_ids;
     let has_unlisted_jobs = u64::from(volume.running_jobs) > listed_job_ids.len() as u64;
-    let describe = |node: &v1::Node| {
+    let describe_node_jobs = |node: &v1::Node| {
         if version_numbers(&node.agent_version)? >= KEY_ROTATION_MIN_VERSION
             || node.job_ids.is_empty()
         {
@@ -109,20 +109,23 @@ fn jobs_on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String>
             (!jobs.is_empty()).then(|| format!("{} on {}", jobs.join(", "), node.name))
         }
     };
-    let mut descriptions: Vec<String> = nodes.iter().filter_map(describe).collect();
-    let omitted = descriptions.len().saturating_sub(OLD_NODES_MAX);
+    let mut descriptions: Vec<String> = nodes.iter().filter_map(describe_node_jobs).collect();
+    let omitted_count = descriptions.len().saturating_sub(OLD_NODES_MAX);
     descriptions.truncate(OLD_NODES_MAX);
-    descriptions
-        .extend((omitted > 0).then(|| format!("jobs on {omitted} more nodes (see `yard doctor`)")));
+    descriptions.extend(
+        (omitted_count > 0)
+            .then(|| format!("jobs on {omitted_count} more nodes (see `yard doctor`)")),
+    );
     (!descriptions.is_empty()).then(|| descriptions.join("; "))
 }
 
-/// The file operations that a volume supports. `None` if they are not known: for a local directory,
-/// a custom mount program, or a kind that is newer than this version of `yard`.
+/// The file operations that a volume supports, given the volume as JSON. `None` if they are not
+/// known: for a local directory, a custom mount program, or a kind that is newer than this version
+/// of `yard`.
 fn abilities(volume: &Value) -> Option<Abilities> {
     let kind = volume["kind"].as_str()?;
     let abilities =
-        VolumeKind::ALL.iter().find(|known| known.as_str() == kind)?.rules().abilities?;
+        VolumeKind::ALL.iter().find(|known_kind| known_kind.as_str() == kind)?.rules().abilities?;
     let configured_cache_time_s =
         volume["options"][bucket::CACHE_TIME].as_str().and_then(bucket::cache_time_s);
     let default_cache_time_s =

@@ -66,9 +66,9 @@ fn placeholder_amounts_are_omitted() {
 
 #[test]
 fn coordinator_text_is_preferred_except_for_queue_positions() {
-    let now_ms = 1_000;
+    let now_cluster_ms = 1_000;
     let text_of = |kind, coordinator_text: &str| {
-        text(&v1::Constraint { what: kind, text: coordinator_text.into() }, now_ms)
+        text(&v1::Constraint { what: kind, text: coordinator_text.into() }, now_cluster_ms)
     };
     let position = |jobs_ahead| {
         Some(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead: jobs_ahead }))
@@ -77,7 +77,7 @@ fn coordinator_text_is_preferred_except_for_queue_positions() {
     assert_eq!(text_of(position(7), "sent"), "7 jobs are ahead of it in queue gpu");
     assert_eq!(text_of(Some(What::Held("x".into())), "sent"), "sent");
     assert_eq!(text_of(Some(What::NotBeforeClusterMs(7_200_001)), ""), "not before: in 2h");
-    assert_eq!(text_of(Some(What::BackoffClusterMs(now_ms)), ""), "next attempt: now");
+    assert_eq!(text_of(Some(What::BackoffClusterMs(now_cluster_ms)), ""), "next attempt: now");
     assert_eq!(text_of(None, ""), "a constraint unknown to this version");
 }
 
