@@ -66,8 +66,8 @@ pub struct Cluster {
     pub client: Client,
     pub(crate) options: ConnectOptions,
     /// The directory in which the list of coordinators is cached. The list includes coordinators
-    /// that were found through an address override: when all of them have moved, that is how the
-    /// context finds them again.
+    /// that were discovered through an address override, so that a context still works after all of
+    /// its own addresses have become obsolete.
     coordinator_cache_dir: Option<PathBuf>,
     /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
     _renewal: Arc<JoinSet<()>>,
@@ -100,7 +100,8 @@ impl Cluster {
             let client = Client::connect(&client_options)?;
             return Ok(Cluster::with_client(client, options));
         }
-        let contexts = Contexts::load(&environment.folder()?)?;
+        let config_dir = environment.folder()?;
+        let contexts = Contexts::load(&config_dir)?;
         let SelectedContext { context, addresses_only, .. } = contexts.choose(
             options.context.as_deref(),
             options.address.as_deref(),
@@ -109,7 +110,7 @@ impl Cluster {
         let identity = context.load_identity()?;
         let client =
             Client::connect(&context.options(identity.clone(), addresses_only, options.on_wait))?;
-        let cache_dir = context.identity.parent().map(Path::to_path_buf);
+        let coordinator_cache_dir = context.identity.parent().map(Path::to_path_buf);
         let mut renewer = CertificateRenewer { client: client.clone(), context, identity };
         if let Err(error) = renewer.renew_if_due().await {
             // This is only a note: either the old certificate is still valid, or the next call
@@ -118,21 +119,16 @@ impl Cluster {
             (options.on_notice)(Notice::Note(note));
         }
         // A connection may be open for weeks, so keep renewing the certificate in the background.
-        let mut renewal = JoinSet::new();
-        renewal.spawn(async move {
+        let mut renewal_task = JoinSet::new();
+        renewal_task.spawn(async move {
             loop {
                 tokio::time::sleep(RENEWAL_INTERVAL).await;
-                // A failed renewal is retried in the next round, and a call reports an expired
-                // certificate.
+                // The error is ignored: the renewal is retried after the next interval, and an API
+                // call reports an expired certificate.
                 let _ = renewer.renew_if_due().await;
             }
         });
-        Ok(Cluster {
-            client,
-            options,
-            coordinator_cache_dir: cache_dir,
-            _renewal: Arc::new(renewal),
-        })
+        Ok(Cluster { client, options, coordinator_cache_dir, _renewal: Arc::new(renewal_task) })
     }
 
     /// A connection through a client whose certificate the caller manages.
@@ -164,8 +160,9 @@ impl Cluster {
 
     /// Caches the coordinators that the client has discovered, for the next connection.
     pub fn remember_members(&self) {
+        let discovered_coordinators = self.client.learnt();
         let (Some(directory), Some(coordinators)) =
-            (&self.coordinator_cache_dir, self.client.learnt())
+            (&self.coordinator_cache_dir, discovered_coordinators)
         else {
             return;
         };
@@ -204,9 +201,10 @@ impl CertificateRenewer {
         if !is_due(&self.identity) || !self.identity.peer().is_renewable() {
             return Ok(());
         }
-        let saved = self.context.load_identity().ok().filter(|saved| !is_due(saved));
-        let replacement = match (saved, self.context.identity.parent()) {
-            (Some(saved), _) => saved,
+        let saved_identity =
+            self.context.load_identity().ok().filter(|saved_identity| !is_due(saved_identity));
+        let replacement = match (saved_identity, self.context.identity.parent()) {
+            (Some(saved_identity), _) => saved_identity,
             (None, Some(directory)) => self.renew(directory).await?,
             (None, None) => return Ok(()),
         };
@@ -219,19 +217,20 @@ impl CertificateRenewer {
     /// ones.
     async fn renew(&self, directory: &Path) -> Result<Identity, Error> {
         let local_error = |error: &dyn std::error::Error| Error::local(error, "");
-        let key = KeyRequest::new().map_err(|error| local_error(&error))?;
-        let request = v1::RenewCertificateRequest { csr_der: key.der().to_vec().into() };
+        let key_request = KeyRequest::new().map_err(|error| local_error(&error))?;
+        let request = v1::RenewCertificateRequest { csr_der: key_request.der().to_vec().into() };
         let response = self.client.renew_certificate(request).await?;
         let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
         let trust = self.identity.trust().clone();
-        let renewed = key.complete(leaf, trust).map_err(|error| local_error(&error))?;
-        if !renewed.peer().may_replace(self.identity.peer(), now_wall_ms()) {
+        let renewed_identity =
+            key_request.complete(leaf, trust).map_err(|error| local_error(&error))?;
+        if !renewed_identity.peer().may_replace(self.identity.peer(), now_wall_ms()) {
             let message = "the new certificate is not valid now: the clock is wrong here \
                            or on the coordinator";
             return Err(Error::invalid(message, "compare `date` here and on the coordinators"));
         }
-        renewed.save(directory).map_err(|error| local_error(&error))?;
-        Ok(renewed)
+        renewed_identity.save(directory).map_err(|error| local_error(&error))?;
+        Ok(renewed_identity)
     }
 }
 

@@ -23,8 +23,8 @@ pub(super) fn translate(
 ) -> Result<ClusterProperties, String> {
     let vm_size = cluster.get("vmSize").read_required()?;
     let mut flags = vec![format!("--provider {} --shape {}", quoted(provider), quoted(&vm_size))];
-    let gpus = gpus_of_vm_size(&vm_size);
-    if gpus.is_some_and(|count| count > 0) {
+    let gpus_per_node = gpus_of_vm_size(&vm_size);
+    if gpus_per_node.is_some_and(|count| count > 0) {
         import.add_note(
             &cluster.get("vmSize"),
             &format!("Azure has retired most GPU sizes of that time; run `yard pool check {pool}`"),
@@ -63,14 +63,15 @@ pub(super) fn translate(
     );
     flags.extend(setup_flag(&cluster.get("nodeSetup.setupTask"), import)?);
     import.add_command(format!("yard pool create {pool} {}", flags.join(" ")));
-    for (path, key, table) in [
+    // These settings belong in the provider's configuration file, not in the pool.
+    for (batch_ai_path, config_key, config_table) in [
         ("subnet.id", "subnet", &*format!("azure.pools.{pool}")),
         ("location", "location", "azure"),
     ] {
-        if let Some(value) = cluster.get(path).read_text() {
+        if let Some(value) = cluster.get(batch_ai_path).read_text() {
             import.add_note(
-                &cluster.get(path),
-                &format!("set {key} = {value:?} in [{table}] of provider.toml"),
+                &cluster.get(batch_ai_path),
+                &format!("set {config_key} = {value:?} in [{config_table}] of provider.toml"),
             );
         }
     }
@@ -83,7 +84,7 @@ pub(super) fn translate(
         "use `yard top`, the portal or Prometheus",
     );
     Ok(ClusterProperties {
-        gpus_per_node: gpus,
+        gpus_per_node,
         mount_paths: mounts.into_iter().map(|mount| mount.path).collect(),
     })
 }
@@ -93,10 +94,11 @@ fn size_flags(settings: &Field<'_>, import: &mut Import) -> Result<String, Strin
     let auto_scale = settings.get("autoScale");
     let manual = settings.get("manual");
     if auto_scale.exists() {
-        let count = |key| auto_scale.get(key).read_count(0, 0);
-        let min = count("minimumNodeCount")?;
-        let max = count("maximumNodeCount")?;
-        return Ok(format!("--min {min} --max {max} --initial {}", count("initialNodeCount")?));
+        let read_node_count = |key| auto_scale.get(key).read_count(0, 0);
+        let min = read_node_count("minimumNodeCount")?;
+        let max = read_node_count("maximumNodeCount")?;
+        let initial = read_node_count("initialNodeCount")?;
+        return Ok(format!("--min {min} --max {max} --initial {initial}"));
     }
     let count = manual.get("targetNodeCount").read_count(0, 0)?;
     if count == 0 {
@@ -110,26 +112,26 @@ fn size_flags(settings: &Field<'_>, import: &mut Import) -> Result<String, Strin
 }
 
 /// The `--setup-command` flag for a cluster's setup task, if it has one.
-fn setup_flag(task: &Field<'_>, import: &mut Import) -> Result<Option<String>, String> {
-    let Some(command_line) = task.get("commandLine").read_text() else { return Ok(None) };
+fn setup_flag(setup_task: &Field<'_>, import: &mut Import) -> Result<Option<String>, String> {
+    let Some(command_line) = setup_task.get("commandLine").read_text() else { return Ok(None) };
     let mut script = String::new();
-    for variable in task.get("environmentVariables").items() {
+    for variable in setup_task.get("environmentVariables").items() {
         let value = quote_with_expansion(&variable.get("value").read_text().unwrap_or_default());
         script += &format!("export {}={value}; ", quoted(&variable.get("name").read_required()?));
     }
     script += &command_line;
     if script.contains("AZ_BATCH") {
         import.add_note(
-            task,
+            setup_task,
             "it gets no volumes or AZ_BATCHAI variables; pass its script with --setup",
         );
     }
     import.note_unsupported(
-        &task.get("secrets"),
+        &setup_task.get("secrets"),
         "a setup script gets no secrets; use the VM's managed identity",
     );
     import.note_unsupported(
-        &task.get("stdOutErrPathPrefix"),
+        &setup_task.get("stdOutErrPathPrefix"),
         "not needed; `yard node logs` prints the setup log",
     );
     Ok(Some(format!("--setup-command {}", quoted(&script))))
@@ -143,7 +145,8 @@ fn gpus_of_vm_size(size: &str) -> Option<u32> {
     let size = size.to_lowercase();
     let Some(series) = size.strip_prefix("standard_")?.strip_prefix('n') else { return Some(0) };
     let model = series.trim_end_matches("_promo").trim_end_matches("_v2").trim_end_matches("_v3");
-    match model.trim_matches(['c', 'd', 'v', 'r', 's']).parse().ok()? {
+    let cpu_count = model.trim_matches(['c', 'd', 'v', 'r', 's']).parse().ok()?;
+    match cpu_count {
         _ if series.starts_with('v') && series.ends_with("_v3") => None,
         cpus @ (6 | 12 | 24) => Some(cpus / 6),
         40 => Some(8),

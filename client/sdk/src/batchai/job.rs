@@ -1,5 +1,5 @@
-//! Translates the settings of a Batch AI job into job fields. The toolkit's settings are left to
-//! `toolkit`.
+//! Translates the settings of a Batch AI job into job fields. The module `toolkit` translates the
+//! settings of its toolkit, such as PyTorch.
 
 use super::cluster::ClusterProperties;
 use super::source::Field;
@@ -48,7 +48,8 @@ pub(super) fn translate(
     if job.get("containerSettings").exists() {
         translate_image(job, import)?;
     } else {
-        // The directory of the submission does not exist on a VM.
+        // By default, a job runs in the directory from which it was submitted, which does not exist
+        // on a VM.
         import.set_field("workdir", "/");
         prelude += "cd \"$AZ_BATCHAI_JOB_TEMP\"; ";
     }
@@ -66,12 +67,9 @@ pub(super) fn translate(
         &job.get("stdOutErrPathPrefix"),
         "logs are not written there; read them with `yard logs`",
     );
-    if cluster.mount_paths.is_empty()
-        && import
-            .fields
-            .iter()
-            .any(|(_, value)| value.to_string().contains("AZ_BATCHAI_MOUNT_ROOT"))
-    {
+    let mentions_cluster_mounts =
+        |(_, value): &(&str, Value)| value.to_string().contains("AZ_BATCHAI_MOUNT_ROOT");
+    if cluster.mount_paths.is_empty() && import.fields.iter().any(mentions_cluster_mounts) {
         import.notes.push(
             "$AZ_BATCHAI_MOUNT_ROOT: the job uses the cluster's volumes; add their cluster.json"
                 .into(),
@@ -106,13 +104,13 @@ fn translate_image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
                 .ok_or_else(|| shm_field.invalid_value_message("a size such as 16g"))
         })
         .transpose()?;
-    let prepare = job.get("jobPreparation.commandLine");
-    if prepare
+    let prepare_field = job.get("jobPreparation.commandLine");
+    if prepare_field
         .read_text()
         .is_some_and(|command| command.contains("apt ") || command.contains("apt-get "))
     {
         import.add_note(
-            &prepare,
+            &prepare_field,
             "apt cannot switch users in a container; install these packages in the image",
         );
     }
@@ -223,7 +221,7 @@ fn resolve_path(
 /// Sets `env` and `secrets`, and returns the `export` statements for values that refer to other
 /// variables.
 fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, String> {
-    let mut to_export = Vec::new();
+    let mut pending_exports = Vec::new();
     let mut env = Map::new();
     let mut secrets = Map::new();
     for entry in job.get("environmentVariables").items() {
@@ -240,7 +238,7 @@ fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, S
             secrets.insert(name, json!({"secret": secret, "as": "env"}));
         } else if value.contains('$') && value.split('$').skip(1).all(starts_with_variable) {
             import.add_note(&entry, &format!("the shell expands the variables in {name}"));
-            to_export.push((name, value));
+            pending_exports.push((name, value));
         } else {
             if value.contains('$') {
                 import.add_note(&entry, &format!("the $ in {name} is taken literally"));
@@ -256,15 +254,17 @@ fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, S
     import.set_field("env", env);
     import.set_field("secrets", secrets);
     let mut prelude = String::new();
-    while !to_export.is_empty() {
+    while !pending_exports.is_empty() {
         // Export a variable only after the variables that its value refers to.
         let is_ready = |(name, value): &(String, String)| {
             let mut words = value.split(|c: char| !c.is_alphanumeric() && c != '_');
             words.all(|word| {
-                word == name || to_export.iter().all(|(pending_name, _)| pending_name != word)
+                word == name || pending_exports.iter().all(|(pending_name, _)| pending_name != word)
             })
         };
-        let (name, value) = to_export.remove(to_export.iter().position(is_ready).unwrap_or(0));
+        // If the references form a cycle, no variable is ready, and the first one is exported.
+        let (name, value) =
+            pending_exports.remove(pending_exports.iter().position(is_ready).unwrap_or(0));
         prelude += &export_statement(&name, &value);
     }
     Ok(prelude)

@@ -57,7 +57,7 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
     }
     let job = Source::new(job);
     let cluster = cluster.map(Source::new);
-    let mut result = Import::default();
+    let mut imported = Import::default();
     let job = job.root();
     let cluster = cluster.as_ref().map(Source::root);
     if job.get("vmSize").exists() {
@@ -75,15 +75,15 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
     let pool = cluster_name.or(referenced_cluster_name).map(|text| valid_name(&text));
     let mut cluster_properties = cluster::ClusterProperties::default();
     if let (Some(cluster), Some(pool)) = (&cluster, &pool) {
-        cluster_properties = cluster::translate(cluster, pool, provider, &mut result)?;
+        cluster_properties = cluster::translate(cluster, pool, provider, &mut imported)?;
     }
-    job::translate(&job, pool.as_deref(), &cluster_properties, &mut result)?;
+    job::translate(&job, pool.as_deref(), &cluster_properties, &mut imported)?;
     for path in std::iter::once(job).chain(cluster).flat_map(|file| file.unread_paths()) {
-        result.notes.push(format!("{path}: not imported, because it has no equivalent"));
+        imported.notes.push(format!("{path}: not imported, because it has no equivalent"));
     }
-    JobSpec::from_yaml(&result.job_file())
+    JobSpec::from_yaml(&imported.job_file())
         .map_err(|error| format!("the translated job is invalid: {error}"))?;
-    Ok(result)
+    Ok(imported)
 }
 
 impl Import {
@@ -115,9 +115,10 @@ impl Import {
         }
     }
 
-    /// Adds the command that prompts for a secret, and returns the secret's name.
-    fn add_secret(&mut self, stem: &str, description: &str) -> String {
-        let secret = valid_name(stem);
+    /// Adds the command that prompts for a secret, and returns the secret's name, which is derived
+    /// from `raw_name`.
+    fn add_secret(&mut self, raw_name: &str, description: &str) -> String {
+        let secret = valid_name(raw_name);
         self.add_command(format!("yard secret set {secret}  # {description}"));
         secret
     }

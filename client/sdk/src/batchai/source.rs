@@ -4,6 +4,7 @@ use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+/// A parsed job or cluster file.
 pub(super) struct Source {
     value: Value,
     /// The paths of the fields that were read.
@@ -27,7 +28,8 @@ impl Source {
             if let Some(Value::Object(properties)) = object.remove("properties") {
                 object.extend(properties);
             }
-            object.retain(|key, _| !["$schema", "id", "type", "apiVersion"].contains(&&**key));
+            object
+                .retain(|key, _| !["$schema", "id", "type", "apiVersion"].contains(&key.as_str()));
         }
         Source { value, read_paths: RefCell::default() }
     }
@@ -38,7 +40,8 @@ impl Source {
 }
 
 impl<'a> Field<'a> {
-    /// A field by its dotted path. Azure ignores case, and its Python SDK writes snake_case.
+    /// Looks up a field by its dotted path. Case and underscores are ignored, because Azure ignores
+    /// case, and its Python SDK writes `snake_case`.
     pub(super) fn get(&self, path: &str) -> Field<'a> {
         path.split('.').fold(self.clone(), |field, name| {
             let mut members = field.value.as_object().into_iter().flatten();

@@ -23,9 +23,9 @@ fn processes_are_spread_over_the_nodes_and_get_all_gpus() {
         assert_eq!([&job["nodes"], &job["ranks_per_node"], &job["resources"]["gpus"]], [2, 4, 4]);
         assert_eq!(job["command"], "python \"$AZ_BATCHAI_INPUT_CODE/my train.py\" -g");
     }
-    let uneven =
+    let uneven_import =
         import(python_job("cntkSettings", json!({"processCount": 3})), None, "azure").unwrap();
-    assert!(uneven.notes.iter().any(|note| note.contains("uses 1 of 2 nodes")));
+    assert!(uneven_import.notes.iter().any(|note| note.contains("uses 1 of 2 nodes")));
 }
 
 #[test]

@@ -5,6 +5,9 @@ use super::source::Field;
 use super::{Import, quote_with_expansion};
 use serde_json::{Value, json};
 
+/// The memory that each rank of a distributed TensorFlow job requests.
+const MEMORY_GIB_PER_RANK: u32 = 8;
+
 /// The key of each toolkit's settings, with the launcher that replaces it.
 const TOOLKITS: [(&str, &str); 9] = [
     ("pyTorchSettings", "torch"),
@@ -129,30 +132,34 @@ fn tensorflow_roles(
 ) -> Vec<Value> {
     let workers_per_node = workers.div_ceil(nodes);
     // The workers of a node divide its GPUs, but each gets at least one if the node has any.
-    let worker_gpus = gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node).max(gpus.min(1)));
-    let worker_ranks = largest_divisor(workers - 1, workers_per_node);
+    let gpus_per_worker =
+        gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node).max(gpus.min(1)));
+    let worker_ranks_per_node = largest_divisor(workers - 1, workers_per_node);
     // Each role's name, nodes, ranks per node, GPUs per rank, and the key of its arguments.
     let roles = [
-        ("master", 1, 1, worker_gpus, "masterCommandLineArgs"),
+        ("master", 1, 1, gpus_per_worker, "masterCommandLineArgs"),
         (
             "worker",
-            (workers - 1) / worker_ranks,
-            worker_ranks,
-            worker_gpus,
+            (workers - 1) / worker_ranks_per_node,
+            worker_ranks_per_node,
+            gpus_per_worker,
             "workerCommandLineArgs",
         ),
         ("ps", parameter_servers, 1, 0, "parameterServerCommandLineArgs"),
     ];
     let roles = roles.into_iter().filter(|(_, nodes, ..)| *nodes > 0);
-    let roles = roles.map(|(name, nodes, ranks, gpus, arguments_key)| {
-        // CPUs and memory are set explicitly. By default, a role with all GPUs of a node would get
-        // all of those too, and no parameter server would fit next to it.
-        let resources =
-            json!({"gpus": gpus * ranks, "cpus": ranks, "memory": format!("{}GiB", 8 * ranks)});
+    let roles = roles.map(|(name, nodes, ranks_per_node, gpus_per_rank, arguments_key)| {
+        // CPUs and memory are set explicitly. By default, a role with all GPUs of a node would also
+        // get all its CPUs and memory, and no parameter server would fit next to it.
+        let resources = json!({
+            "gpus": gpus_per_rank * ranks_per_node,
+            "cpus": ranks_per_node,
+            "memory": format!("{}GiB", MEMORY_GIB_PER_RANK * ranks_per_node),
+        });
         json!({
             "name": name,
             "nodes": nodes,
-            "ranks_per_node": ranks,
+            "ranks_per_node": ranks_per_node,
             "resources": resources,
             "decides": name == "master",
             "command": build_command(&[arguments_key, "masterCommandLineArgs"]),
