@@ -11,7 +11,7 @@ use crate::world::{Cluster, await_true};
 use server::*;
 use std::fs;
 
-/// Restarts the agent of n1 with this metadata service, and with `settings` in place of its
+/// Restarts the agent of n1 so that it polls the fake metadata `server`. `settings` replace its
 /// previous `cloud` settings.
 fn restart_agent_with_metadata(cluster: &Cluster, server: &MetadataServer, settings: &str) {
     terminate_agent(cluster, "n1");
@@ -27,7 +27,10 @@ fn restart_agent_with_metadata(cluster: &Cluster, server: &MetadataServer, setti
 
 /// Starts a fake Azure metadata service for a VM named `vm`, without scheduled events.
 fn start_azure_metadata() -> MetadataServer {
-    MetadataServer::start(&[(AZURE_NAME, "vm"), (AZURE_EVENTS, &azure_events(&[]))])
+    MetadataServer::start(&[
+        (AZURE_NAME_PATH, "vm"),
+        (AZURE_EVENTS_PATH, &azure_events_response(&[])),
+    ])
 }
 
 fn conditions_of_n1(cluster: &Cluster) -> Vec<serde_json::Value> {
@@ -53,9 +56,9 @@ fn start_job_on_n1(cluster: &Cluster, gate: &Gate, script_prefix: &str, flags: &
 
 /// Waits for `count` more polls by the agent. By then it has acted on the earlier responses.
 fn await_polls(server: &MetadataServer, count: usize) {
-    let previous_count = server.requests("GET").len();
+    let previous_count = server.requests_with_prefix("GET").len();
     await_true("the agent keeps polling", || {
-        server.requests("GET").len() >= previous_count + count
+        server.requests_with_prefix("GET").len() >= previous_count + count
     });
 }
 
@@ -118,12 +121,18 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
     restart_agent_with_metadata(&cluster, &server, "");
     let gate = Gate::new(&cluster, "job");
     let job = start_job_on_n1(&cluster, &gate, "", &[]);
-    assert_eq!(server.requests(""), [""; 0], "cloud is not set");
+    assert_eq!(
+        server.requests_with_prefix(""),
+        [""; 0],
+        "without `cloud`, the agent makes no request"
+    );
     restart_agent_with_metadata(&cluster, &server, "cloud = \"azure\"");
-    let announce = |kind, machines: &[&str]| {
-        server.put(AZURE_EVENTS, &azure_events(&[azure_event(kind, machines, "22:10:00", -1)]));
+    let announce_event = |kind, vm_names: &[&str]| {
+        let unknown_duration_s = -1;
+        let event = azure_event(kind, vm_names, "22:10:00", unknown_duration_s);
+        server.set_item(AZURE_EVENTS_PATH, &azure_events_response(&[event]));
     };
-    announce("Reboot", &["vm", "other"]);
+    announce_event("Reboot", &["vm", "other"]);
     gate.await_starts(0, 2);
     assert_eq!(cluster.job(job)["nodes_held"][0], "n2");
     for args in [&["node", "show", "n1"][..], &["why", &job.to_string()]] {
@@ -131,19 +140,19 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
     }
     // An invalid response does not clear the notice.
     await_polls(&server, 2);
-    server.put(AZURE_EVENTS, "<html>");
+    server.set_item(AZURE_EVENTS_PATH, "<html>");
     await_polls(&server, 2);
     assert_eq!(
-        (conditions_of_n1(&cluster), server.requests("POST")),
+        (conditions_of_n1(&cluster), server.requests_with_prefix("POST")),
         (vec!["Notice".into()], vec![])
     );
-    announce("Redeploy", &["vm"]);
-    await_true("the event is approved", || !server.requests("POST").is_empty());
-    server.put(AZURE_EVENTS, &azure_events(&[]));
+    announce_event("Redeploy", &["vm"]);
+    await_true("the event is approved", || !server.requests_with_prefix("POST").is_empty());
+    server.set_item(AZURE_EVENTS_PATH, &azure_events_response(&[]));
     assert_eq!(cluster.wait(cluster.submit(&["--set", "place.only_nodes=[n1]", "--", "true"])), 0);
     let approval =
         format!(r#"POST {AZURE_EVENTS_PATH} {{"StartRequests":[{{"EventId":"id-Redeploy"}}]}}"#);
-    assert_eq!(server.requests("POST"), [approval]);
+    assert_eq!(server.requests_with_prefix("POST"), [approval]);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
@@ -157,12 +166,14 @@ fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
     let gate = Gate::new(&cluster, "job");
     let job =
         start_job_on_n1(&cluster, &gate, "", &["--set", "isolation={class: strict, lease: 3s}"]);
-    server.put(AZURE_EVENTS, &azure_events(&[azure_event("Freeze", &["vm"], "22:00:10", 9)]));
-    let node = || cluster.json(&["node", "show", "n1"]);
-    await_true("the node has a Freeze notice", || node()["notice"]["kind"] == "Freeze");
+    let freeze_duration_s = 9;
+    let freeze_event = azure_event("Freeze", &["vm"], "22:00:10", freeze_duration_s);
+    server.set_item(AZURE_EVENTS_PATH, &azure_events_response(&[freeze_event]));
+    let show_node = || cluster.json(&["node", "show", "n1"]);
+    await_true("the node has a Freeze notice", || show_node()["notice"]["kind"] == "Freeze");
     let agent = cluster.daemon("n1");
     agent.freeze();
-    await_true("the lease has expired", || node()["silent_ms"].as_u64() > Some(5_000));
+    await_true("the lease has expired", || show_node()["silent_ms"].as_u64() > Some(5_000));
     agent.thaw();
     await_true("the node has recovered", || conditions_of_n1(&cluster).is_empty());
     gate.await_sole_process(0);
@@ -174,14 +185,14 @@ fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
 #[test]
 fn a_job_that_does_not_stop_is_killed_before_its_spot_instance_is_taken() {
     let cluster = Cluster::start(2);
-    let server = MetadataServer::start(&[(EC2_TOKEN, "t")]);
+    let server = MetadataServer::start(&[(EC2_TOKEN_PATH, "t")]);
     restart_agent_with_metadata(&cluster, &server, "cloud = \"ec2\"");
     let gate = Gate::new(&cluster, "job");
     let job = start_job_on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);
-    server.put(EC2_SPOT, r#"{"action": "terminate", "time": "2022-04-11T22:00:04Z"}"#);
+    server.set_item(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T22:00:04Z"}"#);
     gate.await_starts(0, 2);
     // The metadata service may stop responding before the VM is terminated.
-    server.put(EC2_SPOT, HANGS);
+    server.set_item(EC2_SPOT_PATH, NEVER_RESPOND);
     assert_prints(&cluster, &["node", "ls"], &["Notice: EC2 spot terminate"]);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
@@ -190,12 +201,13 @@ fn a_job_that_does_not_stop_is_killed_before_its_spot_instance_is_taken() {
 
 #[test]
 fn notice_that_arrives_with_the_shutdown_is_still_reported() {
-    let server = MetadataServer::start(&[(GCP_PREEMPTED, "FALSE"), (GCP_MAINTENANCE, "NONE")]);
+    let server =
+        MetadataServer::start(&[(GCP_PREEMPTED_PATH, "FALSE"), (GCP_MAINTENANCE_PATH, "NONE")]);
     let cluster = Cluster::start(1);
     restart_agent_with_metadata(&cluster, &server, "cloud = \"gcp\"");
     fake_power_off(&cluster);
     await_polls(&server, 1);
-    server.put(GCP_PREEMPTED, "TRUE");
+    server.set_item(GCP_PREEMPTED_PATH, "TRUE");
     terminate_agent(&cluster, "n1");
     assert_prints(&cluster, &["node", "show", "n1"], &["n1 is reclaimed in ", "(GCP preemption)"]);
 }
