@@ -199,11 +199,12 @@ impl Drop for SmallDiskCluster {
 /// Returns the exit cause of a job's last attempt, or an empty string, and the number of attempts.
 fn last_cause_and_attempt_count(cluster: &Cluster, job: u64) -> (String, usize) {
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
-    let items = attempts["items"].as_array().cloned().unwrap_or_default();
-    let kind = items
+    let attempt_list = attempts["items"].as_array().cloned().unwrap_or_default();
+    // Attempts are listed newest first.
+    let cause_kind = attempt_list
         .first()
         .map(|last_attempt| last_attempt["cause"]["kind"].as_str().unwrap_or("").to_string());
-    (kind.unwrap_or_default(), items.len())
+    (cause_kind.unwrap_or_default(), attempt_list.len())
 }
 
 impl SmallDiskCluster {
@@ -285,16 +286,16 @@ fn whenever_a_disk_is_full_nothing_is_lost_as_root() {
     let mut fixture = SmallDiskCluster::start();
     fixture.start_agent();
     let long_gate = Gate::new(&fixture.cluster, "long");
-    let jobs: Vec<u64> =
+    let long_jobs: Vec<u64> =
         (0..LONG_JOB_COUNT).map(|_| fixture.submit_to_small_node(&[], &long_gate)).collect();
     let pids = long_gate.await_starts(0, LONG_JOB_COUNT);
     let shortages = [Shortage::Bytes, Shortage::Inodes];
     let cases =
         SCENARIOS.iter().flat_map(|scenario| shortages.map(|shortage| (*scenario, shortage)));
-    let step = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 1 } else { 7 };
-    for (case_index, (scenario, shortage)) in cases.enumerate().step_by(step) {
+    let case_stride = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 1 } else { 7 };
+    for (case_index, (scenario, shortage)) in cases.enumerate().step_by(case_stride) {
         fixture.run_scenario(case_index, scenario, shortage);
-        for job in &jobs {
+        for job in &long_jobs {
             assert_eq!(
                 fixture.cluster.job(*job)["state"],
                 "Running",
@@ -303,8 +304,9 @@ fn whenever_a_disk_is_full_nothing_is_lost_as_root() {
         }
     }
     assert_eq!(long_gate.await_starts(0, LONG_JOB_COUNT), pids, "no job was restarted");
-    long_gate.open(7);
-    for job in jobs {
+    let long_job_exit_code = 7;
+    long_gate.open(long_job_exit_code);
+    for job in long_jobs {
         fixture.cluster.wait(job);
         assert_eq!(last_cause_and_attempt_count(&fixture.cluster, job), ("Exited".into(), 1));
     }

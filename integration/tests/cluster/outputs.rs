@@ -16,8 +16,9 @@ fn job_command(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) 
     cluster.yard(&[&[subcommand, "job.yaml"][..], &SMALL_JOB].concat())
 }
 
-fn cat(cluster: &Cluster, remote_path: &str) -> String {
-    cluster.yard(&["files", "cat", remote_path]).run_ok().stdout
+/// Returns the stdout of `yard files cat`. `job_path` has the form `JOB:PATH`.
+fn cat(cluster: &Cluster, job_path: &str) -> String {
+    cluster.yard(&["files", "cat", job_path]).run_ok().stdout
 }
 
 /// Returns the number of coordinator copies of the last job's first output.
@@ -144,9 +145,9 @@ fn each_task_and_each_node_has_its_own_path_output() {
 fn files_in_the_working_directory_of_an_image_are_kept_as_root() {
     let cluster = Cluster::start(1);
     let image = Image::busybox().with_config(json!({"WorkingDir": "/workspace"}));
-    let image = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
-    for code in ["", "code: ."] {
-        let fields = format!("{image}\n{code}\noutputs: {{model: {{path: out}}}}");
+    let image_field = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
+    for code_field in ["", "code: ."] {
+        let fields = format!("{image_field}\n{code_field}\noutputs: {{model: {{path: out}}}}");
         let result =
             job_command(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log")
                 .run_ok();
@@ -207,8 +208,10 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
     fs::remove_file(&copies_directory).expect("the path exists");
     cluster.restart_stopped();
     await_true("the copy exists", || copy_count(&cluster) == 1);
-    let queue = cluster.dev_path("n1").join("copy-queue");
-    await_true("the queue is empty", || queue.read_dir().is_ok_and(|entries| entries.count() == 0));
+    let copy_queue_directory = cluster.dev_path("n1").join("copy-queue");
+    await_true("the queue is empty", || {
+        copy_queue_directory.read_dir().is_ok_and(|entries| entries.count() == 0)
+    });
 }
 
 #[test]
@@ -223,8 +226,8 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
     hosts.switch_off(1);
     hosts.switch_on(1);
     for (path, text) in [("0:model/w", "w\n"), ("0:workdir/log", "l\n")] {
-        let cat = ["files", "cat", path, "--attempt", "1"];
-        await_true("the file is collected", || hosts.yard(&cat).run().stdout == text);
+        let cat_args = ["files", "cat", path, "--attempt", "1"];
+        await_true("the file is collected", || hosts.yard(&cat_args).run().stdout == text);
     }
 }
 

@@ -10,7 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A Python script that writes versions 1.0 and 2.0 of the wheel `greet`, which prints its version.
+/// A Python script that writes versions 1.0 and 2.0 of the package `greet`, which prints its
+/// version, as wheels.
 const WRITE_WHEELS_SCRIPT: &str = r#"
 import sys, zipfile
 for version in "1.0", "2.0":
@@ -50,7 +51,8 @@ fn make_wheels(directory: &Path) {
     );
 }
 
-/// Returns a `requirements.txt`, with CRLF line ends, that installs from the directory of wheels.
+/// Returns the text of a `requirements.txt`, with CRLF line endings, that installs from the
+/// directory of wheels.
 fn requirements_text(requirement: &str) -> String {
     format!("--no-index\r\n--find-links=wheels\r\n{requirement}\r\n")
 }

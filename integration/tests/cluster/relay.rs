@@ -6,7 +6,8 @@ use crate::world::network::Network;
 use crate::world::trio::{COORDINATOR_PORT, MEMBERS, NODE_MACHINE, Trio, TrioOptions};
 use std::time::{Duration, Instant};
 
-/// The time within which a node without heartbeats at a majority would be marked `Lost`.
+/// The time after which a node is marked `Lost` if a majority of the coordinators receives no
+/// heartbeat from it.
 const LOSS_DETECTION_TIME: Duration = Duration::from_secs(8);
 
 /// Runs a job to completion, and reads its logs through the coordinator `member`.
@@ -71,8 +72,8 @@ fn node_that_reaches_any_coordinator_keeps_its_lease_and_gets_jobs_as_root() {
     partition_node_from(&trio, leader);
     run_job_and_read_logs(&trio, leader);
     finish_and_assert_one_attempt(&trio, &gated_job);
-    // The node now reaches only one follower directly. With the leader, to which that follower
-    // relays, this is a majority.
+    // The node now reaches only one follower directly. That follower relays to the leader, and
+    // these two are a majority.
     partition_node_from(&trio, followers[0]);
     run_job_and_read_logs(&trio, leader);
     assert_eq!(trio.await_leader(), leader, "the node's partitions caused an election");

@@ -68,8 +68,8 @@ fn removing_a_finished_job_deletes_its_logs_outputs_and_copies() {
         !has_copies_of(first_job)
             && remaining_copies.iter().filter(|name| name.ends_with(".pack")).count() == 1
     });
-    let cat = ["files", "cat", &format!("{second_job}:model/w")];
-    assert_eq!(cluster.yard(&cat).run_ok().stdout, "w\n");
+    let cat_args = ["files", "cat", &format!("{second_job}:model/w")];
+    assert_eq!(cluster.yard(&cat_args).run_ok().stdout, "w\n");
 
     let running_job = cluster.submit(&["--", "sleep", "600"]).to_string();
     let result = cluster.yard(&["rm", "-y", &second_job.to_string(), &running_job]).exits(1);

@@ -58,7 +58,8 @@ fn assert_prints(cluster: &Cluster, args: &[&str], part: &str) {
     assert!(result.stdout.contains(part), "{result}");
 }
 
-/// Simulates a power failure of a node: kills its agent first, so that nothing is reported.
+/// Simulates a power failure of a node. It kills the agent before the shim and the rank, so that
+/// their exits are not reported.
 fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
     let shim = rank.shim();
     cluster.kill(node);

@@ -15,7 +15,8 @@ use yard_client::{Client, ClientError, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
-/// A restored cluster's incarnation is the Unix time of the restore, so it exceeds this.
+/// A lower bound for a restored cluster's incarnation, which is the Unix time of the restore in
+/// seconds.
 const RESTORED_INCARNATION_MIN: u64 = 1_700_000_000;
 /// A restore skips at least this many job ids and log indexes, so that none is reused.
 const RESTORE_GAP: u64 = 1_000_000;
@@ -31,7 +32,7 @@ fn agent_log(cluster: &Cluster) -> String {
     fs::read_to_string(cluster.dev_path("n1.log")).unwrap_or_default()
 }
 
-/// One scenario, in the order in which an operator would experience it.
+/// Runs all steps of a backup and a restore, in the order in which an operator performs them.
 #[test]
 fn cluster_is_restored_from_its_backup() {
     let cluster = Cluster::start_with_short_lease(1);
@@ -50,7 +51,7 @@ fn cluster_is_restored_from_its_backup() {
     assert_eq!(cluster.wait(job_after_backup), 0);
     let unknown_job_gate = Gate::new(&cluster, "unknown");
     unknown_job_gate.submit(&cluster, &[]);
-    let stray_rank = unknown_job_gate.await_sole_process(0);
+    let unknown_job_rank = unknown_job_gate.await_sole_process(0);
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former"))
         .expect("a directory can be renamed");
@@ -81,7 +82,7 @@ fn cluster_is_restored_from_its_backup() {
     // killed.
     gate.await_starts(0, 2);
     assert!(!first_rank.is_alive(), "the former attempt overlaps with the new one");
-    await_true("the unknown job is killed", || !stray_rank.is_alive());
+    await_true("the unknown job is killed", || !unknown_job_rank.is_alive());
     let new_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(new_job), 0);
     assert!(
@@ -91,8 +92,9 @@ fn cluster_is_restored_from_its_backup() {
 
     check_former_coordinator_is_rejected(&cluster, &gate);
     check_second_coordinator_joins(&cluster, incarnation);
-    gate.open(3);
-    assert_eq!(cluster.wait(running_job), 3);
+    let rank_exit_code = 3;
+    gate.open(rank_exit_code);
+    assert_eq!(cluster.wait(running_job), i32::from(rank_exit_code));
     assert_eq!(gate.await_starts(0, 2).len(), 2, "the job was restarted exactly once");
     assert_eq!(unknown_job_gate.await_starts(0, 1).len(), 1);
 }
@@ -111,8 +113,8 @@ fn save_and_check_backup(cluster: &Cluster, backup: &str) {
     let token = cluster.yard(&["user", "invite", "bob"]).run_ok().stdout;
     let bob_config = cluster.home.path("bob");
     crate::world::create_private_dir(&bob_config);
-    let login = ["login", &cluster.port.address(), "-", "--name", "dev"];
-    cluster.home.yard_with_config(&bob_config, &login).input(&token).run_ok();
+    let login_args = ["login", &cluster.port.address(), "-", "--name", "dev"];
+    cluster.home.yard_with_config(&bob_config, &login_args).input(&token).run_ok();
     let bob_backup = home_path(cluster, "other");
     cluster
         .home
@@ -214,7 +216,7 @@ fn check_second_coordinator_joins(cluster: &Cluster, incarnation: u64) {
     let data_directory = home_path(cluster, "second");
     let address = port.address();
     let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
-    let join = [
+    let join_args = [
         "coordinator",
         "join",
         &first_address,
@@ -225,7 +227,7 @@ fn check_second_coordinator_joins(cluster: &Cluster, incarnation: u64) {
         &data_directory,
     ];
     let joined_message = format!("this machine is coordinator {}", incarnation + 1);
-    cluster.yard(&join).input(&token).run_ok().assert_stderr_has(&[&joined_message]);
+    cluster.yard(&join_args).input(&token).run_ok().assert_stderr_has(&[&joined_message]);
     let run_args = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
     let second_coordinator = cluster.yard(&run_args).spawn();
     await_some("the new coordinator has the whole log", || {
@@ -268,7 +270,8 @@ fn corrupt_code_in_file(path: &Path, name: &str) -> bool {
     fs::write(path, bytes).is_ok()
 }
 
-/// Corrupts that code in the first coordinator's store of code bundles.
+/// Corrupts the code that [`submit_with_code`] uploaded under `name`, in the first coordinator's
+/// store of code bundles.
 fn corrupt_stored_code(cluster: &Cluster, name: &str) {
     await_true("the coordinator has the code", || {
         let bundles =
@@ -292,7 +295,8 @@ fn run_with_output(cluster: &Cluster, text: &str) -> String {
     job.to_string()
 }
 
-/// Saves a backup with the call of released clients, which read formats 1 to 3 only.
+/// Saves a backup with the request that earlier client releases send. They read only backup formats
+/// 1 to 3.
 fn save_as_released_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
     let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev"));
     let options =
@@ -337,13 +341,15 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     let cluster = Cluster::start_with_short_lease(1);
     let first_job = run_with_output(&cluster, "first");
     let [alpha_job, bravo_job] = ["alpha", "bravo"].map(|name| submit_with_code(&cluster, name));
-    let snapshot = |args: &[&str]| cluster.yard(&[&["cluster", "snapshot"][..], args].concat());
+    let snapshot_command =
+        |args: &[&str]| cluster.yard(&[&["cluster", "snapshot"][..], args].concat());
     let [full_backup, small_backup, partial_backup] =
         ["whole", "small", "partial"].map(|name| home_path(&cluster, name));
-    snapshot(&["save", &full_backup])
+    snapshot_command(&["save", &full_backup])
         .run_ok()
         .assert_stderr_has(&["verified", "2 code uploads, 1 output copy"]);
-    let save_result = snapshot(&["save", &small_backup, "--no-code", "--no-copies"]).run_ok();
+    let save_result =
+        snapshot_command(&["save", &small_backup, "--no-code", "--no-copies"]).run_ok();
     save_result.assert_stderr_has(&[
         "code of jobs 1-2: left out with --no-code",
         "--no-copies leaves out",
@@ -352,26 +358,29 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
 
     // The only coordinator has a damaged copy.
     corrupt_stored_code(&cluster, "alpha");
-    let lost_code = format!("code of job {alpha_job}: ");
-    snapshot(&["save", &partial_backup]).exits(1).assert_stderr_has(&[
+    let lost_code_message = format!("code of job {alpha_job}: ");
+    snapshot_command(&["save", &partial_backup]).exits(1).assert_stderr_has(&[
         "Y3012",
-        &lost_code,
+        &lost_code_message,
         "--allow-incomplete",
     ]);
     assert!(!Path::new(&partial_backup).exists());
     assert!(
         save_as_released_client(&cluster)
-            .is_err_and(|error| error.to_string().contains(&lost_code))
+            .is_err_and(|error| error.to_string().contains(&lost_code_message))
     );
-    snapshot(&["save", &partial_backup, "--allow-incomplete"])
+    snapshot_command(&["save", &partial_backup, "--allow-incomplete"])
         .run_ok()
-        .assert_stderr_has(&["is incomplete", &lost_code]);
-    let summary = snapshot(&["show", &partial_backup, "-o", "json"]).exits(EXIT_INCOMPLETE).json();
+        .assert_stderr_has(&["is incomplete", &lost_code_message]);
+    let summary =
+        snapshot_command(&["show", &partial_backup, "-o", "json"]).exits(EXIT_INCOMPLETE).json();
     assert_eq!(summary["missing"][0]["job_ids"][0].to_string(), alpha_job, "{summary}");
 
     // The backup file is damaged, and the old directory has a job that is newer than the backup.
     assert!(corrupt_code_in_file(Path::new(&full_backup), "alpha"));
-    snapshot(&["show", &full_backup]).exits(1).assert_stderr_has(&["Y3006", &lost_code]);
+    snapshot_command(&["show", &full_backup])
+        .exits(1)
+        .assert_stderr_has(&["Y3006", &lost_code_message]);
     let newer_job = run_with_output(&cluster, "newer");
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former"))
@@ -379,13 +388,13 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     let [data_directory, former_directory] =
         [COORDINATOR, "former"].map(|name| cluster.dev_path(name).display().to_string());
     let address = cluster.port.address();
-    let restore = ["coordinator", "restore", &full_backup, "--folder", &data_directory];
-    let args = [&restore[..], &["--address", &address]].concat();
+    let restore_args = ["coordinator", "restore", &full_backup, "--folder", &data_directory];
+    let args = [&restore_args[..], &["--address", &address]].concat();
     let restore_result = cluster.yard(&[&args[..], &["--yes"]].concat()).exits(EXIT_INCOMPLETE);
     restore_result.assert_stderr_has(&[
         "partly restored",
         "Y3012",
-        &lost_code,
+        &lost_code_message,
         "1 code upload, 1 output copy",
     ]);
     assert!(!restore_result.stderr.contains("attempt history"), "{restore_result}");
@@ -397,18 +406,24 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
         cluster.yard(&[&args[..], &["--yes", "--copies-from", &former_directory]].concat());
     restore_with_copies
         .exits(EXIT_INCOMPLETE)
-        .assert_stderr_has(&[&lost_code, &format!("kept the copies of job {newer_job}")]);
+        .assert_stderr_has(&[&lost_code_message, &format!("kept the copies of job {newer_job}")]);
     cluster.restart_stopped();
 
-    cluster.yard(&["release", &bravo_job]).run_ok();
+    check_restored_job_data(&cluster, &bravo_job, &first_job);
+    check_removal_keeps_copies_of_lost_job(&cluster, &first_job, &newer_job);
+}
+
+/// Checks that the held job `bravo_job` runs with its restored code, and that the logs and the
+/// output of the finished job `first_job` are readable.
+fn check_restored_job_data(cluster: &Cluster, bravo_job: &str, first_job: &str) {
+    cluster.yard(&["release", bravo_job]).run_ok();
     assert_eq!(cluster.wait(bravo_job.parse().expect("a job id is a number")), 0);
-    assert_eq!(cluster.yard(&["logs", &bravo_job]).run_ok().stdout.trim(), "bravo");
-    assert_eq!(cluster.yard(&["logs", &first_job]).run_ok().stdout, "first\n");
+    assert_eq!(cluster.yard(&["logs", bravo_job]).run_ok().stdout.trim(), "bravo");
+    assert_eq!(cluster.yard(&["logs", first_job]).run_ok().stdout, "first\n");
     assert_eq!(
         cluster.yard(&["files", "cat", &format!("{first_job}:m/m")]).run_ok().stdout,
         "first\n"
     );
-    check_removal_keeps_copies_of_lost_job(&cluster, &first_job, &newer_job);
 }
 
 /// Removes `known_job` from a restored cluster. Checks that this deletes its files and copies, but
@@ -440,7 +455,7 @@ fn check_removal_keeps_copies_of_lost_job(cluster: &Cluster, known_job: &str, lo
     assert_eq!(fs::read_to_string(copy).expect("the output was extracted"), "newer\n");
 }
 
-/// Two of three data directories are lost, and the third has everything that a restore needs.
+/// Two of three data directories are lost. The third contains everything that a restore needs.
 #[test]
 fn cluster_is_restored_from_one_of_three_data_directories() {
     let replicated = ReplicatedCluster::from_cluster(Cluster::start_with_short_lease(1), "");
@@ -545,17 +560,17 @@ fn documented_restore_drill_works() {
     let program_directory =
         program().parent().expect("a program is in a directory").display().to_string();
     let path = format!("{program_directory}:{}", std::env::var("PATH").unwrap_or_default());
-    let bash = |script: &str| {
+    let run_bash = |script: &str| {
         let mut command = Command::new("bash");
         command.args(["-euc", script]).current_dir(home.work_dir()).env("HOME", &home_directory);
         command.env("PATH", &path).env_remove("XDG_CONFIG_HOME").env_remove("XDG_DATA_HOME");
         command.env_remove("YARD_CONTEXT").env_remove("YARD_ADDR");
         command.output().expect("bash can be started")
     };
-    let output = bash(&script);
+    let output = run_bash(&script);
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    bash("yard dev reset --yes");
+    run_bash("yard dev reset --yes");
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("first\n") && stdout.contains("second\n"), "{stdout}\n{stderr}");
 }

@@ -34,12 +34,15 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     fs::write(control_directory.join("step"), "0\n").unwrap();
     fs::write(cluster.home.work_dir().join("job.yaml"), TRAINING_JOB).unwrap();
     let submit = |mode: &str, flags: &[&str]| {
-        let checkpoint = format!(
+        let checkpoint_field = format!(
             "checkpoint={{dir: {}, mode: {mode}, notice: 0s}}",
             control_directory.display()
         );
-        let variable = format!("AT={}", control_directory.display());
-        cluster.submit(&[&["job.yaml", "--set", &checkpoint, "--env", &variable], flags].concat())
+        let control_variable = format!("AT={}", control_directory.display());
+        cluster.submit(
+            &[&["job.yaml", "--set", &checkpoint_field, "--env", &control_variable], flags]
+                .concat(),
+        )
     };
     let gang = submit("published", &["--nodes", "2"]);
     let array = submit("simple", &["--set", "array=0-1"]);
@@ -69,7 +72,9 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
     // The backup does not know the gang's second attempt.
     cluster.yard(&["requeue", &gang.to_string()]).run_ok();
-    assert_eq!([await_resumed_step(ranks[0], 1), await_resumed_step(ranks[1], 1)], ["10", "10"]);
+    let gang_ranks = [ranks[0], ranks[1]];
+    let gang_first_attempt = 1;
+    assert_eq!(gang_ranks.map(|rank| await_resumed_step(rank, gang_first_attempt)), ["10", "10"]);
     save_at_step(20);
 
     cluster.kill(COORDINATOR);
@@ -77,12 +82,13 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     let address = cluster.port.address();
     let data_directory = cluster.dev_path(COORDINATOR);
     let data_directory = data_directory.display().to_string();
-    let restore =
+    let restore_args =
         ["coordinator", "restore", &backup, "--folder", &data_directory, "--address", &address];
-    cluster.yard(&[&restore[..], &["--yes"]].concat()).run_ok();
+    cluster.yard(&[&restore_args[..], &["--yes"]].concat()).run_ok();
     cluster.restart_stopped();
+    let highest_attempt_before_restore = 2;
     for rank in ranks {
-        assert_eq!(await_resumed_step(rank, 2), "20", "{rank:?}");
+        assert_eq!(await_resumed_step(rank, highest_attempt_before_restore), "20", "{rank:?}");
     }
     save_at_step(30);
 }

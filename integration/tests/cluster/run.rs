@@ -85,8 +85,8 @@ fn failing_rank_sets_the_exit_code_and_is_named() {
     assert!(why.stdout.contains(stderr_tail), "{why}");
     let attempts = cluster.json(&["show", "0", "--attempts"]);
     let assignments = &attempts["items"][0]["shares"];
-    for node in [0, 1] {
-        assert_eq!(assignments[node]["state"], "Exited", "{attempts}");
+    for node_index in [0, 1] {
+        assert_eq!(assignments[node_index]["state"], "Exited", "{attempts}");
     }
     assert_eq!(assignments[1]["exit"]["number"], 42, "{attempts}");
     let why = cluster.json(&["why", "0"]);

@@ -13,12 +13,12 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
         .assert_stderr_has(&["borrowed capacity is not reclaimed yet"]);
     yard("queue set default --preemption true --preemptible true --min-run 1h");
     let gate = Gate::new(&cluster, "borrower");
-    let borrower = gate.submit(&cluster, &["--gpus=1", "--priority=high"]);
+    let borrower_job = gate.submit(&cluster, &["--gpus=1", "--priority=high"]);
     gate.await_starts(0, 1);
 
     let job_args = "--workspace vision --gpus 1 --cpus 0.1 -- true";
     let planned_start = yard(&format!("plan -o json {job_args}")).json()["start"].take();
-    assert_eq!(planned_start["victims"][0]["job_id"], borrower, "{planned_start}");
+    assert_eq!(planned_start["victims"][0]["job_id"], borrower_job, "{planned_start}");
     // The start is planned for nearly an hour from now, when the minimum run time ends.
     assert!(planned_start["in_ms"].as_u64() > Some(3_000_000), "{planned_start}");
     let waiting_job = yard(&format!("submit {job_args}")).stdout;

@@ -8,9 +8,9 @@ use std::fs;
 
 /// Submits a search for the lowest `loss`, and returns its job id. In `script`, `$X` is the
 /// parameter `x`.
-fn submit_search(cluster: &Cluster, search_fields: &str, fields: &str, script: &str) -> String {
-    let fields = format!("search: {{metric: loss, goal: min, {search_fields}}}\n{fields}");
-    submit(cluster, &fields, &format!("X=$YARD_PARAM_X\n{script}"))
+fn submit_search(cluster: &Cluster, search_fields: &str, job_fields: &str, script: &str) -> String {
+    let job_fields = format!("search: {{metric: loss, goal: min, {search_fields}}}\n{job_fields}");
+    submit(cluster, &job_fields, &format!("X=$YARD_PARAM_X\n{script}"))
 }
 
 /// Returns the trials from best to worst, as `X:STATE@STEP`, separated by spaces.
@@ -33,10 +33,10 @@ fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
                   [ $X != 1 ] || exit 0
                   for step in 1 2 3 4; do printf $X >> steps; yard report loss=$X --step $step; done
                   echo model $X | tee $YARD_OUTPUT_MODEL/m";
-    let search = "x: [5, nan, 7, 0, 1, 3], max_running: 1, early_stop: {min_steps: 2}";
+    let search_fields = "x: [5, nan, 7, 0, 1, 3], max_running: 1, early_stop: {min_steps: 2}";
     let job = submit_search(
         &cluster,
-        search,
+        search_fields,
         "name: tune\nnodes: 2\noutputs: [model]\nhold: true",
         script,
     );
@@ -134,7 +134,7 @@ fn searches_do_not_share_checkpoints() {
         let script = "mkdir $YARD_CHECKPOINT_DIR/model && yard report loss=$X";
         let job = submit_search(&cluster, values, "checkpoint: {dir: saved}", script);
         cluster.yard(&["wait", &job]).run_ok();
-        // A replacement character would mean that a shown value has a control character.
+        // `yard show` prints U+FFFD in place of a control character, and no value may contain one.
         assert!(!cluster.yard(&["show", &job]).run_ok().stdout.contains('\u{fffd}'));
     }
 }
@@ -223,10 +223,11 @@ fn a_misspelled_metric_or_a_spent_budget_ends_the_search() {
 /// Runs a search, and kills a coordinator and an agent three times during it. Then checks in the
 /// trials' files that each step ran exactly once.
 fn run_search_with_kills(cluster: &Cluster, seed: usize) {
-    let search = format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSING_EARLY_STOP}");
+    let search_fields =
+        format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSING_EARLY_STOP}");
     let job = submit_search(
         cluster,
-        &search,
+        &search_fields,
         CHECKPOINT_FIELD,
         &format!("mkdir -p {seed}; cd {seed}; sleep 0.2\n{RESUMABLE_SCRIPT}"),
     );
@@ -270,8 +271,8 @@ fn run_search_with_kills(cluster: &Cluster, seed: usize) {
 #[test]
 fn killed_daemons_lose_and_repeat_no_trial() {
     let cluster = Cluster::start_with_flags(2, &["--coordinators=3"]);
-    // Added coordinators must inherit this limit. With a shorter one, they would refuse to renew
-    // the nodes' leases.
+    // Added coordinators must inherit `longest_lease_ms`. With a lower limit, they would refuse to
+    // renew the nodes' leases.
     assert!(
         fs::read_to_string(cluster.dev_path("coordinator-3.toml"))
             .unwrap()

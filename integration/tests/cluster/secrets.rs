@@ -64,7 +64,7 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
         "cannot decrypt",
         "saved with --keys",
     ]);
-    let restore = [
+    let restore_args = [
         "coordinator",
         "restore",
         backup_with_keys,
@@ -75,17 +75,17 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
         "--yes",
     ];
     cluster
-        .yard(&restore)
+        .yard(&restore_args)
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["--passphrase-file", "--no-keys"]);
-    let restore = [&restore[..], &["--passphrase-file", "-"]].concat();
+    let restore_args = [&restore_args[..], &["--passphrase-file", "-"]].concat();
     cluster
-        .yard(&restore)
+        .yard(&restore_args)
         .input("correct house\n")
         .exits(1)
         .assert_stderr_has(&["not the passphrase"]);
     cluster
-        .yard(&restore)
+        .yard(&restore_args)
         .input("correct horse\n")
         .run_ok()
         .assert_stderr_has(&["the secret encryption keys are in"]);
@@ -112,9 +112,10 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
         gate.script()
     );
     let job_file = cluster.home.work_dir().join("job.yaml");
-    let lines: String = script.lines().map(|line| format!("  {line}\n")).collect();
-    let secrets = "secrets: { KEY: hub, TOKEN: { secret: hub, as: env } }";
-    fs::write(&job_file, format!("{secrets}\nname: held\ncommand: |\n{lines}")).unwrap();
+    let indented_script: String = script.lines().map(|line| format!("  {line}\n")).collect();
+    let secrets_field = "secrets: { KEY: hub, TOKEN: { secret: hub, as: env } }";
+    fs::write(&job_file, format!("{secrets_field}\nname: held\ncommand: |\n{indented_script}"))
+        .unwrap();
     let job = cluster.submit(&["job.yaml"]);
     gate.await_sole_process(0);
     let mut hasher = Sha256::default();
@@ -159,9 +160,17 @@ fn a_secret_that_a_job_prints_is_masked_in_why_and_on_request_in_logs() {
     set_result.assert_stderr_has(&["byte-order mark", "white space"]);
     let run_failing_job = |logs_field: &str| {
         let script = "printf '[%s' ${KEY:0:4} >&2; printf '%s] canary' ${KEY:4} >&2; exit 1";
-        let secrets = "secrets={KEY: {secret: hub, as: env}}";
-        let job =
-            cluster.submit(&["--set", secrets, "--set", logs_field, "--", "bash", "-c", script]);
+        let secrets_field = "secrets={KEY: {secret: hub, as: env}}";
+        let job = cluster.submit(&[
+            "--set",
+            secrets_field,
+            "--set",
+            logs_field,
+            "--",
+            "bash",
+            "-c",
+            script,
+        ]);
         assert_eq!(cluster.wait(job), 1);
         job.to_string()
     };

@@ -1,5 +1,5 @@
 //! Stall detection: an inactive job is flagged, a rank that differs from the others is named, and a
-//! job can ask to be killed when it stalls.
+//! job with `stall.kill` is killed when it stalls.
 
 use crate::exit_code;
 use crate::world::process::await_pids;
@@ -57,6 +57,7 @@ fn stall_transitions(cluster: &Cluster, job: u64) -> Vec<bool> {
     let attempt_prefix = format!("{job}[0] attempt 1 ");
     let stall_events = events.filter(|event| event["event"] == "silence");
     let texts = stall_events.filter_map(|event| event["text"].as_str().map(str::to_string));
+    // The text of an event that starts a stall contains "has done nothing".
     texts
         .filter(|text| text.starts_with(&attempt_prefix))
         .map(|text| text.contains("nothing"))
@@ -84,13 +85,14 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
     let job = submit(&cluster, &job_yaml);
     let rank_pids = [0, 1].map(|rank| await_pids(&control.file(&rank.to_string()), 1));
 
-    // One inactive rank of two does not make the job stalled.
-    let contrast = await_some("the outlier rank is named", || {
-        let contrast = progress(&cluster, job)["contrast"].clone();
-        (contrast["kind"] == "Silent").then_some(contrast)
+    // One inactive rank of two does not make the job stalled. The JSON field `contrast` describes
+    // the ranks that differ from the others.
+    let outliers = await_some("the outlier rank is named", || {
+        let outliers = progress(&cluster, job)["contrast"].clone();
+        (outliers["kind"] == "Silent").then_some(outliers)
     });
-    assert_eq!((&contrast["ranks"][0]["rank"], &contrast["ranks_known"]), (&1.into(), &2.into()));
-    assert_eq!(contrast["ranks"][0]["node"], "n2", "{contrast}");
+    assert_eq!((&outliers["ranks"][0]["rank"], &outliers["ranks_known"]), (&1.into(), &2.into()));
+    assert_eq!(outliers["ranks"][0]["node"], "n2", "{outliers}");
     await_true("the rank's node is reported as stalled", || {
         progress(&cluster, job)["silent_nodes"] == serde_json::json!(["n2"])
     });

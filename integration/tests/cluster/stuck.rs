@@ -13,11 +13,11 @@ fn unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     let node_cpu_milli = cluster.json(&["node", "show", "n1"])["amounts"]["cpu_milli"].as_u64();
     let cpus = node_cpu_milli.expect("a node has CPUs") as f64 / 1000.0;
     let job_file = cluster.home.work_dir().join("job.yaml");
-    let text = format!(
+    let job_yaml = format!(
         "command: [cat, {}]\nresources: {{ cpus: {cpus}, memory: 32MiB }}\nstop: {{ grace: 1s }}\n",
         filesystem.file().display()
     );
-    fs::write(&job_file, text).expect("a file can be written");
+    fs::write(&job_file, job_yaml).expect("a file can be written");
     let submission = cluster.yard(&["submit", &job_file.display().to_string()]).run_ok();
     let hung_job = submission.stdout.trim().to_string();
     // The process can still be killed until the file system has read its request.

@@ -40,18 +40,20 @@ fn literal_parameters_windows_scripts_and_relative_workdirs_work() {
 fn unused_arguments_and_a_deleted_workdir_are_rejected_with_a_fix() {
     let cluster = Cluster::start(1);
     let work_dir = cluster.home.work_dir();
-    let job_file = "command: |\n  cd /tmp\n  echo hello\n";
-    fs::write(work_dir.join("job.yaml"), job_file).expect("the test's home is writable");
+    let job_yaml = "command: |\n  cd /tmp\n  echo hello\n";
+    fs::write(work_dir.join("job.yaml"), job_yaml).expect("the test's home is writable");
     let result = cluster.yard(&["run", "job.yaml", "--", "--lr", "0.1"]).exits(exit_code::USAGE);
     result.assert_stderr_has(&["none of them uses its arguments: --lr 0.1", "echo hello \"$@\""]);
 
-    let in_deleted_dir =
+    let deleted_dir_wrapper =
         ["sh", "-c", "mkdir gone && cd gone && rmdir ../gone && exec \"$@\"", "sh"];
-    let result =
-        cluster.yard(&["submit", "--", "true"]).wrapped_in(&in_deleted_dir).exits(exit_code::USAGE);
+    let result = cluster
+        .yard(&["submit", "--", "true"])
+        .wrapped_in(&deleted_dir_wrapper)
+        .exits(exit_code::USAGE);
     result.assert_stderr_has(&["was removed", "--workdir"]);
     let args = ["submit", "--workdir", "/", "--", "true"];
-    cluster.yard(&args).wrapped_in(&in_deleted_dir).run_ok();
+    cluster.yard(&args).wrapped_in(&deleted_dir_wrapper).run_ok();
 }
 
 #[test]

@@ -30,7 +30,8 @@ fn top_shows_the_usage_of_running_jobs() {
         usage_of(gang_job).filter(|item| {
             // The nodes take their samples at different times.
             let has_both_nodes = item["nodes"] == serde_json::json!(["n1", "n2"]);
-            has_both_nodes && item["silent_ms"].as_u64().is_some_and(|silent_ms| silent_ms > 1_000)
+            has_both_nodes
+                && item["silent_ms"].as_u64().is_some_and(|inactive_ms| inactive_ms > 1_000)
         })
     });
     assert!(

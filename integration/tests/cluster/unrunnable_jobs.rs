@@ -101,10 +101,10 @@ fn why_explains_jobs_that_never_ran() {
         "3",
         &["the task never started: Cancelled\n", "  cancelled by ", ": no more\n"],
     );
-    let show = cluster.yard(&["show", "3"]).run_ok();
+    let job_details = cluster.yard(&["show", "3"]).run_ok();
     assert!(
-        show.stdout.contains("cancelled  by ") && show.stdout.contains(": no more\n"),
-        "{show}"
+        job_details.stdout.contains("cancelled  by ") && job_details.stdout.contains(": no more\n"),
+        "{job_details}"
     );
 
     let rejection = cluster.yard(&["node", "undrain", "n1"]).run();

@@ -43,8 +43,8 @@ fn guide_commands(section: &str) -> Vec<String> {
     section_commands
 }
 
-/// Runs the commands in one section of the upgrade guide. The guide's `install` installs `program`,
-/// and `restart_daemon` replaces its `systemctl restart`.
+/// Runs the commands in one section of the upgrade guide. In place of the guide's `install`
+/// command, it installs `program`. In place of `systemctl restart`, it calls `restart_daemon`.
 fn follow_guide(cluster: &Cluster, section: &str, program: &Path, restart_daemon: &dyn Fn()) {
     for command in guide_commands(section) {
         match command.as_str() {
@@ -85,7 +85,7 @@ fn upgrade_coordinator(cluster: &Cluster, id: u64, program: &Path) {
         restart_gracefully(cluster, &coordinator_process_name(id))
     });
     let version = program_version(program, cluster);
-    await_true(&format!("member {id} is up to date at {version}"), || {
+    await_true(&format!("coordinator {id} is up to date at {version}"), || {
         coordinator_status(cluster, id)
             .is_some_and(|status| status["lag_entries"] == 0 && status["version"] == version)
     });
@@ -108,15 +108,15 @@ fn assert_states_consistent(cluster: &Cluster) {
     for id in 1..=3 {
         let log =
             fs::read_to_string(cluster.dev_path(&format!("{}.log", coordinator_process_name(id))));
-        let log = log.expect("every member has a log");
+        let log = log.expect("every coordinator has a log");
         for failure_text in ["coordinators differ", "cannot be compared", "panicked"] {
-            assert!(!log.contains(failure_text), "member {id}: {log}");
+            assert!(!log.contains(failure_text), "coordinator {id}: {log}");
         }
     }
 }
 
-/// Sets a stop flag when dropped. So the client thread stops even if the test panics; otherwise its
-/// thread scope would wait forever.
+/// Sets a stop flag when dropped, so that the client thread stops even if the test panics.
+/// Otherwise, its thread scope would wait forever.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -126,8 +126,8 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Checks the cluster while coordinator 1 runs the old version and the others run the next one.
-fn check_mixed_versions(trio: &ReplicatedCluster) {
-    let cluster = &trio.cluster;
+fn check_mixed_versions(replicated: &ReplicatedCluster) {
+    let cluster = &replicated.cluster;
     let refusal = cluster.yard(&["cluster", "raise-level", "--yes"]).exits(exit_code::REJECTED);
     let version = program_version(&program(), cluster);
     let blocker_message =
@@ -146,8 +146,8 @@ fn check_mixed_versions(trio: &ReplicatedCluster) {
 
 /// After the level was raised, the old version can neither run as a coordinator nor join. Its error
 /// names the fix, and the other coordinators keep serving.
-fn check_old_version_is_refused(trio: &ReplicatedCluster) {
-    let cluster = &trio.cluster;
+fn check_old_version_is_refused(replicated: &ReplicatedCluster) {
+    let cluster = &replicated.cluster;
     let third_process = cluster.daemon(&coordinator_process_name(3));
     third_process.terminate();
     third_process.await_exit();
@@ -162,7 +162,7 @@ fn check_old_version_is_refused(trio: &ReplicatedCluster) {
     }
     let job = cluster.submit(&["--", "true"]);
     cluster.restart_stopped();
-    await_true("member 3 is back", || {
+    await_true("coordinator 3 is back", || {
         coordinator_status(cluster, 3)
             .is_some_and(|status| status["lag_entries"] == 0 && status["reachable"] == true)
     });
@@ -190,9 +190,9 @@ fn check_old_version_is_refused(trio: &ReplicatedCluster) {
 
 #[test]
 fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
-    let trio =
+    let replicated =
         ReplicatedCluster::from_cluster(Cluster::start_upgradable(1), "longest_lease_ms = 60000\n");
-    let cluster = &trio.cluster;
+    let cluster = &replicated.cluster;
     let gate = Gate::new(cluster, "long");
     let job = gate.submit(cluster, &[]);
     let rank = gate.await_sole_process(0);
@@ -204,14 +204,14 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
             while !should_stop.load(Ordering::Relaxed) {
                 // This panics if no coordinator responds before the client's retry deadline.
                 acked_jobs.push(cluster.submit(&["--", "true"]));
-                // A steady load, which leaves the CPU to the cluster.
+                // The pause keeps the load steady, and leaves most of the CPU to the cluster.
                 std::thread::sleep(std::time::Duration::from_millis(100));
             }
             acked_jobs
         });
         for id in [2, 3, 1] {
             if id == 1 {
-                check_mixed_versions(&trio);
+                check_mixed_versions(&replicated);
             }
             upgrade_coordinator(cluster, id, &cluster.home.next_version_program());
         }
@@ -221,7 +221,7 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
             "needs feature level {NEXT_LEVEL}, but the cluster is at level {CURRENT_LEVEL}"
         );
         refusal.assert_stderr_has(&["[Y2013]", &level_message]);
-        let leader = trio.await_leader();
+        let leader = replicated.await_leader();
         upgrade_coordinator(cluster, leader, &program());
         upgrade_coordinator(cluster, leader, &cluster.home.next_version_program());
         assert_states_consistent(cluster);
@@ -236,7 +236,7 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     check_raise_is_audited_once(cluster);
     let settings = cluster.yard(&["config", "ls"]).run_ok().stdout;
     assert!(settings.contains("set by the new command"), "{settings}");
-    check_old_version_is_refused(&trio);
+    check_old_version_is_refused(&replicated);
     let settings = cluster.yard(&["config", "ls"]).run_ok().stdout;
     assert!(settings.contains("set by the new command"), "{settings}");
     assert_states_consistent(cluster);

@@ -67,13 +67,13 @@ fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
 
     // A user can see the jobs of others, but can neither change them nor administer the cluster.
     let gate = Gate::new(&cluster, "foreign");
-    let foreign_job = gate.submit(&cluster, &[]).to_string();
+    let other_users_job = gate.submit(&cluster, &[]).to_string();
     let rank = gate.await_sole_process(0);
-    ann.yard(&["show", &foreign_job]).run_ok();
+    ann.yard(&["show", &other_users_job]).run_ok();
     for args in [
-        &["cancel", &foreign_job][..],
-        &["hold", &foreign_job],
-        &["set", &foreign_job, "--priority", "1"],
+        &["cancel", &other_users_job][..],
+        &["hold", &other_users_job],
+        &["set", &other_users_job, "--priority", "1"],
         &["node", "drain", "n1"],
         &["node", "invite"],
         &["user", "add", "eve"],
@@ -153,9 +153,10 @@ fn revoke_invalidates_all_logins_but_keeps_the_user_and_their_jobs() {
     desktop.yard(&["cancel", &job]).run_ok();
     rank.await_exit();
     laptop.yard(&["ls"]).exits(DENIED);
-    // Enabling an enabled user keeps their login valid. The last admin cannot be revoked.
+    // Enabling an enabled user keeps their login valid.
     cluster.yard(&["user", "enable", "ann"]).run_ok();
     desktop.yard(&["ls"]).run_ok();
+    // The last admin cannot be revoked.
     let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
     cluster
         .yard(&["user", "revoke", &admin_name])
@@ -214,9 +215,9 @@ fn operator_manages_jobs_nodes_and_queues_but_only_an_admin_manages_users() {
     let olga = User::new(&cluster, "olga");
     olga.login(&invite(&cluster, "olga")).run_ok();
     let gate = Gate::new(&cluster, "foreign");
-    let foreign_job = gate.submit(&cluster, &[]).to_string();
+    let other_users_job = gate.submit(&cluster, &[]).to_string();
     let rank = gate.await_sole_process(0);
-    olga.yard(&["cancel", &foreign_job]).run_ok();
+    olga.yard(&["cancel", &other_users_job]).run_ok();
     rank.await_exit();
     olga.yard(&["node", "drain", "n1"]).run_ok();
     olga.yard(&["node", "undrain", "n1"]).run_ok();

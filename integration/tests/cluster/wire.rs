@@ -19,7 +19,8 @@ use yard_proto::v1;
 use yard_runtime::identity::{PrincipalKind, Token, TokenKind};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
-/// Far longer than any of the coordinator's timeouts for idle connections.
+/// The read and write timeout of the tests' sockets. It is far longer than any of the coordinator's
+/// timeouts for idle connections.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn connect(cluster: &Cluster) -> TcpStream {
@@ -161,7 +162,7 @@ fn idle_connections_time_out_and_do_not_block_other_clients() {
     }
     assert_still_serving(&cluster);
     for stream in &mut idle_streams {
-        read_until_closed("silence", stream);
+        read_until_closed("an idle connection", stream);
     }
     assert_still_serving(&cluster);
 }
@@ -187,7 +188,8 @@ fn garbage_after_the_handshake_closes_the_connection() {
         }
         assert_still_serving(&cluster);
     }
-    // HTTP/1.1 is only for downloads of the program, which need no certificate.
+    // The coordinator speaks HTTP/1.1 only for downloads of the `yard` program, which need no
+    // certificate. So it closes an HTTP/1.1 connection that has one.
     for (identity_file, expected) in [(Some(admin_identity.as_path()), ""), (None, "HTTP/1.1 505")]
     {
         let mut stream = connect_tls(&cluster, identity_file, b"http/1.1");

@@ -73,7 +73,8 @@ enum NextCall {
     Read(Call),
 }
 
-/// Chooses a call at random; the ranges are weights out of 20. Without any `jobs`, it is a submit.
+/// Chooses a call at random. The width of each range is its weight, out of 20. If `jobs` is empty,
+/// the call is a submit.
 fn choose_call(rng: &mut SeededRng, jobs: &[JobNumber], can_repeat: bool) -> NextCall {
     let job = rng.choose(jobs);
     NextCall::Write(match (rng.in_range(0, 20), job) {
@@ -86,19 +87,19 @@ fn choose_call(rng: &mut SeededRng, jobs: &[JobNumber], can_repeat: bool) -> Nex
     })
 }
 
-/// The refusal that an error code stands for. `None` if the error says nothing about the job's
-/// state.
+/// The refusal that an error code stands for. `None` if the error is unrelated to the job's state.
 pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
     let refusals = [
         (ErrorCode::NotFound, Refusal::NotFound),
         (ErrorCode::AlreadyExists, Refusal::RequestIdReused),
         (ErrorCode::WrongState, Refusal::WrongState),
     ];
-    let matching = refusals.into_iter().find(|(error_code, _)| code == error_code.to_string());
-    matching.map(|(_, reason)| reason)
+    let matching_entry =
+        refusals.into_iter().find(|(error_code, _)| code == error_code.to_string());
+    matching_entry.map(|(_, reason)| reason)
 }
 
-/// Converts the response to a show into an answer and its log index.
+/// Converts the response to a [`Call::Show`] into an answer and its log index.
 pub(crate) fn show_answer(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
     let job = response.job.unwrap_or_default();
     let status = JobStatus { phase: phase_of(job.state()), is_held: job.held.is_some() };

@@ -1,12 +1,13 @@
-//! Deterministic random numbers from a test's seed. Each purpose has its own stream, so that an
-//! additional draw in one place does not change the numbers in all others.
+//! Deterministic random numbers from a test's seed. Each use of randomness has its own stream, so
+//! that an additional draw in one place does not change the numbers elsewhere.
 
 /// A stream of random numbers (splitmix64).
 #[derive(Clone, Debug)]
 pub(crate) struct SeededRng(u64);
 
 impl SeededRng {
-    /// Creates the stream for one purpose.
+    /// Creates a stream. `purpose` is a label that distinguishes it from the other streams of this
+    /// seed.
     pub(crate) fn new(seed: u64, purpose: &str) -> SeededRng {
         let mut rng = SeededRng(seed);
         for byte in purpose.bytes() {

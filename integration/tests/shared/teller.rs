@@ -37,8 +37,8 @@ impl LogConverter {
         self.records
     }
 
-    fn push_record(&mut self, index: u64, input: LogEvent) {
-        self.records.push(LogRecord { index, event: input });
+    fn push_record(&mut self, index: u64, event: LogEvent) {
+        self.records.push(LogRecord { index, event });
     }
 
     /// Records a user's call with its answer. Other commands are ignored.
@@ -73,10 +73,10 @@ impl LogConverter {
                     assignment.gpus.devices.positions().map(gpu_at)
                 });
                 let job = placement.job.0;
-                let attempt_id = allocation.0;
+                let attempt_key = allocation.0;
                 self.push_record(
                     index,
-                    LogEvent::Granted { job, attempt_key: attempt_id, gpus: gpus.collect() },
+                    LogEvent::Granted { job, attempt_key, gpus: gpus.collect() },
                 );
             }
         }
@@ -128,7 +128,8 @@ fn attempt_end_for(cause: ExitCause) -> AttemptResult {
     match cause {
         ExitCause::Exited(0) => AttemptResult::Succeeded,
         ExitCause::Exited(_) => AttemptResult::Failed,
-        // The model knows about a cancel from the client's call. No other cause is the job's fault.
+        // The model learns of a cancellation from the client's call. No other cause is the job's
+        // fault, so the job is requeued.
         _ => AttemptResult::Requeued,
     }
 }
@@ -153,7 +154,7 @@ fn call_of(command: &Command) -> Option<Call> {
 fn answer_of(reply: &Result<Reply, Rejection>) -> Option<Answer> {
     match reply {
         Ok(Reply::Job(job)) => Some(Answer::Job(job.0)),
-        Ok(Reply::Tasks(tasks)) => Some(Answer::TasksAffected(*tasks)),
+        Ok(Reply::Tasks(task_count)) => Some(Answer::TasksAffected(*task_count)),
         Err(Rejection::NotFound(_)) => Some(Answer::Refused(Refusal::NotFound)),
         Err(Rejection::AlreadyExists(_)) => Some(Answer::Refused(Refusal::RequestIdReused)),
         Err(Rejection::WrongState(..)) => Some(Answer::Refused(Refusal::WrongState)),

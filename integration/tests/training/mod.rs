@@ -18,11 +18,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Importing PyTorch twice on a busy machine takes longer than other tests wait.
+/// How long a test waits for a condition. It is longer than in other tests, because both ranks
+/// import PyTorch on a busy machine.
 const TRAINING_TIMEOUT: Duration = Duration::from_secs(600);
 /// Both examples save this many checkpoints.
 const CHECKPOINT_COUNT: u64 = 8;
-/// A host is switched off at most this long after a save has begun: a few steps of training.
+/// A host is powered off at most this long after a save has begun: a few steps of training.
 const POWER_OFF_DELAY_MAX_MS: u64 = 200;
 
 /// A training example in `examples/`.
@@ -30,9 +31,10 @@ struct Example {
     name: &'static str,
     resume_flag: &'static str,
     steps_per_save: u64,
-    /// The file or directory that the nth save creates first.
+    /// Maps the number of a save, from 1, to the file or directory that the save creates first.
     checkpoint_name: fn(u64) -> String,
-    /// The files during whose writing a trial may interrupt a save; `{}` stands for the checkpoint.
+    /// The files of a save. A trial may interrupt the save while it writes one of them. `{}` stands
+    /// for the checkpoint's name.
     files_to_interrupt: &'static [&'static str],
 }
 
@@ -102,14 +104,19 @@ fn run_trials(example: &Example) {
     assert!(
         compiler.arg(path_in_crate("tests/training/stall.c")).status().expect("cc runs").success()
     );
-    let undisturbed = TrainingRun::submit(&hosts, example, "undisturbed", &[]);
-    let mut downloads = vec![undisturbed.finish(&hosts)];
+    let undisturbed_run = TrainingRun::submit(&hosts, example, "undisturbed", &[]);
+    let mut downloads = vec![undisturbed_run.finish(&hosts)];
     for trial in 0..env_number("YARD_TRIALS").unwrap_or(10) {
         downloads.push(run_trial(&mut hosts, example, trial, &mut rng));
     }
-    let mut compare = Command::new(python_bin_dir().join("python3"));
-    compare.env("HF_HUB_OFFLINE", "1").arg("-B").arg(path_in_crate("tests/training/compare.py"));
-    assert!(compare.arg(example.name).args(downloads).status().expect("Python runs").success());
+    let mut compare_command = Command::new(python_bin_dir().join("python3"));
+    compare_command
+        .env("HF_HUB_OFFLINE", "1")
+        .arg("-B")
+        .arg(path_in_crate("tests/training/compare.py"));
+    assert!(
+        compare_command.arg(example.name).args(downloads).status().expect("Python runs").success()
+    );
 }
 
 /// Powers a host off during one run: inside a save in even trials, and shortly after the start of a
@@ -158,7 +165,7 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut SeededR
     let poll_interval_ms = 200;
     wait_until("the host is lost", poll_interval_ms, || !hosts.is_up(host));
     hosts.switch_on(host);
-    // A node that is lost repeatedly comes back cordoned.
+    // A node that is lost repeatedly is cordoned when it rejoins.
     let node = format!("n{host}");
     wait_until("the host accepts jobs", poll_interval_ms, || {
         let details = hosts.yard(&["node", "show", &node, "-o", "json"]).run_ok().json();
@@ -184,9 +191,10 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut SeededR
             format!("in {stalled_file}")
         });
     let name = example.name;
-    let seconds = started_at.elapsed().as_secs();
+    let elapsed_s = started_at.elapsed().as_secs();
     eprintln!(
-        "{name} {trial}: n{host} off {power_off_point}; resumed at step {resume_step}; {seconds} s"
+        "{name} {trial}: n{host} off {power_off_point}; resumed at step {resume_step}; \
+         {elapsed_s} s"
     );
     download
 }
@@ -204,8 +212,8 @@ impl TrainingRun {
             format!("checkpoint.dir={checkpoint_dir}"),
             "python=null".into(),
             format!("env.PATH={}:/usr/bin:/bin", python_bin_dir().display()),
-            // Lightning writes checkpoints there, and then moves them. Across file systems, as with
-            // NFS, that move is a copy instead of an atomic rename.
+            // Lightning writes checkpoints to `TMPDIR`, and then moves them. Across file systems,
+            // as with NFS, that move is a copy instead of an atomic rename.
             "env.TMPDIR=/dev/shm".into(),
             "env.HF_HUB_OFFLINE=1".into(),
             "env.HF_HUB_DISABLE_TELEMETRY=1".into(),
@@ -228,7 +236,7 @@ impl TrainingRun {
     }
 
     /// Polls `condition` every 5 ms. At every 1,000th poll, it also checks that the job has not
-    /// finished, which would mean that the moment was missed.
+    /// finished, because the condition could then never become true.
     fn wait_for(&self, hosts: &Hosts, description: &str, condition: impl Fn() -> bool) {
         let mut poll_count = 0_u32;
         wait_until(description, 5, || {

@@ -105,9 +105,9 @@ impl Connector {
     fn client(&self, member: u64) -> AgentServiceClient<Channel> {
         let connections = self.connections.clone();
         let dial = move |host, port| net::dial(host, port, connections.clone());
-        let expect = ExpectedServer::Any(PrincipalKind::Member);
+        let expected_server = ExpectedServer::Any(PrincipalKind::Member);
         AgentServiceClient::new(
-            channel_over(&coordinator_address(member), &self.tls, expect, dial).unwrap(),
+            channel_over(&coordinator_address(member), &self.tls, expected_server, dial).unwrap(),
         )
     }
 }
@@ -141,10 +141,10 @@ impl FakeAgent {
 
     /// Runs until the simulation ends.
     pub(crate) async fn run(mut self) -> turmoil::Result {
-        let renewals =
+        let renewal_loop =
             renew_lease_forever(self.node, self.connector.clone(), Arc::clone(&self.lease_id));
         tokio::select! {
-            () = renewals => unreachable!("the loop never ends"),
+            () = renewal_loop => unreachable!("the loop never ends"),
             () = self.run_control_streams() => unreachable!("the loop never ends"),
         }
     }
@@ -188,7 +188,7 @@ impl FakeAgent {
     /// Serves one control stream until it ends. Returns the leader's address, if the coordinator
     /// named one.
     async fn serve_stream(&mut self, mut stream: ControlStream) -> Option<String> {
-        let mut pings = interval(PING_INTERVAL);
+        let mut ping_interval = interval(PING_INTERVAL);
         let mut last_message_at = Instant::now();
         let mut is_welcomed = false;
         loop {
@@ -220,7 +220,7 @@ impl FakeAgent {
                         | CoordinatorMessageKind::Setup(_) => (),
                     }
                 }
-                _ = pings.tick() => {
+                _ = ping_interval.tick() => {
                     if last_message_at.elapsed() > RECEIVE_TIMEOUT {
                         return None;
                     }
@@ -236,16 +236,16 @@ impl FakeAgent {
 
     /// Sends the reports that were not yet sent on this stream. Returns `None` if sending failed.
     fn send_new_reports(&mut self, stream: &mut ControlStream) -> Option<()> {
-        let unsent = self
+        let unsent_reports = self
             .unacked_reports
             .iter()
             .filter(|report| report.sequence.0 > stream.last_sent_sequence);
-        let unsent: Vec<Report> = unsent.cloned().collect();
-        let Some(newest) = unsent.last() else { return Some(()) };
-        stream.last_sent_sequence = newest.sequence.0;
+        let unsent_reports: Vec<Report> = unsent_reports.cloned().collect();
+        let Some(newest_report) = unsent_reports.last() else { return Some(()) };
+        stream.last_sent_sequence = newest_report.sequence.0;
         stream.batches_sent += 1;
         let batch_number = stream.batches_sent;
-        let payload = unsent.to_payload().unwrap();
+        let payload = unsent_reports.to_payload().unwrap();
         stream.send(AgentMessageKind::Reports(internal::Reports { nth: batch_number, payload }))
     }
 
@@ -275,9 +275,9 @@ impl FakeAgent {
         // Release the assignments that are no longer in the desired set.
         let is_desired =
             |id: &AssignmentId| desired.assignments.iter().any(|assignment| assignment.id == *id);
-        let released: Vec<_> =
+        let released_ids: Vec<_> =
             self.assignments.keys().filter(|id| !is_desired(id)).copied().collect();
-        for id in released {
+        for id in released_ids {
             if let Some(AssignmentState::Running { gpus, .. }) = self.assignments.remove(&id) {
                 self.record_gpu_events(&gpus, GpuStep::Freed(id.allocation.0));
             }
@@ -317,8 +317,8 @@ impl FakeAgent {
         uuids.expect("details come with the desired set").iter().map(to_gpu).collect()
     }
 
-    fn record_gpu_events(&self, gpus: &[Gpu], event: GpuStep) {
-        gpus.iter().for_each(|gpu| self.shared.record_gpu_event(*gpu, event, now_ms()));
+    fn record_gpu_events(&self, gpus: &[Gpu], step: GpuStep) {
+        gpus.iter().for_each(|gpu| self.shared.record_gpu_event(*gpu, step, now_ms()));
     }
 
     fn next_exit_at(&self) -> Option<Instant> {
@@ -365,6 +365,7 @@ impl ControlStream {
 /// Renews the lease at every coordinator, forever.
 async fn renew_lease_forever(node: u32, connector: Connector, lease_id: Arc<AtomicU64>) {
     let mut ticks = interval(RENEW_INTERVAL);
+    // Each client is paired with its number of consecutive failures.
     let mut clients: Vec<_> =
         (1..=MEMBER_COUNT).map(|member| (connector.client(member), 0)).collect();
     loop {
@@ -377,7 +378,7 @@ async fn renew_lease_forever(node: u32, connector: Connector, lease_id: Arc<Atom
         };
         let request =
             internal::RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
-        let renewals = clients.iter_mut().zip(1..).map(|((client, failures), member)| {
+        let renewals = clients.iter_mut().zip(1..).map(|((client, failure_count), member)| {
             let request = request.clone();
             let connector = connector.clone();
             let lease_id = Arc::clone(&lease_id);
@@ -385,15 +386,15 @@ async fn renew_lease_forever(node: u32, connector: Connector, lease_id: Arc<Atom
                 let call =
                     timeout(RENEW_INTERVAL - Duration::from_millis(100), client.renew(request));
                 let Ok(Ok(response)) = call.await else {
-                    *failures += 1;
+                    *failure_count += 1;
                     // The connection may be broken.
-                    if *failures >= RENEW_FAILURES_MAX {
+                    if *failure_count >= RENEW_FAILURES_MAX {
                         *client = connector.client(member);
-                        *failures = 0;
+                        *failure_count = 0;
                     }
                     return;
                 };
-                *failures = 0;
+                *failure_count = 0;
                 if let Some(Answer::Refusal(refusal)) = response.into_inner().answer
                     && let RenewalRefusal::OtherLease { current } =
                         RenewalRefusal::from_payload(&refusal).unwrap()

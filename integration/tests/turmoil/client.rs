@@ -40,9 +40,9 @@ pub(crate) struct Client {
     shared: SharedState,
     tls: Arc<ClientTls>,
     connections: Connections,
-    /// The connection to each coordinator, once it has been opened.
+    /// The gRPC client for each coordinator, once it has been created.
     channels: Vec<Option<JobClient>>,
-    /// The index in `channels` of the coordinator to try next.
+    /// The index in `job_clients` of the coordinator to try next.
     coordinator_index: usize,
 }
 
@@ -146,8 +146,8 @@ impl Client {
             let connections = connections.clone();
             let dial = move |host, port| net::dial(host, port, connections.clone());
             let target = coordinator_address(index as u64 + 1);
-            let expect = ExpectedServer::Any(PrincipalKind::Member);
-            JobServiceClient::new(channel_over(&target, tls, expect, dial).unwrap())
+            let expected_server = ExpectedServer::Any(PrincipalKind::Member);
+            JobServiceClient::new(channel_over(&target, tls, expected_server, dial).unwrap())
         };
         self.channels[index].get_or_insert_with(connect).clone()
     }

@@ -20,8 +20,8 @@ pub(crate) const START_WALL_MS: u64 = 1_767_225_600_000;
 pub(crate) struct ClockSkew(Arc<AtomicI64>);
 
 impl ClockSkew {
-    pub(crate) fn jump(&self, by_ms: i64) {
-        self.0.fetch_add(by_ms, Ordering::Relaxed);
+    pub(crate) fn jump(&self, jump_ms: i64) {
+        self.0.fetch_add(jump_ms, Ordering::Relaxed);
     }
 }
 
@@ -63,8 +63,8 @@ impl Env for SimEnv {
         self.base_env.open_directory(path)
     }
 
-    fn spawn_blocking(&self, job: BlockingWork) -> BoxFuture<'static, ()> {
-        self.base_env.spawn_blocking(job)
+    fn spawn_blocking(&self, work: BlockingWork) -> BoxFuture<'static, ()> {
+        self.base_env.spawn_blocking(work)
     }
 
     fn spawn_worker(

@@ -51,7 +51,7 @@ pub(crate) const FAULT_PERIOD_MS: u64 = 10_000;
 pub(crate) const NORMAL_LATENCY_MAX_MS: u64 = 4;
 
 /// The faults of a seed, each with its time in milliseconds since the cluster formed, in order.
-/// Every outage ends within [`FAULT_PERIOD_MS`].
+/// Every fault ends within [`FAULT_PERIOD_MS`].
 pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
     let mut rng = SeededRng::new(seed, "faults");
     let mut schedule = Vec::new();
@@ -70,14 +70,15 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
         let end_at_ms = (at_ms + duration_ms).min(FAULT_PERIOD_MS);
         let member = rng.in_range(1, MEMBER_COUNT + 1);
         let peer = member % MEMBER_COUNT + 1;
-        let low_index = member.min(peer) as usize;
-        let high_index = member.max(peer) as usize;
-        let is_link_healthy = link_free_at_ms[low_index][high_index] <= at_ms;
+        let lower_id = member.min(peer) as usize;
+        let higher_id = member.max(peer) as usize;
+        let is_link_healthy = link_free_at_ms[lower_id][higher_id] <= at_ms;
         let mut add_outage = |start, end| {
             schedule.push((at_ms, start));
             schedule.push((end_at_ms, end));
         };
-        // The patterns are weights out of 14. A fault whose target is busy is skipped.
+        // Each kind of fault has as many of the 14 values as its weight. A fault is skipped if its
+        // target still has an earlier one.
         match rng.in_range(0, 14) {
             0..3 if member_free_at_ms[member as usize] <= at_ms => {
                 let crash = random_crash(&mut rng);
@@ -119,7 +120,7 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
             _ => continue,
         }
         if matches!(schedule.last(), Some((_, Fault::Release(..) | Fault::Heal(..)))) {
-            link_free_at_ms[low_index][high_index] = end_at_ms + 1;
+            link_free_at_ms[lower_id][higher_id] = end_at_ms + 1;
         }
     }
     // The sort is stable, so faults with the same time keep their order.

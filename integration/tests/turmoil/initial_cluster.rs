@@ -26,8 +26,8 @@ pub(crate) const MEMBER_COUNT: u64 = 3;
 pub(crate) const NODE_COUNT: u32 = 2;
 /// The port on which the coordinators listen.
 pub(crate) const PORT: u16 = 7100;
-/// TLS checks certificates against the real clock, not the simulated one. So they must still be
-/// valid in whichever year this test runs.
+/// The lifetime of all certificates: 15 years. TLS checks them against the real clock, not the
+/// simulated one, so they must still be valid in whichever year this test runs.
 const CERTIFICATE_LIFETIME_MS: u64 = 15 * 365 * 24 * 3_600 * 1_000;
 
 /// The name of a coordinator's turmoil host.
@@ -96,10 +96,10 @@ impl InitialCluster {
 
 fn issue_identity(authority: &Authority, principal: Principal, host_names: &[String]) -> Identity {
     let request = KeyRequest::new().unwrap();
-    let issued = authority
+    let issued_certificate = authority
         .issue(request.der(), principal, host_names, START_WALL_MS, CERTIFICATE_LIFETIME_MS)
         .unwrap();
-    request.complete(&issued.certificate, authority.trust().clone()).unwrap()
+    request.complete(&issued_certificate.certificate, authority.trust().clone()).unwrap()
 }
 
 /// A transport that reaches no peer, for the time in which the first coordinator is alone.

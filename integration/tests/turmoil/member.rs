@@ -30,7 +30,7 @@ impl Member {
         let Member { id, data_dir, disk, clock_skew } = self;
         let connections = Connections::new(shared.trace.clone());
         // The guard belongs to the host's main future, so it is dropped after all spawned Tokio
-        // tasks.
+        // tasks, and so after all connections.
         let _close_guard = connections.close_guard();
         shared.register_connections(id, connections.clone());
         let env = Arc::new(SimEnv::new(disk, seed, clock_skew, connections));

@@ -86,15 +86,18 @@ fn writes_resume_within_a_second_after_the_leader_dies() {
 #[test]
 fn same_seed_produces_an_identical_run() {
     let seed = 7;
-    let first = run_seed(seed);
-    let second = run_seed(seed);
+    let first_run = run_seed(seed);
+    let second_run = run_seed(seed);
     let first_difference =
-        first.messages.iter().zip(&second.messages).position(|(left, right)| left != right);
+        first_run.messages.iter().zip(&second_run.messages).position(|(left, right)| left != right);
     if let Some(index) = first_difference {
-        panic!("message {index}: {:?}, then {:?}", first.messages[index], second.messages[index]);
+        panic!(
+            "message {index}: {:?}, then {:?}",
+            first_run.messages[index], second_run.messages[index]
+        );
     }
-    assert_eq!(first.messages.len(), second.messages.len());
-    assert!(first == second, "the histories and the final states must be equal");
+    assert_eq!(first_run.messages.len(), second_run.messages.len());
+    assert!(first_run == second_run, "the histories and the final states must be equal");
 }
 
 /// Runs seed 2, or `YARD_SEED`, or the range `YARD_SEEDS`: see CONTRIBUTING.md.
@@ -104,8 +107,9 @@ fn the_seed_that_is_asked_for() {
     let parse_seed = |text: &str| text.parse::<u64>().expect("seeds are numbers");
     let seeds = match std::env::var("YARD_SEEDS") {
         Ok(range) => {
-            let (first, end) = range.split_once("..").expect("a range of seeds such as 1..100");
-            (parse_seed(first)..parse_seed(end)).collect()
+            let (first_seed, end_seed) =
+                range.split_once("..").expect("a range of seeds such as 1..100");
+            (parse_seed(first_seed)..parse_seed(end_seed)).collect()
         }
         Err(_) => vec![std::env::var("YARD_SEED").map_or(2, |seed| parse_seed(&seed))],
     };
@@ -115,15 +119,15 @@ fn the_seed_that_is_asked_for() {
 
 fn run_and_print_summary(seed: u64) {
     let result = run_seed(seed);
-    let answered = result.history.answered_count();
-    let unknown = result.history.unknown_count();
-    let gpu_events = result.gpu_events.len();
-    let messages = result.messages.len();
+    let answered_count = result.history.answered_count();
+    let unknown_count = result.history.unknown_count();
+    let gpu_event_count = result.gpu_events.len();
+    let message_count = result.messages.len();
     let recovery_ms = result.recovery_duration_ms;
     let convergence_ms = result.convergence_duration_ms;
     println!(
-        "seed {seed}: {answered} calls answered, {unknown} unknown, GPUs seen {gpu_events} times, \
-         {messages} messages, live {recovery_ms} ms and the same {convergence_ms} ms after the \
-         last fault"
+        "seed {seed}: {answered_count} calls answered, {unknown_count} unknown, \
+         GPUs seen {gpu_event_count} times, {message_count} messages, live {recovery_ms} ms and \
+         the same {convergence_ms} ms after the last fault"
     );
 }

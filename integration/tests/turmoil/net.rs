@@ -65,8 +65,8 @@ struct ConnectionsState {
     deferred_streams: BTreeMap<u64, TcpStream>,
 }
 
-/// Closes the connections of a dead process, in order, when it is dropped. It must be dropped after
-/// all of them.
+/// When it is dropped, this guard closes the connections of a killed process in the order in which
+/// they were opened. It must be dropped after all of those connections.
 pub(crate) struct CloseGuard(Arc<Mutex<ConnectionsState>>);
 
 impl Drop for CloseGuard {
@@ -153,9 +153,9 @@ impl AsyncWrite for TracedStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(self.stream().poll_write(cx, bytes))?;
+        let written_bytes = ready!(self.stream().poll_write(cx, bytes))?;
         self.connections.trace.add(self.local_address, self.peer_address);
-        Poll::Ready(Ok(written))
+        Poll::Ready(Ok(written_bytes))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -202,10 +202,10 @@ impl Stream for TracedListener {
     type Item = io::Result<(Socket, SocketAddr)>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let accepted = ready!(self.pending_accept.as_mut().poll(cx));
+        let accept_result = ready!(self.pending_accept.as_mut().poll(cx));
         self.pending_accept = accept(&self.listener);
         let wrap = |(stream, address)| Ok((self.connections.wrap_stream(stream)?, address));
-        Poll::Ready(Some(accepted.and_then(wrap)))
+        Poll::Ready(Some(accept_result.and_then(wrap)))
     }
 }
 

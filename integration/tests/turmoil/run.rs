@@ -29,11 +29,11 @@ use yard_integration::objects::{self, GpuObservation};
 use yard_integration::replay::{self, HistoryRequirements};
 
 const CLIENT_COUNT: u32 = 3;
-/// How long after the last fault it may take until every client has its answers.
+/// The time after the last fault within which every client must get its answers.
 const RECOVERY_TIMEOUT_MS: u64 = 20_000;
-/// How long it may then take until all coordinators have the same state.
+/// The time after that within which all coordinators must reach the same state.
 const CONVERGENCE_TIMEOUT_MS: u64 = 5_000;
-/// The calls that a history must contain for its check to be meaningful.
+/// The numbers of answered and unknown calls with which the check of a history is meaningful.
 const HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_min: 100, unknown_max: 60 };
 
@@ -77,7 +77,7 @@ impl Drop for RerunHint {
             let seed = self.0;
             eprintln!(
                 "to run it again: YARD_SEED={seed} cargo test -p yard-integration --test cluster \
-                 the_seed_that_is_asked_for -- --ignored --nocapture"
+                 selected_seeds -- --ignored --nocapture"
             );
         }
     }
@@ -175,10 +175,10 @@ fn check_history(result: &RunResult) {
     replay::check(&result.history, &result.log, HISTORY_REQUIREMENTS).unwrap_or_else(|violation| {
         panic!("{violation}\nthe history:{}", format_history());
     });
-    let coverage =
+    let summary =
         objects::check(&result.history, &result.gpu_events, can_start, SearchLimits::default())
             .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
-    assert!(coverage.jobs >= 10 && result.gpu_events.len() >= 10, "{coverage:?}");
+    assert!(summary.jobs >= 10 && result.gpu_events.len() >= 10, "{summary:?}");
 }
 
 impl Simulation<'_> {
@@ -188,11 +188,11 @@ impl Simulation<'_> {
 
     /// Advances the simulation by one tick. Returns whether all clients have finished.
     fn step(&mut self) -> bool {
-        let are_clients_done = self.sim.step();
+        let step_result = self.sim.step();
         if let Some(violation) = self.shared.violation() {
             panic!("at {} ms: {violation}", self.now_ms());
         }
-        are_clients_done.unwrap_or_else(|error| panic!("at {} ms: {error}", self.now_ms()))
+        step_result.unwrap_or_else(|error| panic!("at {} ms: {error}", self.now_ms()))
     }
 
     /// Injects the faults, and runs until all clients have finished. Returns how long that took
@@ -240,9 +240,9 @@ impl Simulation<'_> {
                     self.sim.bounce(coordinator_host(member));
                 }
             }),
-            Fault::FailDisk(member, steps) => {
+            Fault::FailDisk(member, remaining_steps) => {
                 let disk = &self.members[member as usize - 1].disk;
-                disk.fail_from_step(disk.step_count() + steps);
+                disk.fail_from_step(disk.step_count() + remaining_steps);
                 self.shared.allow_exit(member);
             }
             Fault::Restart(member) => self.sim.bounce(coordinator_host(member)),
@@ -283,7 +283,7 @@ impl Simulation<'_> {
             }
             Fault::TransferLeadership(member) => {
                 if let Some((_, leader)) = self.leader() {
-                    // This only requests the transfer, which may or may not happen.
+                    // This only requests the transfer, which may not happen.
                     let _ = leader.raft().transfer_leadership(MemberId(member)).now_or_never();
                 }
             }

@@ -63,7 +63,8 @@ impl SharedState {
         self.lock().may_exit.contains(&member)
     }
 
-    /// Unregisters a coordinator that is about to be killed.
+    /// Unregisters a coordinator that is about to be killed, and defers the closing of its
+    /// connections.
     pub(crate) fn prepare_kill(&self, member: u64) {
         let mut inner = self.lock();
         inner.may_exit.remove(&member);

@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// No test script takes this long.
+/// How long a test script may run. It only catches hangs.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How many lines of the script's log, and of the console, a failure shows.
 const TAIL_LINES: usize = 60;
@@ -56,14 +56,14 @@ impl Guest {
     /// The path on the host at which a file for `guest_path` is staged. Creates its parent
     /// directories.
     fn prepare_staging_path(&self, guest_path: &Path) -> PathBuf {
-        let staged = self
+        let staged_path = self
             .work_dir
             .path()
             .join("files")
             .join(guest_path.strip_prefix("/").expect("the path is absolute"));
-        fs::create_dir_all(staged.parent().expect("a file has a parent"))
+        fs::create_dir_all(staged_path.parent().expect("a file has a parent"))
             .expect("the work directory is writable");
-        staged
+        staged_path
     }
 
     /// Adds a text file to the guest.
@@ -74,9 +74,9 @@ impl Guest {
 
     /// Adds a program to the guest, without its debug symbols.
     pub(crate) fn add_program(&mut self, host_path: &Path, guest_path: &Path) {
-        let staged = self.prepare_staging_path(guest_path);
-        run(Command::new("strip").arg("-o").arg(&staged).arg(host_path));
-        fs::set_permissions(&staged, fs::Permissions::from_mode(0o755))
+        let staged_path = self.prepare_staging_path(guest_path);
+        run(Command::new("strip").arg("-o").arg(&staged_path).arg(host_path));
+        fs::set_permissions(&staged_path, fs::Permissions::from_mode(0o755))
             .expect("the work directory is writable");
     }
 
@@ -107,10 +107,10 @@ impl Guest {
         });
         let deadline = Instant::now() + SCRIPT_TIMEOUT;
         let mut lines = Vec::new();
-        // The exit line comes before the guest powers off, and there is no need to wait for that.
+        // Stop at the exit line, without waiting for the guest to power off.
         while !lines.last().is_some_and(|line: &String| line.starts_with(EXIT_LINE_PREFIX)) {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            match receiver.recv_timeout(remaining) {
+            let remaining_time = deadline.saturating_duration_since(Instant::now());
+            match receiver.recv_timeout(remaining_time) {
                 Ok(line) => lines.push(line),
                 Err(_) => break,
             }

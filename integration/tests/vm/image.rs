@@ -177,8 +177,8 @@ fn build_initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Pat
     }
     fs::write(initrd_dir.join("drivers/order"), load_order.join("\n"))
         .expect("the work directory is writable");
-    let pack_script = "find . | cpio -o -H newc --quiet | gzip -1 >\"$0\"";
-    run(Command::new("sh").args(["-c", pack_script]).arg(destination).current_dir(&initrd_dir));
+    let archive_script = "find . | cpio -o -H newc --quiet | gzip -1 >\"$0\"";
+    run(Command::new("sh").args(["-c", archive_script]).arg(destination).current_dir(&initrd_dir));
 }
 
 /// Configures the root file system to run the test script at boot.

@@ -21,17 +21,17 @@ use image::Image;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The program, which cargo rebuilds before these tests.
+/// The `yard` program, which cargo rebuilds before these tests.
 const YARD: &str = env!("CARGO_BIN_EXE_yard-under-test");
 /// The shell functions that all scripts share.
 const SHELL_LIBRARY: &str = include_str!("scenes/lib.sh");
 /// The section of `docs/install.md` that creates the cluster.
 const COORDINATOR_SECTION: &str = "Install the coordinator";
-/// The section that adds nodes.
+/// The section of that page that adds nodes.
 const NODES_SECTION: &str = "Add nodes";
 /// The section that adds a second user.
 const USERS_SECTION: &str = "Add a user and run a job";
-/// The section that undoes all earlier ones.
+/// The section that undoes the installation.
 const UNINSTALL_SECTION: &str = "Uninstall";
 
 fn repository_root() -> &'static Path {
@@ -58,7 +58,9 @@ fn build_agent_tests() -> (PathBuf, PathBuf) {
         });
         path.unwrap_or_else(|| panic!("cargo has not built {name}"))
     };
-    (find_executable("agent", true), find_executable("yard-agent-host", false))
+    let test_program = find_executable("agent", /* is_test */ true);
+    let helper_program = find_executable("yard-agent-host", /* is_test */ false);
+    (test_program, helper_program)
 }
 
 #[test]
@@ -92,7 +94,8 @@ fn cgroup_v2_limits_are_enforced() {
     let (test_program, helper_program) = build_agent_tests();
     let mut guest = Guest::new(Image::get_or_build());
     guest.add_program(&test_program, Path::new("/story/machine"));
-    // These paths are compiled into the tests.
+    // The agent's tests have the host paths of the helper and of `CARGO_TARGET_TMPDIR` compiled in,
+    // so both must exist in the guest.
     guest.add_program(&helper_program, &helper_program);
     guest.add_text_file("", &Path::new(env!("CARGO_TARGET_TMPDIR")).join(".keep"));
     let script = [SHELL_LIBRARY, include_str!("scenes/limits.sh")].join("\n");

@@ -1,5 +1,5 @@
-//! Turns the commands of a documentation page into a script for one machine, which plays all of the
-//! page's machines.
+//! Turns the commands of a documentation page into a script. One virtual machine takes the roles of
+//! all machines that the page mentions.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -10,7 +10,7 @@ const SHELL_FENCE: &str = "```sh";
 const NODE_LIST: &str = "n1 n2 n3 n4 n5";
 /// The node that the page's examples use.
 const EXAMPLE_NODE: &str = "n1";
-/// The name of the virtual machine, which replaces both.
+/// The host name of the virtual machine, which replaces [`NODE_LIST`] and [`EXAMPLE_NODE`].
 const VM_HOST_NAME: &str = "head";
 
 /// A fenced block of shell commands.

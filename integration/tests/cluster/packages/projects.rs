@@ -43,13 +43,14 @@ impl TestCluster {
 
     /// Runs a job whose `python` field is `python_field`.
     fn run_job(&self, python_field: &str, flags: &[&str], command: &str) -> CommandResult {
-        let path = format!("PATH={}", path_with_uv());
+        let path_variable = format!("PATH={}", path_with_uv());
         let find_links = format!("PIP_FIND_LINKS={}", self.cluster.home.path("wheels").display());
-        let python = format!("python={python_field}");
-        let run_args = ["run", "--cpus", "1", "--memory", "1GiB", "--code", ".", "--set", &python];
-        let env = ["--env", &path, "--env", &find_links, "--env", "PIP_NO_INDEX=1"];
+        let python_setting = format!("python={python_field}");
+        let run_args =
+            ["run", "--cpus", "1", "--memory", "1GiB", "--code", ".", "--set", &python_setting];
+        let env_flags = ["--env", &path_variable, "--env", &find_links, "--env", "PIP_NO_INDEX=1"];
         self.cluster
-            .yard(&[&run_args[..], &env, flags, &["--", "sh", "-ec", command]].concat())
+            .yard(&[&run_args[..], &env_flags, flags, &["--", "sh", "-ec", command]].concat())
             .run()
     }
 
@@ -132,11 +133,11 @@ fn build_imports_a_preinstalled_package_in_its_pinned_version() {
     let fixture = TestCluster::start();
     fixture.write_project("ext", "");
     fixture.write_file("r.txt", "base==1\n./ext\n");
-    let run =
+    let run_job =
         |python_field| fixture.run_job(python_field, &["--env", "BUILD_IMPORTS=base"], "mylib");
-    run("r.txt")
+    run_job("r.txt")
         .assert_stderr_has(&["No module named 'base'", "list that one in python.preinstall"]);
-    let result = run("{file: r.txt, preinstall: [base]}");
+    let result = run_job("{file: r.txt, preinstall: [base]}");
     assert!(result.stdout.ends_with("/site-packages/mylib.py 1\n"), "{result}");
 }
 
@@ -231,7 +232,7 @@ fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
     let settings = format!("job_path = {:?}\npackages.index = {node_index:?}\n", path_with_uv());
     let hosts = Hosts::start_with_settings(1, &settings);
     let index = PackageIndex::serve(&hosts, "more-1+cpu");
-    let run = |requirement: &str| {
+    let run_with_requirement = |requirement: &str| {
         write_work_file(
             &hosts.home,
             "r.txt",
@@ -241,10 +242,12 @@ fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
                    env: {UV_HTTP_RETRIES: '0'}\ncommand: base 'import more; print(more.VERSION)'";
         hosts.run_command(job_yaml).run_ok()
     };
-    assert_eq!(run("more==1+cpu").stdout, "1+cpu\n");
+    assert_eq!(run_with_requirement("more==1+cpu").stdout, "1+cpu\n");
     drop(index);
     assert_eq!(
-        run("more").assert_stderr_has(&["the node's packages.index was used instead"]).stdout,
+        run_with_requirement("more")
+            .assert_stderr_has(&["the node's packages.index was used instead"])
+            .stdout,
         "1\n"
     );
 }
@@ -275,9 +278,9 @@ fn a_conda_environment_has_its_own_python_its_variables_and_its_pip_list() {
     let environment_yaml = "name: mine\r\nchannels: [conda-forge]\r\nvariables: {MODE: fast}\r\n\
                             dependencies:\r\n- python=3.12\r\n- pip:\r\n  - -e ../mylib\r\n";
     fixture.write_file("envs/environment.yml", environment_yaml);
-    let path = format!("PATH={}", std::env::var("PATH").unwrap());
+    let path_variable = format!("PATH={}", std::env::var("PATH").unwrap());
     let command = "$CONDA_PREFIX/bin/python -V; echo $MODE; base 'import mylib; mylib.main()'";
-    let result = fixture.run_job("envs/environment.yml", &["--env", &path], command);
+    let result = fixture.run_job("envs/environment.yml", &["--env", &path_variable], command);
     assert!(result.stdout.starts_with("Python 3.12."), "{result}");
     assert!(result.stdout.contains("\nfast\n/mylib/src/mylib.py "), "{result}");
 }

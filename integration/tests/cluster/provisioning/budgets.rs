@@ -14,7 +14,7 @@ fn yard_line(cluster: &Cluster, line: &str) -> YardCommand {
     cluster.yard(&line.split_whitespace().collect::<Vec<_>>())
 }
 
-/// Sums a field of `time` over the rows of `yard cost`.
+/// Runs `yard cost` with `flags`, and sums `time.FIELD` over the rows of its JSON.
 fn sum_cost_field(cluster: &Cluster, flags: &str, field: &str) -> u64 {
     let report = yard_line(cluster, &format!("cost -o json {flags}")).run_ok().json();
     let rows = report["items"].as_array().expect("a list");
@@ -76,7 +76,7 @@ fn an_exhausted_budget_lets_running_jobs_finish_and_starts_nothing_else() {
         "remove-budget",
     ]);
 
-    // The report outlives the pool.
+    // The cost report still includes a pool after its removal.
     yard_line(&cluster, "pool scale vms 0 --wait").run_ok();
     let total_cost_micros =
         cluster.json(&["pool", "show", "vms"])["managed"]["time"]["cost_micros"].take();

@@ -1,4 +1,4 @@
-//! Real processes killed between a provider call and its reply.
+//! Tests that kill real processes between a provider call and its reply.
 //!
 //! `fake_cloud.py` kills the provider service, the coordinator or itself, before or after a call
 //! takes effect. All checks use the fake cloud's own log of calls, and its VM directories.
@@ -25,15 +25,18 @@ enum Victim {
     CloudScript,
 }
 
-/// One crash. Any 18 consecutive seeds cover each call and victim, before and after the effect.
+/// The parameters of one crash. Any 18 consecutive seeds cover each combination of `call`, `victim`
+/// and `dies_before_effect`.
 #[derive(Clone, Copy, Debug)]
 struct CrashPlan {
     seed: u64,
+    /// The provider call during which the victim dies: `create`, `delete` or `reboot`.
     call: &'static str,
     victim: Victim,
     /// Whether the victim dies before the call takes effect.
     dies_before_effect: bool,
-    /// Whether the call of a dead provider takes effect only after its machine was deleted.
+    /// Whether the call outlives the killed provider, and takes effect only after the call's
+    /// machine has been deleted.
     is_effect_delayed: bool,
     /// How long the call pauses after the kill.
     delay_ms: u64,
@@ -80,8 +83,10 @@ impl TestCluster {
     }
 
     fn create_pool(&self, pool: &str, flags: &[&str]) {
-        let provider = ["--provider", "cloud", "--shape", "small", "--lease", "1m"];
-        self.cluster.yard(&[&["pool", "create", pool], &provider[..], flags].concat()).run_ok();
+        let provider_flags = ["--provider", "cloud", "--shape", "small", "--lease", "1m"];
+        self.cluster
+            .yard(&[&["pool", "create", pool], &provider_flags[..], flags].concat())
+            .run_ok();
     }
 
     fn run_crash(&mut self, crash: CrashPlan) {
@@ -107,15 +112,15 @@ impl TestCluster {
         self.empty_pool_and_check(crash, &pool);
     }
 
-    /// Causes a reboot call: the machine hangs while booting, and its boot timeout is then
-    /// shortened.
+    /// Runs a crash during a reboot call. To cause that call, it lets a machine hang while booting,
+    /// and then shortens the pool's boot timeout.
     fn run_reboot(&mut self, crash: CrashPlan, boot_timeout_s: u64) {
         let pool = format!("hang{}t{boot_timeout_s}", crash.seed);
         self.create_pool(&pool, &["--initial", "1"]);
         await_machines(&self.cluster, &pool, 1, "Booting");
-        let shorten_timeout =
+        let shorten_timeout_args =
             ["pool", "set", &pool, "--boot-timeout", &format!("{boot_timeout_s}s")];
-        if !self.inject_crash(crash, &shorten_timeout) {
+        if !self.inject_crash(crash, &shorten_timeout_args) {
             // On a busy host, the timeout can expire again before the reboot call, so that the
             // machine is deleted instead. Retry with a longer timeout.
             return self.run_reboot(crash, 2 * boot_timeout_s);
@@ -186,20 +191,31 @@ impl TestCluster {
         });
 
         let calls = self.logged_calls();
-        let creates: Vec<&Value> = calls.iter().filter(|entry| entry["pool"] == pool).collect();
+        let create_calls: Vec<&Value> =
+            calls.iter().filter(|entry| entry["pool"] == pool).collect();
         let distinct_values = |key: &str| -> BTreeSet<String> {
-            creates.iter().map(|entry| entry[key].to_string()).collect()
+            create_calls.iter().map(|entry| entry[key].to_string()).collect()
         };
-        assert_eq!(distinct_values("name").len(), crash.machine_count, "duplicates: {creates:#?}");
+        assert_eq!(
+            distinct_values("name").len(),
+            crash.machine_count,
+            "duplicates: {create_calls:#?}"
+        );
         assert_eq!(
             distinct_values("digest").len(),
             crash.machine_count,
             "a repeated request differs"
         );
-        let is_new = |entry: &&&Value| entry["existed"] == false && entry["late"] == false;
-        assert_eq!(creates.iter().filter(is_new).count(), crash.machine_count, "{creates:#?}");
+        let created_new_vm = |entry: &&&Value| entry["existed"] == false && entry["late"] == false;
+        assert_eq!(
+            create_calls.iter().filter(created_new_vm).count(),
+            crash.machine_count,
+            "{create_calls:#?}"
+        );
         if crash.is_effect_delayed && crash.call == "create" {
-            assert!(creates.iter().any(|entry| entry["late"] == true && entry["exists"] == true));
+            assert!(
+                create_calls.iter().any(|entry| entry["late"] == true && entry["exists"] == true)
+            );
         }
     }
 
@@ -216,8 +232,9 @@ impl TestCluster {
         vms.filter(|vm| vm.join("token").exists()).map(|vm| vm.display().to_string()).collect()
     }
 
-    /// Checks that a VM with the cluster's tag but without a machine record is reported. Neither
-    /// that VM nor the VMs of another cluster, which have the same names as ours, may be touched.
+    /// Checks that `stranger`, a VM with the cluster's tag but without a machine record, is
+    /// reported. Also checks that no call has affected that VM, or another cluster's VMs that have
+    /// the same names as this cluster's.
     fn check_foreign_vms(&self) {
         await_true("the unknown VM is reported", || {
             let services = self.cluster.json(&["service", "ls"]);

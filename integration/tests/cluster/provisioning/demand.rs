@@ -1,4 +1,5 @@
-//! What users see of a job that needs machines: warnings at submission, `yard why` and `yard ls`.
+//! The messages for a job that needs new machines: warnings at submission, `yard why` and `yard
+//! ls`.
 
 use super::{create_local_pool, machines};
 use crate::world::gate::Gate;

@@ -38,8 +38,8 @@ fn stored_copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<P
     files.filter(|file| file.extension().is_some_and(|actual| actual == extension)).collect()
 }
 
-/// Waits until one output and its logs are copied. The timeout restarts whenever bytes arrive,
-/// because a busy host is slow.
+/// Waits until the coordinator has two complete copies: a job's output and its logs. The timeout
+/// restarts whenever bytes arrive, because a busy host is slow.
 fn await_large_copy(cluster: &Cluster) {
     let is_done = || stored_copies(cluster, COORDINATOR, "pack").len() == 2;
     let received_bytes = || -> u64 {
@@ -60,8 +60,9 @@ fn results_outlive_their_machines() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "2", "--idle", "1s"]);
     fs::write(cluster.home.work_dir().join("README"), "code").expect("a file can be written");
-    // The hard links make the output exceed 256 MiB. Equal files are stored once, so the test stays
-    // fast. The log has 4.8 MB, which is more than a log replica holds.
+    // The hard links make the output exceed 256 MiB, the limit for copies of outputs outside of an
+    // evacuation. Equal files are stored once, so the test stays fast. The log has 4.8 MB, which is
+    // more than a log replica holds.
     let script = "cd $YARD_OUTPUT_MODEL
         if [ $YARD_NODE_RANK = 0 ]; then
             mkdir shards; seq 700000 | tee weights
@@ -72,9 +73,9 @@ fn results_outlive_their_machines() {
         run_in_pool(&cluster, &["--nodes", "2", "--outputs", "model", "--code", "."], script, 0);
     await_empty_pool(&cluster);
 
-    let expected = seq_output(700_000);
+    let expected_text = seq_output(700_000);
     let logs = cluster.yard(&["logs", &job, "--raw", "--rank", "0"]).run_ok();
-    assert!(logs.stdout == expected && logs.stderr.is_empty(), "{}", logs.stderr);
+    assert!(logs.stdout == expected_text && logs.stderr.is_empty(), "{}", logs.stderr);
     assert_eq!(
         cluster.yard(&["logs", &job, "--raw", "--rank", "0", "--tail", "1"]).run_ok().stdout,
         "700000\n"
@@ -83,7 +84,7 @@ fn results_outlive_their_machines() {
     cluster.yard(&["files", "get", &format!("{job}:model/shards/7"), "shard"]).run_ok();
     assert!(
         fs::read(cluster.home.work_dir().join("shard"))
-            .is_ok_and(|bytes| bytes == expected.as_bytes())
+            .is_ok_and(|bytes| bytes == expected_text.as_bytes())
     );
     let notes = cluster.yard(&["files", "cat", &format!("{job}:workdir/notes.txt")]).run_ok();
     assert_eq!(notes.stdout, "notes\n");
@@ -107,7 +108,7 @@ fn results_outlive_their_machines() {
     let script = "echo last line: $(tail -1 $YARD_INPUT_WEIGHTS) >&2; exit 3";
     let failed_job = run_in_pool(&cluster, &["--set", &input], script, 3);
     await_empty_pool(&cluster);
-    // Neither the copies nor the names of the nodes depend on the coordinator's memory.
+    // The copies and the names of the deleted nodes survive a coordinator restart.
     cluster.kill(COORDINATOR);
     cluster.restart_stopped();
     assert_prints(&cluster.yard(&["why", &failed_job]).run_ok(), &["last line: 700000", " p-"]);

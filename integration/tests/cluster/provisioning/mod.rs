@@ -44,7 +44,8 @@ fn await_machines(cluster: &Cluster, pool: &str, count: usize, state: &str) -> V
     })
 }
 
-/// Returns the directories of the `local` VMs that exist on disk, whatever the cluster lists.
+/// Returns the directories of the `local` VMs that exist on disk, regardless of the cluster's
+/// state.
 fn local_vms(cluster: &Cluster) -> Vec<PathBuf> {
     subdirectories(cluster.dev_path("provider-local/vms"))
         .into_iter()

@@ -49,19 +49,20 @@ impl FakeCloud {
         let world_readable = fs::Permissions::from_mode(0o755);
         fs::set_permissions(directory.path(), world_readable).expect("the test owns the path");
         let cloud_directory = directory.path().display().to_string();
-        let example = repository_root().join("examples/provider").display().to_string();
+        let example_directory = repository_root().join("examples/provider").display().to_string();
         for (name, text) in
             [("cloud.py", PROVIDER_SCRIPT), ("run", AGENT_WRAPPER_SCRIPT), ("extra", "")]
                 .iter()
                 .chain(files)
         {
-            let text = text.replace("HERE", &cloud_directory).replace("EXAMPLE", &example);
+            let text =
+                text.replace("HERE", &cloud_directory).replace("EXAMPLE", &example_directory);
             fs::write(directory.path().join(name), text).expect("a file can be written");
         }
         add_command_service(&cluster, &directory.path().join("cloud.py"));
         let provider = start_command_service(&cluster);
-        let create = ["pool", "create", "p", "--provider", "cloud", "--shape", "small"];
-        cluster.yard(&[&create[..], &["--max", "1"], flags].concat()).run_ok();
+        let create_args = ["pool", "create", "p", "--provider", "cloud", "--shape", "small"];
+        cluster.yard(&[&create_args[..], &["--max", "1"], flags].concat()).run_ok();
         FakeCloud { _provider: provider, cluster, directory }
     }
 
@@ -97,8 +98,8 @@ impl Drop for FakeCloud {
     }
 }
 
-/// Waits until the pool's machine is kept because of unsaved data that satisfies `is_expected`.
-/// Returns the JSON that describes the data.
+/// Waits until unsaved data blocks the deletion of the pool's machine, and the JSON that describes
+/// the data satisfies `is_expected`. Returns that JSON.
 fn await_unsaved_data(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) -> Value {
     await_some("the machine is kept", || {
         let machine = machines(cluster, "p").pop()?;
@@ -118,6 +119,7 @@ fn jobs_on_a_pool_vm_lose_groups_that_are_equivalent_to_root() {
     let logs = await_some("the rank has started", || {
         Some(cluster.yard(&["logs", &job]).run().stdout).filter(|stdout| !stdout.is_empty())
     });
+    // Only `nogroup` (65534) and `video` (44) remain.
     assert_eq!(logs, "65534 44\n");
     assert_eq!(cluster.yard(&["exec", &job, "--", "id", "-G"]).run_ok().stdout, "65534 44\n");
     let prepare_logs = cluster.yard(&["logs", &job, "--prepare"]).run_ok();
@@ -165,10 +167,11 @@ fn idle_vm_without_coordinators_powers_off_unless_it_has_the_only_copy_of_data()
 fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
     let cloud = FakeCloud::start(&[], &["--idle", "1s", "--lease", "1m"]);
     let cluster = &cloud.cluster;
-    let field = format!("checkpoint={{dir: {}, notice: 0s}}", cloud.path("ckpt").display());
+    let checkpoint_field =
+        format!("checkpoint={{dir: {}, notice: 0s}}", cloud.path("ckpt").display());
     let script = "mkdir -p $YARD_CHECKPOINT_DIR; touch $YARD_CHECKPOINT_DIR/w
         yard report --checkpoint w --step 1; exec sleep 600";
-    let job = cloud.submit(&["--set", &field], script);
+    let job = cloud.submit(&["--set", &checkpoint_field], script);
     await_true("the job has a checkpoint", || cluster.job(job)["checkpoint"].is_object());
     let suspend_result = cluster.yard(&["suspend", &job.to_string()]).run_ok();
     suspend_result.assert_stderr_has(&[
@@ -246,8 +249,8 @@ fn ranks_terminated_by_a_shutdown_count_as_lost_whatever_their_exit_code() {
     let jobs = [("dies", "true"), ("saves", "trap 'exit 0' TERM")].map(|(name, handler)| {
         let gate = Gate::new(&cluster, name);
         let script = format!("{handler}; {}", gate.script());
-        let submit = ["--set", "retry.infra=0", "--", "bash", "-c", &script];
-        (cluster.submit(&submit), gate.await_sole_process(0))
+        let submit_args = ["--set", "retry.infra=0", "--", "bash", "-c", &script];
+        (cluster.submit(&submit_args), gate.await_sole_process(0))
     });
     for (job, rank) in jobs {
         // Simulate a shutdown without systemd, in which init signals all processes.
@@ -268,18 +271,26 @@ fn a_notebook_gets_an_idle_limit_only_in_a_managed_pool() {
     fs::write(&fake_jupyter, script).expect("a file can be written");
     fs::set_permissions(fake_jupyter, fs::Permissions::from_mode(0o755))
         .expect("the test owns the path");
-    let path = format!("PATH={}:/usr/bin:/bin", cluster.home.work_dir().display());
+    let path_variable = format!("PATH={}:/usr/bin:/bin", cluster.home.work_dir().display());
     for (node, expected) in [(&*machine, "limit=3600.\n"), ("n1", "limit=.\n")] {
         let placement = format!("place.only_nodes=[{node}]");
-        let flags =
-            ["notebook", "--no-browser", "--name", node, "--env", &path, "--set", &placement];
-        let client = cluster.yard(&[&flags[..], &SMALL_JOB].concat()).spawn();
+        let flags = [
+            "notebook",
+            "--no-browser",
+            "--name",
+            node,
+            "--env",
+            &path_variable,
+            "--set",
+            &placement,
+        ];
+        let notebook_command = cluster.yard(&[&flags[..], &SMALL_JOB].concat()).spawn();
         let logs = await_some("the fake JupyterLab runs", || {
             Some(cluster.yard(&["logs", node]).run().stdout).filter(|stdout| !stdout.is_empty())
         });
         assert_eq!(logs, expected);
         cluster.yard(&["cancel", node]).run_ok();
-        let result = client.wait();
+        let result = notebook_command.wait();
         result.assert_stderr_has(&["idle limit: in a managed pool, the notebook stops after 1h"]);
         assert!(!result.stderr.contains("warning: command"), "{result}");
     }

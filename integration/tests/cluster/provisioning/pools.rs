@@ -56,7 +56,7 @@ fn a_pool_grows_from_zero_for_an_array_and_a_gang_and_shrinks_again() {
 
     // Three tasks need three machines, and the maximum allows two.
     let gate = Gate::new(&cluster, "array");
-    let array = submit(&cluster, &["--array", "0-2"], &gate.script());
+    let array_job = submit(&cluster, &["--array", "0-2"], &gate.script());
     gate.await_starts(0, 2);
     let busy_pool = pool_status(&cluster);
     assert_eq!(
@@ -65,8 +65,8 @@ fn a_pool_grows_from_zero_for_an_array_and_a_gang_and_shrinks_again() {
         "{busy_pool}"
     );
     assert_eq!(busy_pool["hourly_micros"], 7_200_000_000_u64);
-    let name = &machine_names(&cluster, "")[0];
-    assert_eq!(cluster.json(&["node", "show", name])["machine"]["shape"], "1cpu-512mb");
+    let machine_name = &machine_names(&cluster, "")[0];
+    assert_eq!(cluster.json(&["node", "show", machine_name])["machine"]["shape"], "1cpu-512mb");
     yard_line(&cluster, "pool rm vms")
         .exits(1)
         .assert_stderr_has(&["2 busy", "yard pool scale vms 0 --wait"]);
@@ -74,16 +74,16 @@ fn a_pool_grows_from_zero_for_an_array_and_a_gang_and_shrinks_again() {
         .run_ok()
         .assert_stderr_has(&["applies only to new machines"]);
     gate.open(0);
-    assert_eq!(cluster.wait(array), 0);
+    assert_eq!(cluster.wait(array_job), 0);
     yard_line(&cluster, "pool set vms --idle 0s").run_ok();
     await_empty_pool(&cluster);
     assert_eq!(machine_names(&cluster, "--all").len(), 2);
     // At 3600 per hour, a millisecond costs 0.001, which is 1,000 micros. No rounding occurs.
-    let time = pool_status(&cluster)["time"].take();
-    assert!(time["busy_ms"].as_u64() > Some(0), "{time}");
+    let metered_time = pool_status(&cluster)["time"].take();
+    assert!(metered_time["busy_ms"].as_u64() > Some(0), "{metered_time}");
     assert_eq!(
-        time["cost_micros"].as_u64(),
-        time["total_ms"].as_u64().map(|total_ms| total_ms * 1_000)
+        metered_time["cost_micros"].as_u64(),
+        metered_time["total_ms"].as_u64().map(|total_ms| total_ms * 1_000)
     );
     let usage = cluster.json(&["usage", "--by", "pool"])["items"][0].take();
     let [cost, hours] = ["cost", "cpu_hours"].map(|key| usage[key].as_f64().unwrap());
@@ -115,7 +115,8 @@ fn check_blocked_jobs_order_no_machine(cluster: &Cluster) {
 }
 
 fn check_settings_are_validated_and_preserved(cluster: &Cluster) {
-    // A client that predates managed pools makes this same call. It must not reset their settings.
+    // A client that predates managed pools sends the same request as this command. The request must
+    // not reset the pool's managed settings.
     yard_line(cluster, "pool set vms --description plain").run_ok();
     assert_eq!(pool_status(cluster)["max"], 2);
     let unknown_provider = yard_line(cluster, "pool create typo --provider locl --shape 1cpu-1gb")
@@ -279,17 +280,18 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
     create_pool(&cluster, "--min 2 --idle 1h");
     yard_line(&cluster, "pool scale vms 2 --wait").run_ok();
     let backed_up_machines = machine_names(&cluster, "");
-    let run_on_both = |script: &str| {
+    let run_on_both_machines = |script: &str| {
         let job = submit(&cluster, &["--nodes", "2", "--outputs", "model"], script);
         assert_eq!(cluster.wait(job), 0);
         job
     };
-    let job_before_backup = run_on_both("echo before; seq 1000 > $YARD_OUTPUT_MODEL/weights");
+    let job_before_backup =
+        run_on_both_machines("echo before; seq 1000 > $YARD_OUTPUT_MODEL/weights");
     let backup = cluster.home.path("backup").display().to_string();
     cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
 
     // After the backup, two jobs run and one machine is replaced.
-    let jobs_after_backup = [run_on_both("seq 10000"), run_on_both("echo later")];
+    let jobs_after_backup = [run_on_both_machines("seq 10000"), run_on_both_machines("echo later")];
     let kept_machine = &backed_up_machines[0];
     let removed_machine = &backed_up_machines[1];
     yard_line(&cluster, &format!("machine rm {removed_machine} --wait"))
@@ -305,8 +307,8 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
     let address = cluster.port.address();
     let directory = cluster.dev_path(COORDINATOR);
     let directory = directory.display().to_string();
-    let restore = ["coordinator", "restore", &backup, "--folder", &directory, "--yes"];
-    cluster.yard(&[&restore[..], &["--address", &address]].concat()).run_ok();
+    let restore_args = ["coordinator", "restore", &backup, "--folder", &directory, "--yes"];
+    cluster.yard(&[&restore_args[..], &["--address", &address]].concat()).run_ok();
     cluster.restart_stopped();
 
     await_true("the newer VM is reported", || {
@@ -326,9 +328,9 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
         Some(yard_line(&cluster, "pool show vms").run_ok().stdout)
             .filter(|text| text.contains("is kept"))
     });
-    let jobs = format!("of jobs {} {}:", jobs_after_backup[0], jobs_after_backup[1]);
+    let job_list_text = format!("of jobs {} {}:", jobs_after_backup[0], jobs_after_backup[1]);
     assert!(
-        pool_details.contains(&jobs) && pool_details.contains("/logs on the machine"),
+        pool_details.contains(&job_list_text) && pool_details.contains("/logs on the machine"),
         "{pool_details}"
     );
     let doctor = yard_line(&cluster, "doctor").run();
@@ -364,9 +366,9 @@ fn check_backup_includes_evacuated_copies(cluster: &Cluster, job: u64) {
     fs::remove_dir_all(cluster.dev_path(COORDINATOR)).expect("the path exists");
     let address = cluster.port.address();
     let directory = cluster.dev_path(COORDINATOR);
-    let restore = ["coordinator", "restore", &path("full"), "--address", &address, "--yes"];
+    let restore_args = ["coordinator", "restore", &path("full"), "--address", &address, "--yes"];
     cluster
-        .yard(&[&restore[..], &["--folder", &directory.display().to_string()]].concat())
+        .yard(&[&restore_args[..], &["--folder", &directory.display().to_string()]].concat())
         .run_ok();
     cluster.restart_stopped();
     assert!(yard_line(cluster, &format!("logs {job}")).run().stdout.contains("before"));

@@ -90,6 +90,7 @@ fn the_example_program_provides_a_pool() {
     assert_eq!(cluster.yard(&run_args).run_ok().stdout, "hello\n");
     await_true("the pool is empty", || machines(&cluster, "p").is_empty());
     // The example keeps each cluster's VMs in a directory that is named after the cluster's tag.
+    // Its directory `gang` holds no VMs.
     let tag_directories = subdirectories(cluster.home.path("vms"));
     let mut tag_directories =
         tag_directories.into_iter().filter(|directory| !directory.ends_with("gang"));

@@ -56,13 +56,14 @@ const CREATE_POOL_ARGS: [&str; 11] =
     ["pool", "create", "gpu", "--provider", "cloud", "--shape", "big", "--min", "1", "--max", "1"];
 
 /// Starts an instance of the service `cloud`, with a new token.
-fn start_instance(home: &Home, server: &str, name: &str, account: &str) -> RunningCommand {
-    let path = |suffix: &str| home.path(&format!("{name}.{suffix}")).display().to_string();
+fn start_instance(home: &Home, server: &str, instance_name: &str, account: &str) -> RunningCommand {
+    let path = |suffix: &str| home.path(&format!("{instance_name}.{suffix}")).display().to_string();
     let config_file = path("toml");
     let token_file = path("token");
     let config = format!(
         "driver = 'command'\ndirectory = {:?}\n[command]\nprogram = '/bin/sh'\n\
-         args = ['-c', {FAKE_CLOUD_SCRIPT:?}, {:?}]\naccount = {account:?}\nlist_interval_ms = 1000\n",
+         args = ['-c', {FAKE_CLOUD_SCRIPT:?}, {:?}]\naccount = {account:?}\n\
+         list_interval_ms = 1000\n",
         path("data"),
         path("creates"),
     );
@@ -127,8 +128,8 @@ fn machine_name_and_token_id(create_request: &Value) -> (&str, &str) {
 }
 
 /// Downloads `yard` as a new machine does, and returns the stdout of [`DOWNLOAD_SCRIPT`].
-fn download_program(home: &Home, server: &str, (name, token_id): (&str, &str)) -> String {
-    let url = format!("https://{server}/boot/{name}/{token_id}/yard");
+fn download_program(home: &Home, server: &str, (machine_name, token_id): (&str, &str)) -> String {
+    let url = format!("https://{server}/boot/{machine_name}/{token_id}/yard");
     let expected_program = program();
     let python =
         ["python3", "-c", DOWNLOAD_SCRIPT, &url, expected_program.to_str().expect("UTF-8")];
@@ -136,9 +137,9 @@ fn download_program(home: &Home, server: &str, (name, token_id): (&str, &str)) -
 }
 
 /// Runs `yard agent join` with the token of a create request, and returns its exit code.
-fn try_join(home: &Home, server: &str, create_request: &Value, name: &str) -> i32 {
-    let config_file = home.path(&format!("{name}.toml"));
-    let config = format!("directory = {:?}\ngpus = false\n", home.path(name));
+fn try_join(home: &Home, server: &str, create_request: &Value, node_name: &str) -> i32 {
+    let config_file = home.path(&format!("{node_name}.toml"));
+    let config = format!("directory = {:?}\ngpus = false\n", home.path(node_name));
     fs::write(&config_file, config).expect("a file can be written");
     let args = [
         "agent",
@@ -146,7 +147,7 @@ fn try_join(home: &Home, server: &str, create_request: &Value, name: &str) -> i3
         server,
         "-",
         "--name",
-        name,
+        node_name,
         "--config",
         config_file.to_str().expect("UTF-8"),
     ];
@@ -225,8 +226,8 @@ fn a_service_has_no_other_permission_and_is_disconnected_when_removed() {
         let instance = start_instance(&cluster.home, &cluster.port.address(), command, "a");
         await_active_and_standbys(&cluster.home, 0);
         // `rm` needs `--force`, because the provider lists a VM that the cluster does not know.
-        let force = if command == "rm" { &["--force"][..] } else { &[] };
-        cluster.yard(&[&["service", command, "cloud"], force].concat()).run_ok();
+        let force_flag = if command == "rm" { &["--force"][..] } else { &[] };
+        cluster.yard(&[&["service", command, "cloud"], force_flag].concat()).run_ok();
         assert_eq!(
             instance.wait().assert_stderr_has(&["was removed, or", "was revoked"]).exit_code,
             EXIT_REFUSED
@@ -302,7 +303,8 @@ fn a_new_leader_repeats_an_order_unchanged_as_root() {
         create_requests(&trio.home, "only").len() > request_count
     });
     assert!(create_requests(&trio.home, "only").iter().all(|request| *request == create_request));
-    // The order lists its own leader first, so the second server is still alive.
+    // The order lists the killed leader's address first, so the second address is that of a running
+    // coordinator.
     let survivor = create_request["servers"][1].as_str().unwrap();
     let (name, token_id) = machine_name_and_token_id(&create_request);
     assert_eq!(download_program(&trio.home, survivor, (name, token_id)), "200 True");

@@ -1,5 +1,5 @@
-//! A node that boots from a stock VM image needs accounts, a GPU driver from the pool's setup, and
-//! uploaded code. These tests check that without starting a VM.
+//! A node that boots from a stock VM image lacks the users' accounts, a GPU driver and the jobs'
+//! code. These tests check how it gets them, without starting a VM.
 
 use crate::world::{Cluster, SMALL_JOB, await_true, require_root};
 use std::fs;
@@ -49,23 +49,24 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
         .expect("the test owns the path");
     let path = |name: &str| node_directory.path().join(name).display().to_string();
     let config_file = path("agent.toml");
-    let driver = path("libnvidia-ml.so.1");
-    let layers = path("layers");
-    fs::create_dir(&layers).expect("a directory can be created");
+    let nvml_library = path("libnvidia-ml.so.1");
+    let overlay_directory = path("layers");
+    fs::create_dir(&overlay_directory).expect("a directory can be created");
     let fake_gpus = node_directory.path().join("gpus");
     Script::new(&fake_gpus, 2).expect("a file can be written");
     // Make the health interval so long that only the probe after the setup can find the GPUs.
     let config = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\nlisten = \"none\"\n\
          create_accounts = true\naccount_ids = [\"pinned=43210\"]\n\
-         [health]\nevery_ms = 600000\nnvml = {driver:?}\n",
+         [health]\nevery_ms = 600000\nnvml = {nvml_library:?}\n",
         path("agent")
     );
     fs::write(&config_file, config).expect("a file can be written");
     let test_binary = std::env::current_exe().expect("a process knows its program");
-    let install = format!("cp {:?} {driver:?}", test_binary.with_file_name("libyard_fake_nvml.so"));
+    let install_command =
+        format!("cp {:?} {nvml_library:?}", test_binary.with_file_name("libyard_fake_nvml.so"));
     cluster
-        .yard(&["pool", "create", "fresh", "--lease", "1m", "--setup-command", &install])
+        .yard(&["pool", "create", "fresh", "--lease", "1m", "--setup-command", &install_command])
         .run_ok();
     let token = cluster.yard(&["node", "invite", "--pool", "fresh"]).run_ok().stdout;
     let address = cluster.port.address();
@@ -74,7 +75,14 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     let agent =
         cluster.yard(&["agent", "run", "--config", &config_file]).env("YARD_FAKE_NVML", &fake_gpus);
     let _agent = agent
-        .wrapped_in(&["unshare", "--mount", "sh", "-c", PRIVATE_OVERLAYS_SCRIPT, &layers])
+        .wrapped_in(&[
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            PRIVATE_OVERLAYS_SCRIPT,
+            &overlay_directory,
+        ])
         .spawn();
     await_true("the setup is done", || {
         let node_details = cluster.json(&["node", "show", "fresh"]);
@@ -123,7 +131,7 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     cluster.yard(&["pool", "set", "vms", "--needs", "/home"]).run_ok();
     assert!(!suggests_code(&["--workdir", "/home/ann"]));
 
-    for (pool, field, is_lost) in [
+    for (pool, field, is_deleted_with_vm) in [
         ("vms", "outputs={m: {path: /data/m}}", true),
         ("vms", "outputs={m: {under: /data}}", true),
         ("vms", "logs.dir=/data/logs", true),
@@ -132,8 +140,8 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
         ("vms", "outputs={m: {path: /home/ann/m}}", false),
         ("here", "outputs={m: {path: /data/m}}", false),
     ] {
-        let submit = ["submit", "--dry-run", "--pool", pool, "--set", field, "--", "true"];
-        let result = cluster.yard(&submit).run_ok();
-        assert_eq!(result.stderr.contains("deleted with the VMs"), is_lost, "{result}");
+        let submit_args = ["submit", "--dry-run", "--pool", pool, "--set", field, "--", "true"];
+        let result = cluster.yard(&submit_args).run_ok();
+        assert_eq!(result.stderr.contains("deleted with the VMs"), is_deleted_with_vm, "{result}");
     }
 }

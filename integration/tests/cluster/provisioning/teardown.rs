@@ -10,7 +10,8 @@ use crate::world::{COORDINATOR, Cluster, await_true, create_private_dir};
 use serde_json::json;
 use std::fs;
 
-/// The name of a VM that the cluster does not know, in the format of the names that it orders.
+/// The name of a VM that the cluster does not know. It has the format of the cluster's own machine
+/// names.
 const UNKNOWN_VM: &str = "gpu-3f9k2m0c7tq1x";
 
 /// The example provider, changed to start with two unknown VMs, and to fail deletions while the
@@ -45,8 +46,8 @@ fn yard_line(cluster: &Cluster, line: &str) -> YardCommand {
 fn add_fake_cloud_service(cluster: &Cluster) {
     create_private_dir(&cluster.home.path("vms"));
     let script = cluster.home.path("cloud.py");
-    let example = format!("{:?}", repository_root().join("examples/provider"));
-    fs::write(&script, FAKE_CLOUD_SCRIPT.replace("EXAMPLE", &example))
+    let example_directory = format!("{:?}", repository_root().join("examples/provider"));
+    fs::write(&script, FAKE_CLOUD_SCRIPT.replace("EXAMPLE", &example_directory))
         .expect("a file can be written");
     add_command_service(cluster, &script);
 }
@@ -66,8 +67,8 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     await_true("the provider is connected", || {
         cluster.json(&["service", "ls"])["items"][0]["state"] == "Active"
     });
-    // The provider's periodic report of unknown VMs takes a few seconds, so these commands only
-    // know of them if they query the provider.
+    // The provider's periodic report of unknown VMs takes a few seconds. So these commands show
+    // those VMs only if they query the provider themselves.
     let stop_report = yard_line(&cluster, "pool stop --all --yes -o json").exits(1).json();
     assert_eq!(stop_report["vms"][1]["name"], UNKNOWN_VM, "{stop_report}");
     yard_line(&cluster, "pool rm gpu")

@@ -64,10 +64,10 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         // VMs outlive their provider, and shims outlive an agent that the cloud has killed.
-        let vms = self.cluster.home.path("vms");
-        processes_with_path(&vms)
+        let vms_directory = self.cluster.home.path("vms");
+        processes_with_path(&vms_directory)
             .into_iter()
-            .chain(processes_working_in(&vms))
+            .chain(processes_working_in(&vms_directory))
             .for_each(Process::kill);
     }
 }

@@ -69,6 +69,7 @@ impl Coordinator {
         files
     }
 
+    /// Kills the coordinator if this fixture has started it: dropping the handle sends SIGKILL.
     pub(super) fn kill(&mut self) {
         self.process = None;
     }
@@ -132,8 +133,9 @@ impl Fixture {
             &config_file,
         ];
         let join_result = self.yard(&join_args).input(&token).run_ok();
-        let (_, rest) = join_result.stderr.split_once("this machine is coordinator ").unwrap();
-        let id = rest.split(|c: char| !c.is_ascii_digit()).next().unwrap().parse().unwrap();
+        let (_, text_from_id) =
+            join_result.stderr.split_once("this machine is coordinator ").unwrap();
+        let id = text_from_id.split(|c: char| !c.is_ascii_digit()).next().unwrap().parse().unwrap();
         self.coordinators.insert(id, coordinator);
         id
     }
@@ -190,11 +192,11 @@ impl Fixture {
         (self.yard(&reset_args).run_ok(), coordinator)
     }
 
-    /// Replaces all coordinators with one that is restored from a backup, at the address of
-    /// coordinator `address_of`. `backup_args` are the backup's path and its flags.
-    pub(super) fn restore(&mut self, address_of: u64, backup_args: &[&str]) {
+    /// Replaces all coordinators with one that is restored from a backup. It takes over the address
+    /// of the coordinator `replaced_id`. `backup_args` are the backup's path and its flags.
+    pub(super) fn restore(&mut self, replaced_id: u64, backup_args: &[&str]) {
         self.coordinator_ids().into_iter().for_each(|id| self.kill_coordinator(id));
-        let (_, replaced) = self.reset_coordinator(address_of);
+        let (_, replaced) = self.reset_coordinator(replaced_id);
         for id in self.coordinator_ids() {
             self.reset_coordinator(id);
         }
@@ -307,8 +309,8 @@ impl Fixture {
                 |path: &str| self.yard(&["files", "cat", &format!("{id}:{path}")]).run_ok().stdout;
             assert_eq!(read_file("code/id.txt"), *code_text);
             assert_eq!(read_file("m/m"), *expected_line);
-            let timeline = self.yard(&["show", &id.to_string()]).run_ok().stdout;
-            assert!(timeline.contains("placed on n1"), "{timeline}");
+            let job_details = self.yard(&["show", &id.to_string()]).run_ok().stdout;
+            assert!(job_details.contains("placed on n1"), "{job_details}");
             await_true("the metrics and the audit record are readable", || {
                 let audit = self.cluster.json(&["audit", "job", &id.to_string()]);
                 self.cluster.job(*id)["metrics"]["id"] == *id as f64

@@ -1,4 +1,4 @@
-//! Nodes send again the copies that coordinators lose, and operators see which data has no intact
+//! Nodes resend the copies that coordinators have lost, and operators see which data has no intact
 //! copy.
 
 use super::fixture::{Fixture, corrupt_text};

@@ -15,7 +15,7 @@ use std::fs;
 
 /// The size of a file that is identical in the code of all jobs.
 const SHARED_BYTES: usize = 600_000;
-/// Replaces [`SHARED_BYTES`] for jobs whose shared file does not matter.
+/// The size of that file in tests where it does not matter.
 const TINY_SHARED_BYTES: usize = 1;
 
 #[test]
@@ -47,7 +47,8 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
     fixture.await_replicated();
 
     // The new coordinator has pulled the code of both jobs, and their shared file only once.
-    assert_shared_file_stored_once(&fixture, second_id, 2);
+    let job_count = 2;
+    assert_shared_file_stored_once(&fixture, second_id, job_count);
 
     // The removal of a coordinator that has the last copy of the key is refused.
     let first_id = 1;
@@ -87,12 +88,12 @@ fn assert_shared_file_stored_once(fixture: &Fixture, coordinator_id: u64, job_co
     assert_eq!((bundles.len(), shared_file_copies), (job_count, 1), "{bytes} bytes");
 }
 
-fn check_forced_removal_reports_lost_data(fixture: &mut Fixture, leaving_id: u64) {
+fn check_forced_removal_reports_lost_data(fixture: &mut Fixture, removed_id: u64) {
     let third_id = fixture.join_coordinator();
     fixture.start_coordinator(third_id);
     fixture.yard(&["cluster", "add", &third_id.to_string()]).run_ok();
     fixture.coordinators[&third_id].block_key_dir();
-    let removal = fixture.remove_coordinator(leaving_id, &["--force"]);
+    let removal = fixture.remove_coordinator(removed_id, &["--force"]);
     assert_eq!(removal.exit_code, 0, "{removal}");
     removal.assert_stderr_has(&[
         "lost: the last copy of 1 encryption key (secrets default/s1, default/s2)",
@@ -170,5 +171,6 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
     }
     fixture.start_coordinator(third_id);
     fixture.await_replicated();
-    assert_shared_file_stored_once(&fixture, third_id, 4);
+    let job_count = 4;
+    assert_shared_file_stored_once(&fixture, third_id, job_count);
 }

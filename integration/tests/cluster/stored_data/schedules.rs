@@ -1,5 +1,5 @@
-//! Random schedules of replacements, outages, damage and restores. A seed determines the steps, but
-//! not their timing. `YARD_SEEDS=first..end` selects the seeds.
+//! Random schedules (sequences) of disruptions: replacements, outages, damage and restores. A seed
+//! determines the disruptions, but not their timing. `YARD_SEEDS=first..end` selects the seeds.
 //!
 //! Each item has only two copies, so a schedule has one fault at a time: while a coordinator may
 //! have undetected damage, no other coordinator is damaged or lost.
@@ -11,7 +11,7 @@ use crate::world::{await_some, await_true};
 use std::fs;
 use std::path::PathBuf;
 
-/// The number of random steps in one schedule.
+/// The number of random disruptions in one schedule.
 const STEPS_PER_SCHEDULE: usize = 4;
 /// The size of a file that is identical in the code of all jobs.
 const SHARED_BYTES: usize = 3_000;

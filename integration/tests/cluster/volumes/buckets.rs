@@ -68,18 +68,25 @@ impl BucketFixture {
         log.matches(text).count()
     }
 
-    /// Submits a job that runs `before` in the volume, waits at a gate, and then runs `after`.
-    /// Returns its id and the gate, once the job has reached the gate.
-    fn submit(&self, name: &str, access: Access, before: &str, after: &str) -> (String, Gate) {
+    /// Submits a job that runs `first_script` in the volume, waits at a gate, and then runs
+    /// `second_script`. Returns its id and the gate, once the job has reached the gate.
+    fn submit(
+        &self,
+        name: &str,
+        access: Access,
+        first_script: &str,
+        second_script: &str,
+    ) -> (String, Gate) {
         let read_only = access == Access::ReadOnly;
         let gate = Gate::in_home(&self.hosts.home, name);
-        let job_file = format!(
+        let job_yaml = format!(
             "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n\
              mounts: [{{name: data, path: data, read_only: {read_only}}}]\n\
-             command: |\n  cd $YARD_JOB_MOUNT_ROOT/data\n  {before}\n  ({})\n  {after}\n",
+             command: |\n  cd $YARD_JOB_MOUNT_ROOT/data\n  \
+             {first_script}\n  ({})\n  {second_script}\n",
             gate.script()
         );
-        fs::write(self.hosts.home.work_dir().join("job.yaml"), job_file)
+        fs::write(self.hosts.home.work_dir().join("job.yaml"), job_yaml)
             .expect("a file can be written");
         let id = self.hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
         gate.await_starts(0, 1);
@@ -128,10 +135,12 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let (writer_job, writer_gate) =
         bucket.submit("writer", Access::ReadWrite, "", "echo new > set/after");
     assert_eq!(bucket.count_requests(" 503 "), 8);
-    let clients = processes_with_path(Path::new(&super::mounts_dir(hosts, 1)));
+    let mount_processes = processes_with_path(Path::new(&super::mounts_dir(hosts, 1)));
     assert!(
-        clients.len() >= 2
-            && clients.iter().all(|client| !client.command_line().contains(PROXY_PASSWORD))
+        mount_processes.len() >= 2
+            && mount_processes
+                .iter()
+                .all(|process| !process.command_line().contains(PROXY_PASSWORD))
     );
 
     // The server does not know the new key yet.
@@ -150,6 +159,7 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     // probed the mount. Even so, each directory must have been listed only once.
     reader_gate.open(0);
     hosts.yard(&["wait", &reader_job]).run_ok();
+    // Count the listings of the bucket's root, and those of `set/`.
     assert_eq!(
         (bucket.count_requests("prefix=\n"), bucket.count_requests("prefix=set%2F")),
         (1, 1)
@@ -161,10 +171,10 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
 
     // `shutil.copy2` lists extended attributes. Only some builds of rclone fail that with an I/O
     // error, and only then do the logs get a note about it.
-    let xattr_job_file = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\n\
+    let xattr_job_yaml = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\n\
                 mounts: [{name: data, path: data, read_only: true}]\ncommand: |\n  \
                 cd $YARD_JOB_MOUNT_ROOT; python3 -c 'import os; os.listxattr(\"data/set/one\")'\n";
-    let result = hosts.run_command(xattr_job_file).run();
+    let result = hosts.run_command(xattr_job_yaml).run();
     let logs = format!("{}{}", result.stderr, bucket.logs("last"));
     assert!(logs.contains("OSError"), "{logs}");
     if logs.contains("Input/output error") {
@@ -184,10 +194,12 @@ fn why_reports_that_an_attempt_waits_for_an_upload() {
     let (job, gate) = bucket.submit("job", Access::ReadWrite, "", "echo new > after");
     // The server refuses uploads while this file exists.
     bucket.write_state_file("full", "");
-    let why = || hosts.yard(&["why", &job]).run_ok().stdout;
-    assert!(!why().contains("have exited"));
+    let run_why = || hosts.yard(&["why", &job]).run_ok().stdout;
+    assert!(!run_why().contains("have exited"));
     gate.open(0);
-    await_true("`yard why` reports the flush", || why().contains("the ranks on n1 have exited"));
+    await_true("`yard why` reports the flush", || {
+        run_why().contains("the ranks on n1 have exited")
+    });
     fs::remove_file(bucket.state_dir.join("full")).expect("it was written above");
     hosts.yard(&["wait", &job]).run_ok();
     assert!(bucket.state_dir.join("objects/after").exists());

@@ -26,6 +26,15 @@ fn in_memory_secret_dirs(cluster: &Cluster) -> [PathBuf; 3] {
     [volume_secrets_dir, job_secrets_dir("/run"), job_secrets_dir("/dev/shm")]
 }
 
+/// Returns the texts that would reveal a private SSH key: two of its lines, plain and in hex.
+fn revealing_texts(key: &str) -> Vec<String> {
+    // Take two lines from the private part of the key: the first lines are similar in all keys.
+    let key_lines: Vec<String> = key.lines().skip(3).take(2).map(str::to_string).collect();
+    assert!(key_lines.len() == 2 && key_lines.iter().all(|line| line.len() > 60));
+    let hex_lines = key_lines.iter().map(|line| hex(line.as_bytes()));
+    key_lines.iter().cloned().chain(hex_lines).collect()
+}
+
 #[test]
 fn secret_appears_in_no_command_output_process_file_or_backup() {
     let cluster = Cluster::start(1);
@@ -33,35 +42,30 @@ fn secret_appears_in_no_command_output_process_file_or_backup() {
     let share = cluster.home.path("share");
     fs::create_dir(&share).expect("a directory can be created");
     server.create_volume(&cluster, "share", &share, &[]);
-    let key = server.take_key();
-    // Take two lines from the private part of the key: the first lines are similar in all keys.
-    let key_lines: Vec<String> = key.lines().skip(3).take(2).map(str::to_string).collect();
-    assert!(key_lines.len() == 2 && key_lines.iter().all(|line| line.len() > 60));
-    let hex_lines = key_lines.iter().map(|line| hex(line.as_bytes()));
-    let secret_texts: Vec<String> = key_lines.iter().cloned().chain(hex_lines).collect();
+    let secret_texts = revealing_texts(&server.take_key());
     let reveals_secret = |text: &str| secret_texts.iter().any(|secret| text.contains(secret));
 
     let gate = Gate::new(&cluster, "held");
     let script: String = gate.script().lines().map(|line| format!("  {line}\n")).collect();
-    let job_file = format!(
+    let job_yaml = format!(
         "mounts: [{{name: share, path: share}}]\n\
          secrets: {{KEY: ssh-key, TOKEN: {{secret: ssh-key, as: env}}}}\ncommand: |\n  \
          printf %s \"$TOKEN\" | cmp - \"$KEY\" || exit 1\n  \
          cp /dev/null \"$YARD_JOB_MOUNT_ROOT/share/began\"\n{script}"
     );
-    fs::write(cluster.home.work_dir().join("held.yaml"), job_file).expect("a file can be written");
+    fs::write(cluster.home.work_dir().join("held.yaml"), job_yaml).expect("a file can be written");
     let job = cluster.submit(&["held.yaml"]);
     let rank = gate.await_sole_process(0);
     assert!(share.join("began").exists(), "the job has its secret and its volume");
 
     let backup = cluster.home.path("backup").display().to_string();
     cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
-    let id = job.to_string();
+    let job_id = job.to_string();
     let commands: [&[&str]; 9] = [
-        &["show", &id],
-        &["why", &id],
-        &["logs", &id],
-        &["logs", &id, "--prepare"],
+        &["show", &job_id],
+        &["why", &job_id],
+        &["logs", &job_id],
+        &["logs", &job_id, "--prepare"],
         &["ls"],
         &["node", "show", "n1"],
         &["mount", "show", "share"],

@@ -37,11 +37,11 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     create_volume("data", "some://where", "memory");
     create_volume("broken", "broken", "memory");
     create_volume("other", "x", "juicefs");
-    let job_file =
+    let job_yaml =
         |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
     let reader_fields =
         "command: cat \"$YARD_JOB_MOUNT_ROOT/data/told\"\nmounts: [{name: data, path: data}]";
-    let result = hosts.run_command(&job_file(reader_fields)).run_ok();
+    let result = hosts.run_command(&job_yaml(reader_fields)).run_ok();
     assert_eq!(
         result.stdout,
         "YARD_VOLUME_GID=0\nYARD_VOLUME_OPTION_cache=a b\nYARD_VOLUME_READ_ONLY=false\n\
@@ -49,7 +49,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     );
     let broken_fields = "command: 'true'\nmounts: [{name: broken, path: data}]";
     hosts
-        .run_command(&job_file(broken_fields))
+        .run_command(&job_yaml(broken_fields))
         .exits(exit_code::NO_STATUS)
         .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
     await_cleanup(&hosts, 1, &[]);
@@ -60,7 +60,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     let mount_point = mount_point.display();
     hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).run_ok();
     let result =
-        hosts.run_command(&job_file(&format!("command: grep SOURCE {mount_point}/told"))).run_ok();
+        hosts.run_command(&job_yaml(&format!("command: grep SOURCE {mount_point}/told"))).run_ok();
     assert_eq!(result.stdout.trim(), "YARD_VOLUME_SOURCE=slow");
     hosts.yard(&["pool", "set", "default", "--mount="]).run_ok();
 
@@ -70,24 +70,24 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
         hosts.yard(&["submit", "--dry-run", "dry.yaml"]).run()
     };
     let missing_program =
-        dry_run(&job_file("command: 'true'\nmounts: [{name: other, path: data}]"));
+        dry_run(&job_yaml("command: 'true'\nmounts: [{name: other, path: data}]"));
     missing_program.assert_stderr_has(&["mount.custom.juicefs", "volume_programs"]);
-    // So are outputs and checkpoints on a volume that is unsuitable for them.
+    // Outputs and checkpoints on an unsuitable volume are also reported at submission.
     hosts.yard(&["mount", "create", "fast", "tmpfs"]).run_ok();
-    let storage_problem = dry_run(&job_file(
+    let storage_problem = dry_run(&job_yaml(
         "command: 'true'\noutputs: {model: {path: /data/m}}\n\
                          mounts: [{name: fast, path: /data}]",
     ));
     storage_problem
         .assert_stderr_has(&["outputs.model", "in memory, which is deleted with the attempt"]);
     hosts.yard(&["mount", "create", "sets", "s3", "sets", "--read-only"]).run_ok();
-    let storage_problem = dry_run(&job_file(
+    let storage_problem = dry_run(&job_yaml(
         "command: 'true'\ncheckpoint: /data/run\n\
                          mounts: [{name: sets, path: /data}]",
     ));
     storage_problem.assert_stderr_has(&["checkpoint.dir", "that is read-only"]);
     hosts.yard(&["mount", "create", "runs", "s3", "runs"]).run_ok();
-    let slow_rename = dry_run(&job_file(
+    let slow_rename = dry_run(&job_yaml(
         "command: 'true'\ncheckpoint: /data/run\n\
                           mounts: [{name: runs, path: /data}]",
     ));

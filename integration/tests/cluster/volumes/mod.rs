@@ -47,14 +47,14 @@ fn run_workload(hosts: &Hosts) {
     fs::write(&script, WORKLOAD_SCRIPT).expect("a file can be written");
     fs::create_dir_all(&rendezvous_dir).expect("a directory can be created");
     set_mode(&rendezvous_dir, 0o1777);
-    let job_file = format!(
+    let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\nworkdir: /\n\
          mounts: [{{name: data, path: data}}]\nenv: {{MEET: '{}'}}\n\
          command: bash {} \"$YARD_RANK\"\n",
         rendezvous_dir.display(),
         script.display()
     );
-    let result = hosts.run_command(&job_file).run_ok();
+    let result = hosts.run_command(&job_yaml).run_ok();
     let guarantees =
         hosts.yard(&["mount", "show", "data", "-o", "json"]).run_ok().json()["can"].clone();
     let delay_s = result.stdout.lines().find_map(|line| {
@@ -62,8 +62,8 @@ fn run_workload(hosts: &Hosts) {
         seconds.parse().ok()
     });
     let delay_s: u64 = delay_s.unwrap_or_else(|| panic!("rank 1 printed no delay: {result}"));
-    // The promised delay excludes the transfer, which is slow on a busy machine. The slack is still
-    // far below the mount clients' default cache times, which are minutes.
+    // The promised delay excludes the transfer, which is slow on a busy machine. The slack allows
+    // for that, and is still far below the mount clients' default cache times, which are minutes.
     let slack_s = 40;
     let promised_delay_s =
         guarantees["seen_by_other_nodes_within_s"].as_u64().expect("every kind has this field");
@@ -79,11 +79,11 @@ fn run_workload(hosts: &Hosts) {
 /// not retried on another node.
 fn mount_failure_message(hosts: &Hosts, volume: &str, step: &str) -> String {
     let retry_field = if step == "Setup" { "" } else { "retry: none\n" };
-    let job_file = format!(
+    let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry_field}\
          mounts: [{{name: {volume}, path: data}}]\n"
     );
-    let result = hosts.run_command(&job_file).run();
+    let result = hosts.run_command(&job_yaml).run();
     assert!(result.exit_code != 0 && !result.stdout.contains("ran"), "{result}");
     assert!(result.stderr.contains(&format!("PrepareFailed({step})")), "{result}");
     result.stderr
@@ -98,9 +98,9 @@ fn mounts_dir(hosts: &Hosts, node_number: u8) -> String {
     format!("/run/yard/{hash_hex}/volumes")
 }
 
-/// Waits until no node has a mount or a cache left, and none of the `clients` (mount programs) is
-/// running. An agent unmounts only after the job has finished.
-fn await_cleanup(hosts: &Hosts, node_count: u8, clients: &[&str]) {
+/// Waits until the nodes have unmounted all volumes, and none of the `mount_programs` is running.
+/// Also checks that no volume cache remains. An agent unmounts only after the job has finished.
+fn await_cleanup(hosts: &Hosts, node_count: u8, mount_programs: &[&str]) {
     for node_number in 1..=node_count {
         let mountinfo_path = format!("/proc/{}/mountinfo", hosts.agent(node_number).pid);
         let directory = mounts_dir(hosts, node_number);
@@ -110,9 +110,9 @@ fn await_cleanup(hosts: &Hosts, node_count: u8, clients: &[&str]) {
         let cache_dir = hosts.home.path(&format!("n{node_number}/agent/volumes"));
         assert_eq!(fs::read_dir(cache_dir).into_iter().flatten().count(), 0, "n{node_number}");
     }
-    await_true(&format!("{clients:?} have exited"), || {
+    await_true(&format!("{mount_programs:?} have exited"), || {
         let processes = crate::world::process::processes_with_path(&hosts.home.path(""));
         let mut commands = processes.iter().map(|process| process.command_line());
-        !commands.any(|command| clients.iter().any(|client| command.starts_with(client)))
+        !commands.any(|command| mount_programs.iter().any(|program| command.starts_with(program)))
     });
 }

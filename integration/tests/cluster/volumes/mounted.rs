@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The flags, file system type, source and options of the first mount in `mountinfo` whose mount
-/// point matches.
+/// point satisfies `is_mount_point`.
 fn describe_mount(mountinfo: &str, is_mount_point: &dyn Fn(&str) -> bool) -> String {
     const MOUNT_POINT_FIELD: usize = 4;
     const FLAGS_FIELD: usize = 5;
@@ -51,20 +51,20 @@ fn node_mount_has_the_same_options_as_a_manual_mount() {
     create_ssh_volume(&hosts, "data", "key", &share, &sshd.host_key());
     let gate = Gate::in_home(&hosts.home, "held");
     let script: String = gate.script().lines().map(|line| format!("  {line}\n")).collect();
-    let job_file = format!(
+    let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\nmounts: [{{name: data, path: data}}]\n\
          command: |\n{script}"
     );
-    fs::write(hosts.home.work_dir().join("held.yaml"), job_file).expect("a file can be written");
+    fs::write(hosts.home.work_dir().join("held.yaml"), job_yaml).expect("a file can be written");
     let job = hosts.yard(&["submit", "held.yaml"]).run_ok().stdout.trim().to_string();
     gate.await_starts(0, 1);
 
     let agent_pid = hosts.agent(1).pid;
     let agent_mountinfo =
         fs::read_to_string(format!("/proc/{agent_pid}/mountinfo")).expect("the agent runs");
-    let node_dir = mounts_dir(&hosts, 1);
+    let node_mounts_dir = mounts_dir(&hosts, 1);
     let node_mount = describe_mount(&agent_mountinfo, &|path| {
-        path.starts_with(&node_dir) && path.ends_with("/at")
+        path.starts_with(&node_mounts_dir) && path.ends_with("/at")
     });
     let source = format!("root@{}:{}", Network::address(USER_MACHINE), share.display());
     let mount_point = hosts.home.path("hand");

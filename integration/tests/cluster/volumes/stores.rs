@@ -93,7 +93,8 @@ fn create_volume(hosts: &Hosts, name: &str, args: &[&str]) {
 const S3_IDENTITIES: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
   "credentials": [{"accessKey": "AKIAX", "secretKey": "y/z+1="}]}]}"#;
 
-/// Two hosts with volumes of a SeaweedFS server: `data`, and three that are misconfigured.
+/// Starts two hosts and a SeaweedFS server. Creates the volume `data` on it, and three volumes that
+/// are misconfigured.
 ///
 /// The server uses four consecutive ports, starting at `port`. Each test needs different ports,
 /// even in its own network namespace, because the server names sockets in `/tmp` after them.
@@ -145,7 +146,7 @@ fn start_s3(port: u16) -> (Hosts, Server, DirectClient) {
     (hosts, server, direct_client)
 }
 
-/// Nodes prefer s3fs to rclone if it is installed.
+/// The path of s3fs. If it is installed, nodes prefer it to rclone.
 const S3FS_PATH: &str = "/usr/bin/s3fs";
 
 /// One host has Debian's rclone, and the other a current one.

@@ -57,7 +57,7 @@ fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
     hosts.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).run_ok();
     // After each of the first two reports, the job lists the objects that the server has received.
     // The third report must fail, because its checkpoint is still open.
-    let job_file = format!(
+    let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}
 retry: none
 mounts: [{{name: bucket, path: /data}}]
@@ -71,7 +71,7 @@ command: |
 ",
         received_dir.display()
     );
-    let result = hosts.run_command(&job_file).run_ok();
+    let result = hosts.run_command(&job_yaml).run_ok();
     assert_eq!(result.stdout, "s1\ns2\n1\n", "{result}");
     result.assert_stderr_has(&["s3 is still open"]);
 }

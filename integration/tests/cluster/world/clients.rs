@@ -32,8 +32,8 @@ const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clients change and read only this many of the most recent jobs.
 const RECENT_JOB_COUNT: usize = 3;
 
-/// The number in [`Call::Submit`] that stands for the job file of [`ClientLoad::submit_test_job`]. It is
-/// above the numbers that the random clients choose.
+/// The number in [`Call::Submit`] that stands for the job file of [`ClientLoad::submit_test_job`].
+/// It is above the numbers that the random clients choose.
 pub(crate) const TEST_JOB_FILE_NUMBER: u64 = 2_000_000;
 
 /// The state that all clients share.
@@ -84,8 +84,8 @@ impl ClientLoad {
         let _runtime_guard = trio.runtime().enter();
         for number in 0..CLIENT_COUNT {
             let client = trio.client_preferring(number as usize);
-            let caller = RandomClient::new(number, seed, client, Arc::clone(&shared));
-            clients.spawn(caller.run());
+            let random_client = RandomClient::new(number, seed, client, Arc::clone(&shared));
+            clients.spawn(random_client.run());
         }
         ClientLoad { shared, clients }
     }
@@ -125,11 +125,11 @@ impl ClientLoad {
         self.shared.recorder.history().answered_count()
     }
 
-    /// Waits until `calls` more calls are answered.
-    pub(crate) fn await_more_answers(&self, calls: usize) {
+    /// Waits until `call_count` more calls are answered.
+    pub(crate) fn await_more_answers(&self, call_count: usize) {
         let initial_count = self.answered_count();
-        super::await_true(&format!("{calls} more calls are answered"), || {
-            self.answered_count() >= initial_count + calls
+        super::await_true(&format!("{call_count} more calls are answered"), || {
+            self.answered_count() >= initial_count + call_count
         });
     }
 
@@ -143,15 +143,19 @@ impl ClientLoad {
     ///
     /// # Panics
     /// If the history is inconsistent, or has too few answers or too many unknown outcomes.
-    pub(crate) fn stop_and_check(mut self, trio: &Trio, needs: HistoryRequirements) -> History {
+    pub(crate) fn stop_and_check(
+        mut self,
+        trio: &Trio,
+        requirements: HistoryRequirements,
+    ) -> History {
         self.shared.should_stop.store(true, Ordering::Relaxed);
         while let Some(client_result) = trio.runtime().block_on(self.clients.join_next()) {
             client_result.expect("no client panics");
         }
         trio.await_caught_up();
         let history = self.shared.recorder.history();
-        // Refusals carry no log index, so make one more read: its index is at or above all of
-        // theirs.
+        // Refusals carry no log index, so make one more read. Its index is at least as high as that
+        // of any refusal.
         let final_read = trio
             .runtime()
             .block_on(async { trio.client_preferring(0).job(v1::GetJobRequest::default()).await });
@@ -170,7 +174,7 @@ impl ClientLoad {
         let format_history = || -> String {
             history.operations.iter().map(|operation| format!("\n  {operation}")).collect()
         };
-        replay::check(&history, &records, needs)
+        replay::check(&history, &records, requirements)
             .unwrap_or_else(|violation| panic!("{violation}\nthe history:{}", format_history()));
         let summary = objects::check(&history, &[], can_start, SearchLimits::default())
             .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
@@ -192,12 +196,12 @@ impl ClientLoad {
 pub(crate) fn longest_write_gap_ms(history: &History, from_at_ms: u64, to_at_ms: u64) -> u64 {
     let writes = history.operations.iter().filter(|operation| !operation.call.is_read());
     let answered_writes = writes.filter(|write| write.answer_and_index().is_some());
-    let mut times_ms: Vec<u64> =
+    let mut answers_at_ms: Vec<u64> =
         answered_writes.filter_map(|write| write.ended_at).map(|moment| moment.at_ms).collect();
-    times_ms.extend([from_at_ms, to_at_ms]);
-    times_ms.retain(|at_ms| (from_at_ms..=to_at_ms).contains(at_ms));
-    times_ms.sort_unstable();
-    times_ms.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
+    answers_at_ms.extend([from_at_ms, to_at_ms]);
+    answers_at_ms.retain(|at_ms| (from_at_ms..=to_at_ms).contains(at_ms));
+    answers_at_ms.sort_unstable();
+    answers_at_ms.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
 }
 
 /// A client that makes random calls, one at a time.

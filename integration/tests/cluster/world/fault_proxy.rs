@@ -147,7 +147,7 @@ impl Drop for FaultProxy {
     }
 }
 
-/// The links between these coordinators, in both directions.
+/// All links among these coordinators, in both directions.
 pub(crate) fn links_between(members: &[u8]) -> Vec<Link> {
     let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (*from, *to)));
     pairs.filter(|(from, to)| from != to).collect()
@@ -261,7 +261,7 @@ impl ConnectionLinks {
             .map(|link| states.get(&link).map_or(0, |state| state.reset_count))
     }
 
-    /// Waits until a reset is requested: until the counts differ from `initial_counts`.
+    /// Waits until a reset is requested, which makes the reset counts differ from `initial_counts`.
     async fn await_reset(&mut self, initial_counts: [u64; 2]) {
         while self.reset_counts() == initial_counts && self.link_states.changed().await.is_ok() {}
     }
@@ -310,11 +310,12 @@ async fn read_chunks(
         };
         let state = link_state(&link_states.borrow(), link);
         has_lost_data |= state.mode == LinkMode::Discard;
-        match (has_lost_data, len) {
-            // The end of the stream is discarded too.
-            (true, 0) => return,
-            (true, _) => continue,
-            (false, _) => {}
+        if has_lost_data {
+            if len == 0 {
+                // The end of the stream is discarded too.
+                return;
+            }
+            continue;
         }
         let jitter_ms = if state.jitter_ms > 0 { rng.in_range(0, state.jitter_ms) } else { 0 };
         let earliest_at = Instant::now() + Duration::from_millis(state.delay_ms + jitter_ms);
@@ -341,9 +342,8 @@ async fn write_chunks(
             link_states.wait_for(|states| link_state(states, link).mode != LinkMode::Hold).await;
         if bytes.is_empty() {
             return writer.shutdown().await;
-        } else {
-            writer.write_all(&bytes).await?
         }
+        writer.write_all(&bytes).await?;
     }
     // The end of the stream was discarded, so send no FIN. The receiver only notices when the other
     // direction ends too.
@@ -446,8 +446,9 @@ mod tests {
         connection.sender.write_all(&[2]).await.expect("the socket buffer has space");
         connection.sender.shutdown().await.expect("the connection is open");
         // Wait until the proxy has read the end of the stream.
-        let joined = connection.forwarder.join_next().await.expect("the forwarder was started");
-        joined.expect("the forwarder does not panic").expect("the forwarder succeeds");
+        let join_result =
+            connection.forwarder.join_next().await.expect("the forwarder was started");
+        join_result.expect("the forwarder does not panic").expect("the forwarder succeeds");
         connection.assert_nothing_arrives().await;
     }
 }

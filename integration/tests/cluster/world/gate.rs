@@ -1,5 +1,5 @@
-//! Jobs whose end the test controls: each rank records its PID, and waits until the test opens the
-//! gate and gives it an exit code.
+//! Jobs that exit only when the test allows it: each rank records its PID, and waits until the test
+//! opens the gate and gives it an exit code.
 
 use super::process::{Process, await_pids};
 use super::{Cluster, Home};

@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn processes_and_files_of_a_killed_test_are_removed() {
-        // A subdirectory plays the home of the killed test.
+        // A subdirectory serves as the home of the killed test.
         let home = Home::new();
         let directory = home.path("killed");
         create_private_dir(&directory);

@@ -22,7 +22,8 @@ impl Network {
     /// Creates the switch and the machines. Needs root.
     pub(crate) fn new(machine_count: u8) -> Network {
         super::require_root();
-        // The PID alone could be that of a killed test whose namespaces still exist.
+        // The name includes a varying number, because the PID alone could be that of a killed test
+        // whose namespaces still exist.
         let started_at = std::fs::metadata("/proc/self").and_then(|metadata| metadata.modified());
         let age = started_at.ok().and_then(|started_at| started_at.elapsed().ok());
         let age_ns = age.map_or(0, |age| age.as_nanos());

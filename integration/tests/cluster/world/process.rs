@@ -6,7 +6,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
 
-/// Indexes into the result of [`stat_fields`].
+/// The indexes of fields in the result of [`stat_fields`].
 const STATE_FIELD: usize = 0;
 const PARENT_PID_FIELD: usize = 1;
 const START_TIME_FIELD: usize = 19;
@@ -123,7 +123,8 @@ impl Process {
         self.find_shim().unwrap_or_else(|| panic!("process {} has no shim above it", self.pid))
     }
 
-    /// Like [`Process::shim`], but returns `None` instead, for example if the rank has exited.
+    /// Like [`Process::shim`], but returns `None` if there is no shim, for example because the rank
+    /// has exited.
     pub(crate) fn find_shim(self) -> Option<Process> {
         let mut ancestors = std::iter::successors(Some(self), |process| process.parent());
         ancestors.find(|process| process.command_line().contains(" shim "))

@@ -43,10 +43,10 @@ pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
     };
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
     let store = Store::open(&env, &store_dir, identity).await;
-    let Store { log, snapshots, promises, reserve, writer_exit: writer, lock_guard: guard } =
+    let Store { log, snapshots, promises, reserve, writer_exit, lock_guard } =
         store.unwrap_or_else(|error| panic!("{}: {error:?}", data_dir.display()));
-    let (purged, last_position) = log.purged_and_last_positions();
-    assert_eq!(purged, None, "the beginning of the log is in a snapshot");
+    let (purged_position, last_position) = log.purged_and_last_positions();
+    assert_eq!(purged_position, None, "the beginning of the log is in a snapshot");
     let end_index = LogIndex(last_position.map_or(0, |position| position.index.0) + 1);
     let mut entries_by_index = RaftLog::new();
     let mut next_index = LogIndex(1);
@@ -60,8 +60,8 @@ pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
         }
     }
     drop((log, snapshots, promises, reserve));
-    writer.await;
-    drop(guard);
+    writer_exit.await;
+    drop(lock_guard);
     entries_by_index
 }
 
@@ -89,10 +89,10 @@ pub(crate) fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord>
             let leader = entry.position.leader;
             let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
             let voters = members.voters.clone();
-            let joint = members.joint.clone();
+            let next_voters = members.joint.clone();
             commands.push((
                 envelope,
-                Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: joint }),
+                Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }),
             ));
         }
         for (envelope, command) in &commands {

@@ -16,7 +16,8 @@ pub(crate) const REGISTRY_USER: &str = "team";
 pub(crate) struct Registry {
     /// The address, as `IP:PORT`.
     pub(crate) host: String,
-    /// Differs in every run, so that a search for leaks finds no password from an earlier run.
+    /// The password of [`REGISTRY_USER`]. It differs in every run, so that a search for leaks finds
+    /// no password from an earlier run.
     pub(crate) password: String,
     process: Option<Child>,
     /// The number of log lines that [`Registry::take_requests`] has consumed.
@@ -101,9 +102,10 @@ impl Registry {
         registry
     }
 
-    /// Configures a registry on loopback with a self-signed certificate, and adds that certificate
-    /// to the CA file of `trusted`. `extra_args` are passed to `openssl req`.
-    pub(crate) fn self_signed(extra_args: &[&str], trusted: &Registry) -> Registry {
+    /// Configures a registry on loopback with a self-signed certificate. Adds that certificate to
+    /// the CA file of `other_registry`, so that agents that trust one trust both. `extra_args` are
+    /// passed to `openssl req`.
+    pub(crate) fn self_signed(extra_args: &[&str], other_registry: &Registry) -> Registry {
         let registry = Registry::new("127.0.0.1");
         let path_of = |name: &str| registry.home.path(name).display().to_string();
         let base_args = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
@@ -116,7 +118,7 @@ impl Registry {
             &[&base_args.split(' ').collect::<Vec<_>>(), &file_args[..], extra_args].concat(),
         );
         let read_pem = |path: &Path| fs::read_to_string(path).expect("the file exists");
-        let ca_file = trusted.home.path("ca.pem");
+        let ca_file = other_registry.home.path("ca.pem");
         let ca_bundle = read_pem(&ca_file) + &read_pem(Path::new(&certificate));
         fs::write(ca_file, ca_bundle).expect("a file can be written");
         registry
@@ -145,7 +147,7 @@ impl Registry {
         format!("\n[images]\nca = {:?}\n", self.home.path("ca.pem"))
     }
 
-    /// The credentials, as `REGISTRY_USER:PASSWORD`.
+    /// The credentials, as `USER:PASSWORD`.
     pub(crate) fn credentials(&self) -> String {
         format!("{REGISTRY_USER}:{}", self.password)
     }
@@ -247,8 +249,8 @@ fn write_with_parents(path: &Path, bytes: &[u8]) {
 
 /// Parses a log line such as `... "GET /v2/app/blobs/sha256:... HTTP/1.1" 200 512 ...`.
 fn parse_log_line(line: &str) -> Option<Request> {
-    let (_, from_method) = line.split_once('"')?;
-    let fields: Vec<&str> = from_method.split(' ').collect();
+    let (_, text_after_quote) = line.split_once('"')?;
+    let fields: Vec<&str> = text_after_quote.split(' ').collect();
     let [method, path, _, status, response_bytes, ..] = fields[..] else { return None };
     let reference = path.rsplit('/').next().filter(|reference| !reference.is_empty())?.to_string();
     Some(Request {

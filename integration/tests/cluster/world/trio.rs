@@ -60,18 +60,19 @@ pub(crate) struct Trio {
 impl Trio {
     /// Starts the cluster, and moves the calling thread to the user's machine.
     pub(crate) fn start(options: TrioOptions) -> Trio {
-        let network = Network::new(NODE_MACHINE);
+        let machine_count = NODE_MACHINE;
+        let network = Network::new(machine_count);
         let home = Home::new();
         network.enter(USER_MACHINE);
         create_private_dir(&home.path("config"));
         let proxy = options.proxy_seed.map(|seed| {
-            PROXY_OCTETS.iter().for_each(|number| network.add_address(PROXY_MACHINE, *number));
+            PROXY_OCTETS.iter().for_each(|octet| network.add_address(PROXY_MACHINE, *octet));
             let targets = MEMBERS.map(|member| (member, COORDINATOR_PORT));
             FaultProxy::start(&network.namespace(PROXY_MACHINE), seed, targets)
         });
         let mount_disk = |member: u8| {
             let mount_point = home.path(&format!("disk{member}"));
-            options.disk_mib.map(|mib| (member, Disk::mount(mount_point, mib)))
+            options.disk_mib.map(|size_mib| (member, Disk::mount(mount_point, size_mib)))
         };
         let disks = MEMBERS.into_iter().filter_map(mount_disk).collect();
         let mut builder = TrioBuilder { network, home, proxy, disks, members: BTreeMap::new() };
@@ -114,7 +115,8 @@ impl Trio {
         self.home.yard(args)
     }
 
-    /// Builds a `yard` command for one coordinator. `command_line` is separated by spaces.
+    /// Builds a `yard` command that connects to one coordinator. `command_line` has the arguments,
+    /// separated by spaces.
     pub(crate) fn yard_at(&self, member: u8, command_line: &str) -> YardCommand {
         let address = advertised_address(self.proxy.is_some(), member);
         self.yard(
@@ -142,7 +144,7 @@ impl Trio {
 
     /// Waits until there is a leader, and all three coordinators are voters and have caught up.
     pub(crate) fn await_caught_up(&self) {
-        await_true("three members are up to date", || {
+        await_true("three coordinators are up to date", || {
             let Some(status) = self.status() else { return false };
             let is_caught_up_voter = |member: &&v1::Member| {
                 let voter_roles = [v1::MemberRole::Leader, v1::MemberRole::Follower];
@@ -155,7 +157,8 @@ impl Trio {
     /// The process of a running coordinator.
     pub(crate) fn process(&self, member: u8) -> super::process::Process {
         let pid = self.members[&member].pid().cast_signed();
-        super::process::Process::find(pid).unwrap_or_else(|| panic!("member {member} has ended"))
+        super::process::Process::find(pid)
+            .unwrap_or_else(|| panic!("coordinator {member} has exited"))
     }
 
     /// Kills a coordinator, and waits until it has exited.
@@ -167,8 +170,8 @@ impl Trio {
 
     /// Restarts a coordinator that has exited.
     pub(crate) fn restart(&mut self, member: u8) {
-        let running = spawn_coordinator(&self.home, &self.network, &self.disks, member);
-        self.members.insert(member, running);
+        let process = spawn_coordinator(&self.home, &self.network, &self.disks, member);
+        self.members.insert(member, process);
     }
 
     /// Waits until a coordinator exits on its own.
@@ -235,7 +238,7 @@ impl TrioBuilder {
         let args = ["coordinator", "init", first_address, "--name", "trio"];
         self.coordinator_command(1, &args).run_ok();
         self.start_coordinator(1);
-        await_true("the first member serves", || {
+        await_true("the first coordinator serves", || {
             self.home.yard(&["cluster", "status"]).run().exit_code == 0
         });
         for member in [2, 3] {

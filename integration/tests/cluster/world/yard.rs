@@ -37,13 +37,13 @@ fn link_as_yard() -> PathBuf {
         let _ = fs::remove_file(&temp_link);
         fs::hard_link(BUILT_PROGRAM, &temp_link).expect("the target directory supports hard links");
         fs::rename(&temp_link, &link).expect("a file can be renamed");
-        // If a parallel test was first, the rename did nothing.
+        // If a parallel test has already created the link, the rename has left both names in place.
         let _ = fs::remove_file(temp_link);
     }
     link
 }
 
-/// Builds a command line of `yard`.
+/// A `yard` command that has not been started yet.
 pub(crate) struct YardCommand {
     command: Command,
     /// The command line, for failure messages.
@@ -127,11 +127,11 @@ impl YardCommand {
     /// Starts the command, writes its input, and closes its stdin.
     pub(crate) fn spawn(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
-        let mut running = self.spawn_piped();
-        let mut stdin = running.child.stdin.take().expect("the stream is piped");
+        let mut running_command = self.spawn_piped();
+        let mut stdin = running_command.child.stdin.take().expect("the stream is piped");
         // The write fails if the program has exited without reading. Its result then shows why.
         let _ = stdin.write_all(&input);
-        running
+        running_command
     }
 
     fn spawn_piped(mut self) -> RunningCommand {
@@ -152,10 +152,10 @@ impl YardCommand {
     /// the program never reads it.
     pub(crate) fn spawn_writing(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
-        let mut running = self.spawn_piped();
-        let mut stdin = running.child.stdin.take().expect("the stream is piped");
+        let mut running_command = self.spawn_piped();
+        let mut stdin = running_command.child.stdin.take().expect("the stream is piped");
         std::thread::spawn(move || drop(stdin.write_all(&input)));
-        running
+        running_command
     }
 
     /// Runs the command to completion, whatever its exit code.
