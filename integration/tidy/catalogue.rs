@@ -1,4 +1,4 @@
-//! Rules that keep lists complete: each error code has a page and a use, and a module's
+//! Rules that keep lists complete: each error code has a page and is used, and a module's
 //! documentation lists its submodules.
 
 use crate::lexer::split_source;
@@ -65,7 +65,7 @@ fn unused_codes(codes: &[ErrorCode], sources: &[File]) -> Vec<Finding> {
 
 /// Finds the pages of codes that do not exist, and the pages that the index does not link to.
 fn stray_pages(codes: &[ErrorCode], pages: &[File]) -> Vec<Finding> {
-    let index = pages.iter().find(|page| page.name() == "README.md");
+    let index_page = pages.iter().find(|page| page.name() == "README.md");
     let mut findings = Vec::new();
     for page in pages.iter().filter(|page| page.name() != "README.md") {
         let stem = page.name().trim_end_matches(".md");
@@ -76,7 +76,7 @@ fn stray_pages(codes: &[ErrorCode], pages: &[File]) -> Vec<Finding> {
                 format!("{ERROR_CODES_FILE} has no code {stem}"),
             ));
         }
-        if index.is_none_or(|index| !index.text.contains(&format!("({stem}.md)"))) {
+        if index_page.is_none_or(|index_page| !index_page.text.contains(&format!("({stem}.md)"))) {
             let message = format!("{ERROR_PAGES_DIR}README.md has no link to it");
             findings.push(Finding::new(&page.path, 1, message));
         }

@@ -42,8 +42,8 @@ fn product_sources(directory: &str) -> Vec<&'static File> {
     repo::files().iter().filter(|file| file.path.starts_with(&prefix) && is_product(file)).collect()
 }
 
-/// The first segment of each path in the text after `crate::`: `a` for `a::b`, and `a` and `d` for
-/// `{a::{b, c}, d}`.
+/// The first segment of each path in `use_tree`, the text after `crate::`. For example, it returns
+/// `a` for `a::b`, and `a` and `d` for `{a::{b, c}, d}`.
 fn first_segments(use_tree: &str) -> Vec<&str> {
     let first_word = |text| repo::words(text).next();
     if !use_tree.starts_with('{') {
@@ -74,8 +74,8 @@ fn import_cycles(directory: &str, sources: &[&File]) -> Vec<Finding> {
         let other_modules = imported.filter(|name| *name != module).map(Into::into);
         imports.entry(module).or_default().extend(other_modules);
     }
-    // Repeatedly remove a module that imports none of the remaining ones, or that none of them
-    // imports: it is in no cycle.
+    // A module is in no cycle if it imports none of the remaining modules, or if none of them
+    // imports it. Remove such modules until there are none.
     loop {
         let is_outside_cycles = |module: &&str| {
             !imports[module].iter().any(|name| imports.contains_key(name.as_str()))
@@ -85,9 +85,13 @@ fn import_cycles(directory: &str, sources: &[&File]) -> Vec<Finding> {
         imports.remove(module);
     }
     let to_finding = |(module, imported): (&&str, &BTreeSet<String>)| {
-        let in_cycle: Vec<_> =
+        let imports_in_cycle: Vec<_> =
             imported.iter().filter(|name| imports.contains_key(name.as_str())).collect();
-        Finding::new(&format!("{directory}/src/{module}"), 1, format!("imports {in_cycle:?}"))
+        Finding::new(
+            &format!("{directory}/src/{module}"),
+            1,
+            format!("imports {imports_in_cycle:?}"),
+        )
     };
     imports.iter().map(to_finding).collect()
 }

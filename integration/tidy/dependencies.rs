@@ -6,8 +6,9 @@ use crate::repo::{self, File, Finding};
 use std::collections::BTreeSet;
 use toml::Table;
 
-/// The layers of crates, lowest first, each with the layers that it may use. A crate belongs to the
-/// longest directory here that contains it, and may use the other crates of its own layer.
+/// The layers of crates, lowest first, each with the layers that it may use; `*` allows all. A
+/// crate's layer is the longest directory in this list that contains the crate. A crate may also
+/// use the other crates of its own layer.
 const LAYERS: [(&str, &[&str]); 19] = [
     ("common", &[]),
     ("core", &["common"]),
@@ -118,29 +119,31 @@ fn unused_dependencies(manifest: &File, sources: &[&File]) -> Vec<Finding> {
     unused.map(|name| Finding::new(&manifest.path, 1, format!("{name} is not used"))).collect()
 }
 
-/// Finds third-party packages that `cargo -p yard-dependencies` would build with other features
-/// than a crate needs, and those that only that selector crate lists.
+/// Finds third-party packages whose features in a crate differ from those in the `selector`
+/// manifest ([`FEATURE_SELECTOR_CRATE`]), and packages that only `selector` lists.
 fn feature_drift(selector: &File, crate_manifests: &[&File]) -> Vec<Finding> {
-    let third_party =
+    let third_party_dependencies =
         |manifest| dependencies(manifest).into_iter().filter(|(name, _)| !name.starts_with("yard"));
-    let selected: Vec<_> = third_party(selector).collect();
+    let selector_dependencies: Vec<_> = third_party_dependencies(selector).collect();
     let mut findings = Vec::new();
     let mut used_names = BTreeSet::new();
     for manifest in crate_manifests {
-        for (name, settings) in third_party(manifest) {
+        for (name, settings) in third_party_dependencies(manifest) {
             let features = settings.get("features");
             let is_same_selection = |(key, selected_settings): &(String, toml::Value)| {
                 *key == name
                     && (features.is_none() || features == selected_settings.get("features"))
             };
-            if settings.get("workspace").is_none() || !selected.iter().any(is_same_selection) {
+            if settings.get("workspace").is_none()
+                || !selector_dependencies.iter().any(is_same_selection)
+            {
                 let message = format!("{name} is not in {}, with the same features", selector.path);
                 findings.push(Finding::new(&manifest.path, 1, message));
             }
             used_names.insert(name);
         }
     }
-    let unused = selected.iter().filter(|(name, _)| !used_names.contains(name));
+    let unused = selector_dependencies.iter().filter(|(name, _)| !used_names.contains(name));
     findings.extend(unused.map(|(name, _)| Finding::new(&selector.path, 1, format!("{name}?"))));
     findings
 }

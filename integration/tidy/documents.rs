@@ -107,7 +107,7 @@ fn dead_paths(page: &File, top_dirs: &[String], exists: impl Fn(&str) -> bool) -
 
 /// Finds ADRs that break the numbering, lack a section, or are missing from the index.
 fn adr_problems(pages: &[&File]) -> Vec<Finding> {
-    let index = pages.iter().find(|page| page.name() == "README.md");
+    let index_page = pages.iter().find(|page| page.name() == "README.md");
     let mut findings = Vec::new();
     let adrs = pages.iter().filter(|page| page.name() != "README.md");
     for (position, page) in adrs.enumerate() {
@@ -124,7 +124,9 @@ fn adr_problems(pages: &[&File]) -> Vec<Finding> {
         if headings != ADR_SECTIONS {
             report(format!("the sections must be {ADR_SECTIONS:?}, not {headings:?}"));
         }
-        if index.is_none_or(|index| !index.text.contains(&format!("({})", page.name()))) {
+        if index_page
+            .is_none_or(|index_page| !index_page.text.contains(&format!("({})", page.name())))
+        {
             report(format!("{ADR_DIR}README.md has no link to it"));
         }
     }
@@ -134,23 +136,23 @@ fn adr_problems(pages: &[&File]) -> Vec<Finding> {
 /// Finds invariants that do not name the test or lint that enforces them.
 fn unenforced_invariants(page: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut start = 0;
+    let mut start_index = 0;
     // Check one paragraph or list item at a time. It ends at an empty line or at the next item.
     let lines: Vec<(usize, &str)> = prose_lines(page);
-    while start < lines.len() {
+    while start_index < lines.len() {
         let starts_item = |line: &str| line.starts_with(|c: char| c.is_ascii_digit() || c == '-');
-        let later_lines = lines[start + 1..].iter();
-        let len =
+        let later_lines = lines[start_index + 1..].iter();
+        let paragraph_len =
             1 + later_lines.take_while(|(_, line)| !line.is_empty() && !starts_item(line)).count();
         let paragraph: Vec<&str> =
-            lines[start..start + len].iter().map(|(_, line)| *line).collect();
+            lines[start_index..start_index + paragraph_len].iter().map(|(_, line)| *line).collect();
         let paragraph = paragraph.join(" ");
         if paragraph.contains("**Invariant") && !paragraph.contains("Kept by") {
-            let (line_number, _) = lines[start];
+            let (line_number, _) = lines[start_index];
             let message = "the invariant does not say `Kept by ...`";
             findings.push(Finding::new(&page.path, line_number, message));
         }
-        start += len;
+        start_index += paragraph_len;
     }
     findings
 }

@@ -1,5 +1,5 @@
-//! Rule for foreign formats: only one module may use the Raft library, so that it can be replaced
-//! there.
+//! Rule for third-party types: only one module may use the Raft library, so that replacing the
+//! library affects only that module.
 
 use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};

@@ -40,11 +40,11 @@ pub(crate) fn split_source(text: &str) -> SplitSource {
         let chars: Vec<char> = line.chars().collect();
         let mut position = 0;
         while position < chars.len() {
-            let (next_state, consumed) = scan_token(state, &chars, position);
-            let token = &chars[position..position + consumed];
+            let (next_state, token_len) = scan_token(state, &chars, position);
+            let token = &chars[position..position + token_len];
             match (state, next_state) {
                 // Only a character literal consumes more than one character here. Drop its content.
-                (LexState::Code, LexState::Code) if consumed > 1 => code.push_str("' '"),
+                (LexState::Code, LexState::Code) if token_len > 1 => code.push_str("' '"),
                 (LexState::Code, LexState::Code) => code.extend(token),
                 (
                     LexState::Code,
@@ -64,7 +64,7 @@ pub(crate) fn split_source(text: &str) -> SplitSource {
                 _ => comment.extend(token),
             }
             state = next_state;
-            position += consumed;
+            position += token_len;
         }
         state = match state {
             LexState::LineComment => LexState::Code,
@@ -92,7 +92,7 @@ fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, us
         LexState::Code if starts_with("/*") => (LexState::BlockComment(1), 2),
         LexState::Code if starts_with("\"") => (LexState::StringLiteral { is_escaped: false }, 1),
         LexState::Code => match raw_string_hashes(chars, position) {
-            Some(hashes) => (LexState::RawStringLiteral(hashes), hashes + 2),
+            Some(hash_count) => (LexState::RawStringLiteral(hash_count), hash_count + 2),
             None => (LexState::Code, char_literal_len(chars, position).unwrap_or(1)),
         },
         LexState::LineComment => (LexState::LineComment, 1),
@@ -111,12 +111,12 @@ fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, us
         LexState::StringLiteral { is_escaped: false } => {
             (LexState::StringLiteral { is_escaped: starts_with("\\") }, 1)
         }
-        LexState::RawStringLiteral(hashes)
-            if starts_with("\"") && hashes_after(chars, position) >= hashes =>
+        LexState::RawStringLiteral(hash_count)
+            if starts_with("\"") && hashes_after(chars, position) >= hash_count =>
         {
-            (LexState::Code, hashes + 1)
+            (LexState::Code, hash_count + 1)
         }
-        LexState::RawStringLiteral(hashes) => (LexState::RawStringLiteral(hashes), 1),
+        LexState::RawStringLiteral(hash_count) => (LexState::RawStringLiteral(hash_count), 1),
     }
 }
 
@@ -132,8 +132,8 @@ fn raw_string_hashes(chars: &[char], position: usize) -> Option<usize> {
     if chars[position] != 'r' || position > 0 && continues_identifier(&chars[position - 1]) {
         return None;
     }
-    let hashes = hashes_after(chars, position);
-    (chars.get(position + 1 + hashes) == Some(&'"')).then_some(hashes)
+    let hash_count = hashes_after(chars, position);
+    (chars.get(position + 1 + hash_count) == Some(&'"')).then_some(hash_count)
 }
 
 /// The length of the character literal that starts at `position`. `None` for a lifetime or any

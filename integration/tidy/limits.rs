@@ -1,4 +1,5 @@
-//! Rules for limits: each is enforced somewhere, and `yard-common` has only the shared ones.
+//! Rules for limits: each is enforced somewhere, and `yard-common` declares only those that several
+//! crates use.
 
 use crate::crates;
 use crate::lexer::split_source;
@@ -20,9 +21,10 @@ fn declared_constant(line: &str) -> Option<&str> {
 fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
     let code_by_file: Vec<Vec<String>> =
         sources.iter().map(|file| split_source(&file.text).code).collect();
-    // A mention inside a `limits.rs`, such as a relation between two limits, does not enforce a
-    // limit. It does count as a use by that crate, which must be able to see the limit.
-    let mut enforced: BTreeSet<&str> = BTreeSet::new();
+    // A mention inside a `limits.rs`, such as an assertion that relates two limits, does not
+    // enforce a limit. But it counts as a use by that file's crate, which needs access to the
+    // limit.
+    let mut enforced_constants: BTreeSet<&str> = BTreeSet::new();
     let mut crates_by_constant: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (file, lines) in sources.iter().zip(&code_by_file) {
         let crate_dir = crates::crate_directory_of(&file.path).unwrap_or_default();
@@ -33,7 +35,7 @@ fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
                     crates_by_constant.entry(word).or_default().insert(crate_dir);
                 }
                 if !declares_limits(file) {
-                    enforced.insert(word);
+                    enforced_constants.insert(word);
                 }
             }
         }
@@ -48,7 +50,7 @@ fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
             let crate_dirs: Vec<&str> =
                 crates_by_constant.get(name).into_iter().flatten().copied().collect();
             let message = match crate_dirs[..] {
-                _ if !enforced.contains(name) => format!("{name} is enforced nowhere"),
+                _ if !enforced_constants.contains(name) => format!("{name} is enforced nowhere"),
                 [crate_dir] if crate_dir != "common" && file.path.starts_with("common/src/") => {
                     format!("only {crate_dir} uses {name}: move it to {crate_dir}/src/limits.rs")
                 }

@@ -47,7 +47,7 @@ fn mutants_in_list(list: &File) -> MutantLocations {
 fn unmatched_mutants(list: &File, sources: &[File]) -> Vec<Finding> {
     let listed_mutants = mutants_in_list(list);
     let code_mutants = mutants_in_code(sources);
-    let report_missing =
+    let find_unmatched =
         |mutants: &MutantLocations, counterparts: &MutantLocations, problem: &str| {
             let unmatched = mutants.iter().filter(|(name, _)| !counterparts.contains_key(*name));
             let to_finding = |(name, (path, line)): (&String, &(String, usize))| {
@@ -56,8 +56,8 @@ fn unmatched_mutants(list: &File, sources: &[File]) -> Vec<Finding> {
             unmatched.map(to_finding).collect::<Vec<Finding>>()
         };
     let mut findings =
-        report_missing(&code_mutants, &listed_mutants, &format!("is not in {MUTANT_LIST_FILE}"));
-    findings.extend(report_missing(&listed_mutants, &code_mutants, "stands nowhere in the code"));
+        find_unmatched(&code_mutants, &listed_mutants, &format!("is not in {MUTANT_LIST_FILE}"));
+    findings.extend(find_unmatched(&listed_mutants, &code_mutants, "stands nowhere in the code"));
     findings
 }
 

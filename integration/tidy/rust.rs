@@ -55,7 +55,7 @@ fn panics_without_message(file: &File) -> Vec<Finding> {
 /// Finds tests that return early: they would count as passed without having run.
 fn early_returns(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    // Inside a test, this is the line that will end it: a closing brace with the same indentation.
+    // Inside a test, the text of the line that closes it: a brace with the test's indentation.
     let mut closing_line: Option<String> = None;
     for (line_index, line) in split_source(&file.text).code.iter().enumerate() {
         let statement = line.trim();
@@ -148,7 +148,7 @@ fn missing_module_doc(file: &File) -> Vec<Finding> {
     vec![Finding::new(&file.path, 1, "the module doc must come first")]
 }
 
-/// The findings of a check over all Rust sources.
+/// Runs a check on every Rust source file.
 fn in_all_sources(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
     repo::rust_files().flat_map(check).collect()
 }

@@ -11,7 +11,7 @@ const MAY_CHANGE_STATE: [&str; 3] =
 const MUTATING_METHODS: [&str; 6] = ["get_mut", "push", "insert", "remove", "set", "make_mut"];
 
 /// Finds product code that takes the state mutably, or changes one of its tables. Tests are exempt:
-/// they corrupt a state to check that this is detected.
+/// they corrupt a state to check that the corruption is detected.
 fn forbidden_state_changes(file: &File) -> Vec<Finding> {
     let is_product = file.path.contains("/src/") && !file.name().ends_with("tests.rs");
     if !is_product || MAY_CHANGE_STATE.iter().any(|prefix| file.path.starts_with(prefix)) {

@@ -22,8 +22,8 @@ const BANNED_WORDS: [(&[&str], &str); 15] = [
     (&["told"], "reported or sent"),
     (&["verb", "verbs"], "command"),
 ];
-/// Paths whose wording must not change: the table of terms itself, the ADRs, and the frozen keys of
-/// the replicated hash.
+/// Paths whose wording must not change: the table of terms itself, the ADRs, and the rejection keys
+/// that coordinators hash for the consistency check.
 const EXEMPT_PATHS: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.
@@ -34,7 +34,7 @@ const TEST_CRATES: [&str; 3] = ["sim/", "integration/", "fake-nvml/"];
 fn banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding> {
     let prose: Vec<&str> = text.split(['`', '{', '}']).step_by(2).collect();
     let prose = prose.join(" # ").to_lowercase();
-    // A single word is a key or a file name, which programs depend on.
+    // A text without a space is a key or a file name. Programs depend on those, so skip it.
     if !prose.trim().contains(' ') {
         return Vec::new();
     }
