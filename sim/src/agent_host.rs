@@ -35,15 +35,16 @@ pub struct AgentHost {
     pub lease_holder: LeaseHolder,
     /// The latest poll of the node's arbiters.
     pub arbiter_poll: Option<ArbiterPoll>,
-    /// The receipt for the latest arbiter terms, which each hello carries to the leader.
+    /// The acknowledgment of the latest arbiter terms (see [`crate::arbiters`]), which each hello
+    /// carries to the leader.
     pub terms_receipt: Option<TermsAck>,
-    /// The index of the coordinator to which the control stream leads.
+    /// The index of the coordinator at the other end of the control stream.
     target_member_index: usize,
     /// Identifies the current control stream. Unique within a run.
     stream_id: u64,
     /// Whether the leader has accepted the current stream.
     is_connected: bool,
-    /// When the timeout of the stream last restarted, normally at a message from the leader.
+    /// When the stream's timeout last restarted: normally, when the leader's last message arrived.
     last_contact_at_us: Micros,
     /// The route to each coordinator, by its index.
     pub routes: Vec<Route>,
@@ -73,7 +74,7 @@ impl AgentHost {
         self.is_connected
     }
 
-    /// The id of the current stream, and the coordinator to which it leads.
+    /// The id of the current stream, and the coordinator at its other end.
     #[must_use]
     pub fn connection(&self) -> (u64, Party) {
         (self.stream_id, Party::Member(self.target_member_index))
@@ -102,13 +103,13 @@ impl World {
             machine.disk.apply(change);
         }
         machine.disk.mark_unconfirmed();
-        let persisted = machine.disk.clone();
+        let persistent_state = machine.disk.clone();
         let boot = BootId::from_u128(u128::from(machine.boot_count));
-        let mut found_shims: Vec<_> =
+        let mut observed_shims: Vec<_> =
             machine.shims.iter().map(|(id, shim)| shim.to_observed(*id)).collect();
         // An assignment whose shim was about to be created has a directory, but no shim record.
-        found_shims.extend(persisted.records.values().filter_map(|record| {
-            let should_have_shim = persisted.boot == boot
+        observed_shims.extend(persistent_state.records.values().filter_map(|record| {
+            let should_have_shim = persistent_state.boot == boot
                 && record.instruction > ShimInstruction::Nothing
                 && record.is_live()
                 && record.stop.is_none()
@@ -116,14 +117,14 @@ impl World {
             should_have_shim.then(|| uncreated_shim(record.id()))
         }));
         let now_ms = machine.clock.now_ms(now_us);
-        let lease_id = persisted.lease.max(LeaseId(1));
-        let (agent, actions) =
-            Agent::restore(persisted, boot, found_shims, machine.lease_deadlines, now_ms);
+        let lease_id = persistent_state.lease.max(LeaseId(1));
+        let (automaton, actions) =
+            Agent::restore(persistent_state, boot, observed_shims, machine.lease_deadlines, now_ms);
         let target_member_index = self.rng.below(self.members.len() as u64) as usize;
         self.streams_opened += 1;
         let inventory = Rc::new(machine.inventory());
         self.machines[machine_index].agent = Some(AgentHost {
-            automaton: agent,
+            automaton,
             inventory,
             lease_holder: LeaseHolder::new(
                 NodeId(machine_index as u32),
@@ -154,9 +155,9 @@ impl World {
             self.write_trace(|_| format!("agent {machine_index} dies"));
             self.truth.record_fault(machine_index, self.now_us);
             self.update_machine_faults();
-            let wait_us = self.rng.log_uniform(50, 20_000) * MS;
+            let restart_delay_us = self.rng.log_uniform(50, 20_000) * MS;
             self.schedule_after(
-                wait_us,
+                restart_delay_us,
                 Event::Fault(crate::message::FaultEvent::StartAgent(machine_index)),
             );
         }
@@ -260,8 +261,9 @@ impl World {
         );
     }
 
-    /// Sends the second message of a stream that the leader has opened. Real agents send it on
-    /// every stream; here the leader asks for it only after a reboot, when it has an effect.
+    /// Handles the leader's `SessionOpened` by sending a second hello, which confirms the session.
+    /// Real agents send a second message on every stream. The simulated leader requests one only
+    /// after a reboot, the only case in which it has an effect.
     pub fn on_session_opened(&mut self, machine_index: usize, stream_id: u64, session_id: u64) {
         let Some(host) =
             self.machines[machine_index].agent.as_mut().filter(|host| host.stream_id == stream_id)
@@ -284,15 +286,15 @@ impl World {
         if running_assignments.is_empty() || !self.rng.chance_permille(100) {
             return;
         }
-        let (id, ended_count, is_stalled) = self.rng.pick(&running_assignments);
+        let (id, exited_count, is_stalled) = self.rng.pick(&running_assignments);
         let is_stale = self.rng.chance_permille(100);
-        let position = ended_count.saturating_sub(u32::from(is_stale));
-        let stall_report = if is_stalled {
+        let position = exited_count.saturating_sub(u32::from(is_stale));
+        let report = if is_stalled {
             StallReport::Active
         } else {
             StallReport::Stalled(self.rng.log_uniform(100, 5_000))
         };
-        self.step_agent(machine_index, Input::Stall { id, position, report: stall_report });
+        self.step_agent(machine_index, Input::Stall { id, position, report });
     }
 
     /// Handles the leader's answer to a hello, or a desired set that the leader has pushed.
@@ -321,7 +323,8 @@ impl World {
         let health_checks = &mut self.machines[machine_index].health_checks;
         health_checks.requested_number =
             health_checks.requested_number.max(desired.health_check_number);
-        // The step above may have reset the agent's state and restarted it, with another stream.
+        // That `step_agent` call may have reset the agent's state and restarted the agent, with a
+        // new stream.
         let is_same_stream = |host: &&mut AgentHost| host.stream_id == stream_id;
         let Some(host) = self.machines[machine_index].agent.as_mut().filter(is_same_stream) else {
             return;
@@ -341,8 +344,8 @@ impl World {
         }
     }
 
-    /// Handles the closing of the control stream: the next one leads to the hinted leader, or else
-    /// to the next coordinator.
+    /// Handles the closing of the control stream. The next stream connects to `leader_hint`, or
+    /// else to the next coordinator.
     pub fn on_stream_closed(
         &mut self,
         machine_index: usize,
@@ -461,11 +464,11 @@ impl World {
     /// Writes changes to the agent's disk and flushes them. Returns `false` if the flush failed,
     /// and so stopped the agent.
     fn persist_changes(&mut self, machine_index: usize, changes: Vec<StateChange>) -> bool {
-        let flush_fails =
+        let should_fail_flush =
             self.machines[machine_index].agent.as_ref().is_some_and(|host| host.should_fail_flush);
-        if flush_fails && self.rng.chance_permille(500) {
+        if should_fail_flush && self.rng.chance_permille(500) {
             // In half of the failures, the kernel drops the writes. In the other half they reach
-            // the disk, and the next agent finds changes on which this one has not acted.
+            // the disk, and the restarted agent finds changes on which it has not acted.
             self.machines[machine_index].unflushed_changes.clear();
             self.crash_after_failed_flush(machine_index);
             return false;
@@ -474,7 +477,8 @@ impl World {
         for change in unflushed_changes.into_iter().chain(changes) {
             if let StateChange::SetAccepted { fence, .. } = &change {
                 self.observe_obeyed_fence(machine_index, *fence);
-                // The mutant: the agent obeys the set, but forgets its fence at a restart.
+                // With this mutant, the agent obeys the desired set, but loses its fence at a
+                // restart.
                 if yard_core::mutant!("fence_not_persisted") {
                     continue;
                 }
@@ -482,10 +486,10 @@ impl World {
             self.machines[machine_index].disk.apply(change);
         }
         self.maybe_copy_disk(machine_index);
-        if flush_fails {
+        if should_fail_flush {
             self.crash_after_failed_flush(machine_index);
         }
-        !flush_fails
+        !should_fail_flush
     }
 
     /// Stops an agent whose flush has failed, before it acts on the changes.

@@ -1,5 +1,8 @@
-//! The arbiter protocol. The leader sends each node its *terms*: the arbiter set, and the leases
-//! for which the node must promise not to vouch. A node without a lease polls its arbiters.
+//! The simulated arbiter protocol. A node without a lease polls its arbiters. An arbiter *vouches*
+//! for that node if it has no lease either, which indicates that the cluster has no leader.
+//!
+//! The leader sends each node its *terms*: the arbiter set, and the leases for which the node must
+//! promise not to vouch.
 
 use crate::message::{Message, Party};
 use crate::world::World;
@@ -8,8 +11,8 @@ use yard_common::id::NodeId;
 use yard_core::lease::{ArbiterPoll, ArbiterTerms, VouchQuery};
 
 impl World {
-    /// The terms that a leader must send to a machine. `None` if the machine's last receipt covers
-    /// them, or if it has no session or does not support arbiters.
+    /// The terms that a leader must send to a machine. `None` if the machine has already
+    /// acknowledged them, has no session, or does not support arbiters.
     pub fn terms_to_send(
         &mut self,
         member_index: usize,
@@ -30,7 +33,7 @@ impl World {
         state.arbiter_terms(node_id, promises).map(Rc::new)
     }
 
-    /// Stores the terms that an agent has received. Its next hello carries the receipt.
+    /// Stores the terms that an agent has received. Its next hello acknowledges them.
     pub fn on_terms(&mut self, machine_index: usize, received_terms: &ArbiterTerms) {
         let machine = &mut self.machines[machine_index];
         let Some(host) = &mut machine.agent else { return };
@@ -64,19 +67,19 @@ impl World {
         }
     }
 
-    /// Handles another node's poll at an arbiter, which either vouches for that node or does not
-    /// answer.
+    /// Handles a query from the node `sender_index` at the arbiter `machine_index`. The arbiter
+    /// either vouches for the sender, or does not answer.
     pub fn on_arbiter_query(
         &mut self,
         machine_index: usize,
         sender_index: usize,
-        question: VouchQuery,
+        query: VouchQuery,
         sent_at_ms: u64,
     ) {
         let machine = &self.machines[machine_index];
         let (Some(host), Some(terms)) = (&machine.agent, &machine.arbiter_terms) else { return };
         let holds_lease = host.lease_holder.may_start(machine.clock.now_ms(self.now_us));
-        if terms.vouches_for(NodeId(sender_index as u32), question, holds_lease) {
+        if terms.vouches_for(NodeId(sender_index as u32), query, holds_lease) {
             self.send(
                 Party::Machine(machine_index),
                 Party::Machine(sender_index),
@@ -85,7 +88,8 @@ impl World {
         }
     }
 
-    /// Counts an arbiter's vouch, and extends the node's kill deadlines if that wins the poll.
+    /// Records that the arbiter `sender_index` has vouched. If enough arbiters now have, postpones
+    /// the deadlines at which the node kills its ranks.
     pub fn on_vouch(&mut self, machine_index: usize, sender_index: usize, sent_at_ms: u64) {
         let Some(host) = &mut self.machines[machine_index].agent else { return };
         let Some(poll) = host.arbiter_poll.as_mut().filter(|poll| poll.sent_at_ms == sent_at_ms)

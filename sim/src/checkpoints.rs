@@ -1,12 +1,13 @@
-//! Simulated jobs report checkpoints at random times, and progress on a checkpoint that a stop has
-//! requested. They do so even on nodes that are marked `Lost`.
+//! Simulated jobs report checkpoints at random times. While a stop waits for a checkpoint, they
+//! also report progress in writing it. They do both even on nodes that are marked `Lost`.
 
 use crate::world::World;
 use yard_common::state::AssignmentState;
 use yard_core::agent::{CheckpointReport, Input};
 
 impl World {
-    /// Lets each running assignment of a machine report, if its job has a checkpoint policy.
+    /// Randomly reports a checkpoint, or progress on one, for each of a machine's running
+    /// assignments whose job has a checkpoint policy.
     pub(crate) fn report_checkpoints(&mut self, machine_index: usize) {
         let Some(host) = &self.machines[machine_index].agent else { return };
         let has_checkpoint_policy = |job_id| {
@@ -18,17 +19,18 @@ impl World {
             .filter(|record| has_checkpoint_policy(record.assignment.job))
             .map(|record| (record.id(), record.last_checkpoint, record.signal_at_ms.is_some()))
             .collect();
-        for (id, last_checkpoint, is_stop_waiting) in running_assignments {
-            if is_stop_waiting {
+        for (id, last_checkpoint, is_checkpoint_requested) in running_assignments {
+            if is_checkpoint_requested {
                 self.record_coverage("stop waited for a checkpoint");
             }
             if self.rng.chance_permille(300) {
                 let number = last_checkpoint.map_or(0, |(number, _)| number) + 1;
                 let uri = format!("/c/{id}/{number}").into();
                 let step = self.now_us / 1_000;
-                let report = CheckpointReport { number, uri, step, answers_stop: is_stop_waiting };
+                let report =
+                    CheckpointReport { number, uri, step, answers_stop: is_checkpoint_requested };
                 self.step_agent(machine_index, Input::Checkpoint(id, report));
-            } else if is_stop_waiting && self.rng.chance_permille(500) {
+            } else if is_checkpoint_requested && self.rng.chance_permille(500) {
                 self.step_agent(machine_index, Input::CheckpointProgress(id));
             }
         }

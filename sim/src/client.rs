@@ -69,7 +69,7 @@ impl World {
             return;
         }
         if self.clients[client_index].pending_request.is_none() {
-            let Some((command, behaviour)) = self.choose_next_command(client_index) else {
+            let Some((command, behavior)) = self.choose_next_command(client_index) else {
                 let wait_us = self.workload.draw_pause_us();
                 return self.set_client_timer(client_index, wait_us);
             };
@@ -79,13 +79,14 @@ impl World {
                 hash_words(&[self.scenario.seed, client_index as u64, client.request_count]);
             let salt = 9;
             let low_bits = hash_words(&[client.request_count, client_index as u64, salt]);
-            let request = RequestId::from_u128(u128::from(high_bits) << 64 | u128::from(low_bits));
-            self.requests.insert((Actor::User(client.user), request), command.clone());
+            let request_id =
+                RequestId::from_u128(u128::from(high_bits) << 64 | u128::from(low_bits));
+            self.requests.insert((Actor::User(client.user), request_id), command.clone());
             let command = Rc::new(command);
             client.pending_request = Some(PendingRequest {
-                request_id: request,
+                request_id,
                 command,
-                behaviour,
+                behaviour: behavior,
                 first_result: None,
             });
         } else if self.clients[client_index].is_awaiting_response {
@@ -106,14 +107,14 @@ impl World {
     fn send_pending_request(&mut self, client_index: usize) {
         let client = &self.clients[client_index];
         let Some(pending) = &client.pending_request else { return };
-        let request = pending.request_id;
+        let request_id = pending.request_id;
         let command = Rc::clone(&pending.command);
         let actor = Actor::User(client.user);
         let recipient = Party::Member(client.target_member_index);
         self.send(
             Party::Client(client_index),
             recipient,
-            Message::ClientRequest { request, actor, command },
+            Message::ClientRequest { request: request_id, actor, command },
         );
         let timeout_us = self.workload.draw_timeout_us();
         self.set_client_timer(client_index, timeout_us);
@@ -124,14 +125,14 @@ impl World {
     pub fn on_client_response(
         &mut self,
         client_index: usize,
-        request: RequestId,
+        request_id: RequestId,
         result: Option<Result<Reply, Rejection>>,
         leader_hint: Option<usize>,
     ) {
         let member_count = self.members.len();
         let client = &mut self.clients[client_index];
         let Some(pending) =
-            client.pending_request.clone().filter(|pending| pending.request_id == request)
+            client.pending_request.clone().filter(|pending| pending.request_id == request_id)
         else {
             return;
         };
@@ -186,22 +187,22 @@ impl World {
         let request_number = self.requests.len() as u64;
         let wall_ms = RUN_START_WALL_MS + self.now_us / 1_000;
         let known_jobs = std::mem::take(&mut self.known_jobs);
-        let (mut submit, mut behaviour) =
+        let (mut submit, mut behavior) =
             self.workload.draw_submission(request_number, wall_ms, &known_jobs);
-        self.maybe_make_search_or_batch_job(&mut submit.compiled, &mut behaviour);
+        self.maybe_make_search_or_batch_job(&mut submit.compiled, &mut behavior);
         let should_submit = known_jobs.is_empty() || self.workload.draw_below(100) < 62;
         let choice = if should_submit {
-            (Command::Job(JobCommand::Submit(Box::new(submit))), Some(behaviour))
+            (Command::Job(JobCommand::Submit(Box::new(submit))), Some(behavior))
         } else {
             let (job, array_len) = self.pick_job_to_change(&known_jobs);
-            (Command::Job(self.workload.draw_job_change(job, array_len, (submit, behaviour))), None)
+            (Command::Job(self.workload.draw_job_change(job, array_len, (submit, behavior))), None)
         };
         self.known_jobs = known_jobs;
         Some(choice)
     }
 
-    /// Picks a job to change, with the length of its array: one that has an allocation, or one of
-    /// the 20 most recent.
+    /// Picks a job to change: one that has an allocation, or one of the 20 most recent. Returns its
+    /// id, and its number of tasks if it is an array.
     fn pick_job_to_change(&mut self, known_jobs: &[(JobId, Option<u32>)]) -> (JobId, Option<u32>) {
         let state =
             self.most_advanced_member().map(|member_index| &self.members[member_index].state);
@@ -230,9 +231,9 @@ impl World {
         self.stats.commands_applied + expected_commands >= self.scenario.commands_target
     }
 
-    /// Builds a submission with the lowest priority, unless as many such jobs are unfinished as
-    /// there are machines. Clients keep submitting these after the last fault, to show that they do
-    /// not starve older jobs.
+    /// Builds a submission with the lowest priority. Clients keep submitting such jobs after the
+    /// last fault, to show that they do not starve older jobs. Returns `None` if there is already
+    /// one unfinished job of this kind per machine.
     fn low_priority_submission(&mut self) -> Option<(Command, Option<JobBehavior>)> {
         let jobs = self.members[self.most_advanced_member()?].state.jobs.iter();
         let unfinished_new_jobs =
@@ -240,9 +241,9 @@ impl World {
         if unfinished_new_jobs.count() >= self.machines.len() {
             return None;
         }
-        let (submit, behaviour) =
+        let (submit, behavior) =
             self.workload.draw_lowest_priority_submission(self.requests.len() as u64);
-        Some((Command::Job(JobCommand::Submit(Box::new(submit))), Some(behaviour)))
+        Some((Command::Job(JobCommand::Submit(Box::new(submit))), Some(behavior)))
     }
 
     /// Chooses a random operator command. It never uncordons a node that the cluster has cordoned:
@@ -265,15 +266,11 @@ impl World {
             6..8 => {
                 let queue = QueueId(1 + self.workload.draw_below(2) as u32);
                 let accepts_jobs = self.workload.draw_below(4) > 0;
-                let starts_jobs = self.workload.draw_below(3) > 0;
+                let starts_tasks = self.workload.draw_below(3) > 0;
                 let priority = self.workload.draw_below(3) as i32;
-                let change = QueueConfig {
-                    accepts_jobs,
-                    starts_tasks: starts_jobs,
-                    priority,
-                    ..QueueConfig::default()
-                };
-                Command::Config(ConfigCommand::SetQueue(queue, change))
+                let queue_config =
+                    QueueConfig { accepts_jobs, starts_tasks, priority, ..QueueConfig::default() };
+                Command::Config(ConfigCommand::SetQueue(queue, queue_config))
             }
             _ => {
                 let scope = match self.workload.draw_below(3) {
@@ -283,9 +280,9 @@ impl World {
                 };
                 let tasks = Some(1 + self.workload.draw_below(8));
                 let gpu_parts = Some(10_000 * (3 + self.workload.draw_below(8)));
-                let limit = QuotaLimits { tasks, gpu_parts, ..QuotaLimits::default() };
-                let limit = (self.workload.draw_below(2) > 0).then_some(limit);
-                Command::Config(ConfigCommand::SetQuota(scope, limit))
+                let limits = QuotaLimits { tasks, gpu_parts, ..QuotaLimits::default() };
+                let limits = (self.workload.draw_below(2) > 0).then_some(limits);
+                Command::Config(ConfigCommand::SetQuota(scope, limits))
             }
         }
     }
@@ -316,8 +313,8 @@ impl World {
         }
         for (id, node) in state.nodes.iter() {
             if let Some(drained_gpu) = node.drained_gpus.first() {
-                let gpu = drained_gpu.uuid.to_string();
-                return Some(Command::Node(NodeCommand::UndrainGpu { node: id, gpu_uuid: gpu }));
+                let gpu_uuid = drained_gpu.uuid.to_string();
+                return Some(Command::Node(NodeCommand::UndrainGpu { node: id, gpu_uuid }));
             }
             if node.notice.is_some() {
                 return Some(Command::Node(NodeCommand::SetNotice { node: id, notice: None }));
@@ -350,22 +347,19 @@ impl World {
     pub fn record_submitted_job(
         &mut self,
         actor: Actor,
-        request: RequestId,
+        request_id: RequestId,
         job: JobId,
         compiled: &yard_core::job::CompiledJob,
     ) {
         let client = self.clients.iter().find(|client| Actor::User(client.user) == actor);
         let pending = client.and_then(|client| client.pending_request.as_ref());
-        let pending = pending.filter(|pending| pending.request_id == request);
-        let behaviour = pending.and_then(|pending| pending.behaviour);
-        let behaviour = behaviour.unwrap_or(JobBehavior {
+        let pending = pending.filter(|pending| pending.request_id == request_id);
+        let behavior = pending.and_then(|pending| pending.behaviour);
+        let behavior = behavior.unwrap_or(JobBehavior {
             run_time_range_ms: (20, 200),
             failure_permille: (0, 0, 0),
             is_program_missing: false,
         });
-        self.truth
-            .jobs
-            .entry(job)
-            .or_insert(JobTruth { compiled: compiled.clone(), behavior: behaviour });
+        self.truth.jobs.entry(job).or_insert(JobTruth { compiled: compiled.clone(), behavior });
     }
 }

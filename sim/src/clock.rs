@@ -43,7 +43,8 @@ impl Clock {
         self.wall_error_ms = error_ms;
     }
 
-    /// The microseconds that the boot clock counts per second of true time.
+    /// The microseconds that the boot clock counts per second of true time: 1,000,000 without
+    /// drift.
     fn rate_ppm(&self) -> u128 {
         (1_000_000 + self.drift_ppm) as u128
     }

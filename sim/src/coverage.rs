@@ -60,8 +60,8 @@ pub const POINTS: &[&str] = &[
     "wall clock jumped",
 ];
 
-/// The points that more than a third of the seeds must reach: everyday commands that affect work
-/// that is already placed.
+/// The points that more than a third of the seeds must reach. They record common operator and user
+/// commands that affect tasks that are already placed.
 pub const COMMON_POINTS: &[&str] = &[
     "hold met what had not started",
     "drain met what had not started",
@@ -74,7 +74,8 @@ pub const COMMON_POINTS: &[&str] = &[
 /// cover them.
 pub const RARE: &[&str] = &[];
 
-/// CI runs the seeds from 1 to this number. They must reach every point that is not [`RARE`].
+/// CI runs the seeds from 1 to this number. They must reach every point that is not in
+/// [`RARE`].
 pub const CI_SEED_COUNT: u64 = 400;
 
 /// Any set of this many seeds must reach every point.
@@ -112,7 +113,8 @@ impl Coverage {
     #[must_use]
     pub fn missing_points(&self, seeds: &[u64]) -> Vec<&'static str> {
         let run_count = seeds.len() as u64;
-        // A few hundred other seeds may miss a point by chance.
+        // Fewer seeds may miss a point by chance, so they are checked only if they include the CI
+        // seeds.
         let has_ci_seeds = (1..=CI_SEED_COUNT).all(|seed| seeds.contains(&seed));
         let is_required = |point: &str| {
             run_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE.contains(&point)
