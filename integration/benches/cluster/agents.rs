@@ -65,7 +65,8 @@ pub(crate) fn serve(address: &str, directory: &Path) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a thread can be started");
-    // The first agent joins alone, because it writes the list of coordinators that all share.
+    // The first agent joins alone, because it writes the list of coordinators that all agents
+    // share. The second gets its slot once that list exists, and then adds the other slots.
     let join_slots = Arc::new(Semaphore::new(1));
     for (agent_index, line) in std::io::stdin().lines().map_while(Result::ok).enumerate() {
         let permit = runtime.block_on(join_slots.clone().acquire_owned());

@@ -15,7 +15,7 @@ const FILE_BYTES: usize = 25_000;
 const REQUIREMENTS: &str = "numpy==2.4.6\npandas==3.1.2\n";
 /// The size of the input that the node caches.
 const INPUT_BYTES: usize = 1_000_000_000;
-/// Runs of a repeated measurement. The median is reported.
+/// How many times a repeated measurement runs. The median is reported.
 const ROUNDS: usize = 5;
 
 /// Runs the benchmark and prints its results.
@@ -86,6 +86,7 @@ fn write_random_files(code_dir: &Path) {
         let directory = code_dir.join(format!("d{}", file_index % 40));
         std::fs::create_dir_all(&directory).expect("the disk has free space");
         let next_byte = |_| {
+            // A linear congruential generator, whose high bits are the most random.
             rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
             (rng_state >> 56) as u8
         };

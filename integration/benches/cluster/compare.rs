@@ -16,18 +16,19 @@ const MEASUREMENTS: [(&str, &str); 4] = [
     ("durable_submits_64_clients", "per_second"),
 ];
 
+/// Runs the benchmark. `programs` holds the old binary, and then the new one.
 pub(crate) fn run(programs: [&Path; 2]) {
     throughput::measure_best_process_rate();
     let rounds = [(); ROUNDS].map(|()| programs.map(measure));
     for (index, (name, unit)) in MEASUREMENTS.into_iter().enumerate() {
-        let median = |combine: fn(f64, f64) -> f64| {
-            let mut values = rounds.map(|[old, new]| combine(old[index], new[index]));
+        let median_over_rounds = |select_value: fn(f64, f64) -> f64| {
+            let mut values = rounds.map(|[old, new]| select_value(old[index], new[index]));
             values.sort_by(f64::total_cmp);
             values[ROUNDS / 2]
         };
-        println!("{name}_old {:.1} {unit}", median(|old, _| old));
-        println!("{name}_new {:.1} {unit}", median(|_, new| new));
-        println!("{name}_ratio {:.2} new_per_old", median(|old, new| new / old));
+        println!("{name}_old {:.1} {unit}", median_over_rounds(|old, _| old));
+        println!("{name}_new {:.1} {unit}", median_over_rounds(|_, new| new));
+        println!("{name}_ratio {:.2} new_per_old", median_over_rounds(|old, new| new / old));
     }
 }
 

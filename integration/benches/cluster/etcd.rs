@@ -36,7 +36,7 @@ pub(crate) struct Etcd {
 #[derive(Clone)]
 pub(crate) struct EtcdClient(Channel);
 
-/// The fields that this benchmark needs of the message in etcd's `rpc.proto`.
+/// The message of this name in etcd's `rpc.proto`, reduced to the fields that are used here.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -52,24 +52,25 @@ impl Etcd {
     /// Starts the cluster, and waits until it has a leader.
     pub(crate) async fn start() -> io::Result<Etcd> {
         let root = tempfile::tempdir()?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
-        let now_ms = u64::try_from(now.as_millis()).map_err(io::Error::other)?;
-        let authority = Authority::create(ClusterId::from_u128(1), now_ms);
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
+        let now_wall_ms = u64::try_from(since_epoch.as_millis()).map_err(io::Error::other)?;
+        let authority = Authority::create(ClusterId::from_u128(1), now_wall_ms);
         let authority = authority.map_err(io::Error::other)?;
-        let issue_identity = |principal, names: &[String]| -> Result<Identity, _> {
+        let issue_identity = |principal, server_names: &[String]| -> Result<Identity, _> {
             let key = KeyRequest::new()?;
-            let issued = authority.issue(key.der(), principal, names, now_ms, DAY_MS)?;
+            let issued =
+                authority.issue(key.der(), principal, server_names, now_wall_ms, DAY_MS)?;
             key.complete(&issued.certificate, authority.trust().clone())
         };
         let identity_dir = root.path().join("server");
-        let names = ["127.0.0.1".to_string(), "localhost".to_string()];
-        let server =
-            issue_identity(Principal::Member(MemberId(1)), &names).map_err(io::Error::other)?;
+        let server_names = ["127.0.0.1".to_string(), "localhost".to_string()];
+        let server_identity = issue_identity(Principal::Member(MemberId(1)), &server_names)
+            .map_err(io::Error::other)?;
         files::ensure_private_directory(&identity_dir).map_err(io::Error::other)?;
-        server.save(&identity_dir).map_err(io::Error::other)?;
-        let user =
+        server_identity.save(&identity_dir).map_err(io::Error::other)?;
+        let user_identity =
             issue_identity(Principal::User(PrincipalId(0)), &[]).map_err(io::Error::other)?;
-        let tls = ClientTls::new(&user).map_err(io::Error::other)?;
+        let tls = ClientTls::new(&user_identity).map_err(io::Error::other)?;
         let all_ports = free_ports(2 * MEMBER_COUNT)?;
         let (client_ports, peer_ports) = all_ports.split_at(MEMBER_COUNT);
         let spawn_results = (0..MEMBER_COUNT).map(|member_index| {
@@ -99,9 +100,9 @@ impl Etcd {
 
     /// A client with its own connection to the member at `member_index`, modulo the member count.
     pub(crate) fn client_for(&self, member_index: usize) -> EtcdClient {
-        let expected_peer = ExpectedServer::Only(Principal::Member(MemberId(1)));
+        let expected_server = ExpectedServer::Only(Principal::Member(MemberId(1)));
         let address = &self.addresses[member_index % MEMBER_COUNT];
-        EtcdClient(channel(address, &self.tls, expected_peer).expect("the address is valid"))
+        EtcdClient(channel(address, &self.tls, expected_server).expect("the address is valid"))
     }
 }
 

@@ -17,7 +17,7 @@ use yard_common::heartbeat;
 use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
-/// Each agent needs three file descriptors.
+/// Limited by the open files of a process: each agent needs three file descriptors.
 const AGENTS_PER_PROCESS: usize = 3_000;
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -42,25 +42,20 @@ pub(crate) fn run(node_count: usize) {
     let all_scenarios = "idle gang mixed leader_killed restart lost upgrade";
     new_runtime().block_on(async {
         let mut fleet = Fleet::start(node_count).await;
-        for name in ["grow"]
-            .into_iter()
-            .chain(selected_scenarios.as_deref().unwrap_or(all_scenarios).split(' '))
-        {
-            let [suspect_before, lost_before, elections_before] =
-                [SUSPECT_MESSAGE, LOST_MESSAGE, ELECTED_MESSAGE]
-                    .map(|message| fleet.count_in_logs(message));
+        let scenarios = selected_scenarios.as_deref().unwrap_or(all_scenarios).split(' ');
+        // `grow` always runs first, because it completes the fleet.
+        for name in ["grow"].into_iter().chain(scenarios) {
+            let suspect_before = fleet.count_in_logs(SUSPECT_MESSAGE);
+            let lost_before = fleet.count_in_logs(LOST_MESSAGE);
+            let elections_before = fleet.count_in_logs(ELECTED_MESSAGE);
             let paused_nodes = fleet.run_scenario(name).await;
-            let falsely_suspect = (fleet.count_in_logs(SUSPECT_MESSAGE) - suspect_before)
-                .saturating_sub(paused_nodes);
+            let newly_suspect = fleet.count_in_logs(SUSPECT_MESSAGE) - suspect_before;
+            let falsely_suspect = newly_suspect.saturating_sub(paused_nodes);
             println!("{name}_falsely_suspect {} nodes", falsely_suspect);
-            println!(
-                "{name}_elections {} elections",
-                fleet.count_in_logs(ELECTED_MESSAGE) - elections_before
-            );
-            println!(
-                "{name}_falsely_lost {} nodes",
-                fleet.count_in_logs(LOST_MESSAGE) - lost_before - paused_nodes
-            );
+            let elections = fleet.count_in_logs(ELECTED_MESSAGE) - elections_before;
+            println!("{name}_elections {} elections", elections);
+            let falsely_lost = fleet.count_in_logs(LOST_MESSAGE) - lost_before - paused_nodes;
+            println!("{name}_falsely_lost {} nodes", falsely_lost);
         }
     });
 }
@@ -95,21 +90,16 @@ impl Fleet {
         cluster.yard(&["pool", "set", "default", "--lease", &format!("{lease_ms}ms")]);
         let started_at = Instant::now();
         let initial_count = node_count - scenario_size(node_count);
-        let mut agents =
-            vec![AgentsProcess::start(&cluster, 0..scenario_size(node_count) / 2).await];
-        for first_node in (scenario_size(node_count) / 2..initial_count).step_by(AGENTS_PER_PROCESS)
-        {
-            agents.push(
-                AgentsProcess::start(
-                    &cluster,
-                    first_node..initial_count.min(first_node + AGENTS_PER_PROCESS),
-                )
-                .await,
-            );
+        // The nodes that the `lost` scenario pauses have a process of their own.
+        let pausable_count = scenario_size(node_count) / 2;
+        let mut agent_processes = vec![AgentsProcess::start(&cluster, 0..pausable_count).await];
+        for first_node in (pausable_count..initial_count).step_by(AGENTS_PER_PROCESS) {
+            let node_numbers = first_node..initial_count.min(first_node + AGENTS_PER_PROCESS);
+            agent_processes.push(AgentsProcess::start(&cluster, node_numbers).await);
         }
         print_elapsed("start", started_at);
         let fleet = Fleet {
-            agent_processes: agents,
+            agent_processes,
             client: cluster.client(),
             cluster,
             node_count,
@@ -125,13 +115,8 @@ impl Fleet {
         let started_at = Instant::now();
         match name {
             "grow" => {
-                self.agent_processes.push(
-                    AgentsProcess::start(
-                        &self.cluster,
-                        self.node_count - scenario_size(self.node_count)..self.node_count,
-                    )
-                    .await,
-                );
+                let added_nodes = self.node_count - scenario_size(self.node_count)..self.node_count;
+                self.agent_processes.push(AgentsProcess::start(&self.cluster, added_nodes).await);
                 print_elapsed(name, started_at);
             }
             "idle" => self.print_resource_use(name, leader_pid, MEASUREMENT_PERIOD).await,
@@ -156,20 +141,18 @@ impl Fleet {
             "lost" => return self.lose_nodes().await,
             "upgrade" => {
                 self.cluster.replace_program();
-                for name in self.cluster.coordinator_names() {
-                    self.restart(self.cluster.pid(&name)).await;
+                for coordinator in self.cluster.coordinator_names() {
+                    self.restart(self.cluster.pid(&coordinator)).await;
                     sleep(self.settling_time()).await;
                 }
             }
             _ => panic!("there is no scenario {name:?}"),
         }
-        if !["idle", "gang", "mixed"].contains(&name) {
-            sleep(if name == "grow" {
-                self.lease + Duration::from_secs(2)
-            } else {
-                self.settling_time()
-            })
-            .await;
+        // Waits out the leases, so that a false loss is counted for the scenario that caused it.
+        match name {
+            "idle" | "gang" | "mixed" => {}
+            "grow" => sleep(self.lease + Duration::from_secs(2)).await,
+            _ => sleep(self.settling_time()).await,
         }
         0
     }
@@ -248,11 +231,12 @@ impl Fleet {
         .await;
     }
 
-    /// Runs a gang whose processes exit immediately.
+    /// Runs a gang whose ranks exit immediately. A simulated agent takes the run time in
+    /// milliseconds from the suffix of the job's name.
     async fn run_gang(&self, name: &str, started_at: Instant) {
-        let job_id = self
-            .submit(json!({"name": "gang-0", "nodes": scenario_size(self.node_count), "launch": "torch"}))
-            .await;
+        let node_count = scenario_size(self.node_count);
+        let spec = json!({"name": "gang-0", "nodes": node_count, "launch": "torch"});
+        let job_id = self.submit(spec).await;
         let job_state = async || {
             let job =
                 self.client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;

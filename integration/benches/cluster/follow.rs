@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use yard_client::{Client, LogItem};
 use yard_proto::v1;
 
-/// Ranks of the job.
+/// The ranks of the job that writes the logs.
 const RANKS: usize = 4;
 /// How long each rank writes.
 const WRITE_DURATION: Duration = Duration::from_secs(10);
@@ -64,7 +64,7 @@ fn measure_stored_logs(cluster: &BenchCluster, client: &Client, runtime: &tokio:
         let spec = format!(
             r#"{{"command":["seq","{lines}"],"ranks_per_node":{ranks},"resources":{{"cpus":1}}}}"#
         );
-        let id = runtime.block_on(async {
+        let job_id = runtime.block_on(async {
             let response = client.submit(submit_request(spec, &cluster.scratch_dir())).await;
             let job_id = response.expect("the job is accepted").job_id;
             loop {
@@ -76,13 +76,13 @@ fn measure_stored_logs(cluster: &BenchCluster, client: &Client, runtime: &tokio:
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        let directory = cluster.dev_dir().join(format!("n1/logs/{id}/0.1"));
+        let directory = cluster.dev_dir().join(format!("n1/logs/{job_id}/0.1"));
         let files = (0..ranks).map(|rank| directory.join(format!("{rank}.out")));
         let mut cat = Command::new("cat");
         let readers = [
             ("cat", cat.args(files)),
-            ("logs_raw", &mut cluster.command(&["logs", &id, "--raw"])),
-            ("logs", &mut cluster.command(&["logs", &id])),
+            ("logs_raw", &mut cluster.command(&["logs", &job_id, "--raw"])),
+            ("logs", &mut cluster.command(&["logs", &job_id])),
         ];
         for (name, command) in readers {
             let durations = (0..5).map(|_| {
@@ -126,14 +126,15 @@ struct FollowStats {
     lag: Duration,
 }
 
-/// Runs one job with `RANKS` ranks, and follows the logs of all of them if `follow` is set.
-async fn run_flood_job(client: &Client, directory: &Path, follow: bool) -> FollowStats {
+/// Runs one job with `RANKS` ranks, and follows all their logs if `should_follow` is set.
+async fn run_flood_job(client: &Client, directory: &Path, should_follow: bool) -> FollowStats {
     let this_program = std::env::current_exe().expect("this program has a path");
     let this_program = this_program.display();
     let directory_arg = directory.display();
     let spec = format!(
         r#"{{"command":["{this_program}","flood","{directory_arg}"],"ranks_per_node":{RANKS},
-            "resources":{{"cpus":1,"memory":"64MiB"}},"logs":{{"max_per_rank":"{LOG_SIZE_LIMIT}"}}}}"#
+            "resources":{{"cpus":1,"memory":"64MiB"}},
+            "logs":{{"max_per_rank":"{LOG_SIZE_LIMIT}"}}}}"#
     );
     let job_id =
         client.submit(submit_request(spec, directory)).await.expect("the job is accepted").job_id;
@@ -146,8 +147,8 @@ async fn run_flood_job(client: &Client, directory: &Path, follow: bool) -> Follo
             assert_eq!(state, i32::from(v1::JobState::Succeeded), "job {job_id}");
             break;
         }
-        if follow && state == i32::from(v1::JobState::Running) {
-            let request = v1::LogsRequest { job_id, follow, ..v1::LogsRequest::default() };
+        if should_follow && state == i32::from(v1::JobState::Running) {
+            let request = v1::LogsRequest { job_id, follow: true, ..v1::LogsRequest::default() };
             let mut logs = client.logs(request);
             while let Some(item) = logs.next().await.expect("the logs can be read") {
                 match item {
@@ -160,12 +161,12 @@ async fn run_flood_job(client: &Client, directory: &Path, follow: bool) -> Follo
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let finished_at = |rank: usize| {
+    let rank_finished_at = |rank: usize| {
         let metadata = std::fs::metadata(directory.join(rank.to_string()));
         metadata.and_then(|metadata| metadata.modified()).expect("the rank wrote its results")
     };
     if let (Some(stream_ended_at), Some(last_finished_at)) =
-        (stream_ended_at, (0..RANKS).map(finished_at).max())
+        (stream_ended_at, (0..RANKS).map(rank_finished_at).max())
     {
         stats.lag = stream_ended_at.duration_since(last_finished_at).unwrap_or_default();
     }

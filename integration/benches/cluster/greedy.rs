@@ -25,9 +25,9 @@ const SUBMITTERS: usize = 256;
 const WATCHERS: usize = 2_000;
 const FOLLOWERS: usize = 200;
 const BAD_FILE_SENDERS: usize = 64;
-/// Calls that share the connections of one client.
+/// How many concurrent calls share the connections of one client.
 const CALLS_PER_CLIENT: usize = 100;
-/// The number of arguments of a large job. Together they nearly reach the job file size limit.
+/// The number of arguments of a large job. Together they nearly reach the size limit of a job file.
 const ARGUMENT_COUNT: usize = 4;
 const ARGUMENT_BYTES: usize = 60_000;
 /// The delay before a refused call or a poll is repeated.
@@ -124,13 +124,13 @@ async fn count_log_bytes(client: &Client, job_id: u64) -> usize {
                 Ok(Some(LogItem::Chunk(chunk))) => log_bytes += chunk.data.len(),
                 Ok(Some(_)) => {}
                 Ok(None) => return log_bytes,
+                // Y2004: the job has no attempt yet, so the call is retried.
                 Err(ClientError::Refused(refusal)) if refusal.code.as_deref() == Some("Y2004") => {
                     break;
                 }
                 Err(error) => panic!("job {job_id} cannot be followed: {error}"),
             }
         }
-        // Error Y2004: the job has no attempt yet.
         sleep(Duration::from_millis(2)).await;
     }
 }
@@ -179,7 +179,7 @@ impl GreedyUser {
         }
         let arguments = vec!["x".repeat(ARGUMENT_BYTES); ARGUMENT_COUNT].join(r#"",""#);
         let large_spec = format!(r#"{{"command":["/bin/true","{arguments}"],"hold":true}}"#);
-        // A connection runs on the runtime in which it is created.
+        // A connection runs on the Tokio runtime in which it is created.
         let clients = {
             let _runtime_guard = runtime.enter();
             (0..client_count).map(connect).collect()

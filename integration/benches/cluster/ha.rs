@@ -24,8 +24,8 @@ use yard_proto::v1;
 
 /// The numbers of requests in flight that are measured.
 const CONCURRENCY_LEVELS: [usize; 4] = [1, 16, 64, 256];
-/// The two systems take turns, because the machine's speed drifts. Each turn starts at the next
-/// server, so that it does not matter which one is the leader.
+/// How many turns each system gets. Trainyard and etcd alternate, because the machine's speed
+/// drifts. Each turn connects to the next server, so that the leader's position does not matter.
 const TURNS: usize = 6;
 const TURN_DURATION: Duration = Duration::from_secs(2);
 /// Lets the background work of one system finish before the other's turn.
@@ -38,7 +38,8 @@ const SUBMITS_PER_SECOND: u64 = 1_000;
 const IN_FLIGHT_MAX: usize = 512;
 /// The time between two kills, unless the cluster takes longer to recover.
 const KILL_INTERVAL: Duration = Duration::from_secs(10);
-/// Kills before the cluster is replaced by a new one: 5 minutes, and 300,000 jobs.
+/// Kills before the cluster is replaced by a new one. They take 5 minutes, in which the load
+/// submits 300,000 jobs.
 const KILLS_PER_CLUSTER: usize = 30;
 /// The minimum time between two graceful stops or leadership transfers.
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(3);
@@ -121,10 +122,10 @@ impl Samples {
 }
 
 /// Repeats a request for one turn, with `concurrency` requests in flight.
-async fn run_turn<F, W>(samples: &mut Samples, concurrency: usize, send_request: F)
+async fn run_turn<F, Fut>(samples: &mut Samples, concurrency: usize, send_request: F)
 where
-    F: Fn(usize) -> W,
-    W: Future<Output = ()> + Send + 'static,
+    F: Fn(usize) -> Fut,
+    Fut: Future<Output = ()> + Send + 'static,
 {
     // Establishes the connections before the timing starts.
     for slot in 0..concurrency {
@@ -218,16 +219,17 @@ async fn run_failovers(kills: usize, include_handovers: bool, results: &mut Fail
         stop_times = signal_leaders(&cluster, &client, "TERM", HANDOVERS, HANDOVER_INTERVAL).await;
         for _ in 0..HANDOVERS {
             transfer_times.push(Instant::now());
+            // With member id 0, the leader chooses its successor.
             let transfer = client.transfer_leader(v1::TransferLeaderRequest { member_id: 0 });
             transfer.await.expect("another coordinator takes over");
             sleep(HANDOVER_INTERVAL).await;
         }
     }
     should_stop.store(true, Ordering::Relaxed);
-    let acked = load_task.await.expect("the load does not panic");
+    let acked_submits = load_task.await.expect("the load does not panic");
     results.submits_sent += next_sequence_number.load(Ordering::Relaxed);
-    results.submits_acked += acked.len();
-    let mut ack_times: Vec<Instant> = acked.iter().map(|submission| submission.acked_at).collect();
+    results.submits_acked += acked_submits.len();
+    let mut ack_times: Vec<Instant> = acked_submits.iter().map(|submit| submit.acked_at).collect();
     ack_times.sort_unstable();
     let outages = |fault_times: Vec<Instant>| {
         fault_times.into_iter().map(|fault_at| outage_after(&ack_times, fault_at))
@@ -235,7 +237,7 @@ async fn run_failovers(kills: usize, include_handovers: bool, results: &mut Fail
     results.kill_outages.extend(outages(kill_times));
     results.stop_outages.extend(outages(stop_times));
     results.transfer_outages.extend(outages(transfer_times));
-    count_lost_and_duplicated(&client, &acked, results).await;
+    count_lost_and_duplicated(&client, &acked_submits, results).await;
     results.ranks_started += 1;
     results.ranks_survived +=
         usize::from(std::path::Path::new(&format!("/proc/{rank_pid}")).exists());
@@ -344,7 +346,8 @@ pub(crate) async fn await_caught_up(client: &Client) {
     loop {
         let status =
             client.status(v1::StatusRequest::default()).await.expect("the coordinator responds");
-        let is_caught_up = |member: &v1::Member| member.lag_entries.is_some_and(|lag| lag < 1_000);
+        let is_caught_up =
+            |member: &v1::Member| member.lag_entries.is_some_and(|lag_entries| lag_entries < 1_000);
         if status.members.len() == 3 && status.members.iter().all(is_caught_up) {
             return;
         }
@@ -358,11 +361,11 @@ fn print_outages(name: &str, outages: &mut [Duration]) {
     }
     outages.sort_unstable();
     let (p50, p99) = p50_and_p99_ms(outages);
-    let longest = outages.last().map_or(0.0, |longest| longest.as_secs_f64() * 1e3);
+    let longest_ms = outages.last().map_or(0.0, |outage| outage.as_secs_f64() * 1e3);
     println!("{name}_times {} count", outages.len());
     println!("{name}_outage_p50 {p50:.0} ms");
     println!("{name}_outage_p99 {p99:.0} ms");
-    println!("{name}_outage_max {longest:.0} ms");
+    println!("{name}_outage_max {longest_ms:.0} ms");
 }
 
 /// The outage that a fault caused: the longest gap between two consecutive acknowledgements that
@@ -378,17 +381,17 @@ fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
 /// Counts the acknowledged jobs that the cluster has lost, and those that it has more than once.
 async fn count_lost_and_duplicated(
     client: &Client,
-    acked: &[AckedSubmit],
+    acked_submits: &[AckedSubmit],
     results: &mut FailoverResults,
 ) {
     let mut ids_by_name: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for job in list_jobs(client).await {
         ids_by_name.entry(job.name).or_default().push(job.id);
     }
-    let exists = |submission: &&AckedSubmit| {
-        let job_ids = ids_by_name.get(&format!("n{}", submission.sequence_number));
-        job_ids.is_some_and(|job_ids| job_ids.contains(&submission.job_id))
+    let job_exists = |submit: &&AckedSubmit| {
+        let job_ids = ids_by_name.get(&format!("n{}", submit.sequence_number));
+        job_ids.is_some_and(|job_ids| job_ids.contains(&submit.job_id))
     };
-    results.jobs_lost += acked.len() - acked.iter().filter(exists).count();
+    results.jobs_lost += acked_submits.len() - acked_submits.iter().filter(job_exists).count();
     results.jobs_duplicated += ids_by_name.values().filter(|job_ids| job_ids.len() > 1).count();
 }

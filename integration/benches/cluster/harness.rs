@@ -13,15 +13,15 @@ use yard_runtime::identity::Identity;
 /// A running cluster. Dropping it stops the processes and deletes their files.
 pub(crate) struct BenchCluster {
     root: TempDir,
-    /// The binary to measure.
+    /// The `yard` program to measure.
     original_binary: PathBuf,
-    /// The copy of that binary that the cluster runs.
+    /// The copy of that program that the cluster runs.
     running_binary: PathBuf,
     addresses: Vec<String>,
 }
 
 impl BenchCluster {
-    /// Starts a cluster with one coordinator. `YARD_BIN` names the binary.
+    /// Starts a cluster with one coordinator. `YARD_BIN` names the program.
     pub(crate) fn start(nodes: u16) -> BenchCluster {
         BenchCluster::start_with_coordinators(nodes, 1)
     }
@@ -40,9 +40,13 @@ impl BenchCluster {
     ) -> BenchCluster {
         let root = tempfile::tempdir().expect("the disk has free space");
         // The cluster runs a copy, so that benchmarks can replace the file.
-        let running_binary = root.path().join("yard");
-        let mut cluster =
-            BenchCluster { root, original_binary: program, running_binary, addresses: Vec::new() };
+        let running_program = root.path().join("yard");
+        let mut cluster = BenchCluster {
+            root,
+            original_binary: program,
+            running_binary: running_program,
+            addresses: Vec::new(),
+        };
         cluster.replace_program();
         let nodes = nodes.to_string();
         let coordinator_count = coordinators.to_string();
@@ -58,7 +62,7 @@ impl BenchCluster {
         cluster
     }
 
-    /// Replaces the binary with a new copy, as an upgrade does. Running processes keep the old
+    /// Replaces the program with a new copy, as an upgrade does. Running processes keep the old
     /// file.
     pub(crate) fn replace_program(&self) {
         let new_copy = self.root.path().join("yard.new");
@@ -124,7 +128,7 @@ impl BenchCluster {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Allows the user a million jobs.
+    /// Raises the current user's quota to a million jobs.
     pub(crate) async fn raise_job_quota(&self) {
         let user = self
             .client()
@@ -283,6 +287,7 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     let (_, after_name) = text.rsplit_once(") ").expect("the process name is in parentheses");
     let field =
         |index: usize| after_name.split(' ').nth(index).and_then(|text| text.parse::<u64>().ok());
+    // `utime` and `stime`, counted from the field after the name.
     let user_ticks = field(11).unwrap_or(0);
     let system_ticks = field(12).unwrap_or(0);
     // `USER_HZ` is 100 on every supported platform.
@@ -302,6 +307,6 @@ pub(crate) fn peak_kib(pid: u32) -> u64 {
 fn status_kib(pid: u32, field: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process exists");
     let line = text.lines().find_map(|line| line.strip_prefix(field));
-    let count = line.and_then(|line| line.split_whitespace().next());
-    count.and_then(|count| count.parse().ok()).expect("the field is a number")
+    let kib = line.and_then(|line| line.split_whitespace().next());
+    kib.and_then(|kib| kib.parse().ok()).expect("the field is a number")
 }

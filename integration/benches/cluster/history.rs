@@ -33,10 +33,10 @@ pub(crate) fn run() {
     let database =
         Database::open(Some(&directory), 1, Quotas::default()).expect("the database opens");
     let started_at = Instant::now();
-    let now_ms = yard_sdk::now_wall_ms();
+    let now_wall_ms = yard_sdk::now_wall_ms();
     for first_id in (0..JOBS).step_by(JOBS_PER_TRANSACTION as usize) {
         let batch: Vec<_> = (first_id..first_id + JOBS_PER_TRANSACTION)
-            .flat_map(|id| job_and_usage_records(id, now_ms))
+            .flat_map(|id| job_and_usage_records(id, now_wall_ms))
             .collect();
         database.write(|db| db.put(&batch)).expect("the disk has space");
     }
@@ -63,8 +63,8 @@ pub(crate) fn run() {
 
 /// The job record and the usage record of one generated job. All jobs together have 199 owners, 3
 /// GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
-fn job_and_usage_records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
-    let wall_ms = now_ms - (JOBS - id) * 365 * DAY_MS / JOBS;
+fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
+    let ended_wall_ms = now_wall_ms - (JOBS - id) * 365 * DAY_MS / JOBS;
     let scope = String::from("0/default");
     let owner = format!("u{}", id % 199);
     let queue = String::from("default");
@@ -77,7 +77,7 @@ fn job_and_usage_records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
         experiment: experiment.clone(),
         state: if id.is_multiple_of(10) { v1::JobState::Failed } else { v1::JobState::Succeeded }
             .into(),
-        ended: Some(v1::Stamp { cluster_ms: 0, wall_ms }),
+        ended: Some(v1::Stamp { cluster_ms: 0, wall_ms: ended_wall_ms }),
         ..Default::default()
     };
     let spec = format!("{{\"command\":\"{}\"}}", "x".repeat(500));
@@ -87,14 +87,14 @@ fn job_and_usage_records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
         labels: vec![format!("model=m{}", id % 23)],
         ..Default::default()
     };
-    let line = UsageLine {
-        day: (wall_ms / DAY_MS) as u32,
+    let usage_line = UsageLine {
+        day: (ended_wall_ms / DAY_MS) as u32,
         pool: format!("p{}", id % 5),
         gpu_model: format!("g{}", id % 3),
         amounts: Some(v1::UsageAmounts { gpu_hours: 1.5, cpu_hours: 12.0, ..Default::default() }),
     };
     let usage =
-        Some(What::Usage(UsageRecord { scope, owner, queue, experiment, lines: vec![line] }));
+        Some(What::Usage(UsageRecord { scope, owner, queue, experiment, lines: vec![usage_line] }));
     [
         jobs::finished_record(job_record),
         HistoryRecord { key: format!("usage/{id}"), what: usage, ..Default::default() },

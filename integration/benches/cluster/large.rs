@@ -19,7 +19,7 @@ const JOBS_PER_USER: usize = 125_000;
 pub(crate) fn run(job_count: usize) {
     let many_ranks_args = "--nodes 4 --set ranks_per_node=250 --set launch=plain \
                  --cpus 0.4 --memory 1GiB -- seq 1000";
-    // The output of `seq 1000`.
+    // The bytes that `seq 1000` prints.
     let bytes_per_rank = 3_893;
     measure_follow("ranks", 4, many_ranks_args, 1_000 * bytes_per_rank);
     measure_follow(
@@ -65,7 +65,9 @@ async fn measure_many_jobs(job_count: usize) {
         request.clone(),
         longest_submit_ms.clone(),
     ));
-    let report = async |name: &str, started_at| {
+    // Prints an operation's duration, and the longest submit that the probe has seen since the last
+    // report.
+    let print_timings = async |name: &str, started_at| {
         print_elapsed(name, started_at);
         tokio::time::sleep(Duration::from_secs(1)).await;
         println!("{name}_longest_submit {} ms", longest_submit_ms.swap(0, Ordering::Relaxed));
@@ -81,7 +83,7 @@ async fn measure_many_jobs(job_count: usize) {
             .await;
     }
     println!("jobs_submitted {:.0} per_second", rate_since(job_count, started_at));
-    report("jobs_fill", started_at).await;
+    print_timings("jobs_fill", started_at).await;
     println!("jobs_memory {} MiB", resident_kib(cluster.pid("coordinator")) >> 10);
     let backup_path = cluster.scratch_dir().join("backup").display().to_string();
     for (name, args) in [
@@ -91,7 +93,7 @@ async fn measure_many_jobs(job_count: usize) {
     ] {
         let started_at = Instant::now();
         cluster.yard(args);
-        report(&format!("jobs_{name}"), started_at).await;
+        print_timings(&format!("jobs_{name}"), started_at).await;
     }
     let started_at = Instant::now();
     let client = cluster.client();
@@ -105,7 +107,7 @@ async fn measure_many_jobs(job_count: usize) {
         members.get(1).and_then(|new_member| new_member.lag_entries).is_some_and(|lag| lag < 10)
     })
     .await;
-    report("jobs_new_coordinator", started_at).await;
+    print_timings("jobs_new_coordinator", started_at).await;
     println!("jobs_peak_memory {} MiB", peak_kib(cluster.pid("coordinator")) >> 10);
     assert!(!probe_task.is_finished(), "a submission has failed");
     probe_task.abort();

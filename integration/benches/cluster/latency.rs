@@ -97,9 +97,9 @@ async fn measure(cluster: &BenchCluster) {
         print_percentiles(name, &time_cli_runs(cluster, args));
     }
     match count_flushes_per_job(cluster, &client, &mut watch, &scratch).await {
-        Ok((before_start, before_exit)) => {
-            println!("flushes_before_first_instruction {before_start:.2} per_job");
-            println!("flushes_before_exit_known {before_exit:.2} per_job");
+        Ok((flushes_before_start, flushes_before_exit)) => {
+            println!("flushes_before_first_instruction {flushes_before_start:.2} per_job");
+            println!("flushes_before_exit_known {flushes_before_exit:.2} per_job");
         }
         Err(error) => println!("# flushes are not counted: {error}"),
     }

@@ -25,6 +25,7 @@ mod remove;
 mod throughput;
 
 fn main() {
+    // Read first, because a `stamp` job reports it as the time of its first instruction.
     let start_time = latency::wall_time();
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();

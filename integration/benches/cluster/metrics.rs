@@ -21,14 +21,14 @@ channel.connect(os.environ['YARD_METRICS_SOCKET'])
 channel.setblocking(False)
 file = open(os.environ['TMPDIR'] + '/lines', 'ab', buffering=0)
 def measure(name, write):
-    took = []
+    micros = []
     for step in range(5000):
-        began = time.perf_counter()
+        started = time.perf_counter()
         write(json.dumps({'step': step, 'loss': 1 / (step + 1)}).encode() + b'\\n')
-        took.append((time.perf_counter() - began) * 1e6)
-        while time.perf_counter() < began + 0.0005: pass
-    took.sort()
-    print(f'{name}_p50 {took[2500]:.1f} us\\n{name}_p99 {took[4950]:.1f} us')
+        micros.append((time.perf_counter() - started) * 1e6)
+        while time.perf_counter() < started + 0.0005: pass
+    micros.sort()
+    print(f'{name}_p50 {micros[2500]:.1f} us\\n{name}_p99 {micros[4950]:.1f} us')
 measure('file_append', file.write)
 measure('report', channel.send)
 os.kill(int(sys.argv[1]), 9)
@@ -87,18 +87,7 @@ fn measure_load() {
     let cluster = BenchCluster::start_with_coordinators(2, 3);
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     let client = runtime.block_on(async { cluster.client() });
-    let program = std::env::current_exe().expect("this program has a path").display().to_string();
-    let array_flag = format!("--array=0-{}", TASK_COUNT - 1);
-    let job = cluster.yard(&[
-        "submit",
-        &array_flag,
-        "--cpus=0.02",
-        "--memory=16MiB",
-        "--",
-        &program,
-        "report",
-    ]);
-    let job_id: u64 = job.trim().parse().expect("the output is a job id");
+    let job_id = submit_reporting_array(&cluster);
     let read_progress = || {
         let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page: None };
         let response =
@@ -115,11 +104,11 @@ fn measure_load() {
         sleep(Duration::from_secs(1));
     }
     let daemons = [("coordinator", cluster.pid("coordinator")), ("agent", cluster.pid("n1"))];
-    let before = read_progress();
+    let progress_before = read_progress();
     let cpu_seconds_before = daemons.map(|(_, pid)| harness::cpu_seconds(pid));
     let started_at = Instant::now();
-    let mut ages = Vec::new();
-    let mut peak_kib = [0; 2];
+    let mut newest_value_ages = Vec::new();
+    let mut peak_kib_by_daemon = [0; 2];
     for task_index in (0..TASK_COUNT).cycle().take_while(|_| started_at.elapsed() < LOAD_DURATION) {
         let tasks = Some(v1::TaskRange { first: task_index, len: 1 });
         let names = vec!["m0".into()];
@@ -127,30 +116,47 @@ fn measure_load() {
             v1::ReadMetricsRequest { job_id, tasks, names, points_max: 5, ..Default::default() };
         let response = runtime.block_on(client.metrics(request)).expect("the coordinator responds");
         let newest_wall_ms = response.series[0].points.last().expect("a series has points").wall_ms;
-        ages.push(Duration::from_millis(yard_sdk::now_wall_ms().saturating_sub(newest_wall_ms)));
-        for (peak, (_, pid)) in peak_kib.iter_mut().zip(daemons) {
+        newest_value_ages
+            .push(Duration::from_millis(yard_sdk::now_wall_ms().saturating_sub(newest_wall_ms)));
+        for (peak, (_, pid)) in peak_kib_by_daemon.iter_mut().zip(daemons) {
             *peak = harness::resident_kib(pid).max(*peak);
         }
         sleep(Duration::from_millis(330));
     }
-    let after = read_progress();
-    let value_count = (after.total_steps - before.total_steps) as usize * METRICS_PER_TASK;
+    let progress_after = read_progress();
+    let value_count =
+        (progress_after.total_steps - progress_before.total_steps) as usize * METRICS_PER_TASK;
     println!("values {:.0} 1/s", harness::rate_since(value_count, started_at));
-    println!("raft_entries {} entries", after.applied_index - before.applied_index);
-    harness::print_percentiles("age_of_newest_visible", &ages);
-    println!("age_of_newest_visible_max {} ms", ages.iter().max().map_or(0, Duration::as_millis));
+    println!(
+        "raft_entries {} entries",
+        progress_after.applied_index - progress_before.applied_index
+    );
+    harness::print_percentiles("age_of_newest_visible", &newest_value_ages);
+    println!(
+        "age_of_newest_visible_max {} ms",
+        newest_value_ages.iter().max().map_or(0, Duration::as_millis)
+    );
     for (index, (name, pid)) in daemons.into_iter().enumerate() {
         println!(
             "{name}_cpu {:.3} cores",
             (harness::cpu_seconds(pid) - cpu_seconds_before[index]) / LOAD_DURATION.as_secs_f64()
         );
-        println!("{name}_memory_max {} MiB", peak_kib[index] >> 10);
+        println!("{name}_memory_max {} MiB", peak_kib_by_daemon[index] >> 10);
     }
-    let files = std::fs::read_dir(cluster.dev_dir().join("coordinator/history"))
-        .expect("the directory exists")
-        .flatten();
-    println!(
-        "disk {} MiB",
-        files.flat_map(|file| file.metadata()).map(|metadata| metadata.len()).sum::<u64>() >> 20
-    );
+    println!("disk {} MiB", history_bytes(&cluster) >> 20);
+}
+
+/// Submits an array whose tasks run `report_forever`, and returns the job's id.
+fn submit_reporting_array(cluster: &BenchCluster) -> u64 {
+    let program = std::env::current_exe().expect("this program has a path").display().to_string();
+    let array_flag = format!("--array=0-{}", TASK_COUNT - 1);
+    let args = ["submit", &array_flag, "--cpus=0.02", "--memory=16MiB", "--", &program, "report"];
+    cluster.yard(&args).trim().parse().expect("the output is a job id")
+}
+
+/// The size of the first coordinator's history database on disk.
+fn history_bytes(cluster: &BenchCluster) -> u64 {
+    let history_dir = cluster.dev_dir().join("coordinator/history");
+    let files = std::fs::read_dir(history_dir).expect("the directory exists").flatten();
+    files.flat_map(|file| file.metadata()).map(|metadata| metadata.len()).sum()
 }

@@ -135,7 +135,8 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
     let mut tracked_jobs = Vec::new();
     for job_index in 0..KILLS + LONG_RUNNING_RANKS {
         if job_index >= LONG_RUNNING_RANKS {
-            // The growing delay moves the kill through the previous job's start and exit.
+            // The delay grows, so that the kills hit each moment from the previous job's start to
+            // its exit.
             sleep(Duration::from_micros((job_index - LONG_RUNNING_RANKS) * 400)).await;
             cluster.signal(cluster.pid("n1"), "KILL");
             let agent_pid = cluster.pid("n1");
@@ -148,7 +149,7 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
             }
             cluster.start_stopped_daemons();
         }
-        let (exit_command, kind, code) = EXITS[(job_index % 5) as usize];
+        let (exit_command, kind, code) = EXITS[job_index as usize % EXITS.len()];
         let pid_file = directory.join(format!("starts.{job_index}"));
         // The long-running ranks print a counter until the gate file exists. The others exit
         // immediately.
@@ -172,7 +173,7 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
         tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(is_alive).count();
     std::fs::write(&gate_file, "").expect("the disk has free space");
     let finished_jobs = await_all_finished(&client).await;
-    let not_started_once =
+    let wrong_start_counts =
         tracked_jobs.iter().filter(|tracked| read_lines(&tracked.pid_file).len() != 1).count();
     let has_expected_exit = |tracked: &&TrackedJob| {
         let cause = finished_jobs[&tracked.job_id].cause.unwrap_or_default();
@@ -191,7 +192,7 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
         "{name}_ranks_that_ended {} of_{LONG_RUNNING_RANKS}",
         LONG_RUNNING_RANKS as usize - survivor_count
     );
-    println!("{name}_not_started_once {not_started_once} of_{}", tracked_jobs.len());
+    println!("{name}_not_started_once {wrong_start_counts} of_{}", tracked_jobs.len());
     println!("{name}_exits_not_exact {wrong_exits} of_{}", tracked_jobs.len());
     println!("{name}_output_not_exact {} of_{LONG_RUNNING_RANKS}", jobs_with_gaps.count());
 }
@@ -204,8 +205,8 @@ async fn measure_many_ranks(ranks: usize) {
     let directory = cluster.scratch_dir();
     let started_at = Instant::now();
     let command = r#"echo >"$YARD_JOB_TEMP/$YARD_RANK"; exec sleep 1000"#;
-    let id = submit_job(&client, shell_job(command, ranks, &directory)).await;
-    let job_dir = cluster.dev_dir().join(format!("n1/jobs/{id}"));
+    let job_id = submit_job(&client, shell_job(command, ranks, &directory)).await;
+    let job_dir = cluster.dev_dir().join(format!("n1/jobs/{job_id}"));
     let all_ranks_run = || {
         let attempt_dir = std::fs::read_dir(&job_dir).into_iter().flatten().flatten().next();
         let entries = attempt_dir.and_then(|entry| std::fs::read_dir(entry.path()).ok());

@@ -137,9 +137,9 @@ fn unfinished_snapshots(dev_dir: &Path) -> Vec<PathBuf> {
 /// Prints the longest gap between two acknowledgements: during snapshots, and at other times.
 fn print_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) {
     let overlaps_snapshot = |pair: &[Instant]| {
-        snapshot_periods
-            .iter()
-            .any(|(from, to)| pair[0] <= *to + POLL_INTERVAL && pair[1] + POLL_INTERVAL >= *from)
+        snapshot_periods.iter().any(|(first_seen_at, last_seen_at)| {
+            pair[0] <= *last_seen_at + POLL_INTERVAL && pair[1] + POLL_INTERVAL >= *first_seen_at
+        })
     };
     let longest_gap = |is_during_snapshot: bool| {
         let pairs =
@@ -149,7 +149,10 @@ fn print_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) 
         gaps.pop()
     };
     println!("snapshots_written {} count", snapshot_periods.len());
-    let total_write_time: Duration = snapshot_periods.iter().map(|(from, to)| *to - *from).sum();
+    let total_write_time: Duration = snapshot_periods
+        .iter()
+        .map(|(first_seen_at, last_seen_at)| *last_seen_at - *first_seen_at)
+        .sum();
     println!("snapshots_took {:.2} s", total_write_time.as_secs_f64());
     for (name, is_during_snapshot) in [("while_a_snapshot_was_written", true), ("otherwise", false)]
     {

@@ -29,7 +29,7 @@ fn measure(copy_count: u32) {
     cluster.yard(&["wait", job_id]);
     cluster.yard(&["dev", "stop"]);
     let directory = cluster.dev_dir().join("coordinator/outputs");
-    let last_copy = write_output_copies(
+    let last_copy_name = write_output_copies(
         &directory,
         JobId(job_id.parse().expect("the output is a job id")),
         copy_count,
@@ -43,13 +43,13 @@ fn measure(copy_count: u32) {
     // The coordinator scans for removed jobs when it starts, and then pauses for five seconds. Wait
     // until that pause is over.
     sleep(Duration::from_secs(7));
-    let job_times_before: Vec<Duration> = (0..10).map(|_| time_job()).collect();
-    let (removal_time, job_times_during) = scope(|threads| {
+    let job_times_before_removal: Vec<Duration> = (0..10).map(|_| time_job()).collect();
+    let (removal_time, job_times_during_removal) = scope(|threads| {
         let removal = threads.spawn(|| {
             let started_at = Instant::now();
             cluster.yard(&["rm", job_id, "--yes"]);
             // Copies are deleted in the order of their tasks.
-            while directory.join(&last_copy).exists() {
+            while directory.join(&last_copy_name).exists() {
                 assert!(
                     started_at.elapsed() < Duration::from_secs(600),
                     "the copies are not deleted"
@@ -58,17 +58,17 @@ fn measure(copy_count: u32) {
             }
             started_at.elapsed()
         });
-        let mut job_times_during = vec![time_job()];
+        let mut job_times_during_removal = vec![time_job()];
         while !removal.is_finished() {
-            job_times_during.push(time_job());
+            job_times_during_removal.push(time_job());
         }
-        (removal.join().expect("the removal does not panic"), job_times_during)
+        (removal.join().expect("the removal does not panic"), job_times_during_removal)
     });
     let slowest = |times: Vec<Duration>| times.into_iter().max().unwrap_or_default();
     let results = [
         ("", removal_time),
-        ("_job_before", slowest(job_times_before)),
-        ("_job_during", slowest(job_times_during)),
+        ("_job_before", slowest(job_times_before_removal)),
+        ("_job_during", slowest(job_times_during_removal)),
     ];
     for (name, time) in results {
         println!("remove_{copy_count}{name} {} ms", time.as_millis());

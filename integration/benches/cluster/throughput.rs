@@ -50,11 +50,11 @@ pub(crate) fn measure_best_process_rate() -> f64 {
         println!("machine_processes_{threads}_threads {per_second:.0} per_second");
         best_rate = best_rate.max(per_second);
     }
-    let logs = tempfile::tempdir().expect("the disk has free space");
+    let logs_dir = tempfile::tempdir().expect("the disk has free space");
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     println!(
         "machine_processes_with_logs {:.0} per_second",
-        measure_process_rate(cores, Some(logs.path()))
+        measure_process_rate(cores, Some(logs_dir.path()))
     );
     best_rate
 }

@@ -100,6 +100,7 @@ fn time_gang_ms(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
 fn write_random_code(hosts: &Hosts, seed: u64) -> u64 {
     let mut rng_state = seed;
     let next_byte = |_| {
+        // A linear congruential generator, whose high bits are the most random.
         rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (rng_state >> 56) as u8
     };

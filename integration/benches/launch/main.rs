@@ -40,7 +40,7 @@ const RUNS: usize = 50;
 const WARM_UPS: usize = 2;
 /// Runs in which a rank is killed.
 const KILL_RUNS: usize = 20;
-/// Hosts, with one rank on each.
+/// The number of hosts. Each runs one rank.
 const HOST_COUNT: u8 = 4;
 
 fn main() {
@@ -50,6 +50,7 @@ fn main() {
         return;
     }
     let bench = Bench::new();
+    // Each launcher has a name for its results, the MPI library that it uses, and its command.
     let launchers: [(&str, &str, LaunchCommand); 5] = [
         ("yard_mpich", "mpich", Bench::yard_command),
         ("yard_openmpi", "openmpi", Bench::yard_command),

@@ -31,7 +31,7 @@ use chance::SeededRng;
 use std::time::Duration;
 use trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, Outcome};
 use trials::stop::{StopReason, measure_lost_steps};
-use trials::{Fleet, SHORT_FENCE_S, calm};
+use trials::{Fleet, SHORT_FENCE_S, resilience};
 
 const SCENARIOS: [(&str, fn()); 7] = [
     ("off", measure_power_off),
@@ -83,18 +83,13 @@ fn run_trials(
     for trial in trials {
         let trial = FaultTrial { fault_delay_ms: rng.in_range(0, 500), ..trial };
         for outcome in trial.run(fleet) {
-            let FaultTrial { fault, extra_failure: also, old_attempt_fate: old, .. } = trial;
-            let Outcome {
-                resume_delay_ms: resumed_ms,
-                old_attempt_linger_ms: lingered_ms,
-                overlap_ms,
-                violations: wrongs,
-                ..
-            } = &outcome;
+            let FaultTrial { fault, extra_failure, old_attempt_fate, .. } = trial;
+            let Outcome { resume_delay_ms, old_attempt_linger_ms, overlap_ms, violations, .. } =
+                &outcome;
             eprintln!(
-                "{fault:?} {also:?} {old:?}: resumed {resumed_ms:.0} ms, lingered \
-                 {lingered_ms:.0} ms, overlap {overlap_ms:.0} ms {}",
-                wrongs.join("; ")
+                "{fault:?} {extra_failure:?} {old_attempt_fate:?}: resumed {resume_delay_ms:.0} \
+                 ms, lingered {old_attempt_linger_ms:.0} ms, overlap {overlap_ms:.0} ms {}",
+                violations.join("; ")
             );
             results.push((trial, outcome));
         }
@@ -126,18 +121,18 @@ fn print_summary(name: &str, results: &[(FaultTrial, Outcome)]) {
 
 /// A job's host is powered off. In half of the runs, the leader is killed too.
 fn measure_power_off() {
-    let extra_faults = [ExtraFailure::Nothing, ExtraFailure::LeaderKilled];
-    let trials = extra_faults
+    let extra_failures = [ExtraFailure::Nothing, ExtraFailure::LeaderKilled];
+    let trials = extra_failures
         .iter()
         .cycle()
         .take(50)
-        .map(|extra_fault| FaultTrial::new(Fault::PowerOff, *extra_fault));
+        .map(|extra_failure| FaultTrial::new(Fault::PowerOff, *extra_failure));
     let results = run_trials(&mut Fleet::start(3), trials);
     print_summary("off", &results);
-    for (name, extra_fault) in
-        ["off_alone_resumed", "off_with_leader_resumed"].into_iter().zip(extra_faults)
+    for (name, extra_failure) in
+        ["off_alone_resumed", "off_with_leader_resumed"].into_iter().zip(extra_failures)
     {
-        let matching = results.iter().filter(|(trial, _)| trial.extra_failure == extra_fault);
+        let matching = results.iter().filter(|(trial, _)| trial.extra_failure == extra_failure);
         print_min_median_max(name, matching.map(|(_, outcome)| outcome.resume_delay_ms));
     }
 }
@@ -160,9 +155,11 @@ fn measure_gang_repair() {
 fn measure_planned_stops() {
     let fleet = Fleet::start(2);
     let mut rng = SeededRng::new(1, "phase");
-    for (name, stop) in [("drain", StopReason::Drain), ("time_limit", StopReason::TimeLimit)] {
-        let run_once =
-            |_| measure_lost_steps(&fleet, stop, Duration::from_millis(rng.in_range(0, 500)));
+    for (name, stop_reason) in [("drain", StopReason::Drain), ("time_limit", StopReason::TimeLimit)]
+    {
+        let run_once = |_| {
+            measure_lost_steps(&fleet, stop_reason, Duration::from_millis(rng.in_range(0, 500)))
+        };
         let lost_steps: Vec<u64> = (0..20).map(run_once).collect();
         println!("{name}_runs {} runs", lost_steps.len());
         println!("{name}_lost_most {} steps", lost_steps.iter().max().unwrap_or(&0));
@@ -171,19 +168,20 @@ fn measure_planned_stops() {
 
 /// Partitions the hosts of jobs with `strict` isolation.
 fn measure_strict_isolation() {
-    let extra_faults = [
+    let extra_failures = [
         ExtraFailure::Nothing,
         ExtraFailure::AgentKilled,
         ExtraFailure::ShimsKilled,
         ExtraFailure::LeaderKilled,
         ExtraFailure::LeaderPoweredOff,
     ];
-    // 4 kinds of partition and 5 extra faults are coprime, so the cycles produce every combination.
-    let trials = PARTITION_FAULTS.into_iter().cycle().zip(extra_faults.into_iter().cycle());
-    let to_trial = |(fault, extra_fault)| FaultTrial {
+    // There are 4 kinds of partition and 5 extra failures. The counts are coprime, so the two
+    // cycles produce every combination.
+    let trials = PARTITION_FAULTS.into_iter().cycle().zip(extra_failures.into_iter().cycle());
+    let to_trial = |(fault, extra_failure)| FaultTrial {
         isolation: "strict",
         job_count: PARTITIONED_HOSTS,
-        ..FaultTrial::new(fault, extra_fault)
+        ..FaultTrial::new(fault, extra_failure)
     };
     let results = run_trials(
         &mut Fleet::start(FLEET_SIZE),
@@ -208,8 +206,8 @@ fn measure_fenced_isolation() {
         OldAttemptFate::RunsUntilKilled,
     ];
     let trials = PARTITION_FAULTS.into_iter().cycle().zip(old_attempt_fates.into_iter().cycle());
-    let to_trial = |(fault, old)| FaultTrial {
-        old_attempt_fate: old,
+    let to_trial = |(fault, old_attempt_fate)| FaultTrial {
+        old_attempt_fate,
         job_count: PARTITIONED_HOSTS,
         ..FaultTrial::new(fault, ExtraFailure::Nothing)
     };
@@ -229,14 +227,14 @@ fn measure_fenced_isolation() {
         fenced_outcomes().map(|outcome| outcome.old_attempt_linger_ms),
     );
     print_min_median_max("fenced_overlap", fenced_outcomes().map(|outcome| outcome.overlap_ms));
-    let late_runs = results
+    let runs_beyond_fence_time = results
         .iter()
         .filter(|(_, outcome)| outcome.old_attempt_linger_ms > f64::from(SHORT_FENCE_S) * 1e3);
-    println!("fenced_beyond_bound {} runs", late_runs.count());
+    println!("fenced_beyond_bound {} runs", runs_beyond_fence_time.count());
 }
 
 /// Prints the results of a scenario in which no job should be disturbed.
-fn print_disturbances(name: &str, report: &calm::DisturbanceReport) {
+fn print_disturbances(name: &str, report: &resilience::DisturbanceReport) {
     println!("{name}_ranks {} ranks", report.rank_count);
     println!("{name}_disturbed {} ranks", report.disturbed_rank_count);
     println!("{name}_longest_pause {:.0} ms", report.pause_ms_max);
@@ -246,7 +244,10 @@ fn print_disturbances(name: &str, report: &calm::DisturbanceReport) {
 
 /// Hosts are frozen briefly.
 fn measure_short_freezes() {
-    let (report, freeze_times_ms) = calm::run_packet_loss_and_freezes(&Fleet::start(20), 5, 10);
+    let job_count = 5;
+    let minutes = 10;
+    let (report, freeze_times_ms) =
+        resilience::run_packet_loss_and_freezes(&Fleet::start(20), job_count, minutes);
     println!("noise_freezes {} freezes", freeze_times_ms.len());
     print_min_median_max("noise_freeze", freeze_times_ms.into_iter());
     print_disturbances("noise", &report);
@@ -256,6 +257,6 @@ fn measure_short_freezes() {
 fn measure_coordinator_outage() {
     print_disturbances(
         "outage",
-        &calm::run_coordinator_outage(&mut Fleet::start(5), Duration::from_secs(30 * 60)),
+        &resilience::run_coordinator_outage(&mut Fleet::start(5), Duration::from_secs(30 * 60)),
     );
 }
