@@ -295,7 +295,7 @@ impl Recorder {
     /// Records the end of a call. A call whose outcome is unknown must never be ended.
     ///
     /// # Panics
-    /// If `outcome` is [`Outcome::AttemptUnknown`].
+    /// If `outcome` is [`Outcome::Unknown`].
     pub fn end(&self, pending: PendingCall, outcome: Outcome, at_ms: u64) {
         assert_ne!(outcome, Outcome::Unknown, "what is unknown has not ended");
         self.with_state(|state| {

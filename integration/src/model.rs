@@ -120,8 +120,8 @@ impl Model {
     #[must_use]
     pub fn show(&self, job: JobNumber) -> Answer {
         match self.job(job) {
-            Some(Job { phase, is_held: held }) => {
-                Answer::Status(JobStatus { phase: *phase, is_held: *held })
+            Some(Job { phase, is_held }) => {
+                Answer::Status(JobStatus { phase: *phase, is_held: *is_held })
             }
             None => Answer::Refused(Refusal::NotFound),
         }
@@ -160,8 +160,8 @@ impl Model {
 
     /// Runs `update` on an unfinished job. `update` returns the number of affected tasks, or `None`
     /// to refuse the call.
-    fn update_job(&mut self, number: JobNumber, update: fn(&mut Job) -> Option<u32>) -> Answer {
-        let Some(job) = self.job_mut(number) else { return Answer::Refused(Refusal::NotFound) };
+    fn update_job(&mut self, job_number: JobNumber, update: fn(&mut Job) -> Option<u32>) -> Answer {
+        let Some(job) = self.job_mut(job_number) else { return Answer::Refused(Refusal::NotFound) };
         if job.phase.is_terminal() {
             return Answer::Refused(Refusal::WrongState);
         }
@@ -201,8 +201,8 @@ impl Model {
         if std::mem::replace(&mut attempt.has_exited, true) {
             return Err(format!("attempt {attempt_key} ends twice"));
         }
-        let number = attempt.job;
-        let job = self.job_mut(number).ok_or(format!("job {number} is gone"))?;
+        let job_number = attempt.job;
+        let job = self.job_mut(job_number).ok_or(format!("job {job_number} is gone"))?;
         // An acknowledged cancel is final, however the ranks exited.
         job.phase = match (job.phase, result) {
             (Phase::Stopping, _) => Phase::Cancelled,
@@ -210,7 +210,7 @@ impl Model {
             (Phase::Active, AttemptResult::Failed) => Phase::Failed,
             (Phase::Active, AttemptResult::Requeued) => Phase::Waiting,
             (phase, _) => {
-                return Err(format!("attempt {attempt_key} of job {number} ends at {phase:?}"));
+                return Err(format!("attempt {attempt_key} of job {job_number} ends at {phase:?}"));
             }
         };
         job.is_held &= !job.phase.is_terminal();

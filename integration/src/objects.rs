@@ -62,8 +62,8 @@ impl fmt::Display for ObjectFailure {
     }
 }
 
-/// Checks each job, request and GPU separately. `is_schedulable` gets the number in a
-/// [`Call::Submit`], and returns whether that job can start and finish without any call.
+/// Checks each job, request and GPU separately. `is_schedulable` receives the job file's number
+/// from a [`Call::Submit`], and returns whether that job can start and finish without any call.
 ///
 /// # Errors
 /// The first object that fails the check.
@@ -75,7 +75,7 @@ pub fn check(
 ) -> Result<CheckCounts, ObjectFailure> {
     let merged_calls = merge_retries(history)?;
     let mut counts = CheckCounts::default();
-    for (number, calls) in group_by_job(&merged_calls) {
+    for (job_number, calls) in group_by_job(&merged_calls) {
         counts.jobs += 1;
         counts.steps += calls.len();
         let job_file = calls.iter().find_map(|call| match call.step.call {
@@ -85,7 +85,7 @@ pub fn check(
         let job = JobObject { is_schedulable: job_file.is_none_or(&is_schedulable) };
         linearizability::check(&job, &calls, limits).map_err(|error| {
             let descriptions = calls.iter().map(|call| format!("{call:?}")).collect();
-            ObjectFailure { object: format!("job {number}"), error, calls: descriptions }
+            ObjectFailure { object: format!("job {job_number}"), error, calls: descriptions }
         })?;
     }
     let mut steps_by_gpu: BTreeMap<Gpu, Vec<Interval<GpuStep>>> = BTreeMap::new();
@@ -265,13 +265,16 @@ impl JobObject {
         }
     }
 
-    /// The job's status after a call, or `None` if the call's answer is impossible. In `current`
-    /// and in the inner option, `None` means that the job does not exist.
-    fn status_after(current: Option<JobStatus>, step: &JobStep) -> Option<Option<JobStatus>> {
+    /// The job's status after a call, or `None` if the call's answer is impossible. In
+    /// `current_status` and in the inner option, `None` means that the job does not exist.
+    fn status_after(
+        current_status: Option<JobStatus>,
+        step: &JobStep,
+    ) -> Option<Option<JobStatus>> {
         let matches_answer = |answer| step.answer.is_none_or(|actual| actual == answer);
         let refuse_wrong_state =
-            || matches_answer(Answer::Refused(Refusal::WrongState)).then_some(current);
-        let Some(status) = current else {
+            || matches_answer(Answer::Refused(Refusal::WrongState)).then_some(current_status);
+        let Some(status) = current_status else {
             return match step.call {
                 Call::Submit(_) => Some(Some(JobStatus { phase: Phase::Waiting, is_held: false })),
                 _ => matches_answer(Answer::Refused(Refusal::NotFound)).then_some(None),
@@ -282,7 +285,9 @@ impl JobObject {
         let (next_status, affected_tasks) = match step.call {
             // A job is created only once, and the retries of its submit were merged into one call.
             Call::Submit(_) => return None,
-            Call::Show(_) => return matches_answer(Answer::Status(status)).then_some(current),
+            Call::Show(_) => {
+                return matches_answer(Answer::Status(status)).then_some(current_status);
+            }
             _ if phase.is_terminal() => return refuse_wrong_state(),
             Call::Cancel(_) if is_waiting => {
                 (JobStatus { phase: Phase::Cancelled, is_held: false }, 1)

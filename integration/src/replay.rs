@@ -80,7 +80,8 @@ pub fn check(
     check_log_against_model(log)?;
     let logged_requests = group_by_request(log);
     check_requests_were_sent(history, &logged_requests)?;
-    let first_calls = first_call_positions(history);
+    let first_call_by_request = first_call_positions(history);
+    // A call's floor is the highest log index that any client had observed before the call started.
     let index_floors = compute_floors(history, log, &logged_requests);
     let expected_answers = expected_read_answers(history, log, &index_floors);
     for (position, operation) in history.operations.iter().enumerate() {
@@ -88,7 +89,7 @@ pub fn check(
         let result = match operation.request {
             Some(request) => {
                 let occurrences = logged_requests.get(&request).map_or(&[][..], Vec::as_slice);
-                let is_first_call = first_calls.get(&request) == Some(&position);
+                let is_first_call = first_call_by_request.get(&request) == Some(&position);
                 check_real_time_order(occurrences, is_first_call, floor).and_then(|()| {
                     let freshness = check_not_stale(operation, floor, log);
                     check_write(operation, occurrences).and(freshness)
@@ -173,7 +174,8 @@ fn check_requests_were_sent(
     Ok(())
 }
 
-/// The highest index up to `index` that has a record. Entries without a relevant command have none.
+/// The highest log index up to `index` that has a record. Entries without a relevant command have
+/// no record.
 fn last_recorded_index(log: &[LogRecord], index: u64) -> u64 {
     let record_count = log.partition_point(|record| record.index <= index);
     record_count.checked_sub(1).map_or(0, |last| log[last].index)
@@ -205,11 +207,11 @@ fn compute_floors(
         );
     }
     observations.sort_unstable();
-    let mut remaining = observations.into_iter().peekable();
+    let mut remaining_observations = observations.into_iter().peekable();
     let mut floor = 0;
     let floor_of = |operation: &Operation| {
-        while let Some((_, index)) =
-            remaining.next_if(|(arrival, _)| *arrival < operation.started_at.sequence)
+        while let Some((_, index)) = remaining_observations
+            .next_if(|(arrival_sequence, _)| *arrival_sequence < operation.started_at.sequence)
         {
             floor = floor.max(index);
         }
@@ -287,17 +289,18 @@ fn check_not_stale(operation: &Operation, floor: u64, log: &[LogRecord]) -> Resu
 
 /// Checks that the outcome of a write matches the state machine's answer to that request.
 fn check_write(operation: &Operation, occurrences: &[LoggedRequest]) -> Result<(), String> {
-    let mut same_call = occurrences.iter().filter(|logged| logged.call == operation.call);
+    let mut same_call_occurrences =
+        occurrences.iter().filter(|logged| logged.call == operation.call);
     match operation.outcome {
         Outcome::Unknown => Ok(()),
-        Outcome::Failed => match same_call
+        Outcome::Failed => match same_call_occurrences
             .find(|logged| !matches!(logged.answer, Answer::Refused(_)))
         {
             Some(effect) => Err(format!("it failed for sure, and entry {} has it", effect.index)),
             None => Ok(()),
         },
         Outcome::Answered { answer, index } => {
-            match same_call.find(|logged| logged.answer == answer) {
+            match same_call_occurrences.find(|logged| logged.answer == answer) {
                 Some(occurrence) if index.is_some_and(|index| occurrence.index > index) => Err(
                     format!("it was told of entry {index:?}, and it is entry {}", occurrence.index),
                 ),

@@ -33,7 +33,11 @@ fn main() -> ExitCode {
     let build = Build {
         version: concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".999.0"),
         feature_level_max: NEXT_FEATURE_LEVEL,
-        codec: CommandCodec { required_level: requires, encode_command: write, decode_entry: read },
+        codec: CommandCodec {
+            required_level: required_feature_level,
+            encode_command,
+            decode_entry: decode_commands,
+        },
     };
     yard_program::main_with_settings(build, &[NEW_SETTING])
 }

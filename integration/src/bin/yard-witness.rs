@@ -58,8 +58,8 @@ fn main() -> Result<(), AnyError> {
 }
 
 fn required_env_var(name: &str) -> Result<String, AnyError> {
-    let missing = |_| format!("{name} is not set: run it as a job with checkpoints");
-    Ok(std::env::var(name).map_err(missing)?)
+    let missing_error = |_| format!("{name} is not set: run it as a job with checkpoints");
+    Ok(std::env::var(name).map_err(missing_error)?)
 }
 
 fn now_us() -> u64 {
@@ -87,7 +87,7 @@ fn write_timestamps(file: &File, started_at_us: u64) -> std::io::Error {
 fn run_steps(
     file: &File,
     mut step: u64,
-    saves_checkpoints: bool,
+    should_save_checkpoints: bool,
     control_file: &Path,
 ) -> Result<(), AnyError> {
     let request_file = PathBuf::from(required_env_var("YARD_CHECKPOINT_REQUEST")?);
@@ -99,11 +99,11 @@ fn run_steps(
         if let Some(code) = instruction.strip_prefix("exit ") {
             std::process::exit(code.parse()?);
         }
-        let is_save_instructed =
-            saves_checkpoints && instruction == "save" && fs::remove_file(control_file).is_ok();
-        if (is_save_instructed || saves_checkpoints && request_file.exists())
-            && save_checkpoint(step)?
-        {
+        let is_save_instructed = should_save_checkpoints
+            && instruction == "save"
+            && fs::remove_file(control_file).is_ok();
+        let is_save_due = is_save_instructed || (should_save_checkpoints && request_file.exists());
+        if is_save_due && save_checkpoint(step)? {
             file.write_all_at(&step.to_le_bytes(), SAVED_STEP_OFFSET)?;
         }
     }

@@ -23,10 +23,12 @@ impl SplitMix64 {
         z ^ z >> 31
     }
 
+    /// A random number in `0..end`.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next_u64() % end
     }
 
+    /// Returns true with a probability of 1 in `denominator`.
     pub(crate) fn one_in(&mut self, denominator: u64) -> bool {
         self.below(denominator) == 0
     }
@@ -72,8 +74,8 @@ impl Cluster {
     /// Answers a call, deduplicating writes by request id and logging them.
     fn handle_call(&mut self, rng: &mut SplitMix64, request: Option<u128>, call: Call) -> Answer {
         let Some(request) = request else { return self.execute(call) };
-        let applied = self.applied_requests.iter().find(|(id, ..)| *id == request);
-        let answer = match applied {
+        let earlier_request = self.applied_requests.iter().find(|(id, ..)| *id == request);
+        let answer = match earlier_request {
             Some((_, original_call, answer)) if *original_call == call => *answer,
             Some(_) => Answer::Refused(Refusal::RequestIdReused),
             None => {
@@ -89,11 +91,11 @@ impl Cluster {
     }
 
     fn execute(&mut self, call: Call) -> Answer {
-        let Some(number) = call.job() else {
+        let Some(job_number) = call.job() else {
             self.jobs.push((JobStatus { phase: Phase::Waiting, is_held: false }, None));
             return Answer::Job(self.jobs.len() as u64 - 1);
         };
-        let Some((job, _)) = self.jobs.get_mut(number as usize) else {
+        let Some((job, _)) = self.jobs.get_mut(job_number as usize) else {
             return Answer::Refused(Refusal::NotFound);
         };
         let is_waiting = job.phase == Phase::Waiting;
@@ -127,8 +129,8 @@ impl Cluster {
     /// Advances a random job: starts it, ends its attempt, or reaps that attempt. Returns the
     /// resulting GPU event, if any.
     fn advance_random_job(&mut self, rng: &mut SplitMix64) -> Option<(Gpu, GpuStep)> {
-        let number = rng.below(self.jobs.len().max(1) as u64) as usize;
-        let (job, attempt) = *self.jobs.get(number)?;
+        let job_number = rng.below(self.jobs.len().max(1) as u64) as usize;
+        let (job, attempt) = *self.jobs.get(job_number)?;
         let gpu = |device| Gpu { node: 0, device };
         match (job.phase, attempt) {
             (Phase::Waiting, previous_attempt)
@@ -138,8 +140,9 @@ impl Cluster {
                     .find(|device| !self.gpu_by_attempt.contains(&Some(*device)))?;
                 let attempt_key = self.gpu_by_attempt.len();
                 self.gpu_by_attempt.push(Some(free_device));
-                self.jobs[number] = (JobStatus { phase: Phase::Active, ..job }, Some(attempt_key));
-                let job = number as u64;
+                self.jobs[job_number] =
+                    (JobStatus { phase: Phase::Active, ..job }, Some(attempt_key));
+                let job = job_number as u64;
                 let attempt_key = attempt_key as u64;
                 self.append_to_log(
                     rng,
@@ -158,7 +161,7 @@ impl Cluster {
                     (_, AttemptResult::Requeued) => Phase::Waiting,
                 };
                 let status = JobStatus { phase, is_held: job.is_held && !phase.is_terminal() };
-                self.jobs[number] = (status, attempt);
+                self.jobs[job_number] = (status, attempt);
                 self.append_to_log(
                     rng,
                     LogEvent::Exited { attempt_key: attempt_key as u64, result },

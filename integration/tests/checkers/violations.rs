@@ -234,14 +234,14 @@ fn history_below_the_requirements_is_rejected() {
     let scenario = with_submitted_job();
     let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
     let history = scenario.recorder.history();
-    let met = HistoryRequirements { answered_min: 1, unknown_max: 1 };
-    assert!(replay::check(&history, &scenario.log, met).is_ok());
-    for unmet in [
-        HistoryRequirements { answered_min: 2, ..met },
-        HistoryRequirements { unknown_max: 0, ..met },
+    let met_requirements = HistoryRequirements { answered_min: 1, unknown_max: 1 };
+    assert!(replay::check(&history, &scenario.log, met_requirements).is_ok());
+    for unmet_requirements in [
+        HistoryRequirements { answered_min: 2, ..met_requirements },
+        HistoryRequirements { unknown_max: 0, ..met_requirements },
     ] {
         assert!(matches!(
-            replay::check(&history, &scenario.log, unmet),
+            replay::check(&history, &scenario.log, unmet_requirements),
             Err(ReplayError::History(_))
         ));
     }
@@ -275,8 +275,8 @@ fn malformed_history_is_rejected() {
 
 #[test]
 fn search_that_exceeds_its_limits_does_not_pass() {
-    // Holds and releases that may take effect at any time, and then an impossible answer. The
-    // search has to try every combination of them.
+    // The history has holds and releases that may take effect at any time, and then an impossible
+    // answer. The search has to try every combination of them.
     let step = |call, answer| JobStep { request: None, call, answer };
     let mut calls = vec![Interval { step: step(Call::Submit(0), None), start: 0, end: Some(1) }];
     for index in 0..12 {
@@ -323,7 +323,7 @@ fn pick_operation(
 }
 
 const INJECTORS: [(&str, Injector); 4] = [
-    ("an answer that the state did not give", |trace, rng| {
+    ("an answer that the state machine did not give", |trace, rng| {
         let is_status_read = |operation: &Operation| {
             matches!(operation.answer_and_index(), Some((Answer::Status(_), _)))
         };
@@ -336,7 +336,7 @@ const INJECTORS: [(&str, Injector); 4] = [
         status.is_held = !status.is_held;
         true
     }),
-    ("an effect that was answered and is not in the log", |trace, rng| {
+    ("an acknowledged change that is not in the log", |trace, rng| {
         let is_accepted_update = |operation: &Operation| {
             matches!(operation.answer_and_index(), Some((Answer::TasksAffected(_), _)))
         };
@@ -362,7 +362,7 @@ const INJECTORS: [(&str, Injector); 4] = [
         trace.log.push(LogRecord { index, event: LogEvent::Request { request, call, answer } });
         true
     }),
-    ("a GPU that goes to the next before it is free", |trace, _| {
+    ("a GPU that is granted again before it is free", |trace, _| {
         let is_grant = |record: &LogRecord| matches!(record.event, LogEvent::Granted { .. });
         let Some(position) = trace.log.iter().position(is_grant) else { return false };
         let LogEvent::Granted { gpus, .. } = trace.log[position].event.clone() else {
@@ -389,7 +389,7 @@ fn replay_detects_every_injected_violation() {
             let result = replay::check(&trace.history, &trace.log, NO_REQUIREMENTS);
             assert!(result.is_err(), "{name}: seed {seed}");
         }
-        assert!(injected_count > 80, "{name}: {injected_count} planted");
+        assert!(injected_count > 80, "{name}: {injected_count} injected");
     }
 }
 
