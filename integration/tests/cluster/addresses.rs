@@ -52,7 +52,8 @@ fn await_coordinator_addresses(cluster: &Cluster, address: &str) -> Vec<(u64, St
 
 fn has_recent_heartbeat(cluster: &Cluster) -> bool {
     let node = cluster.json(&["node", "show", "n1"]);
-    node["state"] == "Up" && node["silent_ms"].as_u64().is_some_and(|silent_ms| silent_ms < 1_000)
+    node["state"] == "Up"
+        && node["silent_ms"].as_u64().is_some_and(|heartbeat_age_ms| heartbeat_age_ms < 1_000)
 }
 
 #[test]
@@ -63,9 +64,9 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     let gate = Gate::new(cluster, "moved");
     let job = gate.submit(cluster, &[]);
     let rank = gate.await_sole_process(0);
-    let file = cluster.dev_path("coordinator.toml").display().to_string();
+    let config_file = cluster.dev_path("coordinator.toml").display().to_string();
     let set_addresses = |args: &[&str]| {
-        cluster.yard(&[&["coordinator", "address", "--config", &file], args].concat())
+        cluster.yard(&[&["coordinator", "address", "--config", &config_file], args].concat())
     };
     set_addresses(&[]).exits(1).assert_stderr_has(&["the coordinator is running; stop it first"]);
 
@@ -85,21 +86,22 @@ fn coordinators_find_each_other_after_all_addresses_change() {
         .exits(1)
         .assert_stderr_has(&["cannot both be at"]);
     set_addresses(&["127.0.0.1:1"]).run_ok();
-    let other_assignments = [format!("2={}", new_addresses[1]), format!("3={}", new_addresses[2])];
+    let other_address_args = [format!("2={}", new_addresses[1]), format!("3={}", new_addresses[2])];
     let result =
-        set_addresses(&[&new_addresses[0], &other_assignments[0], &other_assignments[1]]).run_ok();
+        set_addresses(&[&new_addresses[0], &other_address_args[0], &other_address_args[1]])
+            .run_ok();
     result
         .assert_stderr_has(&["coordinator 1 (this one) moved from", "next: yard coordinator run"]);
     let mut coordinators: Vec<Option<RunningCommand>> =
         (1..=3).map(|id| Some(spawn_daemon(cluster, &coordinator_process_name(id)))).collect();
     let _agent = restart_agent_with_addresses(cluster, &new_addresses);
-    let mut expected: Vec<(u64, String)> = (1..).zip(new_addresses.clone()).collect();
+    let mut expected_addresses: Vec<(u64, String)> = (1..).zip(new_addresses.clone()).collect();
     await_true("the Raft log has the new addresses", || {
-        await_coordinator_addresses(cluster, &new_addresses[1]) == expected
+        await_coordinator_addresses(cluster, &new_addresses[1]) == expected_addresses
     });
 
     // Only coordinator 3 changes its address, and announces it to the others.
-    coordinators[2].take();
+    drop(coordinators[2].take());
     let third_port = Port::reserve();
     set_config_value(
         cluster,
@@ -107,13 +109,15 @@ fn coordinators_find_each_other_after_all_addresses_change() {
         "listen",
         &format!("{:?}", third_port.address()),
     );
-    let file =
+    let config_file =
         cluster.dev_path(&format!("{}.toml", coordinator_process_name(3))).display().to_string();
-    cluster.yard(&["coordinator", "address", &third_port.address(), "--config", &file]).run_ok();
+    cluster
+        .yard(&["coordinator", "address", &third_port.address(), "--config", &config_file])
+        .run_ok();
     coordinators[2] = Some(spawn_daemon(cluster, &coordinator_process_name(3)));
-    expected[2] = (3, third_port.address());
+    expected_addresses[2] = (3, third_port.address());
     await_true("the Raft log has the third address", || {
-        await_coordinator_addresses(cluster, &new_addresses[0]) == expected
+        await_coordinator_addresses(cluster, &new_addresses[0]) == expected_addresses
     });
 
     // The addresses are now replicated, so they survive the loss of the leader.
@@ -122,7 +126,7 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     });
     let leader =
         cluster.json(&["cluster", "status"])["leader"].as_u64().expect("there is a leader");
-    coordinators[usize::try_from(leader).expect("the id is small") - 1].take();
+    drop(coordinators[usize::try_from(leader).expect("the id is small") - 1].take());
     let later_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(later_job), 0);
     await_true("the node sends heartbeats", || has_recent_heartbeat(cluster));
@@ -149,7 +153,8 @@ fn single_coordinator_keeps_its_nodes_after_its_address_changes() {
     await_true("the node renews its lease at its configured address", || {
         let args = [&address_flag[..], &["node", "show", "n1", "-o", "json"]].concat();
         let node = cluster.yard(&args).run_ok().json();
-        node["state"] == "Up" && node["silent_ms"].as_u64().is_some_and(|ms| ms < 1_000)
+        node["state"] == "Up"
+            && node["silent_ms"].as_u64().is_some_and(|heartbeat_age_ms| heartbeat_age_ms < 1_000)
     });
     drop((coordinator, agent));
 

@@ -4,7 +4,8 @@ use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, await_true};
 use std::time::{Duration, Instant};
 
-/// Half the lease, which shows that a restarted agent does not wait for its old lease to expire.
+/// Half of the test cluster's lease. Meeting it shows that a restarted agent does not wait for its
+/// old lease to expire.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[test]
@@ -94,7 +95,7 @@ fn node_whose_agent_stays_down_is_marked_lost() {
     // When the lease expires, the job is retried on the other node. The old rank keeps running,
     // because its node has no agent to stop it.
     gate.await_starts(0, 2);
-    assert!(rank.is_alive(), "losing the only coordinator does not fence a rank");
+    assert!(rank.is_alive(), "a rank without its agent is not fenced yet");
     let node_json = cluster.json(&["node", "show", &node]);
     assert_eq!(node_json["state"], "Lost", "{node_json}");
     // The restarted agent learns that the attempt was replaced, and kills the old rank.
@@ -104,6 +105,7 @@ fn node_whose_agent_stays_down_is_marked_lost() {
     gate.open(6);
     assert_eq!(cluster.wait(job), 6);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
+    // Attempts are listed newest first.
     let first_attempt =
         attempts["items"].as_array().and_then(|items| items.last()).expect("attempts");
     assert_eq!(first_attempt["cause"]["kind"], "NodeLost", "{attempts}");

@@ -78,8 +78,8 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     // After the next boot, the node accepts jobs again.
     fs::remove_dir_all(cluster.home.programs_dir()).expect("a directory can be removed");
     cluster.restart_stopped();
-    let flags = only_on(&node);
-    let job = cluster.submit(&[&flags[0], &flags[1], "--", "true"]);
+    let node_flags = only_on(&node);
+    let job = cluster.submit(&[&node_flags[0], &node_flags[1], "--", "true"]);
     assert_eq!(cluster.wait(job), 0);
 }
 
@@ -95,28 +95,29 @@ fn copy_directory(from: &Path, to: &Path) {
 #[test]
 fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     let cluster = Cluster::start(2);
-    let flags = only_on("n1");
+    let node_flags = only_on("n1");
     // The backup is taken while an array is running.
     let task_log = cluster.home.path("ran");
     let script = format!("echo $YARD_TASK_INDEX >>{}; sleep 0.1", task_log.display());
-    let args = [&flags[0], &flags[1], "--array", "0-19", "--", "bash", "-c", &script];
-    let array = cluster.submit(&args);
-    let tasks_run = || fs::read_to_string(&task_log).unwrap_or_default().lines().count();
-    await_true("the first task has run", || tasks_run() > 0);
-    let directory = cluster.dev_path("n1");
+    let args = [&node_flags[0], &node_flags[1], "--array", "0-19", "--", "bash", "-c", &script];
+    let array_job = cluster.submit(&args);
+    let started_task_count = || fs::read_to_string(&task_log).unwrap_or_default().lines().count();
+    await_true("the first task has run", || started_task_count() > 0);
+    let data_dir = cluster.dev_path("n1");
     let backup = cluster.dev_path("n1.backup");
-    copy_directory(&directory, &backup);
-    assert_eq!(cluster.wait(array), 0);
-    assert_eq!(tasks_run(), 20);
-    // A job that the backup does not know is running during the restore.
+    copy_directory(&data_dir, &backup);
+    assert_eq!(cluster.wait(array_job), 0);
+    assert_eq!(started_task_count(), 20);
+    // During the restore, a job is running that started after the backup.
     let gate = Gate::new(&cluster, "unknown");
-    let newer_job = gate.submit(&cluster, &[&flags[0], &flags[1]]);
+    let newer_job = gate.submit(&cluster, &[&node_flags[0], &node_flags[1]]);
     let rank = gate.await_sole_process(0);
-    // Without cgroups, only a report that the backup lacks reveals the restore.
+    // Without cgroups, the restore is detected only because the coordinator has received a report
+    // that the restored directory lacks. So wait until the start is reported.
     await_true("the start is reported", || cluster.job(newer_job)["state"] == "Running");
     terminate_agent(&cluster, "n1");
-    fs::remove_dir_all(&directory).expect("a directory can be removed");
-    fs::rename(&backup, &directory).expect("a directory can be renamed");
+    fs::remove_dir_all(&data_dir).expect("a directory can be removed");
+    fs::rename(&backup, &data_dir).expect("a directory can be renamed");
     cluster.restart_stopped();
     // The agent kills that job's rank, and the job is retried.
     rank.await_exit();
@@ -124,12 +125,12 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     gate.open(0);
     assert_eq!(cluster.wait(newer_job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, newer_job), ["NodeLost", "Exited"]);
-    let gang = cluster.submit(&["--nodes", "2", "--", "true"]);
-    assert_eq!(cluster.wait(gang), 0);
-    assert_eq!(tasks_run(), 20, "finished tasks ran again");
+    let gang_job = cluster.submit(&["--nodes", "2", "--", "true"]);
+    assert_eq!(cluster.wait(gang_job), 0);
+    assert_eq!(started_task_count(), 20, "finished tasks ran again");
     // The restore is detected only once: another restart of the agent disturbs no job.
     let gate = Gate::new(&cluster, "after");
-    let job = gate.submit(&cluster, &[&flags[0], &flags[1]]);
+    let job = gate.submit(&cluster, &[&node_flags[0], &node_flags[1]]);
     let rank = gate.await_sole_process(0);
     cluster.kill("n1");
     cluster.restart_stopped();

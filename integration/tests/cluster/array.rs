@@ -1,5 +1,6 @@
 //! Arrays, operations on ranges of their tasks, and dependencies between jobs.
 
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
@@ -82,7 +83,7 @@ fn range_of_tasks_can_be_cancelled() {
     let result = cluster.yard(&["cancel", &format!("{job}[3-7]")]).run_ok();
     result.assert_stderr_has(&["5 tasks"]);
     gate.open(0);
-    assert_eq!(cluster.wait(job), 125, "cancelled tasks have no exit status");
+    assert_eq!(cluster.wait(job), exit_code::NO_STATUS, "cancelled tasks have no exit status");
     let expected = (0..10).map(|task| match task {
         3..=7 => ("Cancelled".to_string(), None),
         _ => successful_result(),
@@ -97,25 +98,27 @@ fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
     let script = format!("echo task $YARD_TASK_INDEX; {}", gate.script());
     let job = cluster.submit(&["--array", "1-3", "--", "bash", "-c", &script]);
     gate.await_starts(0, 3);
-    let id = job.to_string();
+    let job_id = job.to_string();
     let yard = |args: &[&str]| cluster.yard(args);
-    let log_follower = yard(&["logs", &id, "-f"]).spawn();
-    assert_eq!(yard(&["logs", &id]).run_ok().stdout, "task 1\n");
-    assert_eq!(yard(&["logs", &format!("{id}[2]")]).run_ok().stdout, "task 2\n");
-    assert_eq!(yard(&["files", "cat", &id, "logs/0.out"]).run_ok().stdout, "task 1\n");
-    let print_index = ["exec", &id, "--", "sh", "-c", "echo $YARD_TASK_INDEX"];
+    let log_follower = yard(&["logs", &job_id, "-f"]).spawn();
+    assert_eq!(yard(&["logs", &job_id]).run_ok().stdout, "task 1\n");
+    assert_eq!(yard(&["logs", &format!("{job_id}[2]")]).run_ok().stdout, "task 2\n");
+    assert_eq!(yard(&["files", "cat", &job_id, "logs/0.out"]).run_ok().stdout, "task 1\n");
+    let print_index = ["exec", &job_id, "--", "sh", "-c", "echo $YARD_TASK_INDEX"];
     assert_eq!(yard(&print_index).run_ok().stdout, "1\n");
     // The request reaches the first task's node, which refuses it because the job has no
     // checkpoints.
-    yard(&["checkpoint", &id]).exits(1).assert_stderr_has(&["on n1: the job has no checkpoints"]);
+    yard(&["checkpoint", &job_id])
+        .exits(1)
+        .assert_stderr_has(&["on n1: the job has no checkpoints"]);
     // Naming a task that does not exist is an error, with no fallback to the first task.
-    let missing_task = format!("{id}[0]");
+    let missing_task = format!("{job_id}[0]");
     for args in [
         &["logs", &missing_task][..],
         &["exec", &missing_task, "--", "true"],
         &["forward", &missing_task, "0:1"],
     ] {
-        yard(args).exits(66).assert_stderr_has(&["there is no task \"0\""]);
+        yard(args).exits(exit_code::NOT_FOUND).assert_stderr_has(&["there is no task \"0\""]);
     }
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
@@ -158,18 +161,18 @@ fn dependencies_delay_or_fail_jobs() {
     let submit_after = |kind: &str, job: u64| {
         cluster.submit(&["--set", &format!("after.{kind}=[{job}]"), "--", "true"])
     };
-    let after_ok = submit_after("ok", first_job);
-    let after_any = submit_after("any", first_job);
-    let after_failed = submit_after("failed", first_job);
-    let transitive_dependent = submit_after("ok", after_ok);
-    let why = cluster.json(&["why", &after_ok.to_string()]);
+    let after_ok_job = submit_after("ok", first_job);
+    let after_any_job = submit_after("any", first_job);
+    let after_failed_job = submit_after("failed", first_job);
+    let transitive_dependent = submit_after("ok", after_ok_job);
+    let why = cluster.json(&["why", &after_ok_job.to_string()]);
     assert_eq!(why["reason"], "Dependency", "{why}");
     gate.open(6);
     assert_eq!(cluster.wait(first_job), 6);
-    assert_eq!(cluster.wait(after_any), 0);
-    assert_eq!(cluster.wait(after_failed), 0);
-    for (job, state) in [(after_ok, "Failed"), (transitive_dependent, "Failed")] {
-        assert_eq!(cluster.wait(job), 125);
+    assert_eq!(cluster.wait(after_any_job), 0);
+    assert_eq!(cluster.wait(after_failed_job), 0);
+    for (job, state) in [(after_ok_job, "Failed"), (transitive_dependent, "Failed")] {
+        assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
         let job_json = cluster.job(job);
         assert_eq!(job_json["state"], state, "{job_json}");
         assert_eq!(job_json["cause"]["kind"], "DependencyFailed", "{job_json}");
@@ -177,12 +180,16 @@ fn dependencies_delay_or_fail_jobs() {
 
     let gate = Gate::new(&cluster, "second");
     let second_job = gate.submit(&cluster, &[]);
-    let after_ok = submit_after("ok", second_job);
+    let after_ok_job = submit_after("ok", second_job);
     gate.open(0);
-    assert_eq!(cluster.wait(after_ok), 0);
+    assert_eq!(cluster.wait(after_ok_job), 0);
     // With several jobs, `yard wait` exits with the code of the first listed one that did not
     // succeed.
-    let wait_args =
-        ["wait", &after_ok.to_string(), &first_job.to_string(), &transitive_dependent.to_string()];
+    let wait_args = [
+        "wait",
+        &after_ok_job.to_string(),
+        &first_job.to_string(),
+        &transitive_dependent.to_string(),
+    ];
     cluster.yard(&wait_args).exits(6);
 }

@@ -2,6 +2,7 @@
 //! consistent with the program.
 
 use crate::addresses::set_config_value;
+use crate::exit_code;
 use crate::members::{ReplicatedCluster, coordinator_process_name};
 use crate::world::gate::Gate;
 use crate::world::yard::program;
@@ -15,17 +16,17 @@ use std::process::Command;
 const FAKE_SYSTEMCTL: &str = r#"#!/bin/bash
 set -eu
 case "$2" in
-    yard-coordinator) part=coordinator words="coordinator run" ;;
-    yard-agent) part=n1 words="agent run" ;;
+    yard-coordinator) daemon=coordinator arguments="coordinator run" ;;
+    yard-agent) daemon=n1 arguments="agent run" ;;
 esac
 if [ "$1" != start ]; then
-    pid=$(cut -d' ' -f1 "$DEV/$part.pid")
+    pid=$(cut -d' ' -f1 "$DEV/$daemon.pid")
     kill "$pid"
     while kill -0 "$pid" 2>/dev/null; do sleep 0.05; done
 fi
 if [ "$1" != stop ]; then
-    setsid yard $words --config "$DEV/$part.toml" </dev/null >>"$DEV/$part.log" 2>&1 &
-    echo $! >"$DEV/$part.pid"
+    setsid yard $arguments --config "$DEV/$daemon.toml" </dev/null >>"$DEV/$daemon.log" 2>&1 &
+    echo $! >"$DEV/$daemon.pid"
 fi
 "#;
 
@@ -78,9 +79,9 @@ impl Runbook<'_> {
 
     /// Runs a block, asserts that it succeeds, and returns its stdout and stderr.
     fn run_block(&self, block: &str) -> String {
-        let (has_succeeded, printed) = self.try_block(block);
-        assert!(has_succeeded, "{block}\n{printed}");
-        printed
+        let (has_succeeded, output_text) = self.try_block(block);
+        assert!(has_succeeded, "{block}\n{output_text}");
+        output_text
     }
 
     /// Runs a block. Returns whether it succeeded, and its stdout and stderr.
@@ -106,10 +107,10 @@ impl Runbook<'_> {
             .env_remove("YARD_ADDR")
             .output()
             .expect("bash can be started");
-        let printed =
+        let output_texts =
             [result.stdout, result.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
         // `yard doctor` exits with 1 when it finds a problem, which is acceptable here.
-        (result.status.success() || block.trim() == "yard doctor", printed.concat())
+        (result.status.success() || block.trim() == "yard doctor", output_texts.concat())
     }
 }
 
@@ -127,9 +128,9 @@ fn runbook_commands_work() {
 
     // The only administrator loses their credentials.
     fs::remove_dir_all(cluster.home.path("config/yard")).expect("the directory exists");
-    cluster.yard(&["ls"]).exits(69);
-    let printed = runbook.run_block(&runbook.blocks("No administrator can log in")[0]);
-    assert!(printed.contains("yard-login-"), "{printed}");
+    cluster.yard(&["ls"]).exits(exit_code::UNREACHABLE);
+    let output_text = runbook.run_block(&runbook.blocks("No administrator can log in")[0]);
+    assert!(output_text.contains("yard-login-"), "{output_text}");
 
     // All coordinators get new addresses. Coordinator 1 keeps running until the runbook restarts
     // it.
@@ -143,10 +144,8 @@ fn runbook_commands_work() {
         );
     }
     let spawn_coordinator = |id| {
-        let file = cluster
-            .dev_path(&format!("{}.toml", coordinator_process_name(id)))
-            .display()
-            .to_string();
+        let file_name = format!("{}.toml", coordinator_process_name(id));
+        let file = cluster.dev_path(&file_name).display().to_string();
         cluster.yard(&["coordinator", "run", "--config", &file]).spawn()
     };
     let other_coordinators = [2, 3].map(spawn_coordinator);
@@ -162,8 +161,8 @@ fn runbook_commands_work() {
     runbook.run_block(coordinator_block);
     runbook.run_block(agent_block);
     await_true("a leader is found", || {
-        let (_, printed) = runbook.try_block(user_block);
-        printed.contains("Leader")
+        let (_, output_text) = runbook.try_block(user_block);
+        output_text.contains("Leader")
     });
     await_true("the node is up", || cluster.json(&["node", "show", "n1"])["state"] == "Up");
     assert!(rank.is_alive(), "the job keeps running");

@@ -8,7 +8,7 @@ use std::fs;
 
 /// Submits a job that doubles the numbers below 100, and returns its id. Workers run the Python
 /// code `hook` before they reply to each batch.
-fn submit_doubling_job(cluster: &Cluster, settings: &str, hook: &str) -> String {
+fn submit_doubling_job(cluster: &Cluster, batch_fields: &str, hook: &str) -> String {
     let program = format!(
         "import json, os, sys, time
 print(os.environ['YARD_TASK_INDEX'], file=open('starts', 'a'), flush=True)
@@ -25,7 +25,7 @@ for line in sys.stdin:
     fs::write(cluster.home.work_dir().join("worker.py"), program).unwrap();
     submit(
         cluster,
-        &format!("batch: {{items: in.jsonl, output: out, {settings}}}"),
+        &format!("batch: {{items: in.jsonl, output: out, {batch_fields}}}"),
         "python3 worker.py",
     )
 }

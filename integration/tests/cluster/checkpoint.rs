@@ -6,7 +6,7 @@ use std::fs;
 
 /// A two-line shell script. Its first command handles the signal and exits; the outer shell must
 /// survive to run the second.
-const SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $AT/bash; \
+const SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $SHARED_DIR/bash; \
                      while :; do sleep 0.05; done'\n\
                      echo after";
 
@@ -14,7 +14,7 @@ const SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $A
 /// saves the request file's contents.
 const PYTHON_WITH_WORKERS: &str = r#"
 import os, signal, sys
-at, request = os.environ["AT"], os.environ["YARD_CHECKPOINT_REQUEST"]
+shared_dir, request = os.environ["SHARED_DIR"], os.environ["YARD_CHECKPOINT_REQUEST"]
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
 pids = []
 for _ in range(2):
@@ -24,13 +24,13 @@ for _ in range(2):
         signal.pause()
         os._exit(9)
     pids.append(pid)
-open(at + "/python", "w").write(str(os.getpid()) + "\n")
+open(shared_dir + "/python", "w").write(str(os.getpid()) + "\n")
 for step in range(2):
     signal.sigwait([signal.SIGUSR1])
     text = open(request).read()
     os.remove(request)
     assert all(os.waitpid(pid, os.WNOHANG) == (0, 0) for pid in pids)
-    open(f"{at}/saved{step}", "w").write(text)
+    open(f"{shared_dir}/saved{step}", "w").write(text)
 for pid in pids:
     os.kill(pid, signal.SIGKILL)
 "#;
@@ -40,7 +40,7 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
     let cluster = Cluster::start(1);
     let shared_dir = cluster.home.path("at");
     fs::create_dir(&shared_dir).expect("the disk has free space");
-    let shared_dir_env = format!("AT={}", shared_dir.display());
+    let shared_dir_env = format!("SHARED_DIR={}", shared_dir.display());
     let submit = |args: &[&str]| {
         let checkpoint_flags = ["--set", "checkpoint.dir=/c", "--set", "checkpoint.signal=USR1"];
         cluster.submit(&[&checkpoint_flags, &["--env", &shared_dir_env, "--"][..], args].concat())
@@ -49,8 +49,8 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
     let python_job = submit(&["python3", "-c", PYTHON_WITH_WORKERS]);
     await_pids(&shared_dir.join("bash"), 1);
     await_pids(&shared_dir.join("python"), 1);
-    for (saved_file, job) in ["saved0", "saved1"].iter().zip([python_job, python_job]) {
-        let result = cluster.yard(&["checkpoint", &job.to_string()]).run_ok();
+    for saved_file in ["saved0", "saved1"] {
+        let result = cluster.yard(&["checkpoint", &python_job.to_string()]).run_ok();
         assert!(result.stderr.contains("requested a checkpoint from 1 rank on 1 node"), "{result}");
         await_true("the request is saved", || {
             fs::read_to_string(shared_dir.join(saved_file)).is_ok_and(|text| text == "user\n")
@@ -68,7 +68,7 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
         "--",
         "sh",
         "-c",
-        "echo $$ > $AT/n; sleep 1000",
+        "echo $$ > $SHARED_DIR/n; sleep 1000",
     ]);
     await_pids(&shared_dir.join("n"), 1);
     let result = cluster.yard(&["checkpoint", &job_without_checkpoints.to_string()]).exits(1);

@@ -2,6 +2,7 @@
 //! resumes from the reported checkpoint.
 
 use crate::documents::{repository_root, yaml_blocks};
+use crate::exit_code;
 use crate::world::process::{Process, await_pids};
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::Value;
@@ -9,7 +10,7 @@ use std::fs;
 use std::path::PathBuf;
 
 /// The directory for the jobs' checkpoints, and for the files that they exchange with the test.
-/// Scripts get it as `$AT`.
+/// Scripts get it as `$SHARED_DIR`.
 fn create_shared_dir(cluster: &Cluster) -> PathBuf {
     let shared_dir = cluster.home.path("at");
     fs::create_dir_all(&shared_dir).expect("the disk has free space");
@@ -21,7 +22,7 @@ fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
     let shared_dir = create_shared_dir(cluster);
     fs::write(cluster.home.work_dir().join("job.yaml"), job_file).expect("the disk has free space");
     let checkpoint_dir_field = format!("checkpoint.dir={}", shared_dir.display());
-    let shared_dir_env = format!("AT={}", shared_dir.display());
+    let shared_dir_env = format!("SHARED_DIR={}", shared_dir.display());
     let set_flags = overrides.iter().flat_map(|field| ["--set", field]);
     let args = ["job.yaml", "--set", &checkpoint_dir_field, "--env", &shared_dir_env]
         .into_iter()
@@ -30,9 +31,9 @@ fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
 }
 
 /// A job file that runs this shell script, with `checkpoint.mode: published`.
-fn published_job_file(lines: &str) -> String {
-    let lines: String = lines.lines().map(|line| format!("  {}\n", line.trim())).collect();
-    format!("checkpoint: {{ dir: /c, mode: published }}\ncommand: |\n{lines}")
+fn published_job_file(script: &str) -> String {
+    let script: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
+    format!("checkpoint: {{ dir: /c, mode: published }}\ncommand: |\n{script}")
 }
 
 /// The manual's two example jobs that count steps: one in the shell, and one in Python.
@@ -107,14 +108,14 @@ fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
         let job_json = cluster.job(job);
         let last_step = logged_steps(&cluster, job, 1).pop().expect("the attempt logged steps");
         assert_eq!(job_json["checkpoint"]["step"], last_step, "{job_json}");
-        let printed = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
+        let stdout = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
         assert!(
-            printed.contains("Drained")
-                && printed.contains(&format!("checkpoint: step {last_step}, ")),
-            "{printed}"
+            stdout.contains("Drained")
+                && stdout.contains(&format!("checkpoint: step {last_step}, ")),
+            "{stdout}"
         );
-        let printed = cluster.yard(&["show", &job.to_string()]).run_ok().stdout;
-        assert!(printed.contains(&format!("/at/{job}/attempt-1/step-{last_step}")), "{printed}");
+        let stdout = cluster.yard(&["show", &job.to_string()]).run_ok().stdout;
+        assert!(stdout.contains(&format!("/at/{job}/attempt-1/step-{last_step}")), "{stdout}");
     }
     cluster.yard(&["node", "undrain", "n1"]).run_ok();
     drained_jobs.iter().for_each(|job| assert_no_step_lost(&cluster, *job));
@@ -124,13 +125,13 @@ fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
 /// `SIGTERM`, each rank records the contents of the checkpoint directory and exits.
 const SLOW_SAVE_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $(cat $YARD_RESUME_FROM); exit; fi
-    trap 'ls $YARD_CHECKPOINT_DIR > $AT/found$YARD_RANK; exit 0' TERM
-    echo $$ >> $AT/ranks
+    trap 'ls $YARD_CHECKPOINT_DIR > $SHARED_DIR/listing$YARD_RANK; exit 0' TERM
+    echo $$ >> $SHARED_DIR/ranks
     until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done
-    cat $YARD_CHECKPOINT_REQUEST > $AT/asked$YARD_RANK
+    cat $YARD_CHECKPOINT_REQUEST > $SHARED_DIR/request$YARD_RANK
     if [ $YARD_RANK = 0 ]; then
     end=$((SECONDS + 5))
-    until [ -e $AT/go -a $SECONDS -ge $end ]; do yard report --progress; sleep 0.1; done
+    until [ -e $SHARED_DIR/go -a $SECONDS -ge $end ]; do yard report --progress; sleep 0.1; done
     echo weights > $YARD_CHECKPOINT_DIR/whole
     yard report --checkpoint whole --step 7
     fi
@@ -153,14 +154,14 @@ fn gang_is_terminated_only_after_a_slow_checkpoint_is_reported() {
     });
     drain(&cluster, "n2");
     assert_eq!(
-        ["asked0", "asked1"].map(|name| await_complete_file(&shared_dir.join(name))),
+        ["request0", "request1"].map(|name| await_complete_file(&shared_dir.join(name))),
         ["drain\n"; 2]
     );
-    let printed = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
-    assert!(printed.contains("Drained: a checkpoint is awaited for"), "{printed}");
+    let why = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
+    assert!(why.contains("Drained: a checkpoint is awaited for"), "{why}");
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
     assert_eq!(
-        ["found0", "found1"].map(|name| await_complete_file(&shared_dir.join(name))),
+        ["listing0", "listing1"].map(|name| await_complete_file(&shared_dir.join(name))),
         ["whole\n"; 2]
     );
     cluster.yard(&["node", "undrain", "n2"]).run_ok();
@@ -189,11 +190,11 @@ fn exit_on_request_requeues_the_job_and_cancel_waits_for_no_checkpoint() {
 /// Reports many checkpoints while the agent and the coordinator are down, and then fails.
 const OFFLINE_REPORTS_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $YARD_RESUME_FROM; exit; fi
-    echo $$ >> $AT/ranks
-    until [ -e $AT/go ]; do sleep 0.1; done
+    echo $$ >> $SHARED_DIR/ranks
+    until [ -e $SHARED_DIR/go ]; do sleep 0.1; done
     for step in $(seq 20); do yard report --checkpoint s3://b/$step --step $step || exit 9; done
     timeout 0.3 yard report --checkpoint s3://b/21 --step 21 --wait
-    echo $? > $AT/waited
+    echo $? > $SHARED_DIR/wait-status
     exit 1"#;
 
 #[test]
@@ -211,9 +212,9 @@ fn reports_outlive_agent_and_coordinator() {
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
     rank.await_exit();
     assert_eq!(
-        await_complete_file(&shared_dir.join("waited")),
+        await_complete_file(&shared_dir.join("wait-status")),
         "124\n",
-        "nothing is published without a cluster"
+        "the wait times out, because nothing is published without a cluster"
     );
     cluster.restart_stopped();
     assert_eq!(cluster.wait(job), 0);
@@ -227,15 +228,15 @@ const ARRAY_TASK_SCRIPT: &str = r#"
     echo $(cat $YARD_CHECKPOINT_REQUEST) $YARD_TASK_INDEX > $YARD_CHECKPOINT_DIR/a
     yard report --checkpoint a --step 1$YARD_TASK_INDEX --wait
     yard report --checkpoint a --step 1; echo $?
-    yard report --checkpoint $AT --step 99; echo $?
+    yard report --checkpoint $SHARED_DIR --step 99; echo $?
     yard report --checkpoint b --step 99; echo $?
     exit 1"#;
 
 #[test]
 fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() {
     let cluster = Cluster::start(1);
-    let fields = ["array=3,8", "checkpoint.every=1s", "retry.user=1", "retry.backoff=0s..0s"];
-    let job = submit(&cluster, &published_job_file(ARRAY_TASK_SCRIPT), &fields);
+    let overrides = ["array=3,8", "checkpoint.every=1s", "retry.user=1", "retry.backoff=0s..0s"];
+    let job = submit(&cluster, &published_job_file(ARRAY_TASK_SCRIPT), &overrides);
     assert_eq!(cluster.wait(job), 0);
     for index in [3, 8] {
         let task = format!("{job}[{index}]");
@@ -255,28 +256,32 @@ fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() 
     }
     let unusable_dir_args =
         ["--set", "checkpoint={dir: /proc/none, mode: published}", "--", "true"];
-    let result = cluster.yard(&[&["run"][..], &unusable_dir_args].concat()).exits(125);
+    let result =
+        cluster.yard(&[&["run"][..], &unusable_dir_args].concat()).exits(exit_code::NO_STATUS);
     result.assert_stderr_has(&["checkpoint.dir must be", "PrepareFailed(Setup)"]);
     cluster
         .yard(&["report", "--progress"])
-        .exits(64)
+        .exits(exit_code::USAGE)
         .assert_stderr_has(&["checkpoint: { dir: /path }"]);
-    let warns_of_shared_dir = |mode: &str| {
+    let has_shared_dir_warning = |mode: &str| {
         let args = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
         cluster.yard(&args).run_ok().stderr.contains("all attempts write to /c")
     };
-    assert!(warns_of_shared_dir("checkpoint.mode=simple"));
-    assert!(!warns_of_shared_dir("checkpoint.mode=published"));
+    assert!(has_shared_dir_warning("checkpoint.mode=simple"));
+    assert!(!has_shared_dir_warning("checkpoint.mode=published"));
 }
 
 /// The first attempt publishes one checkpoint, and reports another once the file `go` exists.
 const STALE_ATTEMPT_SCRIPT: &str = r#"
-    if [ $YARD_ATTEMPT = 2 ]; then echo $(cat $YARD_RESUME_FROM) > $AT/resumed; sleep 1000; fi
+    if [ $YARD_ATTEMPT = 2 ]; then
+        echo $(cat $YARD_RESUME_FROM) > $SHARED_DIR/resumed; sleep 1000
+    fi
     echo good > $YARD_CHECKPOINT_DIR/a; yard report --checkpoint a --step 1 --wait
-    echo $YARD_NODE_NAME > $AT/node; echo $$ >> $AT/ranks
-    until [ -e $AT/go ]; do sleep 0.1; done
-    echo stale > $YARD_CHECKPOINT_DIR/b; yard report --checkpoint b --step 2; echo $? > $AT/taken
-    yard report --checkpoint b --step 2 --wait && touch $AT/published
+    echo $YARD_NODE_NAME > $SHARED_DIR/node; echo $$ >> $SHARED_DIR/ranks
+    until [ -e $SHARED_DIR/go ]; do sleep 0.1; done
+    echo stale > $YARD_CHECKPOINT_DIR/b; yard report --checkpoint b --step 2
+    echo $? > $SHARED_DIR/report-status
+    yard report --checkpoint b --step 2 --wait && touch $SHARED_DIR/published
     sleep 1000"#;
 
 #[test]
@@ -293,7 +298,7 @@ fn replaced_attempt_cannot_publish_a_checkpoint() {
     assert_eq!(await_complete_file(&shared_dir.join("resumed")), "good\n");
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
     assert_eq!(
-        await_complete_file(&shared_dir.join("taken")),
+        await_complete_file(&shared_dir.join("report-status")),
         "0\n",
         "the shim cannot know that it was replaced"
     );
@@ -315,8 +320,10 @@ fn replaced_attempt_cannot_publish_a_checkpoint() {
 fn a_report_outlives_its_shim() {
     let cluster = Cluster::start(1);
     let shell_script = "if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP; exit; fi
-        echo $$ >> $AT/ranks; until [ -e $AT/go ]; do sleep 0.1; done
-        yard report --checkpoint s3://b/5 --step 5; echo $? > $AT/taken; sleep 1000";
+        echo $$ >> $SHARED_DIR/ranks
+        until [ -e $SHARED_DIR/go ]; do sleep 0.1; done
+        yard report --checkpoint s3://b/5 --step 5
+        echo $? > $SHARED_DIR/report-status; sleep 1000";
     let job = submit(&cluster, &published_job_file(shell_script), &["retry.backoff=0s..0s"]);
     let shared_dir = create_shared_dir(&cluster);
     let shim = Process::find(await_pids(&shared_dir.join("ranks"), 1)[0])
@@ -324,7 +331,7 @@ fn a_report_outlives_its_shim() {
         .shim();
     cluster.kill("n1");
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
-    assert_eq!(await_complete_file(&shared_dir.join("taken")), "0\n");
+    assert_eq!(await_complete_file(&shared_dir.join("report-status")), "0\n");
     shim.kill();
     shim.await_exit();
     cluster.restart_stopped();

@@ -1,5 +1,6 @@
 //! Which checkpoint an attempt resumes from, and which directory it gets.
 
+use crate::exit_code;
 use crate::multi_host::hosts::Hosts;
 use crate::world::{Cluster, await_true};
 use std::fs;
@@ -15,8 +16,8 @@ fn job_file(dir: &Path, checkpoint_fields: &str, extra_fields: &str, script: &st
     )
 }
 
-fn submit(cluster: &Cluster, file: &str) -> u64 {
-    fs::write(cluster.home.work_dir().join("job.yaml"), file).expect("the disk has free space");
+fn submit(cluster: &Cluster, job_yaml: &str) -> u64 {
+    fs::write(cluster.home.work_dir().join("job.yaml"), job_yaml).expect("the disk has free space");
     cluster.submit(&["job.yaml"])
 }
 
@@ -37,23 +38,23 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
         echo '{}' | tee s-1/done.json > s-2/done.json
         echo '{"half' > s-3/done.json
         exec sleep 1000"#;
-    let fields = "format: s-*/done.json, resume_flag: --from";
-    let id = submit(&cluster, &job_file(&dir, fields, "nodes: 2", script));
-    await_true("the node reports the checkpoint", || cluster.job(id)["checkpoint"]["step"] == 2);
-    assert!(yard_stdout(&cluster, "logs", id).contains("0  previous=0"), "no flag without a path");
+    let checkpoint_fields = "format: s-*/done.json, resume_flag: --from";
+    let job = submit(&cluster, &job_file(&dir, checkpoint_fields, "nodes: 2", script));
+    await_true("the node reports the checkpoint", || cluster.job(job)["checkpoint"]["step"] == 2);
+    assert!(yard_stdout(&cluster, "logs", job).contains("0  previous=0"), "no flag without a path");
     // A suspend must not wait for the default notice period, which exceeds the test's timeout.
-    cluster.yard(&["suspend", &id.to_string()]).run_ok();
+    cluster.yard(&["suspend", &job.to_string()]).run_ok();
     await_true("the job has stopped", || {
-        cluster.json(&["why", &id.to_string()])["progress"].is_null()
+        cluster.json(&["why", &job.to_string()])["progress"].is_null()
     });
-    cluster.yard(&["resume", &id.to_string()]).run_ok();
-    assert_eq!(cluster.wait(id), 0);
-    let logs = cluster.yard(&["logs", &id.to_string()]).run_ok();
-    let line = format!("2 --from {}/s-2 previous=1 s-1 s-2\n", dir.display());
-    assert_eq!(logs.stdout.matches(&line).count(), 2, "{logs}");
-    let note = "s-3 is incomplete (done.json is truncated), and was moved to";
-    logs.assert_stderr_has(&[note]);
-    assert!(yard_stdout(&cluster, "why", id).contains(note));
+    cluster.yard(&["resume", &job.to_string()]).run_ok();
+    assert_eq!(cluster.wait(job), 0);
+    let logs = cluster.yard(&["logs", &job.to_string()]).run_ok();
+    let expected_line = format!("2 --from {}/s-2 previous=1 s-1 s-2\n", dir.display());
+    assert_eq!(logs.stdout.matches(&expected_line).count(), 2, "{logs}");
+    let expected_note = "s-3 is incomplete (done.json is truncated), and was moved to";
+    logs.assert_stderr_has(&[expected_note]);
+    assert!(yard_stdout(&cluster, "why", job).contains(expected_note));
     assert!(dir.join(".set-aside/s-3.1/done.json").exists());
 }
 
@@ -70,7 +71,7 @@ fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
         echo bad > s2; yard report --checkpoint s2 --step 2 --wait; exit 1",
     );
     let unreported_job = submit_published("touch $YARD_CHECKPOINT_DIR/s1\n[ $YARD_ATTEMPT = 2 ]");
-    assert_eq!([corrupt_job, unreported_job].map(|id| cluster.wait(id)), [0, 0]);
+    assert_eq!([corrupt_job, unreported_job].map(|job| cluster.wait(job)), [0, 0]);
     assert_eq!(yard_stdout(&cluster, "logs", corrupt_job), "bad\ngood\n");
     let why = yard_stdout(&cluster, "why", unreported_job);
     assert!(why.contains("attempt 2 starts from the beginning: attempt 1 wrote files"), "{why}");
@@ -80,14 +81,15 @@ fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
 fn tasks_of_a_sweep_share_a_directory_only_on_request() {
     let cluster = Cluster::start(1);
     let script = "mkdir -p $YARD_CHECKPOINT_DIR\ntouch $YARD_CHECKPOINT_DIR/lr$YARD_PARAM_LR";
-    for (name, fields, files) in [
+    for (name, checkpoint_fields, expected_files) in [
         ("own", "mode: simple", ["task-0/lr1", "task-1/lr2"]),
         ("shared", "per_task: false", ["lr1", "lr2"]),
     ] {
         let dir = cluster.home.path(name);
-        let id = submit(&cluster, &job_file(&dir, fields, "sweep: {lr: [1, 2]}", script));
-        assert_eq!(cluster.wait(id), 0);
-        assert!(files.iter().all(|file| dir.join(file).exists()), "{name}");
+        let job =
+            submit(&cluster, &job_file(&dir, checkpoint_fields, "sweep: {lr: [1, 2]}", script));
+        assert_eq!(cluster.wait(job), 0);
+        assert!(expected_files.iter().all(|file| dir.join(file).exists()), "{name}");
     }
 }
 
@@ -96,28 +98,31 @@ fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() 
     let mut hosts = Hosts::start_with_short_lease(2);
     // Each host has its own `/dev/shm`.
     let dir = Path::new("/dev/shm/ck");
-    let problem = "/dev/shm/ck is not shared: node n";
-    let refused =
+    let expected_error = "/dev/shm/ck is not shared: node n";
+    let refused_run =
         hosts.run_command(&job_file(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
-    refused.exits(125).assert_stderr_has(&[problem, "PrepareFailed(Setup)"]);
+    refused_run
+        .exits(exit_code::NO_STATUS)
+        .assert_stderr_has(&[expected_error, "PrepareFailed(Setup)"]);
     hosts
         .run_command(&job_file(dir, "mode: published", "nodes: 2", "true"))
         .run_ok()
-        .assert_stderr_has(&[problem]);
+        .assert_stderr_has(&[expected_error]);
 
     let script = "cd $YARD_CHECKPOINT_DIR; echo $YARD_NODE_NAME > $YARD_NODE_NAME
         yard report --checkpoint $YARD_NODE_NAME --step 1; sleep 1000";
-    let file = job_file(dir, "mode: published", "", script);
-    fs::write(hosts.home.work_dir().join("job.yaml"), file).expect("the disk has free space");
-    let id = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
-    let job_json = |hosts: &Hosts| hosts.yard(&["show", &id, "-o", "json"]).run_ok().json();
+    let job_yaml = job_file(dir, "mode: published", "", script);
+    fs::write(hosts.home.work_dir().join("job.yaml"), job_yaml).expect("the disk has free space");
+    let job = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
+    let job_json = |hosts: &Hosts| hosts.yard(&["show", &job, "-o", "json"]).run_ok().json();
     await_true("the job has reported a checkpoint", || job_json(&hosts)["checkpoint"]["step"] == 1);
     let is_on_n1 =
         job_json(&hosts)["checkpoint"]["uri"].as_str().is_some_and(|uri| uri.ends_with("n1"));
     let (saving_host, other_host) = if is_on_n1 { (1, 2) } else { (2, 1) };
     hosts.switch_off(saving_host);
     await_true("the job has failed", || job_json(&hosts)["state"] == "Failed");
-    let why = hosts.yard(&["why", &id]).run_ok().stdout;
-    let problem = format!("saved on node n{saving_host}), does not exist on node n{other_host}");
-    assert!(why.contains(&problem), "{why}");
+    let why = hosts.yard(&["why", &job]).run_ok().stdout;
+    let expected_error =
+        format!("saved on node n{saving_host}), does not exist on node n{other_host}");
+    assert!(why.contains(&expected_error), "{why}");
 }

@@ -42,9 +42,9 @@ fn a_job_runs_the_files_as_they_were_when_it_was_submitted() {
     assert!(run_job(&cluster, &["train.py", "--code", "."]).starts_with("two "));
 
     // A retry uses the uploaded code, even from a directory without these files.
-    let retried =
+    let retry_result =
         cluster.yard(&["retry", &held_job.to_string()]).wrapped_in(&["env", "-C", "/"]).run_ok();
-    let retry_job = retried.stdout.trim();
+    let retry_job = retry_result.stdout.trim();
     assert_eq!(cluster.wait(retry_job.parse().expect("an id")), 0);
     assert_eq!(logs_of(retry_job), original_logs);
 
@@ -91,16 +91,16 @@ fn outputs_can_be_downloaded_even_without_their_node() {
                command: cd $YARD_OUTPUT_MODEL && mkdir a && echo weights > a/w && echo $PWD\n";
     write_files(&cluster, &[("job.yaml", job_file)]);
     cluster.yard(&["run", "job.yaml", "--fetch=home"]).run_ok();
-    let read =
+    let read_file =
         |path: &str| fs::read_to_string(cluster.home.work_dir().join(path)).unwrap_or_default();
-    assert_eq!(read("home/model/a/w"), "weights\n");
+    assert_eq!(read_file("home/model/a/w"), "weights\n");
     // Downloads try the node, and fail, until it is marked `Lost`.
     cluster.kill("n1");
     let download_args = ["files", "get", "last", "model", "again"];
     await_true("the coordinator's copy is downloaded", || {
         cluster.yard(&download_args).run().exit_code == 0
     });
-    assert_eq!(read("again/a/w"), "weights\n");
+    assert_eq!(read_file("again/a/w"), "weights\n");
 }
 
 #[test]
@@ -124,8 +124,8 @@ fn excluded_files_are_listed_and_explain_a_failure() {
     assert!(why.contains(cause) && why.contains("add the line !/data/a.csv"), "{why}");
 
     write_files(&cluster, &[(".yardignore", "!/data/a.csv\n")]);
-    let retried = cluster.yard(&["retry", "last", "--failed", "--code", "."]).run_ok();
-    assert_eq!(cluster.wait(retried.stdout.trim().parse().expect("an id")), 0);
+    let retry_result = cluster.yard(&["retry", "last", "--failed", "--code", "."]).run_ok();
+    assert_eq!(cluster.wait(retry_result.stdout.trim().parse().expect("an id")), 0);
 
     let why_held = |args: &[&str]| {
         let job = cluster.submit(&[args, &["--hold", "--", "true"]].concat());
@@ -142,15 +142,18 @@ fn rows_that_exceed_the_spec_size_limit_reach_their_tasks_in_groups() {
     write_files(&cluster, &[("paths.csv", &format!("path\n{rows}"))]);
     let script = "cp $YARD_INPUT_ROWS/$YARD_TASK_INDEX.txt .";
     run_job(&cluster, &["--each", "paths.csv", "--rows-per-task", "2500", "--", script]);
-    let read = |task| fs::read_to_string(cluster.home.work_dir().join(format!("{task}.txt")));
-    assert!((0..3).map(|task| read(task).expect("the task ran")).collect::<String>() == rows);
+    let read_task_file =
+        |task| fs::read_to_string(cluster.home.work_dir().join(format!("{task}.txt")));
+    assert!(
+        (0..3).map(|task| read_task_file(task).expect("the task ran")).collect::<String>() == rows
+    );
 }
 
 #[test]
 fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
     let cluster = Cluster::start(1);
     let submit = || cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"]);
-    let damage = |text: &str| {
+    let damage_stored_text = |text: &str| {
         for bundle in fs::read_dir(cluster.dev_path("coordinator/packs")).expect("code was stored")
         {
             let path = bundle.expect("the directory can be listed").path();
@@ -169,13 +172,13 @@ fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
     };
     write_files(&cluster, &[("a", "first version")]);
     let repaired_job = submit();
-    damage("first version");
+    damage_stored_text("first version");
     submit();
     assert_eq!(release_and_wait(repaired_job), 0);
 
     write_files(&cluster, &[("a", "second version")]);
     let failing_job = submit();
-    damage("second version");
+    damage_stored_text("second version");
     assert_ne!(release_and_wait(failing_job), 0);
     let why = cluster.yard(&["why", &failing_job.to_string()]).run_ok().stdout;
     for expected in ["PrepareFailed(CodeLost)", "the cluster's", "submit the job again"] {

@@ -1,5 +1,6 @@
 //! The only coordinator is killed at random moments, and restarted.
 
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::Value;
@@ -14,6 +15,8 @@ use std::time::{Duration, SystemTime};
 const KILLS: u8 = 6;
 /// The maximum delay from an acknowledged submission to the next kill.
 const KILL_DELAY_MAX_US: u64 = 200_000;
+/// The job that exits during outage `n` uses this exit code plus `n`.
+const FIRST_GATE_EXIT_CODE: u8 = 40;
 
 /// The seed of the kill delays. Set `YARD_TEST_SEED` to repeat a run.
 fn seed() -> u64 {
@@ -34,8 +37,8 @@ fn next_random(state: &mut u64) -> u64 {
 }
 
 /// The exit code of the job with this sequence number.
-fn expected_exit_code(number: usize) -> i64 {
-    (number % 5) as i64
+fn expected_exit_code(sequence_number: usize) -> i64 {
+    (sequence_number % 5) as i64
 }
 
 /// Submits jobs one after another, and records the id and the sequence number of each that is
@@ -44,27 +47,26 @@ fn submit_until_stopped(
     cluster: &Cluster,
     start_records: &Path,
     should_stop: &AtomicBool,
-    acked: &Mutex<Vec<(u64, usize)>>,
+    acked_jobs: &Mutex<Vec<(u64, usize)>>,
 ) {
-    let mut number = 0;
+    let mut sequence_number = 0;
     while !should_stop.load(Ordering::Relaxed) {
-        let name = format!("s{number}");
+        let name = format!("s{sequence_number}");
         let script = format!(
             "echo $$ >> {}/{name}; exit {}",
             start_records.display(),
-            expected_exit_code(number)
+            expected_exit_code(sequence_number)
         );
         let args = ["submit", "--cpus", "0.05", "--memory", "8MiB", "--name", &name, "--"];
         let args = [&args[..], &["bash", "-c", &script]].concat();
         let result = cluster.yard(&args).run();
-        // The client may time out while the coordinator is down (exit code 69), but must not be
-        // refused.
-        assert!([0, 69].contains(&result.exit_code), "{result}");
+        // The client may time out while the coordinator is down, but must not be refused.
+        assert!([0, exit_code::UNREACHABLE].contains(&result.exit_code), "{result}");
         if result.exit_code == 0 {
-            let id = result.stdout.trim().parse().expect("an id");
-            acked.lock().expect("the lock is not poisoned").push((id, number));
+            let job_id = result.stdout.trim().parse().expect("an id");
+            acked_jobs.lock().expect("the lock is not poisoned").push((job_id, sequence_number));
         }
-        number += 1;
+        sequence_number += 1;
     }
 }
 
@@ -122,12 +124,12 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
     let ranks: Vec<_> = gates.iter().map(|(gate, _)| gate.await_sole_process(0)).collect();
 
     let should_stop = AtomicBool::new(false);
-    let acked = Mutex::new(Vec::new());
-    let acked_count = || acked.lock().expect("the lock is not poisoned").len();
+    let acked_jobs = Mutex::new(Vec::new());
+    let acked_count = || acked_jobs.lock().expect("the lock is not poisoned").len();
     std::thread::scope(|scope| {
         let _stop_guard = StopOnDrop(&should_stop);
-        let client =
-            scope.spawn(|| submit_until_stopped(&cluster, &start_records, &should_stop, &acked));
+        let client = scope
+            .spawn(|| submit_until_stopped(&cluster, &start_records, &should_stop, &acked_jobs));
         for (kill_index, (gate, _)) in gates.iter().enumerate() {
             let acked_before = acked_count();
             await_true("a submission is acknowledged", || {
@@ -138,24 +140,24 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
                 next_random(&mut rng_state) % KILL_DELAY_MAX_US,
             ));
             cluster.kill(COORDINATOR);
-            gate.open(40 + kill_index as u8);
+            gate.open(FIRST_GATE_EXIT_CODE + kill_index as u8);
             ranks[kill_index].await_exit();
             cluster.restart_stopped();
         }
     });
 
-    let acked = acked.into_inner().expect("the lock is not poisoned");
-    assert!(acked.len() >= usize::from(KILLS), "{acked:?}");
+    let acked_jobs = acked_jobs.into_inner().expect("the lock is not poisoned");
+    assert!(acked_jobs.len() >= usize::from(KILLS), "{acked_jobs:?}");
     let jobs = await_some("all jobs but the long one have finished", || {
         let jobs = jobs_by_name(&cluster);
         let other_jobs = jobs.iter().filter(|(name, _)| *name != "long");
         other_jobs.map(|(_, job)| job).all(is_finished).then_some(jobs)
     });
-    for (id, number) in acked {
-        let name = format!("s{number}");
-        let job = jobs.get(&name).unwrap_or_else(|| panic!("{name} was acknowledged as {id}"));
-        assert_eq!(job["id"], id, "{job}");
-        assert_first_attempt_exited(job, expected_exit_code(number));
+    for (job_id, sequence_number) in acked_jobs {
+        let name = format!("s{sequence_number}");
+        let job = jobs.get(&name).unwrap_or_else(|| panic!("{name} was acknowledged as {job_id}"));
+        assert_eq!(job["id"], job_id, "{job}");
+        assert_first_attempt_exited(job, expected_exit_code(sequence_number));
         let starts = fs::read_to_string(start_records.join(&name)).unwrap_or_default();
         assert_eq!(starts.lines().count(), 1, "{name} ran once");
     }
@@ -163,7 +165,7 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
         assert_eq!(gate.await_starts(0, 1).len(), 1, "job {job} was started again");
         assert_eq!(
             cluster.wait(*job),
-            40 + kill_index as i32,
+            i32::from(FIRST_GATE_EXIT_CODE) + kill_index as i32,
             "an exit during the outage is preserved"
         );
     }

@@ -8,6 +8,9 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+/// The exit code of a daemon that refuses its data directory; see docs/cli.md.
+const BAD_DATA_EXIT_CODE: i32 = 65;
+
 /// A single coordinator without nodes. Its jobs stay queued, which suffices for these tests.
 struct LoneCoordinator {
     home: Home,
@@ -118,17 +121,17 @@ fn damaged_or_foreign_files_are_refused_and_not_modified() {
     drop(running);
     let log = coordinator.data_file("log-00000000000000000001");
     let bytes = fs::read(&log).expect("the log can be read");
-    let middle = bytes.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
-    write_at(&log, middle as u64, &[!bytes[middle]]);
+    let middle_offset = bytes.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
+    write_at(&log, middle_offset as u64, &[!bytes[middle_offset]]);
     coordinator.assert_start_fails(
-        65,
+        BAD_DATA_EXIT_CODE,
         &["[Y3002]", "log-00000000000000000001", "byte", "yard coordinator reset"],
     );
     assert_ne!(fs::read(&log).expect("the log exists"), bytes, "nothing was repaired");
-    write_at(&log, middle as u64, &[bytes[middle]]);
+    write_at(&log, middle_offset as u64, &[bytes[middle_offset]]);
     // A truncated log, as after an incomplete copy of the disk.
-    fs::write(&log, &bytes[..middle]).expect("the log can be written");
-    coordinator.assert_start_fails(65, &["[Y3002]", "log-00000000000000000001"]);
+    fs::write(&log, &bytes[..middle_offset]).expect("the log can be written");
+    coordinator.assert_start_fails(BAD_DATA_EXIT_CODE, &["[Y3002]", "log-00000000000000000001"]);
     fs::write(&log, &bytes).expect("the log can be written");
     // A metadata file from another cluster.
     let other_coordinator = LoneCoordinator::new();
@@ -136,7 +139,8 @@ fn damaged_or_foreign_files_are_refused_and_not_modified() {
     let original_meta = fs::read(coordinator.data_file("meta")).expect("the file can be read");
     fs::copy(other_coordinator.data_file("meta"), coordinator.data_file("meta"))
         .expect("the file can be copied");
-    coordinator.assert_start_fails(65, &["[Y3003]", "belongs to member 1 of cluster"]);
+    coordinator
+        .assert_start_fails(BAD_DATA_EXIT_CODE, &["[Y3003]", "belongs to member 1 of cluster"]);
     fs::write(coordinator.data_file("meta"), original_meta).expect("the file can be written");
     let _running = coordinator.start();
     let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).run_ok().stdout;
@@ -200,14 +204,14 @@ fn full_disk_rejects_new_jobs_loses_none_and_recovers_as_root() {
     let filler = disk.join("filler");
     fill_disk(&filler);
     let mut acked_jobs = vec![first_job];
-    let refused = await_some("new work is refused", || match coordinator.submit("more") {
+    let refusal = await_some("new work is refused", || match coordinator.submit("more") {
         Ok(id) => {
             acked_jobs.push(id);
             None
         }
-        Err(refused) => Some(refused),
+        Err(refusal) => Some(refusal),
     });
-    assert!(refused.contains("[Y3001]") && refused.contains("disk is full"), "{refused}");
+    assert!(refusal.contains("[Y3001]") && refusal.contains("disk is full"), "{refusal}");
     let alarms = coordinator.alarms();
     assert_eq!((&alarms[0]["code"], &alarms[0]["member"]), (&"Y3001".into(), &1.into()));
     let status = coordinator.home.yard(&["cluster", "status"]).run_ok();

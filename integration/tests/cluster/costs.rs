@@ -9,7 +9,8 @@ use std::process::{Child, Command};
 use yard_agent::simulated::SimulatedAgent;
 use yard_agent_base::process::descendants;
 
-/// System calls that repeat with each wakeup, and strace's second line for an interrupted call.
+/// Trace lines that do not count as system calls: calls that repeat with each wakeup, and strace's
+/// second line for an interrupted call.
 const UNCOUNTED_CALLS: [&str; 6] =
     ["poll(", "read(", "recvfrom(", "sendto(", "waitid(", "resumed>"];
 
@@ -45,6 +46,7 @@ impl Drop for Trace {
     }
 }
 
+/// The return value in a line of strace's output.
 fn return_value(call: &str) -> Option<usize> {
     let (_, value) = call.rsplit_once("= ")?;
     value.parse().ok()
@@ -92,7 +94,8 @@ fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &[]);
     let task_range = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
-    // On a busy machine a shim runs shorter chains, which may have no task without start-up work.
+    // On a busy machine a shim runs shorter chains, in which every task may include start-up work.
+    // So the array runs up to four times.
     let is_cheap = (0..4).any(|_| {
         assert_eq!(cluster.wait(cluster.submit(&["--array", &task_range, "--", "/bin/true"])), 0);
         matches!(

@@ -28,9 +28,9 @@ struct PartitionedCluster {
 
 impl PartitionedCluster {
     fn start() -> PartitionedCluster {
-        let trio = Trio::start(TrioOptions::default());
+        let coordinators = Trio::start(TrioOptions::default());
         PartitionedCluster {
-            coordinators: trio,
+            coordinators,
             current_partition: 0,
             acked_jobs: BTreeMap::new(),
             submit_count: 0,
@@ -130,7 +130,7 @@ fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
         let blocked_links = LINKS.iter().enumerate().filter(|(bit, _)| partition >> bit & 1 == 1);
         let blocked_links: Vec<String> =
             blocked_links.map(|(_, (from, to))| format!("{from}>{to}")).collect();
-        let context = format!("with {} cut, when {leader} led", blocked_links.join(" "));
+        let context = format!("with {} blocked, and leader {leader}", blocked_links.join(" "));
         cluster.set_partition(partition);
         if has_majority(partition) {
             let elapsed = cluster.await_ack(&context);

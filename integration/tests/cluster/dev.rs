@@ -1,5 +1,6 @@
 //! `yard dev`: the first start, a stop with running jobs, a restart, and a reset.
 
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, Home, process, require_root};
 use serde_json::Value;
@@ -8,8 +9,11 @@ use serde_json::Value;
 fn daemon_states(home: &Home, expected_exit_code: i32) -> Vec<(String, bool)> {
     let status = home.yard(&["dev", "status", "-o", "json"]).exits(expected_exit_code).json();
     let items = status["items"].as_array().cloned().unwrap_or_default();
-    let text = |item: &Value, key: &str| item[key].as_str().unwrap_or_default().to_string();
-    items.iter().map(|item| (text(item, "name"), text(item, "state") == "running")).collect()
+    let string_field = |item: &Value, key: &str| item[key].as_str().unwrap_or_default().to_string();
+    items
+        .iter()
+        .map(|item| (string_field(item, "name"), string_field(item, "state") == "running"))
+        .collect()
 }
 
 fn uniform_states(is_running: bool) -> Vec<(String, bool)> {
@@ -27,8 +31,8 @@ fn all_stopped() -> Vec<(String, bool)> {
 #[test]
 fn first_start_creates_a_cluster_and_reset_removes_it() {
     let home = Home::new();
-    home.yard(&["dev", "status"]).exits(66);
-    home.yard(&["run", "--", "true"]).exits(69).assert_stderr_has(&["error"]);
+    home.yard(&["dev", "status"]).exits(exit_code::NOT_FOUND);
+    home.yard(&["run", "--", "true"]).exits(exit_code::UNREACHABLE).assert_stderr_has(&["error"]);
 
     let first_start = home.yard(&["dev", "--detach"]).run_ok();
     first_start.assert_stderr_has(&["n1 is up: ", "n2 is up: ", "context dev"]);
@@ -40,12 +44,12 @@ fn first_start_creates_a_cluster_and_reset_removes_it() {
     let nodes = home.yard(&["node", "ls", "-o", "name"]).run_ok();
     assert_eq!(nodes.stdout, "n1\nn2\n");
 
-    home.yard(&["dev", "reset"]).exits(64).assert_stderr_has(&["--yes"]);
+    home.yard(&["dev", "reset"]).exits(exit_code::USAGE).assert_stderr_has(&["--yes"]);
     home.yard(&["dev", "reset", "--yes"]).run_ok();
     assert!(!home.path("data/yard/dev").exists());
-    home.yard(&["dev", "status"]).exits(66);
+    home.yard(&["dev", "status"]).exits(exit_code::NOT_FOUND);
     assert_eq!(process::processes_with_path(&home.path("data")), [], "processes are left");
-    home.yard(&["ls"]).exits(69);
+    home.yard(&["ls"]).exits(exit_code::UNREACHABLE);
 }
 
 #[test]

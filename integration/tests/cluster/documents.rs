@@ -1,5 +1,6 @@
 //! Checks that the job files in the documentation and the examples are valid.
 
+use crate::exit_code;
 use crate::world::Home;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -63,14 +64,14 @@ fn every_job_file_in_the_documentation_is_valid() {
     let mut job_file_count = 0;
     for page in user_pages() {
         let text = fs::read_to_string(&page).expect("a page can be read");
-        for (line, block) in
+        for (line_number, block) in
             yaml_blocks(&text).into_iter().filter(|(_, block)| block.starts_with(JOB_FILE_MARKER))
         {
             job_file_count += 1;
             fs::write(home.work_dir().join("job.yaml"), &block).expect("a file can be written");
             let result = home.yard(&["submit", "--dry-run", "job.yaml"]).run();
             if result.exit_code != 0 {
-                failures.push(format!("{}:{line}: {result}", page.display()));
+                failures.push(format!("{}:{line_number}: {result}", page.display()));
             }
         }
     }
@@ -86,5 +87,5 @@ fn invalid_block_is_extracted_and_rejected() {
     let home = Home::new();
     let (_, invalid_job_file) = &extracted[0];
     fs::write(home.work_dir().join("job.yaml"), invalid_job_file).expect("a file can be written");
-    home.yard(&["submit", "--dry-run", "job.yaml"]).exits(64);
+    home.yard(&["submit", "--dry-run", "job.yaml"]).exits(exit_code::USAGE);
 }

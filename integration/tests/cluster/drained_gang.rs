@@ -6,25 +6,25 @@ use crate::world::{Cluster, await_some, await_true};
 use std::fs;
 
 /// A rank that is asked to stop notifies the others through a file, and all exit with 0.
-const RANK_SCRIPT: &str = r#"stop=$AT/stop.$YARD_ATTEMPT
+const RANK_SCRIPT: &str = r#"stop=$SHARED_DIR/stop.$YARD_ATTEMPT
 trap 'touch $stop' TERM
-echo $YARD_NODE_NAME > $AT/$YARD_ROLE.$YARD_ATTEMPT.$YARD_NODE_NAME
-until [ -e $stop ] || [ -e $AT/done ]; do
+echo $YARD_NODE_NAME > $SHARED_DIR/$YARD_ROLE.$YARD_ATTEMPT.$YARD_NODE_NAME
+until [ -e $stop ] || [ -e $SHARED_DIR/done ]; do
   sleep 0.005
   if [ -e "$YARD_CHECKPOINT_REQUEST" ]; then touch $stop; fi
 done
-touch $AT/exited.$YARD_ROLE.$YARD_ATTEMPT
+touch $SHARED_DIR/exited.$YARD_ROLE.$YARD_ATTEMPT
 "#;
 
 #[test]
 fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
-    let drains = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 200 } else { 4 };
+    let drain_count = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 200 } else { 4 };
     let cluster = Cluster::start(2);
     let shared_dir = cluster.home.work_dir();
     fs::write(shared_dir.join("rank.sh"), RANK_SCRIPT).expect("a file can be written");
     let role_fields = "command: exec bash rank.sh, resources: {cpus: 0.1, memory: 32MiB}";
     let job_file = format!(
-        "env: {{AT: {shared_dir:?}}}\ncheckpoint: {{dir: {shared_dir:?}}}\nroles:\n\
+        "env: {{SHARED_DIR: {shared_dir:?}}}\ncheckpoint: {{dir: {shared_dir:?}}}\nroles:\n\
          - {{name: chief, {role_fields}}}\n\
          - {{name: worker, nodes: 2, decides: false, {role_fields}}}\n"
     );
@@ -45,7 +45,7 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
             })
         })
     };
-    for attempt in 1..=drains {
+    for attempt in 1..=drain_count {
         let (chief_node, other_node) = await_attempt(attempt);
         // In every other round, the chief's agent is frozen, so that the stop reaches the worker
         // first. In the remaining rounds, the two race.
@@ -58,7 +58,7 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
         frozen_agent.iter().for_each(|agent| agent.thaw());
         cluster.yard(&["node", "undrain", other_node]).run_ok();
     }
-    await_attempt(drains + 1);
+    await_attempt(drain_count + 1);
     fs::write(shared_dir.join("done"), "").expect("a file can be written");
     assert_eq!(cluster.wait(job), 0);
 }
@@ -66,9 +66,10 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
 #[test]
 fn a_job_that_exits_at_the_request_before_its_time_limit_gets_a_warning() {
     let cluster = Cluster::start(1);
-    let checkpoint = format!("checkpoint={{dir: {:?}, notice: 59s}}", cluster.home.work_dir());
+    let checkpoint_field =
+        format!("checkpoint={{dir: {:?}, notice: 59s}}", cluster.home.work_dir());
     let script = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
-    let job = cluster.submit(&["--time-limit", "1m", "--set", &checkpoint, "--", script]);
+    let job = cluster.submit(&["--time-limit", "1m", "--set", &checkpoint_field, "--", script]);
     assert_eq!(cluster.wait(job), 0);
     let why = cluster.yard(&["why", &job.to_string()]).run_ok();
     assert!(why.stdout.contains("If it only saved its state"), "{why}");

@@ -1,6 +1,7 @@
 //! `yard exec` and `yard forward`: programs that run next to a job's ranks, and access to its
 //! ports.
 
+use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
 use crate::world::process::{Process, await_pids, processes_with_path};
@@ -11,7 +12,8 @@ use std::net::{Shutdown, TcpStream};
 use std::path::PathBuf;
 
 /// Prints a process's credentials, directory, environment, cgroup and limits.
-const DESCRIBE_PROCESS_SCRIPT: &str = "id -u; id -G; pwd; umask; echo $YARD_RANK $YARD_JOB_ID $YARD_JOB_TEMP; \
+const DESCRIBE_PROCESS_SCRIPT: &str = "id -u; id -G; pwd; umask; \
+    echo $YARD_RANK $YARD_JOB_ID $YARD_JOB_TEMP; \
                    cat /proc/self/cgroup; ulimit -n";
 
 /// Starts a one-rank job that waits at its gate. Returns the gate, the job's id and the rank.
@@ -45,9 +47,9 @@ fn exec_runs_in_the_environment_of_the_rank() {
         rank_description_file.display(),
         gate.script()
     );
-    let id = cluster.submit(&["--", "bash", "-c", &script]).to_string();
+    let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
     let rank = gate.await_sole_process(0);
-    let exec = |args: &[&str]| cluster.yard(&[&["exec", &id, "--"], args].concat());
+    let exec = |args: &[&str]| cluster.yard(&[&["exec", &job, "--"], args].concat());
     let description = exec(&["bash", "-c", DESCRIBE_PROCESS_SCRIPT]).run_ok();
     assert_eq!(
         description.stdout,
@@ -59,21 +61,23 @@ fn exec_runs_in_the_environment_of_the_rank() {
     exec(&["sh", "-c", "kill -9 $$"]).exits(137);
     // The client does not wait for a background process, even one that keeps writing.
     exec(&["sh", "-c", "yes & exit 4"]).exits(4);
-    exec(&["no-such-program"]).exits(66).assert_stderr_has(&["no-such-program did not start"]);
+    exec(&["no-such-program"])
+        .exits(exit_code::NOT_FOUND)
+        .assert_stderr_has(&["no-such-program did not start"]);
     // Large input and output arrive complete.
     let large_input = "0123456789abcdef\n".repeat(100_000);
     assert_eq!(exec(&["cat"]).input(&large_input).run_ok().stdout, large_input);
     // The default program is a shell.
-    let result = cluster.yard(&["exec", &id]).input("echo $YARD_JOB_ID\nexit 3\n").exits(3);
-    assert_eq!(result.stdout, format!("{id}\n"));
+    let result = cluster.yard(&["exec", &job]).input("echo $YARD_JOB_ID\nexit 3\n").exits(3);
+    assert_eq!(result.stdout, format!("{job}\n"));
     cluster
-        .yard(&["exec", &id, "--rank", "1", "--", "true"])
-        .exits(66)
+        .yard(&["exec", &job, "--rank", "1", "--", "true"])
+        .exits(exit_code::NOT_FOUND)
         .assert_stderr_has(&["rank"]);
-    cluster.yard(&["exec", &id, "--attempt", "2", "--", "true"]).exits(66);
+    cluster.yard(&["exec", &job, "--attempt", "2", "--", "true"]).exits(exit_code::NOT_FOUND);
     assert!(rank.is_alive());
     gate.open(0);
-    assert_eq!(cluster.wait(id.parse().expect("an id")), 0);
+    assert_eq!(cluster.wait(job.parse().expect("an id")), 0);
     let result = exec(&["true"]).run();
     assert!(result.exit_code != 0 && result.stderr.contains("Succeeded"), "{result}");
 }
@@ -99,7 +103,7 @@ fn exec_program_exits_with_its_client_its_agent_or_its_job() {
     Process::find(client.pid() as i32).expect("the process is running").kill();
     program.await_exit();
     // The client is killed while it has input pending that the program never reads.
-    let pid_file = cluster.home.path("deaf");
+    let pid_file = cluster.home.path("never-reads");
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let input = "x".repeat(300_000);
     let args = ["exec", &job, "--", "sh", "-c", &script];
@@ -114,21 +118,21 @@ fn exec_program_exits_with_its_client_its_agent_or_its_job() {
     let result = client.wait();
     // The exit code is 1 if the connection broke before the client learned that the program
     // started.
-    assert!(matches!(result.exit_code, 1 | 125), "{result}");
+    assert!(matches!(result.exit_code, 1 | exit_code::NO_STATUS), "{result}");
     program.await_exit();
     cluster.restart_stopped();
     assert!(rank.is_alive(), "the rank is not affected");
     // The job is cancelled.
     let (client, program) = await_some("the agent has restarted", || {
-        let probe = cluster.yard(&["exec", &job, "--", "true"]).run();
-        (probe.exit_code == 0).then(|| exec_sleep(&cluster, &job, "third"))
+        let probe_result = cluster.yard(&["exec", &job, "--", "true"]).run();
+        (probe_result.exit_code == 0).then(|| exec_sleep(&cluster, &job, "third"))
     });
     cluster.yard(&["cancel", &job]).run_ok();
     rank.await_exit();
     program.await_exit();
     client.wait();
-    let id = job.parse().expect("an id");
-    assert_eq!(cluster.wait(id), 125);
+    let job_id = job.parse().expect("an id");
+    assert_eq!(cluster.wait(job_id), exit_code::NO_STATUS);
 }
 
 /// The resident anonymous memory of a process.
@@ -149,12 +153,12 @@ const MEMORY_GROWTH_MAX_BYTES: u64 = 32 << 20;
 #[test]
 fn unread_input_is_limited_and_does_not_block_a_disconnect() {
     let cluster = Cluster::start(1);
-    let (gate, job, rank) = start_gated_job(&cluster, "deaf");
+    let (gate, job, rank) = start_gated_job(&cluster, "never-reads");
     // Warm-up: the first exec session makes allocations that are never freed.
     cluster.yard(&["exec", &job, "--", "cat"]).input("x").run_ok();
     let daemons = ["coordinator", "n1"].map(|daemon| cluster.daemon(daemon));
     let memory_before = daemons.map(anonymous_memory_bytes);
-    let pid_file = cluster.home.path("deaf");
+    let pid_file = cluster.home.path("never-reads");
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let args = ["exec", &job, "--", "sh", "-c", &script];
     let blocked_client =
@@ -196,9 +200,11 @@ fn only_the_owner_and_admins_may_exec_or_forward() {
         let user = User::new(&cluster, name);
         user.login(&invite(&cluster, name)).run_ok();
         for args in [&["exec", &job, "--", "id"][..], &["forward", &job, "0:22"]] {
-            user.yard(args).exits(77).assert_stderr_has(&["the owner of the job, or an admin"]);
+            user.yard(args)
+                .exits(exit_code::DENIED)
+                .assert_stderr_has(&["the owner of the job, or an admin"]);
         }
-        user.yard(&["exec", "999", "--", "id"]).exits(66);
+        user.yard(&["exec", "999", "--", "id"]).exits(exit_code::NOT_FOUND);
         if role == "operator" {
             cluster.yard(&["user", "set", name, "--role", "admin"]).run_ok();
             user.yard(&["exec", &job, "--", "true"]).run_ok();
@@ -227,8 +233,8 @@ fn forward_reaches_only_the_ports_of_the_job() {
     let cluster = Cluster::start(1);
     let port_file = cluster.home.path("port");
     let echo = PathBuf::from(env!("CARGO_BIN_EXE_yard-echo")).display().to_string();
-    let id = cluster.submit(&["--", &echo, &port_file.display().to_string()]);
-    let job = id.to_string();
+    let job_id = cluster.submit(&["--", &echo, &port_file.display().to_string()]);
+    let job = job_id.to_string();
     let port: u16 =
         await_some("the server listens", || fs::read_to_string(&port_file).ok()?.parse().ok());
     let local_port = crate::world::Port::reserve();
@@ -241,9 +247,9 @@ fn forward_reaches_only_the_ports_of_the_job() {
     let connections: Vec<_> = (0..8usize)
         .map(|index| {
             let payload = payload[index * 1_000..].to_vec();
-            let number = local_port.number;
+            let port_number = local_port.number;
             std::thread::spawn(move || {
-                assert!(round_trip(number, &payload) == payload, "connection {index}")
+                assert!(round_trip(port_number, &payload) == payload, "connection {index}")
             })
         })
         .collect();
@@ -273,14 +279,14 @@ fn forward_reaches_only_the_ports_of_the_job() {
     let coordinator_port = cluster.port.number.to_string();
     let result = cluster
         .yard(&["forward", &job, &format!("0:{coordinator_port}"), "--timeout=1s"])
-        .exits(66);
+        .exits(exit_code::NOT_FOUND);
     result.assert_stderr_has(&[
         "no process of the job listens on port",
         &format!("job listens on {port}"),
     ]);
-    cluster.yard(&["forward", &job, "0:0"]).exits(64);
+    cluster.yard(&["forward", &job, "0:0"]).exits(exit_code::USAGE);
     cluster.yard(&["cancel", &job]).run_ok();
-    assert_eq!(cluster.wait(id), 125);
+    assert_eq!(cluster.wait(job_id), exit_code::NO_STATUS);
     drop(client);
     assert!(processes_with_path(&port_file).is_empty(), "the server has exited");
 }
@@ -322,10 +328,10 @@ fn forward_waits_until_the_job_opens_the_port() {
     let server = format!("{echo} {} {port}", port_file.display());
     let start_path = start_file.display();
     let script = format!("until [ -e {start_path} ]; do sleep 0.1; done; exec {server}");
-    let id = cluster.submit(&["--", "bash", "-c", &script]).to_string();
-    let stderr_file = cluster.home.path("told");
+    let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
+    let stderr_file = cluster.home.path("stderr");
     let redirect = format!("exec \"$@\" 2> {}", stderr_file.display());
-    let args = ["forward", &id, &format!("{}:{port}", local_port.number)];
+    let args = ["forward", &job, &format!("{}:{port}", local_port.number)];
     let client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect, "sh"]).spawn();
     let stderr_contains =
         |text: &str| fs::read_to_string(&stderr_file).is_ok_and(|stderr| stderr.contains(text));
@@ -334,11 +340,11 @@ fn forward_waits_until_the_job_opens_the_port() {
     });
     fs::write(&start_file, "").expect("a file can be written");
     await_true("the port is forwarded", || {
-        stderr_contains(&format!("is port {port} of job {id} on n1"))
+        stderr_contains(&format!("is port {port} of job {job} on n1"))
     });
     assert_eq!(round_trip(local_port.number, b"hello"), b"hello");
     drop(client);
-    cluster.yard(&["cancel", &id]).run_ok();
+    cluster.yard(&["cancel", &job]).run_ok();
 }
 
 #[test]
@@ -364,14 +370,14 @@ fn run_with_pty_exits_with_the_status_of_its_command() {
     cluster.yard(&["wait", "last"]).run_ok();
     cluster
         .yard(&["run", "--pty", "--", "true"])
-        .exits(64)
+        .exits(exit_code::USAGE)
         .assert_stderr_has(&["needs a terminal"]);
     // A gang with `--pty` runs only one process, on its first node, because no other rank would
     // ever be stopped.
     let result = run_pty_with_flags("--nodes 2", "sh -c 'wc -l < $YARD_HOSTFILE'").run_ok();
     assert!(result.stdout.contains('2'), "{result}");
     assert_eq!(cluster.json(&["show", "last"])["state"], "Succeeded");
-    let result = run_pty_with_flags("--launch torch", "true").exits(64);
+    let result = run_pty_with_flags("--launch torch", "true").exits(exit_code::USAGE);
     assert!(result.stdout.contains("omit --launch"), "{result}");
 }
 
@@ -412,14 +418,14 @@ fn forward_waits_next_to_another_open_port_and_leaves_the_first_connection_to_it
          first.sendall(first.makefile('rb').read()); first.close(); time.sleep(600)",
         job_port.number
     );
-    let id = cluster.submit(&["--", "/usr/bin/python3", "-c", &script]).to_string();
+    let job = cluster.submit(&["--", "/usr/bin/python3", "-c", &script]).to_string();
     let redirect = format!("exec \"$@\" 2> {}", stderr_file.display());
-    let args = ["forward", &id, &format!("{}:{}", local_port.number, job_port.number)];
+    let args = ["forward", &job, &format!("{}:{}", local_port.number, job_port.number)];
     let _client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect, "sh"]).spawn();
     let stderr_contains =
         |text: &str| fs::read_to_string(&stderr_file).is_ok_and(|stderr| stderr.contains(text));
     await_true("forward names the other port", || stderr_contains("the job listens on "));
     fs::write(&start_file, "").expect("a file can be written");
-    await_true("the port is forwarded", || stderr_contains(&format!("of job {id} on n1")));
+    await_true("the port is forwarded", || stderr_contains(&format!("of job {job} on n1")));
     assert_eq!(round_trip(local_port.number, b"initialize"), b"initialize");
 }

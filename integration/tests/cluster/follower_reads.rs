@@ -1,5 +1,6 @@
 //! A follower gives the same answers as the leader.
 
+use crate::exit_code;
 use crate::world::await_true;
 use crate::world::trio::{MEMBERS, Trio, TrioOptions};
 use serde_json::Value;
@@ -13,17 +14,17 @@ fn every_coordinator_shows_what_the_agents_report_as_root() {
     await_true("the agent has reported", || hostname(cluster.await_leader()).is_string());
     for member in MEMBERS {
         assert!(hostname(member).is_string(), "coordinator {member}");
-        cluster.yard_at(member, "node show n2").exits(66);
+        cluster.yard_at(member, "node show n2").exits(exit_code::NOT_FOUND);
     }
 
     cluster
         .yard_at(cluster.await_leader(), "pool set default --image /opt/images/typo.tar")
         .run_ok();
-    let warns = |member| {
+    let has_image_warning = |member| {
         cluster.yard_at(member, "pool show default").run_ok().stderr.contains("does not exist")
     };
-    await_true("the agent has checked the image", || warns(cluster.await_leader()));
+    await_true("the agent has checked the image", || has_image_warning(cluster.await_leader()));
     for member in MEMBERS {
-        assert!(warns(member), "coordinator {member}");
+        assert!(has_image_warning(member), "coordinator {member}");
     }
 }

@@ -1,6 +1,7 @@
 //! GPUs through a fake NVML library, which the agent loads like the real one: which GPUs a job
 //! sees, and what happens when GPUs fail, hang, disappear, or are used by foreign processes.
 
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::process::await_pids;
 use crate::world::{Cluster, Home, await_some, await_true};
@@ -13,7 +14,7 @@ use yard_fake_nvml::{Gpu, Script};
 
 /// Resource flags small enough for all jobs of a test to run concurrently.
 const SMALL_JOB_FLAGS: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
-/// Frequent checks keep the tests fast. Only a hanging call reaches this timeout.
+/// Frequent checks keep the tests fast. The timeout is so long that only a hanging call reaches it.
 const HEALTH_CONFIG: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
 
 /// A one-node cluster with fake GPUs.
@@ -161,10 +162,10 @@ fn a_job_sees_its_gpus_and_no_others() {
     // Like PyTorch, each rank indexes the visible GPUs by its local rank.
     let script = "cut -d, -f$((LOCAL_RANK + 1)) <<<\"$CUDA_VISIBLE_DEVICES\"";
     let flags = ["--gpus", "4", "--ranks-per-node", "4", "--launch", "torch"];
-    let out = fixture.run_job(&flags, script);
+    let stdout = fixture.run_job(&flags, script);
     let visible_uuids: BTreeSet<&str> =
-        out.lines().filter_map(|line| line.split_once("] ")).map(|(_, uuid)| uuid).collect();
-    assert_eq!(visible_uuids, all_uuids.iter().map(String::as_str).collect(), "{out}");
+        stdout.lines().filter_map(|line| line.split_once("] ")).map(|(_, uuid)| uuid).collect();
+    assert_eq!(visible_uuids, all_uuids.iter().map(String::as_str).collect(), "{stdout}");
     assert_eq!(
         fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
         format!("{}\n", all_uuids[0])
@@ -203,10 +204,10 @@ fn mig_instances_are_listed_and_allocated() {
     let fixture = GpuCluster::with_gpus(2, "", enable_mig);
     let profile_and_memory =
         |gpu: &Value| (json_string(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
-    let listed: Vec<_> = fixture.gpus().iter().map(profile_and_memory).collect();
-    let small = ("1g.10gb".to_string(), 10 << 30);
-    let large = ("2g.20gb".to_string(), 20 << 30);
-    assert_eq!(listed, [(String::new(), 80 << 30), small, large]);
+    let listed_gpus: Vec<_> = fixture.gpus().iter().map(profile_and_memory).collect();
+    let small_instance = ("1g.10gb".to_string(), 10 << 30);
+    let large_instance = ("2g.20gb".to_string(), 20 << 30);
+    assert_eq!(listed_gpus, [(String::new(), 80 << 30), small_instance, large_instance]);
     let inventory_gpus = fixture.node_json()["facts"]["gpus"].clone();
     assert_eq!(inventory_gpus[2]["parent_uuid"], gpu_uuid(1), "{inventory_gpus}");
     // A job that requests a whole GPU gets no MIG instance.
@@ -214,9 +215,9 @@ fn mig_instances_are_listed_and_allocated() {
         fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
         format!("{}\n", gpu_uuid(0))
     );
-    let visible =
+    let visible_devices =
         fixture.run_job(&["--set", "resources.mig=2g.20gb:1"], "echo $CUDA_VISIBLE_DEVICES");
-    assert_eq!(visible.trim_end(), json_string(&fixture.gpus()[2]["uuid"]));
+    assert_eq!(visible_devices.trim_end(), json_string(&fixture.gpus()[2]["uuid"]));
 }
 
 #[test]
@@ -225,8 +226,8 @@ fn ranks_can_be_limited_to_their_own_gpus_by_index() {
     let visible_gpus_by_rank = |rank_count: &str| {
         let gpus_field = "resources.gpus={count: 3, visible: rank, ids: index}";
         let flags = ["--set", gpus_field, "--ranks-per-node", rank_count];
-        let out = fixture.run_job(&flags, "echo =$YARD_RANK:$CUDA_VISIBLE_DEVICES");
-        let mut lines: Vec<_> = out.lines().filter_map(|line| line.split('=').nth(1)).collect();
+        let stdout = fixture.run_job(&flags, "echo =$YARD_RANK:$CUDA_VISIBLE_DEVICES");
+        let mut lines: Vec<_> = stdout.lines().filter_map(|line| line.split('=').nth(1)).collect();
         lines.sort_unstable();
         lines.join(" ")
     };
@@ -323,8 +324,8 @@ fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
 #[test]
 fn gpu_that_needs_a_reset_can_be_reset_while_the_agent_runs() {
     let mut fixture = GpuCluster::new(2, "");
-    let refused = fixture.nvml.reset_gpu(0).expect_err("the agent has the GPU open");
-    assert!(refused.to_string().contains("in use"), "{refused}");
+    let reset_error = fixture.nvml.reset_gpu(0).expect_err("the agent has the GPU open");
+    assert!(reset_error.to_string().contains("in use"), "{reset_error}");
     // Recovery action 4 is "drain and reset": the GPU gets no new jobs.
     fixture.update_gpus(|gpus| gpus[0].recovery_action = 4);
     fixture.await_condition("GpuFault", Some(0));
@@ -405,7 +406,7 @@ fn drivers_before_510_work_and_an_unusable_driver_is_reported() {
     );
 }
 
-/// The devices are regular files, and `nvidia-modprobe` is a script.
+/// Regular files substitute for the device files, and a script for `nvidia-modprobe`.
 #[test]
 fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
     let fake_dev = Home::new();
@@ -439,12 +440,12 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
 #[test]
 fn a_library_without_a_driver_makes_a_node_without_gpus() {
     let fixture = GpuCluster::with_nvml(0, "", |script| script.has_driver = false);
-    let source = "NVML without a driver: no GPUs";
+    let expected_gpu_source = "NVML without a driver: no GPUs";
     await_true("the agent has probed for GPUs", || {
-        fixture.node_json()["facts"]["gpu_source"] == source
+        fixture.node_json()["facts"]["gpu_source"] == expected_gpu_source
     });
     assert_eq!(fixture.conditions(), BTreeSet::new());
-    assert_eq!(fixture.run_job(&[], "echo well"), "well\n");
+    assert_eq!(fixture.run_job(&[], "echo ok"), "ok\n");
 }
 
 #[test]
@@ -546,7 +547,7 @@ fn node_check_keeps_jobs_off_an_unhealthy_node() {
     let (failure_file, settings) = switchable_node_check(&fixture.cluster.home);
     append_settings(&fixture.cluster.dev_path("n1.toml"), &settings);
     fixture.restart_agent();
-    assert_eq!(fixture.run_job(&[], "echo well"), "well\n");
+    assert_eq!(fixture.run_job(&[], "echo ok"), "ok\n");
     fs::write(&failure_file, "").expect("a file can be written");
     // A passing result is cached briefly, so the first jobs may still start.
     let job = await_some("a job is refused", || {
@@ -562,7 +563,7 @@ fn node_check_keeps_jobs_off_an_unhealthy_node() {
     fs::remove_file(&failure_file).expect("a file can be removed");
     fixture.cluster.yard(&["node", "check", "n1"]).run_ok();
     fixture.await_healthy();
-    assert_eq!(fixture.run_job(&[], "echo well"), "well\n");
+    assert_eq!(fixture.run_job(&[], "echo ok"), "ok\n");
 }
 
 #[test]
@@ -592,15 +593,15 @@ fn a_gpu_that_is_dirty_fails_the_check_before_a_job() {
     fixture.update_gpus(|gpus| gpus[0].used_bytes = 40 << 30);
     // The check on GPU 0 times out waiting for its memory to be freed, and the retry gets GPU 1.
     let flags = ["--gpus", "1", "--set", "retry.backoff=1s..2s"];
-    let out = fixture.run_job(&flags, "echo $CUDA_VISIBLE_DEVICES");
-    assert_eq!(out, format!("{}\n", gpu_uuid(1)));
+    let stdout = fixture.run_job(&flags, "echo $CUDA_VISIBLE_DEVICES");
+    assert_eq!(stdout, format!("{}\n", gpu_uuid(1)));
     fixture.await_condition("GpuDirty", Some(0));
 }
 
 #[test]
 fn busy_gpu_prevents_a_stall_warning() {
     let mut fixture = GpuCluster::new(1, "");
-    let file = fixture.cluster.home.work_dir().join("job.yaml");
+    let job_file = fixture.cluster.home.work_dir().join("job.yaml");
     let pid_file = fixture.cluster.home.path("rank");
     // The rank shows no activity except on its GPU.
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
@@ -608,8 +609,8 @@ fn busy_gpu_prevents_a_stall_warning() {
         "resources: {{ cpus: 0.1, memory: 32MiB, gpus: 1 }}\nstall: {{ warn: 2s }}\n\
          command: [bash, -c, {script:?}]\n"
     );
-    fs::write(&file, text).expect("a file can be written");
-    let result = fixture.cluster.yard(&["submit", &file.display().to_string()]).run_ok();
+    fs::write(&job_file, text).expect("a file can be written");
+    let result = fixture.cluster.yard(&["submit", &job_file.display().to_string()]).run_ok();
     let job: u64 = result.stdout.trim().parse().expect("a job id");
     let pid = await_pids(&pid_file, 1)[0].unsigned_abs();
     fixture.update_gpus(|gpus| (gpus[0].pids, gpus[0].used_bytes) = (vec![pid], 3 << 30));
@@ -622,7 +623,7 @@ fn busy_gpu_prevents_a_stall_warning() {
     fixture.update_gpus(|gpus| gpus[0].pids.clear());
     await_true("the job counts as stalled", || fixture.cluster.job(job)["silent_attempts"] == 1);
     fixture.cluster.yard(&["cancel", &job.to_string()]).run_ok();
-    assert_eq!(fixture.cluster.wait(job), 125);
+    assert_eq!(fixture.cluster.wait(job), exit_code::NO_STATUS);
 }
 
 /// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`.
@@ -643,7 +644,8 @@ int cuMemsetD8_v2() { return 0; }
 int cuCtxSynchronize() { return 0; }
 "#;
 
-/// NVML and CUDA are mocks, and there are no device files: the script must notice that.
+/// Runs `scripts/gpu-check`. NVML and CUDA are mocks, and the script must notice that there are no
+/// device files.
 #[test]
 #[ignore = "slow: jobs hold their GPUs for several seconds; needs cc and python3"]
 fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
@@ -662,7 +664,7 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
     gpu_check.env("YARD_BIN", crate::world::yard::program()).env("LD_LIBRARY_PATH", home.path(""));
     let result =
         gpu_check.env("YARD_FAKE_NVML", home.path("gpus")).output().expect("the script can be run");
-    let out = String::from_utf8_lossy(&result.stdout);
+    let stdout = String::from_utf8_lossy(&result.stdout);
     for line in [
         "passed   inventory on n1",
         "FAILED   devices on n1: a rank cannot open /dev/nvidiactl (",
@@ -674,7 +676,11 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
         "skipped  compat on n1: needs --image",
         "skipped  nccl: needs --cluster and two nodes",
     ] {
-        assert!(out.contains(line), "{line}: {out}{}", String::from_utf8_lossy(&result.stderr));
+        assert!(
+            stdout.contains(line),
+            "{line}: {stdout}{}",
+            String::from_utf8_lossy(&result.stderr)
+        );
     }
     assert_eq!(result.status.code(), Some(1));
     let result = gpu_check.args(["--only", "compat"]).output().expect("the script can be run");
@@ -687,13 +693,17 @@ fn idle_gpus_show_in_the_series_and_in_the_usage() {
     let GpuCluster { cluster, .. } = &GpuCluster::new(2, "");
     // A short stall warning makes the agent sample every second.
     let job = cluster.submit(&["--gpus=2", "--set=stall.warn=9s", "--", "sleep", "1000"]);
-    let row = await_some("idle time is recorded", || {
+    let usage_row = await_some("idle time is recorded", || {
         Some(cluster.json(&["usage"])["items"][0].take())
             .filter(|usage| usage["idle_gpu_hours"].as_f64() > Some(0.0))
     });
-    let hours = |key: &str| row[key].as_f64().unwrap();
-    assert!(row["gpu_model"] != "" && hours("idle_gpu_hours") < hours("gpu_hours"), "{row}");
-    assert!((hours("gpu_hours") / hours("cpu_hours") - 20.0).abs() < 1e-6, "{row}");
+    let hours = |key: &str| usage_row[key].as_f64().unwrap();
+    assert!(
+        usage_row["gpu_model"] != "" && hours("idle_gpu_hours") < hours("gpu_hours"),
+        "{usage_row}"
+    );
+    // The job holds 2 GPUs and 0.1 CPUs.
+    assert!((hours("gpu_hours") / hours("cpu_hours") - 20.0).abs() < 1e-6, "{usage_row}");
     let metric_names =
         cluster.yard(&["metrics", &job.to_string(), "--system", "-o", "name"]).run_ok().stdout;
     assert!(
@@ -729,6 +739,6 @@ fn a_job_runs_with_the_alternative_that_fits_its_nvlink_domain() {
                     any_of: [{resources: {gpus: 2, cpus: 0.1, memory: 32MiB}}]\n\
                     place: {within: nvlink}\ncommand: echo $CUDA_VISIBLE_DEVICES\n";
     fs::write(fixture.cluster.home.work_dir().join("job.yaml"), job_file).unwrap();
-    let out = fixture.cluster.yard(&["run", "job.yaml"]).run_ok().stdout;
-    assert_eq!(out.trim(), format!("{},{}", gpu_uuid(0), gpu_uuid(1)));
+    let stdout = fixture.cluster.yard(&["run", "job.yaml"]).run_ok().stdout;
+    assert_eq!(stdout.trim(), format!("{},{}", gpu_uuid(0), gpu_uuid(1)));
 }

@@ -23,7 +23,7 @@ fn missing_required_input_fails_the_job_before_it_runs() {
     let datasets = cluster.home.path("sets");
     write_with_parents(&datasets.join("mnist/one"), "1\n");
     let datasets_path = datasets.display();
-    let with_input = run_job_file(
+    let valid_run = run_job_file(
         &cluster,
         &format!(
             "inputs: {{digits: {datasets_path}/mnist, \
@@ -31,8 +31,8 @@ fn missing_required_input_fails_the_job_before_it_runs() {
              command: 'cat $YARD_INPUT_DIGITS/one; echo \"<$YARD_INPUT_LABELS>\"'\n"
         ),
     );
-    assert_eq!((with_input.exit_code, &*with_input.stdout), (0, "1\n<>\n"), "{with_input}");
-    let with_typo = run_job_file(
+    assert_eq!((valid_run.exit_code, &*valid_run.stdout), (0, "1\n<>\n"), "{valid_run}");
+    let misspelled_run = run_job_file(
         &cluster,
         &format!("inputs: {{digits: {datasets_path}/minst}}\ncommand: echo ran\n"),
     );
@@ -40,9 +40,9 @@ fn missing_required_input_fails_the_job_before_it_runs() {
         "inputs.digits: {datasets_path}/minst does not exist on node n1; \
          did you mean {datasets_path}/mnist?"
     );
-    assert_ne!(with_typo.exit_code, 0);
-    with_typo.assert_stderr_has(&[&expected_error, "InputMissing"]);
-    assert_eq!(with_typo.stdout, "");
+    assert_ne!(misspelled_run.exit_code, 0);
+    misspelled_run.assert_stderr_has(&[&expected_error, "InputMissing"]);
+    assert_eq!(misspelled_run.stdout, "");
 }
 
 #[test]

@@ -40,11 +40,11 @@ fn job_isolation_defaults_to_that_of_its_pool() {
         &["fenced; on a partitioned node", "20s"],
     );
 
-    let run_strict = ["run", "--set", "isolation.class=strict"];
-    let rejection = cluster.yard(&[&run_strict[..], &["--", "true"]].concat()).run();
+    let run_strict_args = ["run", "--set", "isolation.class=strict"];
+    let rejection = cluster.yard(&[&run_strict_args[..], &["--", "true"]].concat()).run();
     rejection.assert_stderr_has(&["this cluster has only one", "lease: 1m"]);
     cluster
-        .yard(&[&run_strict[..], &["--set", "isolation.lease=1m", "--", "true"]].concat())
+        .yard(&[&run_strict_args[..], &["--set", "isolation.lease=1m", "--", "true"]].concat())
         .run_ok();
     cluster
         .yard(&["pool", "set", "default", "--fence", "1s"])
@@ -62,20 +62,21 @@ fn job_on_an_unreachable_majority_of_nodes_is_requeued_only_after_confirm_dead_a
         bytes.windows(6).filter(|window| window == b"10.77.").count() == 2
     };
     await_true("each node has two arbiters", || (1..=3).all(has_arbiters));
-    let submit = ["submit", "--nodes", "2", "--cpus", "0.1", "--memory", "64MiB"];
+    let submit_args = ["submit", "--nodes", "2", "--cpus", "0.1", "--memory", "64MiB"];
     let placement_and_command = ["--set", "place.only_nodes=n2,n3", "--", "sleep", "1000"];
-    hosts.yard(&[&submit[..], &placement_and_command].concat()).run_ok();
+    hosts.yard(&[&submit_args[..], &placement_and_command].concat()).run_ok();
     let job_state = |hosts: &Hosts| {
         hosts.yard(&["show", "last", "-o", "json"]).run_ok().json()["state"].clone()
     };
     await_true("the job runs", || job_state(&hosts) == "Running");
     hosts.switch_off(2);
     hosts.switch_off(3);
-    let unreachable = await_some("both nodes are reported as unreachable", || {
+    let unreachable_nodes = await_some("both nodes are reported as unreachable", || {
         let why = hosts.yard(&["why", "last", "-o", "json"]).run_ok().json();
-        Some(why["progress"]["unheard"].clone()).filter(|unreachable| unreachable["count"] == 2)
+        Some(why["progress"]["unheard"].clone())
+            .filter(|unreachable_nodes| unreachable_nodes["count"] == 2)
     });
-    assert_eq!(unreachable["waits_for"], "Confirmation");
+    assert_eq!(unreachable_nodes["waits_for"], "Confirmation");
     let why = hosts.yard(&["why", "last"]).run_ok();
     assert_stdout_contains(&why, &["2 of 3 nodes are unreachable", "yard node confirm-dead n2 n3"]);
     hosts.yard(&["node", "confirm-dead", "--yes", "n2", "n3"]).run_ok();

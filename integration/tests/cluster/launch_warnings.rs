@@ -47,10 +47,13 @@ fn a_script_that_leaves_nodes_idle_is_reported_at_submission_and_at_the_end() {
 #[test]
 fn a_checkpoint_signal_that_was_never_delivered_is_reported_by_show() {
     let cluster = Cluster::start(1);
-    let checkpoint = "checkpoint={dir: /c, signal: USR1, notice: 599s}";
+    let checkpoint_field = "checkpoint={dir: /c, signal: USR1, notice: 599s}";
     let wait_for_request = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
-    run_small_job(&cluster, &["--set", checkpoint, "--time-limit", "10m", "--", wait_for_request])
-        .run_ok();
+    run_small_job(
+        &cluster,
+        &["--set", checkpoint_field, "--time-limit", "10m", "--", wait_for_request],
+    )
+    .run_ok();
     let result = cluster.yard(&["show", "last"]).run_ok();
     assert!(result.stdout.contains("warning: no process of the job handles"), "{result}");
 }

@@ -218,13 +218,17 @@ fn jax() {
         .follow("docs/jax.md");
 }
 
+fn follow_guide(page: &str) {
+    Reader::with_two_nodes().follow(page);
+}
+
 /// Defines a test for each page that needs nothing but two nodes.
 macro_rules! guides {
     ($($test:ident: $page:literal,)*) => {
         $(
             #[test]
             fn $test() {
-                Reader::with_two_nodes().follow_guide($page);
+                follow_guide($page);
             }
         )*
     };

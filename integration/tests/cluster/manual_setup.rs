@@ -6,7 +6,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-/// Returns the Unix account for jobs: the current one, or `nobody` for root, which cannot run jobs.
+/// Returns the Unix account for jobs: the current one, or `nobody` if the test runs as root,
+/// because jobs may not run as root.
 fn job_account() -> String {
     let result = Command::new("id").arg("-un").output().expect("id is installed");
     match String::from_utf8_lossy(&result.stdout).trim() {
@@ -34,9 +35,10 @@ fn start_head_node() -> HeadNode {
     fs::set_permissions(home.path("data"), traversable).expect("the test owns the directory");
     let data_directory = home.path("data/coordinator").display().to_string();
     let address = port.address();
-    let init = ["coordinator", "init", &address, "--folder", &data_directory, "--admin", "ann"];
-    let init = [&init[..], &["--unix", &account, "--name", "prod"]].concat();
-    home.yard(&init)
+    let init_args =
+        ["coordinator", "init", &address, "--folder", &data_directory, "--admin", "ann"];
+    let init_args = [&init_args[..], &["--unix", &account, "--name", "prod"]].concat();
+    home.yard(&init_args)
         .run_ok()
         .assert_stderr_has(&["you are its administrator ann; the context is prod"]);
     let run_coordinator = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
@@ -59,11 +61,11 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     fs::write(&config_file, config).expect("a file can be written");
     let config_file = config_file.display().to_string();
     let address = head.port.address();
-    let join = ["agent", "join", &address, "-", "--name", "n1", "--config", &config_file];
+    let join_args = ["agent", "join", &address, "-", "--name", "n1", "--config", &config_file];
 
     let token = home.yard(&["node", "invite"]).run_ok().stdout;
     assert!(token.starts_with("yard-join-"), "{token}");
-    home.yard(&join).input(&token).run_ok().assert_stderr_has(&["this machine is node n1"]);
+    home.yard(&join_args).input(&token).run_ok().assert_stderr_has(&["this machine is node n1"]);
     // A token is valid only once, for one machine.
     let second_join = ["agent", "join", &address, "-", "--name", "n2", "--patience", "1s"];
     let second_directory = home.path("data/elsewhere").display().to_string();
@@ -85,8 +87,8 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     home.yard(&["node", "drain", "n1", "--reason", "new disk"]).run_ok();
     let node = home.yard(&["node", "show", "n1", "-o", "json"]).run_ok().json();
     assert_eq!(node["drain_reason"], "new disk", "{node}");
-    let submit = ["submit", "--workdir", "/", "--", "true"];
-    let job = home.yard(&submit).run_ok().stdout.trim().to_string();
+    let submit_args = ["submit", "--workdir", "/", "--", "true"];
+    let job = home.yard(&submit_args).run_ok().stdout.trim().to_string();
     let why = home.yard(&["why", &job, "-o", "json"]).run_ok().json();
     assert_eq!(why["state"], "Queued", "{why}");
     home.yard(&["node", "undrain", "n1"]).run_ok();
@@ -104,7 +106,7 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     fs::rename(home.path("data/agent"), home.path("data/agent.old"))
         .expect("the directory can be renamed");
     let token = home.yard(&["node", "invite", "--pool", "h100"]).run_ok().stdout;
-    home.yard(&join).input(&token).run_ok();
+    home.yard(&join_args).input(&token).run_ok();
     let _agent = home.yard(&["agent", "run", "--config", &config_file]).spawn();
     home.yard(&["run", "--workdir", "/", "--set", "pool=h100", "--", "true"]).run_ok();
 }

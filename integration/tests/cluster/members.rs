@@ -159,8 +159,8 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
     assert!(status.contains("FLUSH P99") && status.contains("CERTIFICATE"), "{status}");
     let discovered_file = cluster.home.path("config/yard/contexts/dev/members.toml");
-    let discovered = fs::read_to_string(&discovered_file).expect("the list was saved");
-    assert_eq!(discovered.matches("127.0.0.1:").count(), 3, "{discovered}");
+    let discovered_members = fs::read_to_string(&discovered_file).expect("the list was saved");
+    assert_eq!(discovered_members.matches("127.0.0.1:").count(), 3, "{discovered_members}");
     // The agent joined when there was one coordinator, but renews its lease with all three.
     await_true("the agent knows all coordinators", || {
         let log = fs::read_to_string(cluster.dev_path("n1.log")).unwrap_or_default();
@@ -194,8 +194,8 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     assert_ne!(replicated.await_leader(), leader);
     assert_eq!(coordinator_status(cluster, leader), None);
     // The client's list of discovered coordinators shrinks to the remaining two.
-    let discovered = fs::read_to_string(&discovered_file).expect("the list was saved");
-    assert_eq!(discovered.matches("127.0.0.1:").count(), 2, "{discovered}");
+    let discovered_members = fs::read_to_string(&discovered_file).expect("the list was saved");
+    assert_eq!(discovered_members.matches("127.0.0.1:").count(), 2, "{discovered_members}");
     // The removed coordinator detects its removal, and exits.
     removed_process.await_exit();
     let log =
@@ -233,13 +233,9 @@ fn interrupted_join_does_not_block_a_development_cluster() {
     let lost_directory = cluster.home.path("lost");
     let lost_path = lost_directory.display().to_string();
     let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
-    let join =
+    let join_args =
         ["coordinator", "join", &first_address, "-", "--address", &address, "--folder", &lost_path];
-    cluster
-        .yard(&join)
-        .input(&token)
-        .run_ok()
-        .assert_stderr_has(&["this machine is coordinator 2"]);
+    assert_joins_as(cluster, &join_args, &token, 2);
     fs::remove_dir_all(&lost_directory).expect("a directory can be removed");
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
     assert_eq!(coordinator_status(cluster, 2), None);
@@ -247,6 +243,12 @@ fn interrupted_join_does_not_block_a_development_cluster() {
         let role = coordinator_status(cluster, id).map(|status| status["role"].clone());
         assert!(role == Some("Leader".into()) || role == Some("Follower".into()), "{id}: {role:?}");
     }
+}
+
+/// Runs `yard` with `join_args` and `token`, and asserts that the new coordinator gets `id`.
+fn assert_joins_as(cluster: &Cluster, join_args: &[&str], token: &str, id: u64) {
+    let expected_message = format!("this machine is coordinator {id}");
+    cluster.yard(join_args).input(token).run_ok().assert_stderr_has(&[&expected_message]);
 }
 
 /// Starts a coordinator that was joined manually, without `yard dev`.
@@ -266,31 +268,24 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     let token = cluster.yard(&["cluster", "token"]).run_ok().stdout.trim().to_string();
     assert!(token.starts_with("yard-member-"), "{token}");
     let join_command = ["coordinator", "join", &first_address, "-"];
-    let join = [&join_command[..], &["--address", &address, "--folder", &data_directory]].concat();
+    let join_args =
+        [&join_command[..], &["--address", &address, "--folder", &data_directory]].concat();
 
     // If the token names another cluster's certificate authority, its secret is not sent.
     let (token_prefix, ca_hash) = token.rsplit_once('.').expect("a token has three parts");
     let foreign_ca_hash: String = ca_hash.chars().rev().collect();
     let foreign_join = cluster
-        .yard(&join)
+        .yard(&join_args)
         .input(&format!("{token_prefix}.{foreign_ca_hash}"))
         .exits(exit_code::DENIED);
     foreign_join.assert_stderr_has(&["the secret was not sent"]);
     let node_token = cluster.yard(&["node", "invite"]).run_ok().stdout;
-    cluster.yard(&join).input(&node_token).exits(exit_code::USAGE);
+    cluster.yard(&join_args).input(&node_token).exits(exit_code::USAGE);
     assert!(!cluster.home.path("second").exists());
 
-    cluster
-        .yard(&join)
-        .input(&token)
-        .run_ok()
-        .assert_stderr_has(&["this machine is coordinator 2"]);
+    assert_joins_as(&cluster, &join_args, &token, 2);
     // The same coordinator can repeat its join, but no other can use the token.
-    cluster
-        .yard(&join)
-        .input(&token)
-        .run_ok()
-        .assert_stderr_has(&["this machine is coordinator 2"]);
+    assert_joins_as(&cluster, &join_args, &token, 2);
     let third_directory = cluster.home.path("third").display().to_string();
     let third_flags = ["--address", "127.0.0.1:1", "--folder", &third_directory];
     let third_join = [join_command, third_flags].concat();
@@ -316,27 +311,26 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
     assert!(status.contains("2 voters tolerate the loss of 0"), "{status}");
 
-    let reset = ["coordinator", "reset", "--folder", &data_directory];
-    cluster.yard(&[&reset[..], &["--yes"]].concat()).exits(1).assert_stderr_has(&["stop it first"]);
+    let reset_args = ["coordinator", "reset", "--folder", &data_directory];
+    cluster
+        .yard(&[&reset_args[..], &["--yes"]].concat())
+        .exits(1)
+        .assert_stderr_has(&["stop it first"]);
     cluster.yard(&["cluster", "remove", "2", "--yes"]).run_ok();
     // The remaining coordinator keeps working alone.
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(job), 0);
     drop(second_coordinator);
-    let unconfirmed_reset = cluster.yard(&reset).exits(exit_code::USAGE);
+    let unconfirmed_reset = cluster.yard(&reset_args).exits(exit_code::USAGE);
     unconfirmed_reset.assert_stderr_has(&[
         "coordinator 2 of cluster",
         "all jobs are lost",
         "--yes",
     ]);
-    cluster.yard(&[&reset[..], &["--yes"]].concat()).run_ok();
+    cluster.yard(&[&reset_args[..], &["--yes"]].concat()).run_ok();
     assert!(!cluster.home.path("second").exists());
 
     // After a reset, the machine joins with a new id.
     let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
-    cluster
-        .yard(&join)
-        .input(&token)
-        .run_ok()
-        .assert_stderr_has(&["this machine is coordinator 3"]);
+    assert_joins_as(&cluster, &join_args, &token, 3);
 }

@@ -48,11 +48,11 @@ struct Node<'a> {
 
 impl Node<'_> {
     fn new(cluster: &Cluster) -> Node<'_> {
-        let directory = cluster.dev_path("n1");
+        let data_directory = cluster.dev_path("n1");
         // The parent directory holds all volumes of this agent.
-        let volumes = Paths::new(&directory).volume_mounts();
-        let volumes = volumes.parent().expect("the path has a parent").to_path_buf();
-        Node { cluster, data_directory: directory, volumes_root: volumes }
+        let volumes_root = Paths::new(&data_directory).volume_mounts();
+        let volumes_root = volumes_root.parent().expect("the path has a parent").to_path_buf();
+        Node { cluster, data_directory, volumes_root }
     }
 
     /// Lists the mounts, volume client processes and files that must be gone once all jobs have
@@ -90,8 +90,8 @@ impl Node<'_> {
         }
     }
 
-    /// Kills a process that a job needs, and returns its description. The random `victim_choice`
-    /// selects the kind of process.
+    /// Kills a process that a job needs, and returns its description. `victim_choice` selects the
+    /// kind: 0 the agent, 1 or 2 a shim, 3 a volume's client, and any other number a rank.
     fn kill_random_process(
         &self,
         victim_choice: u64,
@@ -164,13 +164,12 @@ fn volumes_are_cleaned_up_despite_random_kills_as_root() {
     let mut wait_command = cluster.yard(&["wait", &job.to_string()]).spawn();
     let deadline = Instant::now() + WORKLOAD_TIMEOUT;
     let mut kill_count = 0;
-    let code = loop {
-        if let Some(code) = wait_command.try_exit_code() {
-            break code;
+    let job_exit_code = loop {
+        if let Some(job_exit_code) = wait_command.try_exit_code() {
+            break job_exit_code;
         }
         assert!(Instant::now() < deadline, "{}", cluster.yard(&["why", &job.to_string()]).run());
         if kill_count < kills {
-            // Choices 0 to 3 kill the agent, a shim or a volume client. All others kill a rank.
             let victim = node.kill_random_process(rng.in_range(0, 8), &pid_directory, &mut rng);
             println!("killed: {victim}");
             kill_count += 1;
@@ -179,7 +178,7 @@ fn volumes_are_cleaned_up_despite_random_kills_as_root() {
             rng.in_range(KILL_INTERVAL_MS_MIN, KILL_INTERVAL_MS_MAX),
         ));
     };
-    assert_eq!(code, 0, "{}", cluster.yard(&["why", &job.to_string()]).run());
+    assert_eq!(job_exit_code, 0, "{}", cluster.yard(&["why", &job.to_string()]).run());
     let written_file_count = fs::read_dir(&share).expect("the share can be listed").count();
     assert_eq!(written_file_count, tasks as usize);
     node.await_clean();
@@ -204,10 +203,10 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     fs::create_dir(&share).expect("the path is writable");
     server.create_volume(&cluster, "share", &share, &[]);
     let hanging_job =
-        submit_with_share(&cluster, "touch began; while ls >/dev/null; do sleep 0.05; done", &[]);
+        submit_with_share(&cluster, "touch started; while ls >/dev/null; do sleep 0.05; done", &[]);
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
-    await_true("the job uses the share", || share.join("began").exists());
+    await_true("the job uses the share", || share.join("started").exists());
     let rank = neighbor_gate.await_sole_process(0);
     server.freeze();
     let mut heartbeat_age_ms_max = 0;
@@ -221,15 +220,15 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     assert!(
         heartbeat_age_ms_max < yard_common::limits::LEASE_MS_DEFAULT
             && node_details["state"] == "Up",
-        "silent for {heartbeat_age_ms_max} ms: {node_details}"
+        "no heartbeat for {heartbeat_age_ms_max} ms: {node_details}"
     );
-    println!("the node was silent for {heartbeat_age_ms_max} ms at most");
+    println!("the longest heartbeat gap was {heartbeat_age_ms_max} ms");
     let source = format!("root@127.0.0.1:{}", share.display());
     let why = cluster.yard(&["why", &hanging_job.to_string()]).run_ok().stdout;
     assert!(why.contains(&format!("share: {source} does not answer on n1, for ")), "{why}");
     // Once the hang has lasted for a while, new jobs that need the volume wait. Other jobs still
     // run.
-    let waiting_job = submit_with_share(&cluster, "rm began", &["--hold"]);
+    let waiting_job = submit_with_share(&cluster, "rm started", &["--hold"]);
     await_true("`yard why` names the unresponsive server", || {
         let why = cluster.yard(&["why", &waiting_job.to_string()]).run_ok().stdout;
         why.contains(&format!("on n1, {source} does not answer"))
@@ -241,7 +240,7 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     assert_eq!(cluster.job(waiting_job)["state"], "Queued");
     server.thaw();
     assert_eq!(cluster.wait(waiting_job), 0);
-    assert!(rank.is_alive() && !share.join("began").exists());
+    assert!(rank.is_alive() && !share.join("started").exists());
     neighbor_gate.open(0);
     assert_eq!(cluster.wait(neighbor_job), 0);
     node.await_clean();

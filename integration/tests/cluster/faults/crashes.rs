@@ -66,9 +66,7 @@ fn coordinators_are_frozen_under_load() {
     let followed_leader = await_some("the old leader follows", || {
         leader_according_to(&cluster, leader).filter(|current| *current != u64::from(leader))
     });
-    println!(
-        "{new_leader} led while {leader} stood still, and {leader} now follows {followed_leader}"
-    );
+    println!("{new_leader} led while {leader} was frozen; {leader} now follows {followed_leader}");
     cluster.await_caught_up();
 
     let leader = cluster.await_leader();
@@ -88,7 +86,7 @@ fn coordinators_are_frozen_under_load() {
     let outage_ms = load.now_ms() - outage_start_at_ms;
     followers.iter().for_each(|member| cluster.process(*member).thaw());
     let recovery_time = await_service(&load);
-    println!("served {recovery_time:?} after a majority stood still");
+    println!("recovered {recovery_time:?} after a majority was frozen");
     assert!(recovery_time < RECOVERY_TIME_MAX);
     cluster.await_caught_up();
     let history = finish_and_verify(&cluster, load, &gate, job, &fault_periods);
@@ -99,7 +97,7 @@ fn coordinators_are_frozen_under_load() {
 }
 
 /// Checks that the gated job kept its original process, that the history is valid, and that no
-/// outage in `fault_periods` was too long.
+/// outage was too long in `fault_periods`, each a start and an end time in milliseconds.
 fn finish_and_verify(
     cluster: &Trio,
     load: ClientLoad,

@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
+/// The exit code of a daemon whose disk has failed; see docs/cli.md.
+const DISK_FAILED_EXIT_CODE: i32 = 70;
+
 /// Fills a disk with one file, and returns that file's path.
 fn fill_disk(disk: &Path) -> PathBuf {
     let path = disk.join("filler");
@@ -33,7 +36,8 @@ fn one_disk_and_then_a_majority_fill_up_under_load() {
         cluster.current_leader().filter(|leader| *leader != first_leader)
     });
     load.await_more_answers(50);
-    // So far a majority had free space, so writes were refused only briefly. Now it no longer has.
+    // So far a majority had free space, so writes were refused only briefly. Filling a second disk
+    // leaves only a minority with free space.
     fillers.push(fill_disk(&cluster.disk_path(second_leader)));
     let refusals_before = load.disk_full_errors();
     await_true("new work is refused", || load.disk_full_errors() > refusals_before);
@@ -48,7 +52,7 @@ fn one_disk_and_then_a_majority_fill_up_under_load() {
     await_service(&load);
     println!(
         "{first_leader} and {second_leader} were full, \
-         normal {recovery_time:?} after there was room again"
+         recovered {recovery_time:?} after space was freed"
     );
     assert!(recovery_time < RECOVERY_TIME_MAX);
     load.stop_and_check(&cluster, REQUIREMENTS);
@@ -69,17 +73,17 @@ fn fail_flushes(pid: i32) -> Child {
 fn flushes_fail_under_load() {
     let mut cluster = Trio::start(TrioOptions::default());
     let load = ClientLoad::start(&cluster, SEED);
-    for is_leader in [true, false] {
+    for should_fail_leader in [true, false] {
         load.await_more_answers(100);
         let leader = cluster.await_leader();
-        let member = if is_leader { leader } else { leader % 3 + 1 };
+        let member = if should_fail_leader { leader } else { leader % 3 + 1 };
         let mut tracer = fail_flushes(cluster.process(member).pid);
-        let exit = cluster.await_exit(member);
+        let exit_result = cluster.await_exit(member);
         tracer.wait().expect("strace exits with its tracee");
-        assert_eq!(exit.exit_code, 70, "{exit}");
-        exit.assert_stderr_has(&["cannot", "os error 5"]);
+        assert_eq!(exit_result.exit_code, DISK_FAILED_EXIT_CODE, "{exit_result}");
+        exit_result.assert_stderr_has(&["cannot", "os error 5"]);
         let recovery_time = await_service(&load);
-        println!("{member} ended when {leader} led, served {recovery_time:?} later");
+        println!("{member} exited under leader {leader}; recovered in {recovery_time:?}");
         assert!(recovery_time < RECOVERY_TIME_MAX);
         cluster.restart(member);
         cluster.await_caught_up();

@@ -24,7 +24,9 @@ fn slow_links_keep_their_leader() {
         Trio::start(TrioOptions { proxy_seed: Some(SEED), settings, ..TrioOptions::default() });
     let load = ClientLoad::start(&cluster, SEED);
     load.await_more_answers(40);
-    cluster.proxy().set(&links_between(&MEMBERS), LinkState::slow(100, 30));
+    let delay_ms = 100;
+    let jitter_ms = 30;
+    cluster.proxy().set(&links_between(&MEMBERS), LinkState::slow(delay_ms, jitter_ms));
     await_service(&load);
     let initial_term = current_term(&cluster);
     let steady_start_at_ms = load.now_ms();
@@ -66,9 +68,9 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
     let all_links = links_between(&MEMBERS);
     for link_fault in [LinkMode::Hold, LinkMode::Discard, LinkMode::StopReading] {
         // The fault affects the leader's links first, and then a follower's.
-        for is_leader in [true, false] {
+        for should_fail_leader in [true, false] {
             let leader = cluster.await_leader();
-            let member = if is_leader { leader } else { leader % 3 + 1 };
+            let member = if should_fail_leader { leader } else { leader % 3 + 1 };
             cluster.proxy().set(&links_of(member), LinkState::with_mode(link_fault));
             let failover_time = await_service(&load);
             keep_running_for(FAULT_DURATION);
@@ -78,8 +80,8 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
             cluster.await_caught_up();
             let catch_up_time = healed_at.elapsed();
             println!(
-                "{link_fault:?} at {member} when {leader} led: \
-                 served {failover_time:?}, whole {catch_up_time:?}"
+                "{link_fault:?} at {member} under leader {leader}: \
+                 failover in {failover_time:?}, caught up in {catch_up_time:?}"
             );
             assert!(
                 failover_time < RECOVERY_TIME_MAX && catch_up_time < RECOVERY_TIME_MAX,
@@ -92,7 +94,7 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
         keep_running_for(Duration::from_millis(50));
     }
     let recovery_time = await_service(&load);
-    println!("served {recovery_time:?} after the last of many resets");
+    println!("recovered {recovery_time:?} after the last of many resets");
     assert!(recovery_time < RECOVERY_TIME_MAX);
     load.stop_and_check(&cluster, REQUIREMENTS);
 }

@@ -25,7 +25,7 @@ enum FaultEvent {
     Freeze(u8),
     /// Resumes a paused coordinator.
     Thaw(u8),
-    /// Sets the condition of these links.
+    /// Sets the state of these links.
     SetLinks(Vec<Link>, LinkState),
     /// Resets the connections over these links.
     ResetConnections(Vec<Link>),
@@ -44,7 +44,7 @@ fn fault_schedule(seed: u64, duration_ms: u64) -> Vec<(u64, FaultEvent)> {
         let end_at_ms = at_ms + rng.in_range(100, 2_000);
         let link = links_of(member)[rng.in_range(0, 4) as usize];
         let links = if rng.in_range(0, 2) == 0 { links_of(member) } else { vec![link] };
-        let condition = match rng.in_range(0, 4) {
+        let link_state = match rng.in_range(0, 4) {
             0 => LinkState::slow(rng.in_range(1, 40), rng.in_range(1, 60)),
             1 => LinkState::with_mode(LinkMode::Hold),
             2 => LinkState::with_mode(LinkMode::Discard),
@@ -59,7 +59,7 @@ fn fault_schedule(seed: u64, duration_ms: u64) -> Vec<(u64, FaultEvent)> {
                 (end_at_ms, FaultEvent::Thaw(member)),
             ]),
             5..8 => {
-                schedule.push((at_ms, FaultEvent::SetLinks(links.clone(), condition)));
+                schedule.push((at_ms, FaultEvent::SetLinks(links.clone(), link_state)));
                 schedule.push((end_at_ms, FaultEvent::SetLinks(links, LinkState::default())));
             }
             8 => schedule.push((at_ms, FaultEvent::ResetConnections(links))),
@@ -87,7 +87,7 @@ impl Drop for ReproductionHint {
             let ReproductionHint { seed, duration_ms } = self;
             eprintln!(
                 "to run it again: YARD_SEED={seed} YARD_FAULTS_MS={duration_ms} cargo test \
-                 -p yard-integration --test cluster faults_by_chance -- --nocapture"
+                 -p yard-integration --test cluster random_faults -- --nocapture"
             );
         }
     }
@@ -110,7 +110,7 @@ fn faults_by_chance_lose_nothing() {
     let load = ClientLoad::start(&cluster, seed);
     load.await_more_answers(CALLS_WITHOUT_FAULTS);
     let answered_before = load.answered_count();
-    let mut killed = Vec::new();
+    let mut killed_members = Vec::new();
     // The schedule is repeated if needed, because a busy machine answers too few calls in one pass.
     for _ in (0..5).take_while(|_| load.answered_count() - answered_before < CALLS_DURING_FAULTS) {
         let started_at = Instant::now();
@@ -118,7 +118,7 @@ fn faults_by_chance_lose_nothing() {
             let due_at = started_at + Duration::from_millis(at_ms);
             std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
             println!("at {} ms: {fault:?}", load.now_ms());
-            inject(&mut cluster, &mut killed, fault);
+            inject(&mut cluster, &mut killed_members, fault);
         }
     }
     let answered_during_faults = load.answered_count() - answered_before;
@@ -128,32 +128,38 @@ fn faults_by_chance_lose_nothing() {
     let recovery_time = faults_ended_at.elapsed();
     println!(
         "seed {seed}: {answered_during_faults} answered, \
-         whole {recovery_time:?} after the last fault"
+         recovered {recovery_time:?} after the last fault"
     );
     assert!(recovery_time < RECOVERY_TIME_MAX, "{recovery_time:?}");
     assert!(
         answered_during_faults >= CALLS_DURING_FAULTS,
-        "{answered_during_faults} calls were answered while things went wrong"
+        "{answered_during_faults} calls were answered during the faults"
     );
     load.await_more_answers(CALLS_WITHOUT_FAULTS);
     cluster.proxy().set(&links_between(&MEMBERS), LinkState::default());
     load.stop_and_check(&cluster, REQUIREMENTS);
 }
 
-fn inject(cluster: &mut Trio, killed: &mut Vec<u8>, fault: FaultEvent) {
+fn inject(cluster: &mut Trio, killed_members: &mut Vec<u8>, fault: FaultEvent) {
     match fault {
         FaultEvent::Kill(victim) => {
             let victim = victim.or_else(|| cluster.current_leader());
-            if let Some(member) = victim.filter(|member| !killed.contains(member)) {
+            if let Some(member) = victim.filter(|member| !killed_members.contains(member)) {
                 cluster.kill(member);
-                killed.push(member);
+                killed_members.push(member);
             }
         }
-        FaultEvent::RestartAll => killed.drain(..).for_each(|member| cluster.restart(member)),
-        FaultEvent::Freeze(member) if !killed.contains(&member) => cluster.process(member).freeze(),
-        FaultEvent::Thaw(member) if !killed.contains(&member) => cluster.process(member).thaw(),
+        FaultEvent::RestartAll => {
+            killed_members.drain(..).for_each(|member| cluster.restart(member))
+        }
+        FaultEvent::Freeze(member) if !killed_members.contains(&member) => {
+            cluster.process(member).freeze()
+        }
+        FaultEvent::Thaw(member) if !killed_members.contains(&member) => {
+            cluster.process(member).thaw()
+        }
         FaultEvent::Freeze(_) | FaultEvent::Thaw(_) => {}
-        FaultEvent::SetLinks(links, condition) => cluster.proxy().set(&links, condition),
+        FaultEvent::SetLinks(links, link_state) => cluster.proxy().set(&links, link_state),
         FaultEvent::ResetConnections(links) => cluster.proxy().reset(&links),
         FaultEvent::TransferLeader => {
             // The transfer may fail or be delayed by other faults, which is acceptable.

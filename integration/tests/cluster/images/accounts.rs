@@ -106,7 +106,8 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     let reference = registry.put_image("app:1", &Image::named("ours"));
     let field = format!("image: {{ref: '{reference}', docker_config: true}}");
     let config = home.join(".docker/config.json");
-    let login = json!({"auths": {&registry.host: {"username": REGISTRY_USER, "password": registry.password}}});
+    let credentials = json!({"username": REGISTRY_USER, "password": registry.password});
+    let login = json!({"auths": {&registry.host: credentials}});
     fs::create_dir(home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
@@ -124,9 +125,9 @@ fn private_directory_of_another_image_user_does_not_block_mounts_or_home() {
         Image::busybox().with_layer(layer).with_config(json!({"Env": ["HOME=/mnt/ubuntu"]}));
     let reference = image.write_layout(&hosts.home.path("layout"));
     hosts.yard(&["mount", "create", "fast", "tmpfs"]).run_ok();
-    for root in [false, true] {
+    for is_root in [false, true] {
         let fields = format!(
-            "image: {{ref: '{reference}', root: {root}}}\n\
+            "image: {{ref: '{reference}', root: {is_root}}}\n\
              mounts: [{{name: fast, path: /mnt/ubuntu/data}}]"
         );
         JobRunner(&hosts.home).run(&fields, "touch /mnt/ubuntu/data/new ~/new");
@@ -148,8 +149,8 @@ fn a_job_owns_the_files_of_the_user_of_its_image() {
     let job = jobs.submit(&format!("image: '{reference}'"), script);
     assert_eq!(jobs.await_success(&job), format!("{ANN_ID}\nprivate\nmore\nclosed\n"));
     assert!(jobs.prepare_log(&job).contains("own that user's files"), "{}", jobs.prepare_log(&job));
-    let as_root = format!("image: {{ref: '{reference}', root: true}}");
-    assert_eq!(jobs.run(&as_root, "touch new && cat /closed && ./tool"), "0\n");
+    let root_image_field = format!("image: {{ref: '{reference}', root: true}}");
+    assert_eq!(jobs.run(&root_image_field, "touch new && cat /closed && ./tool"), "0\n");
 
     // Ownership is remapped only inside the image, not for the node's files.
     let node_file = hosts.home.work_dir().join("of-node");
@@ -210,9 +211,9 @@ fn files_in_the_working_directory_are_collected_as_the_user() {
     let image = Image::busybox().with_config(json!({"WorkingDir": "/workspace"}));
     let reference = image.write_layout(&hosts.home.path("layout"));
     let cat = |location: &str| hosts.home.yard(&["files", "cat", location]).run_ok().stdout;
-    let as_user = format!("image: '{reference}'");
-    let as_root = format!("image: {{ref: '{reference}', root: true}}");
-    for fields in ["code: .", &as_user, &as_root] {
+    let user_image_field = format!("image: '{reference}'");
+    let root_image_field = format!("image: {{ref: '{reference}', root: true}}");
+    for fields in ["code: .", &user_image_field, &root_image_field] {
         let fields = format!("{fields}\noutputs: {{model: {{path: out}}}}");
         jobs.run(&fields, "mkdir out logs; echo w > out/w; echo l > logs/l");
         assert_eq!(cat("last:model/w") + &cat("last:workdir/logs/l"), "w\nl\n", "{fields}");
@@ -222,6 +223,6 @@ fn files_in_the_working_directory_are_collected_as_the_user() {
     fs::write(&root_only_file, "root's\n").expect("a file can be written");
     set_mode(&root_only_file, 0o600);
     jobs.run("outputs: {model: {path: link}}", &format!("ln -s {} link", root_only_file.display()));
-    let shown = hosts.home.yard(&["show", "last"]).run_ok();
-    assert!(shown.stdout.contains("Permission denied"), "{shown}");
+    let show_result = hosts.home.yard(&["show", "last"]).run_ok();
+    assert!(show_result.stdout.contains("Permission denied"), "{show_result}");
 }

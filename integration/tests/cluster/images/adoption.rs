@@ -41,19 +41,19 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
     let original_ranks = current_ranks();
     let ranks_and_shims: Vec<Process> =
         original_ranks.iter().flat_map(|rank| [*rank, rank.shim()]).collect();
-    let kills =
+    let kill_count =
         if std::env::var_os("YARD_ALL_MOMENTS").is_some() { KILLS_IN_SLOW_TIER } else { KILLS };
-    for kill_index in 0..kills {
+    for kill_index in 0..kill_count {
         // The short job alternates between two cases: it exits while the agent is down, or it is
         // still starting when the agent is killed.
         let gate = Gate::new(&cluster, &format!("short-{kill_index}"));
         let short_job = submit_gated_job(jobs, &reference, &gate);
         let rank = (kill_index % 2 == 0).then(|| gate.await_sole_process(0));
         let is_reader = |child: &Process| child.command_line().contains("image-reader");
-        let readers: Vec<_> =
-            cluster.daemon("n1").children().into_iter().filter(is_reader).collect();
+        let image_readers: Vec<_> =
+            cluster.daemon("n1").children().into_iter().filter(is_image_reader).collect();
         cluster.kill("n1");
-        readers.into_iter().for_each(Process::await_exit);
+        image_readers.into_iter().for_each(Process::await_exit);
         gate.open(50 + kill_index);
         rank.into_iter().for_each(Process::await_exit);
         cluster.restart_stopped();
@@ -67,9 +67,9 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
     assert!(
         has_attempt_mounts(&cluster) && attempt_directories(&cluster).len() >= 2 * long_jobs.len()
     );
-    for ((gate, job), code) in gates.iter().zip(&long_jobs).zip(10..) {
-        gate.open(code);
-        assert_eq!(jobs.wait(job).exit_code, i32::from(code));
+    for ((gate, job), gate_exit_code) in gates.iter().zip(&long_jobs).zip(10..) {
+        gate.open(gate_exit_code);
+        assert_eq!(jobs.wait(job).exit_code, i32::from(gate_exit_code));
     }
     ranks_and_shims.into_iter().for_each(Process::await_exit);
     await_true("no attempt has a directory", || attempt_directories(&cluster).is_empty());
@@ -89,10 +89,10 @@ fn attempt_directories(cluster: &Cluster) -> Vec<PathBuf> {
 /// Whether any process has a mount in a shim's directory. Every process in an image has one.
 fn has_attempt_mounts(cluster: &Cluster) -> bool {
     let shims_dir = cluster.dev_path("n1/shims").display().to_string();
-    let mounts = |process_dir: &PathBuf| {
+    let read_mountinfo = |process_dir: &PathBuf| {
         fs::read_to_string(process_dir.join("mountinfo")).unwrap_or_default()
     };
     directory_entries("/proc".as_ref())
         .iter()
-        .any(|process_dir| mounts(process_dir).contains(&shims_dir))
+        .any(|process_dir| read_mountinfo(process_dir).contains(&shims_dir))
 }

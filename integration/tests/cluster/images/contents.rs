@@ -3,6 +3,7 @@
 use super::{
     IMAGE_REFUSED, JobRunner, private_image_field, private_image_field_with, start_with_registry,
 };
+use crate::exit_code;
 use crate::world::Cluster;
 use crate::world::image::{Image, Layer, run_tool};
 use serde_json::json;
@@ -98,7 +99,7 @@ fn image_env_and_workdir_apply_and_its_entrypoint_is_optional() {
     let file = format!("{plain_image_field}\nretry: none\ncommand: echo never\n");
     fs::write(cluster.home.work_dir().join("bash.yaml"), file).expect("a file can be written");
     let job = cluster.submit(&["bash.yaml"]);
-    assert_eq!(cluster.wait(job), 125);
+    assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
     let logs = cluster.yard(&["logs", &job.to_string()]).run_ok().to_string();
     assert!(logs.contains("the image has no bash: set shell"), "{logs}");
 }
@@ -112,15 +113,21 @@ fn image_files_written_by_other_tools_are_supported() {
     let layout = image.write_layout(work_path("layout").as_ref());
     let [docker_archive, oci_archive] = [("docker", "saved.tar"), ("oci", "packed.tar")]
         .map(|(kind, name)| format!("{kind}-archive:{}", work_path(name)));
-    let copy = |destination: &str| {
+    let copy_layout_to = |destination: &str| {
         run_tool("skopeo", &["--insecure-policy", "copy", "--quiet", &layout, destination])
     };
-    copy(&format!("{docker_archive}:app:1"));
-    copy(&oci_archive);
-    let zstd = format!("oci:{}", work_path("zstd"));
+    copy_layout_to(&format!("{docker_archive}:app:1"));
+    copy_layout_to(&oci_archive);
+    let zstd_layout = format!("oci:{}", work_path("zstd"));
     run_tool(
         "skopeo",
-        &["--insecure-policy", "copy", "--dest-compress-format=zstd", &docker_archive, &zstd],
+        &[
+            "--insecure-policy",
+            "copy",
+            "--dest-compress-format=zstd",
+            &docker_archive,
+            &zstd_layout,
+        ],
     );
     // A SquashFS file with the layout that enroot writes.
     let files =
@@ -134,9 +141,14 @@ fn image_files_written_by_other_tools_are_supported() {
     );
     let script = "cat /name; echo $FROM";
     let tagged_archive = format!("{docker_archive}:app:1");
-    for reference in
-        [&layout, &docker_archive, &tagged_archive, &oci_archive, &zstd, &work_path("app.sqsh")]
-    {
+    for reference in [
+        &layout,
+        &docker_archive,
+        &tagged_archive,
+        &oci_archive,
+        &zstd_layout,
+        &work_path("app.sqsh"),
+    ] {
         let stdout = jobs.run(&format!("image: '{reference}'"), script);
         assert_eq!(stdout, "first\nimage\n", "{reference}");
     }
@@ -146,7 +158,7 @@ fn image_files_written_by_other_tools_are_supported() {
     // An image file that was replaced is read again.
     Image::named("second").write_layout(work_path("layout").as_ref());
     fs::remove_file(work_path("saved.tar")).expect("the file can be removed");
-    copy(&docker_archive);
+    copy_layout_to(&docker_archive);
     for reference in [&layout, &docker_archive] {
         assert_eq!(jobs.run(&format!("image: '{reference}'"), "cat /name"), "second\n");
     }

@@ -45,8 +45,8 @@ fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces()
     assert_eq!(calls, format!("get {} ours\n", registry.host));
 }
 
-/// Writes a fake credential helper, and returns the agent settings that use it three times: each
-/// entry covers the repositories under its name.
+/// Writes a fake credential helper, and returns agent settings with three helper entries that run
+/// it. Each entry covers the repositories below its own name.
 fn helper_settings(cluster: &Cluster, registry: &Registry) -> String {
     let program = cluster.home.path("helper");
     let calls = cluster.home.path("calls");
@@ -81,23 +81,23 @@ fn restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
     fs::write(work_dir.join("long.yaml"), file).expect("a file can be written");
     let job = cluster.yard(&[&["submit", "long.yaml"][..], &SMALL_JOB].concat()).run_ok().stdout;
     let job = job.trim();
-    let images_run = || fs::read_to_string(work_dir.join("ran")).unwrap_or_default();
-    await_true("the job runs", || images_run() == "first\n");
+    let executed_image_names = || fs::read_to_string(work_dir.join("ran")).unwrap_or_default();
+    await_true("the job runs", || executed_image_names() == "first\n");
 
     // The password expires, and the tag moves. The node still has the pinned image, so it needs
-    // neither.
+    // neither the password nor the tag.
     cluster
         .yard(&["secret", "set", REGISTRY_SECRET])
         .input(&format!("{REGISTRY_USER}:expired"))
         .run_ok();
     registry.put_image("app:1", &Image::named("second"));
     cluster.yard(&["requeue", job]).run_ok();
-    await_true("the job runs again", || images_run() == "first\nfirst\n");
+    await_true("the job runs again", || executed_image_names() == "first\nfirst\n");
 
     // Without the cached image, the node must pull it again, as a new node would.
     cluster.yard(&["suspend", job]).run_ok();
-    let remove = || cluster.yard(&["image", "rm", &reference, "--node", "n1"]).run();
-    await_true("the image is removed", || remove().exit_code == 0);
+    let remove_image = || cluster.yard(&["image", "rm", &reference, "--node", "n1"]).run();
+    await_true("the image is removed", || remove_image().exit_code == 0);
     cluster.yard(&["resume", job]).run_ok();
     await_true("the job waits for credentials", || {
         cluster.yard(&["why", job]).run_ok().stdout.contains("PrepareFailed(ImageCredentials)")
@@ -110,5 +110,5 @@ fn restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
     );
     jobs.store_credentials(registry);
     jobs.await_success(job);
-    assert_eq!(images_run(), "first\n".repeat(3));
+    assert_eq!(executed_image_names(), "first\n".repeat(3));
 }

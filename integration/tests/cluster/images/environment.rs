@@ -2,6 +2,7 @@
 //! do without an image.
 
 use super::{JobRunner, directory_entries};
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::image::Image;
 use crate::world::{Cluster, await_true, create_private_dir};
@@ -59,15 +60,15 @@ fn ranks_have_no_privileges_and_see_only_the_required_parts_of_the_node() {
 fn a_job_has_its_code_secrets_inputs_outputs_and_prepare_in_an_image() {
     let (cluster, reference) = start_with_image();
     let jobs = JobRunner(&cluster.home);
-    let work = cluster.home.work_dir();
-    let data = cluster.home.path("data/set");
-    fs::write(work.join("train.sh"), "echo code\n").expect("a file can be written");
-    fs::write(&data, "input\n").expect("a file can be written");
+    let work_dir = cluster.home.work_dir();
+    let input_file = cluster.home.path("data/set");
+    fs::write(work_dir.join("train.sh"), "echo code\n").expect("a file can be written");
+    fs::write(&input_file, "input\n").expect("a file can be written");
     cluster.yard(&["secret", "set", "key"]).input("secret").run_ok();
     let fields = format!(
         "image: '{reference}'\ncode: .\nsecrets: {{FILE: key, VALUE: {{secret: key, as: env}}}}\n\
          inputs: {{set: {}}}\noutputs: [model]\nprepare: cp /name /prepared\n",
-        data.display()
+        input_file.display()
     );
     let script = "sh train.sh; echo $(cat $FILE) $VALUE; cat $YARD_INPUT_SET /prepared; \
                   touch $YARD_JOB_TEMP/a && cp /name $YARD_OUTPUT_MODEL/weights";
@@ -85,22 +86,26 @@ fn a_job_has_its_code_secrets_inputs_outputs_and_prepare_in_an_image() {
 fn volumes_are_mounted_at_the_requested_paths_in_an_image() {
     let (cluster, reference) = start_with_image();
     let jobs = JobRunner(&cluster.home);
-    let [disk, runs, sets] = ["disk", "runs", "sets"].map(|name| cluster.home.path(name));
-    [&disk, &runs, &sets].into_iter().for_each(|directory| create_private_dir(directory));
-    let source = disk.display().to_string();
+    let [volume_source, runs_mount_point, sets_mount_point] =
+        ["disk", "runs", "sets"].map(|name| cluster.home.path(name));
+    [&volume_source, &runs_mount_point, &sets_mount_point]
+        .into_iter()
+        .for_each(|directory| create_private_dir(directory));
+    let source = volume_source.display().to_string();
     cluster.yard(&["mount", "create", "runs", "local", &source]).run_ok();
     cluster.yard(&["mount", "create", "sets", "local", &source, "--read-only"]).run_ok();
     let fields = format!(
-        "image: '{reference}'\nenv: {{RUNS: {runs:?}, SETS: {sets:?}}}\n\
-         mounts: [{{name: runs, path: {runs:?}}}, {{name: sets, path: {sets:?}}}]"
+        "image: '{reference}'\nenv: {{RUNS: {runs_mount_point:?}, SETS: {sets_mount_point:?}}}\n\
+         mounts: [{{name: runs, path: {runs_mount_point:?}}}, \
+         {{name: sets, path: {sets_mount_point:?}}}]"
     );
     let script = "cp /name $RUNS/a; cat $SETS/a; touch $SETS/b || echo closed";
     assert_eq!(jobs.run(&fields, script), "inside\nclosed\n");
-    assert_eq!(directory_entries(&disk), [disk.join("a")]);
+    assert_eq!(directory_entries(&volume_source), [volume_source.join("a")]);
 
     // The image itself may be stored on a volume.
-    Image::named("shared").write_layout(&disk.join("layout"));
-    let fields = fields.replace(&reference, &format!("oci:{}/layout", sets.display()));
+    Image::named("shared").write_layout(&volume_source.join("layout"));
+    let fields = fields.replace(&reference, &format!("oci:{}/layout", sets_mount_point.display()));
     assert_eq!(jobs.run(&fields, "cat /name"), "shared\n");
 }
 
@@ -153,7 +158,9 @@ fn common_pitfalls_of_images_are_explained_or_handled() {
         assert_eq!(result.stderr.matches("ranks start in /app").count(), 1, "{result}");
     }
     let prepare_args = ["--set", "prepare=echo a", "--", "true"];
-    yard_with_image("run", &prepare_args).exits(125).assert_stderr_has(&["the image has no bash"]);
+    yard_with_image("run", &prepare_args)
+        .exits(exit_code::NO_STATUS)
+        .assert_stderr_has(&["the image has no bash"]);
     yard_with_image("run", &[&["--set", "shell=[/bin/sh, -c]"], &prepare_args[..]].concat())
         .run_ok();
 
@@ -184,11 +191,11 @@ fn metrics_are_reported_and_read_from_files_in_an_image() {
 fn a_batch_worker_runs_in_an_image() {
     let (cluster, reference) = start_with_image();
     let jobs = JobRunner(&cluster.home);
-    let work = cluster.home.work_dir();
-    std::fs::write(work.join("in.txt"), "a").unwrap();
-    let batch = "code: .\nbatch: {items: in.txt, output: out}";
+    let work_dir = cluster.home.work_dir();
+    std::fs::write(work_dir.join("in.txt"), "a").unwrap();
+    let batch_fields = "code: .\nbatch: {items: in.txt, output: out}";
     let script = r#"read line; echo '{"id": 1, "results": [7]}'"#;
-    jobs.await_success(&jobs.submit(&format!("image: '{reference}'\n{batch}"), script));
-    let results = std::fs::read_to_string(work.join("out/results.jsonl")).unwrap();
+    jobs.await_success(&jobs.submit(&format!("image: '{reference}'\n{batch_fields}"), script));
+    let results = std::fs::read_to_string(work_dir.join("out/results.jsonl")).unwrap();
     assert_eq!(results, "{\"item\":\"a\",\"result\":7}\n");
 }

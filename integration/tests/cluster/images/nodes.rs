@@ -15,6 +15,7 @@ use std::path::Path;
 /// The job field that selects the node that [`join_other_node`] starts.
 const ON_OTHER_NODE: &str = "place: {only_nodes: [other]}";
 const ONE_GPU: &str = "resources: {gpus: 1}";
+/// The uid and gid of the account `nobody`.
 const NOBODY_ID: u32 = 65_534;
 
 /// Starts a second node, named `other`, with its files in `directory`. The agent runs under the
@@ -77,9 +78,9 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     let reference = image.write_layout(&cluster.home.path("layout"));
     let script =
         format!("id -u; {PRINT_PRIVILEGES}; touch /a/new; find /a -type f | sort; cat /hooked");
-    for (as_root, uid) in [(false, NOBODY_ID), (true, 0)] {
+    for (is_root, uid) in [(false, NOBODY_ID), (true, 0)] {
         let fields =
-            format!("image: {{ref: '{reference}', root: {as_root}}}\n{ON_OTHER_NODE}\n{ONE_GPU}");
+            format!("image: {{ref: '{reference}', root: {is_root}}}\n{ON_OTHER_NODE}\n{ONE_GPU}");
         let stdout = jobs.run(&fields, &script);
         assert_eq!(stdout, format!("{uid}\n{NO_PRIVILEGES}\n/a/new\n/a/sealed/kept\nran\n"));
     }
@@ -120,9 +121,10 @@ fn image_larger_than_the_disk_fails_only_its_own_job() {
     let image_field = |name: &str, image: Image| {
         format!("image: '{}'\n{ON_OTHER_NODE}", image.write_layout(&cluster.home.path(name)))
     };
-    let large = Image::busybox().with_layer(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
+    let large_image =
+        Image::busybox().with_layer(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
     jobs.assert_fails(
-        &jobs.submit(&image_field("large", large), "true"),
+        &jobs.submit(&image_field("large", large_image), "true"),
         IMAGE_FAILED,
         "not enough disk space",
     );
@@ -238,11 +240,11 @@ fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
         "driver\nran\ndriver\n"
     );
     let default_shims_mount = "mounts=[{name: empty, path: /var/lib/yard/agent/shims}]";
-    let refused =
+    let refusal =
         cluster.yard(&["submit", "--dry-run", "--set", default_shims_mount, "--", "true"]).run();
     assert!(
-        refused.exit_code != 0 && refused.stderr.contains("the agent's own files"),
-        "{refused}"
+        refusal.exit_code != 0 && refusal.stderr.contains("the agent's own files"),
+        "{refusal}"
     );
     let job = jobs.submit(&with_volume_at(&cluster.dev_path("n1").join("shims")), "true");
     jobs.wait(&job);

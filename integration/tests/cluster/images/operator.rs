@@ -4,6 +4,7 @@ use super::{
     IMAGE_REFUSED, JobRunner, directory_entries, private_image_field, reconfigure_agent,
     start_with_registry,
 };
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::image::{Image, Layer};
 use crate::world::registry::single_pull_requests;
@@ -30,9 +31,9 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     let second_reference = registry.put_image("a:2", &Image::named("second"));
     let image_command =
         |subcommand: &str, image: &str| cluster.yard(&["image", subcommand, image, "--node", "n1"]);
-    let refused = image_command("pull", &first_reference).run();
-    assert_ne!(refused.assert_stderr_has(&["login"]).exit_code, 0, "{refused}");
-    cluster.yard(&["image", "login", &registry.host]).input("no user").exits(64);
+    let refusal = image_command("pull", &first_reference).run();
+    assert_ne!(refusal.assert_stderr_has(&["login"]).exit_code, 0, "{refusal}");
+    cluster.yard(&["image", "login", &registry.host]).input("no user").exits(exit_code::USAGE);
     cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
     // Discards the requests recorded so far.
     registry.take_requests();
@@ -41,9 +42,11 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     assert_eq!(registry.take_request_summaries(), single_pull_requests(&image, "1"));
     cluster
         .yard(&["image", "pull", &second_reference])
-        .exits(64)
+        .exits(exit_code::USAGE)
         .assert_stderr_has(&["--node", "--pool"]);
-    cluster.yard(&["image", "pull", &second_reference, "--pool", "absent"]).exits(66);
+    cluster
+        .yard(&["image", "pull", &second_reference, "--pool", "absent"])
+        .exits(exit_code::NOT_FOUND);
     cluster
         .yard(&["image", "pull", &second_reference, "--pool", "default"])
         .run_ok()
@@ -128,16 +131,16 @@ fn pool_has_a_default_image_and_preloads_images() {
     let inherit_env_job =
         cluster.yard(&args).env("OURS", "ours".as_ref()).env("PYTHONHOME", "/here".as_ref());
     assert_eq!(inherit_env_job.run_ok().stdout, "ours\n");
-    let remove = || cluster.yard(&["image", "rm", &other_reference, "--node", "n1"]).run();
-    assert_eq!(remove().assert_stderr_has(&["--preload"]).exit_code, 1);
+    let remove_image = || cluster.yard(&["image", "rm", &other_reference, "--node", "n1"]).run();
+    assert_eq!(remove_image().assert_stderr_has(&["--preload"]).exit_code, 1);
     cluster
         .yard(&["submit", "--dry-run", "--", "true"])
         .run_ok()
         .assert_stderr_has(&["its pool's image"]);
-    cluster.yard(&["image", "rm", "absent", "--node", "n1"]).exits(66);
+    cluster.yard(&["image", "rm", "absent", "--node", "n1"]).exits(exit_code::NOT_FOUND);
     cluster
         .yard(&["image", "logout", "registry.example"])
-        .exits(66)
+        .exits(exit_code::NOT_FOUND)
         .assert_stderr_has(&["no credentials are stored"]);
 
     let missing_reference = format!("{default_reference}0");
@@ -151,8 +154,8 @@ fn pool_has_a_default_image_and_preloads_images() {
         let health = cluster.json(&["node", "show", "n1"])["health"].to_string();
         assert!(health.contains(image) && health.contains(expected_error), "{health}");
     }
-    let refused = cluster.yard(&["run", "--cpus", ".1", "--memory", "64MiB", "--", "true"]).run();
-    refused.assert_stderr_has(&[
+    let refusal = cluster.yard(&["run", "--cpus", ".1", "--memory", "64MiB", "--", "true"]).run();
+    refusal.assert_stderr_has(&[
         missing_file,
         "is the default image of pool default",
         "whose fault: the cluster's",
@@ -163,7 +166,7 @@ fn pool_has_a_default_image_and_preloads_images() {
         !cluster.json(&["node", "show", "n1"])["health"].to_string().contains(missing_file)
     });
     assert_eq!(jobs.run("", script), "none\n");
-    await_true("the image can be removed", || remove().exit_code == 0);
+    await_true("the image can be removed", || remove_image().exit_code == 0);
 }
 
 #[test]
@@ -181,8 +184,8 @@ fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
     let job = jobs.submit(&fields, &format!("({}); cat /name", gate.script()));
     gate.await_sole_process(0);
     let store = cluster.dev_path("n1/cache/images/0");
-    let large = Image::busybox().with_layer(Layer::new().random_file("large", 1 << 20));
-    jobs.run(&private_image_field(&registry.put_image("large:1", &large)), "test -s /large");
+    let large_image = Image::busybox().with_layer(Layer::new().random_file("large", 1 << 20));
+    jobs.run(&private_image_field(&registry.put_image("large:1", &large_image)), "test -s /large");
     await_true("the unused layer is evicted", || {
         directory_entries(&store).iter().all(|entry| !entry.join("root/large").exists())
     });

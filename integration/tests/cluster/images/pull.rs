@@ -4,6 +4,7 @@ use super::{
     IMAGE_FAILED, IMAGE_REFUSED, JobRunner, REGISTRY_SECRET, private_image_field,
     private_image_field_with, start_with_registry,
 };
+use crate::exit_code;
 use crate::multi_host::hosts::{self, Hosts};
 use crate::secrets::{files_containing, hex};
 use crate::world::gate::Gate;
@@ -67,7 +68,7 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
     let image = Image::busybox();
     let valid_reference = registry.put_image("app:1", &image);
     let foreign_platform_image = image.clone().with_foreign_architecture();
-    cluster.yard(&["secret", "set", "old"]).input(&format!("{USER_MACHINE}:expired")).run_ok();
+    cluster.yard(&["secret", "set", "old"]).input(&format!("{REGISTRY_USER}:expired")).run_ok();
     cluster.yard(&["secret", "set", "token"]).input("no-user-in-front").run_ok();
     let damaged_image = image.with_tar(vec![b'x'; 2_048]);
     let cases = [
@@ -96,8 +97,8 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
     untrusted_registry.start();
     let job = jobs.submit(&format!("image: {}/app:1", untrusted_registry.host), "true");
     jobs.assert_fails(&job, IMAGE_FAILED, "images.ca");
-    // A plain `openssl req -x509` creates a CA certificate, which is rejected. With the flag that
-    // the error suggests, TLS succeeds.
+    // A plain `openssl req -x509` creates a CA certificate, which is rejected as a server's
+    // certificate. With the flag that the error suggests, TLS succeeds.
     for extensions in [&[][..], &["-addext", "basicConstraints=CA:FALSE"]] {
         let mut self_signed_registry = Registry::self_signed(extensions, &registry);
         self_signed_registry.start();
@@ -111,8 +112,8 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
         }
     }
     assert_eq!(
-        jobs.run(&private_image_field(&valid_reference), "echo well"),
-        "well\n",
+        jobs.run(&private_image_field(&valid_reference), "echo ok"),
+        "ok\n",
         "the node still runs jobs"
     );
 }
@@ -157,12 +158,12 @@ fn late_tasks_of_an_array_do_not_revert_the_cached_tag_to_their_pinned_image() {
         "grep -q old /name || exit 1; [ $YARD_TASK_INDEX = 1 ] || {{ {}; }}",
         gate.script()
     );
-    let array = jobs.submit(&fields, &script);
+    let array_job = jobs.submit(&fields, &script);
     gate.await_sole_process(0);
     registry.put_image("app:1", &Image::named("new"));
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "new\n");
     gate.open(0);
-    jobs.await_success(&array);
+    jobs.await_success(&array_job);
     assert_eq!(
         jobs.run(&private_image_field_with(&reference, "pull: never"), "cat /name"),
         "new\n"
@@ -193,12 +194,12 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
     let image = Image::named("ours");
     let reference = registry.put_image("app:1", &image);
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "ours\n");
-    cluster.yard(&["secret", "set", "guess"]).input(&format!("{USER_MACHINE}:guess")).run_ok();
+    cluster.yard(&["secret", "set", "guess"]).input(&format!("{REGISTRY_USER}:guess")).run_ok();
     let pinned_reference = format!("{reference}@{}", image.manifest().digest);
     // Another team has a secret of the same name.
     cluster.yard(&["workspace", "create", "theirs"]).run_ok();
     let set_secret = cluster.yard(&["secret", "set", REGISTRY_SECRET, "--workspace", "theirs"]);
-    set_secret.input(&format!("{USER_MACHINE}:guess")).run_ok();
+    set_secret.input(&format!("{REGISTRY_USER}:guess")).run_ok();
     let other_workspace_fields =
         |option| format!("workspace: theirs\n{}", private_image_field_with(&reference, option));
     jobs.assert_fails(
@@ -258,7 +259,7 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
         for subcommand in [&["show", "-o", "json"][..], &["why"], &["logs"], &["logs", "--prepare"]]
         {
             let response = cluster.yard(&[subcommand, &[job]].concat()).run();
-            assert_ne!(response.exit_code, 64, "{response}");
+            assert_ne!(response.exit_code, exit_code::USAGE, "{response}");
             assert!(!response.to_string().contains(&registry.password), "{response}");
         }
     }

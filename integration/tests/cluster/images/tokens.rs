@@ -99,10 +99,11 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     });
     let jobs = JobRunner(&cluster.home);
     let field = private_image_field(&format!("{REGISTRY_HOST}/app:1"));
-    let log_in = |login| drop(cluster.yard(&["secret", "set", "hub"]).input(login).run_ok());
-    log_in("ann:guess");
+    let set_credentials =
+        |credentials| drop(cluster.yard(&["secret", "set", "hub"]).input(credentials).run_ok());
+    set_credentials("ann:guess");
     jobs.assert_fails(&jobs.submit(&field, "true"), IMAGE_REFUSED, "rejected the credentials");
-    log_in("ann:secret");
+    set_credentials("ann:secret");
     assert_eq!(jobs.run(&field, "cat /name"), "ours\n");
 
     // A restarted agent has no cached token.

@@ -232,6 +232,8 @@ fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     ann.yard(&["files", "cat", "mine:code/lib/a.py"])
         .exits(exit_code::DENIED)
         .assert_stderr_has(&["only the owner"]);
-    let submit = ["submit", "--set", "inputs={m: 'mine:m'}", "--", "true"];
-    ann.yard(&submit).exits(exit_code::DENIED).assert_stderr_has(&["inputs.m", "only the owner"]);
+    let submit_args = ["submit", "--set", "inputs={m: 'mine:m'}", "--", "true"];
+    ann.yard(&submit_args)
+        .exits(exit_code::DENIED)
+        .assert_stderr_has(&["inputs.m", "only the owner"]);
 }

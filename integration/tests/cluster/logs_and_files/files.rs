@@ -11,7 +11,7 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "files");
     let script = format!(
-        "cd $YARD_JOB_TEMP; mkdir d; seq 200000 > d/big; echo small > f; ln -s f l; echo said; {}",
+        "cd $YARD_JOB_TEMP; mkdir d; seq 200000 > d/big; echo small > f; ln -s f l; echo hello; {}",
         gate.script()
     );
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
@@ -31,7 +31,7 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
     assert!(list_names("logs").contains(&"0.out".to_string()));
     let cat =
         |args: &[&str]| cluster.yard(&[&["files", "cat", &job], args].concat()).run_ok().stdout;
-    assert_eq!(cat(&["logs/0.out"]), "said\n");
+    assert_eq!(cat(&["logs/0.out"]), "hello\n");
     assert_eq!(cat(&["scratch/d/big"]), big_content);
     assert_eq!(cat(&["scratch/f", "--offset", "2", "--len", "3"]), "all");
     let colon_syntax = format!("{job}:scratch/f");

@@ -37,7 +37,7 @@ fn export_is_complete_despite_the_size_limit_and_an_agent_crash() {
 
     // The 3,000,000 lines take 23 MB.
     let size_limit = "logs.max_per_rank=1MiB";
-    let script = "seq 3000000; echo told >&2";
+    let script = "seq 3000000; echo warning >&2";
     let flood_job = cluster.submit(&[
         "--set",
         &logs_dir_field,
@@ -59,7 +59,7 @@ fn export_is_complete_despite_the_size_limit_and_an_agent_crash() {
         read_export(flood_job, "0.out") == full_log,
         "the export differs from the rank's stdout"
     );
-    await_true("stderr is exported", || read_export(flood_job, "0.err") == "told\n");
+    await_true("stderr is exported", || read_export(flood_job, "0.err") == "warning\n");
     await_true("the last line is exported", || {
         read_export(counting_job, "0.out")
             .lines()
@@ -84,7 +84,7 @@ fn missing_export_directory_is_reported_and_filled_when_it_returns() {
     let wait_for_file =
         |path: &std::path::Path| format!("until [ -e {} ]; do sleep 0.1; done", path.display());
     let script =
-        format!("{}; echo said; {}", wait_for_file(&print_trigger), wait_for_file(&exit_trigger));
+        format!("{}; echo hello; {}", wait_for_file(&print_trigger), wait_for_file(&exit_trigger));
     let job = cluster.submit(&["--set", &logs_dir_field, "--", "bash", "-c", &script]);
     await_true("the job runs", || cluster.job(job)["state"] == "Running");
     fs::rename(&export_directory, &moved_directory).expect("a directory can be renamed");
@@ -96,14 +96,14 @@ fn missing_export_directory_is_reported_and_filled_when_it_returns() {
         result.exit_code == 0 && result.stderr.contains("cannot write logs to")
     });
     // The rank is unaffected, and its logs are read from the node.
-    assert_eq!(cluster.yard(&["logs", &job_id]).run_ok().stdout, "said\n");
+    assert_eq!(cluster.yard(&["logs", &job_id]).run_ok().stdout, "hello\n");
     fs::write(&exit_trigger, "").expect("a file can be written");
     assert_eq!(cluster.wait(job), 0);
     fs::remove_file(&export_directory).expect("a file can be removed");
     fs::rename(&moved_directory, &export_directory).expect("a directory can be renamed");
     let exported_stdout = export_directory.join(format!("{job_id}/attempt-1/0.out"));
     await_true("stdout is exported", || {
-        fs::read(&exported_stdout).is_ok_and(|text| text == b"said\n")
+        fs::read(&exported_stdout).is_ok_and(|text| text == b"hello\n")
     });
     let exported_warnings = export_directory.join(format!("{job_id}/attempt-1/prepare-n1.err"));
     await_true("the warning is exported too", || exported_warnings.exists());

@@ -29,7 +29,7 @@ fn a_file_gets_the_bytes_of_a_rank_and_nothing_else() {
     let stdout_file = cluster.home.path("to");
     let content = awkward_bytes();
     std::fs::write(&source_file, &content).expect("a file can be written");
-    let script = format!("echo beside >&2; cat {}", source_file.display());
+    let script = format!("echo warning >&2; cat {}", source_file.display());
     let run_args = [&["run"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
     assert!(stdout_via_file(&cluster, &stdout_file, &run_args) == content, "run");
     assert!(stdout_via_file(&cluster, &stdout_file, &["logs", "0"]) == content, "logs");
@@ -37,7 +37,7 @@ fn a_file_gets_the_bytes_of_a_rank_and_nothing_else() {
         stdout_via_file(&cluster, &stdout_file, &["files", "cat", "0", "logs/0.out"]) == content,
         "files cat"
     );
-    assert_eq!(cluster.yard(&["logs", "0", "--stderr"]).run_ok().stderr, "beside\n");
+    assert_eq!(cluster.yard(&["logs", "0", "--stderr"]).run_ok().stderr, "warning\n");
     // With several ranks, each line gets a rank tag and is otherwise unchanged. With `--rank`,
     // there is no tag.
     let script = r"printf 'a,b\r\n%s' $YARD_RANK";
@@ -106,7 +106,7 @@ fn truncation_joins_no_partial_lines_and_a_closed_pipe_is_no_error() {
     let partial_line_count = logs.stdout.lines().filter(|line| line.len() != 7).count();
     assert!(
         partial_line_count <= 2 && logs.stdout.lines().all(|line| line.len() <= 7),
-        "{partial_line_count} halves"
+        "{partial_line_count} partial lines"
     );
     let pipe_to_head = "\"$@\" | head -n 1; exit ${PIPESTATUS[0]}";
     let first_line =

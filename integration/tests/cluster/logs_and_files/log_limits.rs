@@ -26,10 +26,10 @@ fn oversized_log_keeps_its_head_and_tail() {
     assert_eq!(metadata().len(), full_log.len() as u64, "offsets are preserved");
     let logs = cluster.yard(&["logs", &job.to_string()]).run_ok();
     logs.assert_stderr_has(&["bytes of rank 0 is missing", "logs.max_per_rank"]);
-    let kept_bytes = logs.stdout.len();
+    let retained_bytes = logs.stdout.len();
     assert!(
-        kept_bytes as u64 <= LOG_BYTES_MAX + 1 && kept_bytes as u64 > LOG_BYTES_MAX / 4,
-        "{kept_bytes}"
+        retained_bytes as u64 <= LOG_BYTES_MAX + 1 && retained_bytes as u64 > LOG_BYTES_MAX / 4,
+        "{retained_bytes}"
     );
     let is_equal = |(actual, expected): &(u8, u8)| actual == expected;
     let head_bytes = logs.stdout.bytes().zip(full_log.bytes()).take_while(is_equal).count();
@@ -38,8 +38,8 @@ fn oversized_log_keeps_its_head_and_tail() {
     // The tolerance of 16 bytes allows for the partial lines at the edges of the hole.
     assert!(head_bytes >= LOG_BYTES_MAX as usize / 4 - 16, "{head_bytes} bytes of the beginning");
     assert!(
-        head_bytes + tail_bytes >= kept_bytes - 16,
-        "{head_bytes} and {tail_bytes} of {kept_bytes}"
+        head_bytes + tail_bytes >= retained_bytes - 16,
+        "{head_bytes} and {tail_bytes} of {retained_bytes}"
     );
     let last_lines = cluster.yard(&["logs", &job.to_string(), "--tail", "2"]).run_ok();
     assert_eq!(last_lines.stdout, "2999999\n3000000\n");

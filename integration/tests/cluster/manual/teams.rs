@@ -86,9 +86,9 @@ fn check_sole_workspace_is_the_default(cluster: &Cluster) {
         .assert_stderr_has(&["one of your workspaces: speech"]);
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "user"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--role", "viewer"]).run_ok();
-    let without_workspace =
+    let ambiguous_submit =
         as_user(cluster, "guest", &["submit", "--", "true"]).exits(exit_code::USAGE);
-    without_workspace.assert_stderr_has(&["one of your workspaces: vision, speech"]);
+    ambiguous_submit.assert_stderr_has(&["one of your workspaces: vision, speech"]);
 }
 
 fn check_quota_display_and_warnings(cluster: &Cluster) {

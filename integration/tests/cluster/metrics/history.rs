@@ -27,8 +27,8 @@ fn add_and_log_in_user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -
 
 /// Calls `run_jobs`, and archives the jobs that it ran.
 ///
-/// A job normally leaves the state after 30 days. Restoring an earlier backup has that effect
-/// immediately.
+/// A job normally leaves the state after 30 days. Restoring a backup from before the jobs removes
+/// them from the state immediately, while the history database keeps them.
 fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
     yard_line(cluster, "cluster snapshot save backup").run_ok();
     let jobs = run_jobs();
@@ -221,8 +221,9 @@ async fn crash_loses_no_record_before_or_after_the_recorder_checkpoint() {
     await_true("the database has a checkpoint", || {
         let database = Database::open_existing(&cluster.dev_path("coordinator/history")).unwrap();
         database.is_some_and(|database| {
-            let log_index = database.read(|reader| reader.checkpoint(Incarnation(1))).unwrap();
-            log_index.0 > 0
+            let checkpoint = database.read(|reader| reader.checkpoint(Incarnation(1))).unwrap();
+            let log_index = checkpoint.0;
+            log_index > 0
         })
     });
     submit_held_jobs(10).await;

@@ -113,7 +113,8 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     submitted_jobs.extend(submit_held(&trio, 50, 0));
     assert_eq!(submitted_jobs.len(), 10_000);
 
-    // The second coordinator is unlocked alone, so it has only its own log to recover from.
+    // Only the second coordinator's database is unlocked, so that coordinator must recover from its
+    // own log.
     let [first_lock, second_lock, third_lock] = locks;
     drop(second_lock);
     assert_audited(&trio, 2, &submitted_jobs);

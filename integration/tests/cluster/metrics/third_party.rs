@@ -129,7 +129,7 @@ fn metrics_from_trainer_logs_match_its_log_history() {
     );
 }
 
-/// Job fields for two tasks that run in turn, and are each retried once.
+/// Job fields for two tasks that run one after the other, and are each retried once.
 const RETRIED_ARRAY_FIELDS: &str = "experiment: e\narray: 0-1%1\nretry: {user: 1, backoff: 1s..1s}";
 
 #[test]

@@ -11,7 +11,8 @@ const HOST_COUNT: u8 = 6;
 const AGENT_PORT_SUFFIX: &str = ":1BBD";
 /// The state of an open connection in `/proc/net/tcp`.
 const TCP_ESTABLISHED: &str = "01";
-const CHECKSUM_JOB: &str = "nodes: 6\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\ncode: .\n\
+const CHECKSUM_JOB: &str = "nodes: 6\nranks_per_node: 1\n\
+    resources: {cpus: 0.1, memory: 64MiB}\ncode: .\n\
                    command: sha256sum data\n";
 
 /// Writes a file of pseudo-random bytes into the job's code, and returns its SHA-256 hash.
@@ -63,10 +64,10 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
 
     let checksum = write_random_file(&hosts, 2);
     fs::write(hosts.home.work_dir().join("job.yaml"), CHECKSUM_JOB).expect("a file can be written");
-    let run_command = hosts.yard(&["run", "job.yaml"]).spawn();
+    let yard_run_process = hosts.yard(&["run", "job.yaml"]).spawn();
     let agent = hosts.agent(await_serving_host(&hosts));
     agent.kill();
-    let result = run_command.wait();
+    let result = yard_run_process.wait();
     assert_eq!(
         (result.exit_code, result.stdout.matches(&checksum).count()),
         (0, usize::from(HOST_COUNT)),

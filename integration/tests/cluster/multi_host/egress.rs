@@ -22,7 +22,7 @@ def reaches(host, kind):
         except PermissionError:
             return 0
 kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
-print("reached", *("".join(str(reaches(host, it)) for it in kinds) for host in sys.argv[1:]))
+print("reached", *("".join(str(reaches(host, kind)) for kind in kinds) for host in sys.argv[1:]))
 "#;
 /// The user's machine by IPv4, IPv4-mapped IPv6 and IPv6, and by a second IPv4 address. For each,
 /// the probe prints two digits, for TCP and UDP: 1 if allowed, 0 if denied.
@@ -44,11 +44,12 @@ impl Drop for CgroupCleanup {
 #[test]
 fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     require_python_modules(&["torch", "sklearn"]);
-    let cgroups = CgroupCleanup { name_prefix: format!("yard-egress-{}", std::process::id()) };
+    let cgroup_cleanup =
+        CgroupCleanup { name_prefix: format!("yard-egress-{}", std::process::id()) };
     let mut registry = Registry::new(&Network::address(USER_MACHINE));
     let hosts = Hosts::start_with_settings(
         2,
-        &format!("cgroup = \"{}-NODE\"\n{}", cgroups.name_prefix, registry.trust_settings()),
+        &format!("cgroup = \"{}-NODE\"\n{}", cgroup_cleanup.name_prefix, registry.trust_settings()),
     );
     registry.start();
     JobRunner(&hosts.home).store_credentials(&registry);

@@ -32,12 +32,14 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
     let hosts = Hosts::start(2);
     let directory = hosts.home.path("n1/data");
     let path = directory.display().to_string();
-    let create = |path: &str| {
+    let create_file_server = |path: &str| {
         let args = ["fileserver", "create", "data", "--node", "n1", "--path", path];
         hosts.yard(&args)
     };
-    create("/etc").exits(1).assert_stderr_has(&["/etc belongs to the system"]);
-    create(&path).run_ok().assert_stderr_has(&["n1 serves", "mounts: [{name: data, path: /data}]"]);
+    create_file_server("/etc").exits(1).assert_stderr_has(&["/etc belongs to the system"]);
+    create_file_server(&path)
+        .run_ok()
+        .assert_stderr_has(&["n1 serves", "mounts: [{name: data, path: /data}]"]);
     let n2_machine = hosts.host_machine(2);
     fs::write(hosts.home.work_dir().join("words"), "to be read").expect("a file can be written");
     hosts.yard(&["files", "put", "words", "mount:data/words"]).run_ok();

@@ -16,36 +16,36 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(240);
 const RENDEZVOUS_SCRIPT: &str = r#"
 import json, os, socket, sys, time
 
-def place(text):
+def split_address(text):
     host, port = text.rsplit(":", 1)
     return host.strip("[]"), int(port)
 
 config = json.loads(os.environ.get("TF_CONFIG", "{}"))
 if config:
     task = config["task"]
-    own = config["cluster"][task["type"]][task["index"]]
-    others = [one for all in config["cluster"].values() for one in all if one != own]
+    own_address = config["cluster"][task["type"]][task["index"]]
+    peers = [peer for role in config["cluster"].values() for peer in role if peer != own_address]
 else:
     master = "{MASTER_ADDR}:{MASTER_PORT}"
     leader = os.environ.get("JAX_COORDINATOR_ADDRESS") or master.format(**os.environ)
     is_first = os.environ["YARD_RANK"] == "0"
-    own, others = (leader, []) if is_first else (None, [leader])
+    own_address, peers = (leader, []) if is_first else (None, [leader])
 
-server = socket.create_server(place(own)) if own else None
+server = socket.create_server(split_address(own_address)) if own_address else None
 # Now and then, Linux keeps no TIME_WAIT entry for a connection that is closed immediately.
 CONNECTIONS = 8
-for other in others * CONNECTIONS:
+for peer in peers * CONNECTIONS:
     for _ in range(300):
         try:
-            socket.create_connection(place(other), 10).close()
+            socket.create_connection(split_address(peer), 10).close()
             break
         except ConnectionRefusedError:
             time.sleep(0.1)
     else:
-        sys.exit(f"{other} does not listen")
+        sys.exit(f"{peer} does not listen")
 for _ in range((int(os.environ["YARD_WORLD_SIZE"]) - 1) * CONNECTIONS if server else 0):
     server.accept()
-print("met on", place(own or leader)[0].rsplit(".", 1)[0])
+print("met on", split_address(own_address or leader)[0].rsplit(".", 1)[0])
 "#;
 
 /// Runs a job on two hosts, and returns the lines of its stdout, sorted.

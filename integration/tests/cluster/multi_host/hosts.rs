@@ -1,8 +1,8 @@
 //! A test cluster of simulated machines, each in its own namespaces, on one network.
 //!
-//! A *host* is a machine that runs an agent. Everything by which MPI and other libraries recognize
-//! "the same machine" differs between hosts: the host name, the address, shared memory, process ids
-//! and the boot id. Machines can be switched off and on, and frozen; [`Network`] partitions them.
+//! A *host* is a machine that runs an agent. Hosts differ in everything that MPI and other
+//! libraries use to recognize a machine: the host name, the address, shared memory, process ids and
+//! the boot id. Machines can be switched off and on, and frozen; [`Network`] partitions them.
 //!
 //! Hosts and coordinators are each numbered from 1. A *machine number* is separate from both: it
 //! identifies any machine in the [`Network`].
@@ -392,12 +392,12 @@ impl Hosts {
     pub(crate) fn metric(&self, name: &str) -> u64 {
         let identity = Identity::load(&self.home.path("config/yard/contexts/hosts"));
         let tls = ClientTls::new(&identity.expect("`init` made the administrator"));
-        let expected_peer = ExpectedServer::Any(PrincipalKind::Member);
+        let expected_server = ExpectedServer::Any(PrincipalKind::Member);
         let runtime =
             Builder::new_current_thread().enable_all().build().expect("a runtime can be built");
         let text = runtime.block_on(async {
             let tls = tls.expect("the certificate is valid");
-            let mut channel = channel(&self.coordinator_address(1), &tls, expected_peer)
+            let mut channel = channel(&self.coordinator_address(1), &tls, expected_server)
                 .expect("the address is valid");
             let request =
                 http::Request::get("/metrics").body(Body::empty()).expect("the request is valid");
@@ -415,7 +415,7 @@ impl Hosts {
         value_text.map_or(0, |value| value.parse().expect("a number"))
     }
 
-    /// Writes a job file, and builds the `yard run` command for it.
+    /// Writes a job file, and builds the `yard run` command for it, without starting that command.
     pub(crate) fn run_command(&self, job_yaml: &str) -> YardCommand {
         let file = self.home.work_dir().join("job.yaml");
         fs::write(&file, job_yaml).expect("a file can be written");

@@ -11,7 +11,8 @@ use std::process::Command;
 
 /// A job file without its command. It has only two ranks per host, because the ranks of both MPI
 /// libraries busy-wait.
-const JOB_WITHOUT_COMMAND: &str = "nodes: 4\nranks_per_node: 2\nresources: {cpus: 0.2, memory: 512MiB}\n\
+const JOB_WITHOUT_COMMAND: &str = "nodes: 4\nranks_per_node: 2\n\
+    resources: {cpus: 0.2, memory: 512MiB}\n\
                    launch: mpi\nretry: {infra: 0}\ncommand: ";
 
 /// How many times in a row a gang is started.
@@ -36,17 +37,21 @@ pub(super) fn build_ring_program(hosts: &Hosts, library: &str) -> PathBuf {
 fn ranks_connect_with_mpich_and_with_open_mpi() {
     let hosts = Hosts::start(4);
     let is_slow_tier = std::env::var_os("YARD_ALL_MOMENTS").is_some();
-    let starts = if is_slow_tier { GANG_STARTS_SLOW_TIER } else { GANG_STARTS };
+    let start_count = if is_slow_tier { GANG_STARTS_SLOW_TIER } else { GANG_STARTS };
     for library in ["mpich", "openmpi"] {
         let job_yaml =
             format!("{JOB_WITHOUT_COMMAND}{}", build_ring_program(&hosts, library).display());
-        for start in 1..=starts {
+        for start_number in 1..=start_count {
             let result = hosts.run_command(&job_yaml).run_ok();
             let mut lines: Vec<&str> = result.stdout.lines().collect();
             lines.sort_unstable();
             let expected =
                 (0..8).map(|rank| format!("[r{rank}] rank {rank} of 8: ring 36, all 36"));
-            assert_eq!(lines, expected.collect::<Vec<_>>(), "{library}, start {start}: {result}");
+            assert_eq!(
+                lines,
+                expected.collect::<Vec<_>>(),
+                "{library}, start {start_number}: {result}"
+            );
         }
     }
 }

@@ -92,8 +92,8 @@ fn gang_that_loses_two_of_four_hosts_resumes_on_the_survivors_and_two_new_hosts(
 #[test]
 fn drain_and_time_limit_lose_no_training_step() {
     let fleet = Fleet::start(2);
-    for stop in [StopReason::Drain, StopReason::TimeLimit] {
-        assert_eq!(measure_lost_steps(&fleet, stop, Duration::ZERO), 0, "{stop:?}");
+    for stop_reason in [StopReason::Drain, StopReason::TimeLimit] {
+        assert_eq!(measure_lost_steps(&fleet, stop_reason, Duration::ZERO), 0, "{stop_reason:?}");
     }
 }
 

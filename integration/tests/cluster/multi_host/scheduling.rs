@@ -5,9 +5,9 @@ use super::trials::Fleet;
 use crate::world::gate::Gate;
 
 fn submit_gpu_job(hosts: &Hosts, flags: &[&str], script: &str) -> String {
-    let request = ["submit", "--gpus=1", "--cpus=0.1", "--memory=32MiB"];
+    let submit_args = ["submit", "--gpus=1", "--cpus=0.1", "--memory=32MiB"];
     hosts
-        .yard(&[&request, flags, &["--", "bash", "-c", script]].concat())
+        .yard(&[&submit_args, flags, &["--", "bash", "-c", script]].concat())
         .run_ok()
         .stdout
         .trim()
@@ -45,8 +45,8 @@ fn preempted_job_resumes_at_its_last_step() {
     let fleet = Fleet::start(5);
     let hosts = &fleet.hosts;
     hosts.yard(&["queue", "set", "default", "--preemption=true", "--min-run=none"]).run_ok();
-    let ignores_sigterm = false;
-    let job = fleet.submit("preemptible: true\nretry: {infra: 0}\n", ignores_sigterm);
+    let should_ignore_sigterm = false;
+    let job = fleet.submit("preemptible: true\nretry: {infra: 0}\n", should_ignore_sigterm);
     fleet.await_running(job, 1);
     let urgent_job = submit_gpu_job(hosts, &["--nodes=5", "--priority=high"], "true");
     hosts.yard(&["wait", &urgent_job]).run_ok();

@@ -16,8 +16,8 @@ const FOREIGN_NAMES: [&str; 2] = ["speech", "ben"];
 ///
 /// `job` is a running job of Ben in `speech`, with code and outputs.
 pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
-    // The guest is the control: as a viewer of `speech`, the guest gets different answers from Ann,
-    // which proves that a request names an existing object.
+    // The guest is the control. As a viewer of `speech`, the guest gets different answers than Ann
+    // does, which proves that a request names an existing object.
     cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).run_ok();
     cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).run_ok();

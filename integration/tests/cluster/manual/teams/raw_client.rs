@@ -11,6 +11,7 @@ use yard_proto::v1;
 use yard_runtime::identity::{Credential, PrincipalKind};
 use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
+/// A connection to a coordinator, authenticated as one user.
 pub(super) struct RawClient(Channel);
 
 impl RawClient {

@@ -121,14 +121,28 @@ fn job_cases(&Target { job, .. }: &Target) -> Vec<Case> {
         case!(Hidden "JobService/Logs" LogsRequest { job_id: job }),
         case!(Hidden "JobService/ListOutputs" ListOutputsRequest { job_id: job }),
         case!(Hidden "JobService/Watch" WatchJobsRequest { job_ids: vec![job] }),
-        case!(Hidden "JobService/Adjust" AdjustRequest { request_id: fresh_request_id(), job_id: job }),
-        case!(Hidden "JobService/Cancel" CancelRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Adjust" AdjustRequest {
+            request_id: fresh_request_id(), job_id: job
+        }),
+        case!(Hidden "JobService/Cancel" CancelRequest {
+            request_id: fresh_request_id(), job_id: job
+        }),
         case!(Hidden "JobService/Hold" HoldRequest { request_id: fresh_request_id(), job_id: job }),
-        case!(Hidden "JobService/Release" ReleaseRequest { request_id: fresh_request_id(), job_id: job }),
-        case!(Hidden "JobService/Remove" RemoveJobRequest { request_id: fresh_request_id(), job_id: job }),
-        case!(Hidden "JobService/Requeue" RequeueRequest { request_id: fresh_request_id(), job_id: job }),
-        case!(Hidden "JobService/Resume" ResumeRequest { request_id: fresh_request_id(), job_id: job }),
-        case!(Hidden "JobService/Suspend" SuspendRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Release" ReleaseRequest {
+            request_id: fresh_request_id(), job_id: job
+        }),
+        case!(Hidden "JobService/Remove" RemoveJobRequest {
+            request_id: fresh_request_id(), job_id: job
+        }),
+        case!(Hidden "JobService/Requeue" RequeueRequest {
+            request_id: fresh_request_id(), job_id: job
+        }),
+        case!(Hidden "JobService/Resume" ResumeRequest {
+            request_id: fresh_request_id(), job_id: job
+        }),
+        case!(Hidden "JobService/Suspend" SuspendRequest {
+            request_id: fresh_request_id(), job_id: job
+        }),
         case!(Hidden "MetricService/Read" ReadMetricsRequest { job_id: job }),
         case!(Filtered "MetricService/Latest" LatestMetricsRequest { job_ids: vec![job] }),
         case!(Hidden "SampleService/Latest" LatestSamplesRequest { job_ids: vec![job] }),
@@ -161,7 +175,9 @@ fn submission_cases(target: &Target) -> Vec<Case> {
     let spec = |fields: &str| format!("{{command: x, hold: true, {fields}}}");
     let unusable_submission = |fields: &str| {
         let spec_text = spec(fields);
-        case!(Unusable "JobService/Submit" SubmitRequest { request_id: fresh_request_id(), spec: spec_text })
+        case!(Unusable "JobService/Submit" SubmitRequest {
+            request_id: fresh_request_id(), spec: spec_text
+        })
     };
     let replacement = v1::SubmitRequest {
         request_id: fresh_request_id(),
@@ -210,7 +226,8 @@ fn workspace_cases(target: &Target) -> Vec<Case> {
         case!(Hidden "JobService/Watch" WatchJobsRequest { workspace: workspace_name() }),
         case!(Hidden "SecretService/List" ListSecretsRequest { workspace: workspace_name() }),
         case!(Hidden "SecretService/Set" SetSecretRequest {
-            request_id: fresh_request_id(), workspace: workspace_name(), name: secret_name(), value: secret_value
+            request_id: fresh_request_id(), workspace: workspace_name(),
+            name: secret_name(), value: secret_value
         }),
         case!(Hidden "SecretService/Remove" RemoveSecretRequest {
             request_id: fresh_request_id(), workspace: workspace_name(), name: secret_name()

@@ -1,5 +1,5 @@
 //! One fault trial: jobs start, a fault hits their hosts, the jobs resume, and the fault is
-//! repaired.
+//! reverted.
 
 use super::Fleet;
 use super::witness::{RankRecord, now_ms, overlap_ms};
@@ -7,8 +7,8 @@ use crate::world::await_true;
 use crate::world::process::Process;
 use std::time::Duration;
 
-/// The exit code of the current attempt. A replaced attempt exits with 0, so the job's code shows
-/// which attempt the cluster believed.
+/// The exit code of the current attempt. A replaced attempt exits with 0, so the job's exit code
+/// shows which attempt's result the cluster accepted.
 const CURRENT_ATTEMPT_EXIT_CODE: i32 = 7;
 
 /// The fault that hits a host.
@@ -44,8 +44,8 @@ pub(crate) enum ExtraFailure {
     LeaderPoweredOff,
 }
 
-/// What happens to a partitioned attempt once its successor runs, and it has reported one more
-/// checkpoint.
+/// The fate of a partitioned attempt, once its successor runs and the partitioned attempt has
+/// reported one more checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OldAttemptFate {
     /// The attempt runs until its node kills it.
@@ -190,23 +190,26 @@ impl FaultTrial {
 
     /// Starts the jobs, and waits until they run.
     fn start_jobs(&self, fleet: &Fleet) -> Vec<u64> {
-        let (nodes, _) = self.total_and_failed_nodes;
+        let (node_count, _) = self.total_and_failed_nodes;
         // Drain the first hosts, so that a gang starts on the last ones. The scheduler prefers the
         // first hosts anyway, so reusing those would not show that a repair keeps the survivors.
-        let unused_host_count =
-            if nodes > 1 { fleet.hosts.host_numbers().len() - nodes * self.job_count } else { 0 };
+        let unused_host_count = if node_count > 1 {
+            fleet.hosts.host_numbers().len() - node_count * self.job_count
+        } else {
+            0
+        };
         let run_on_unused_hosts = |subcommand: &str| {
             for host in 1..=unused_host_count {
                 fleet.hosts.yard(&["node", subcommand, &format!("n{host}")]).run_ok();
             }
         };
         run_on_unused_hosts("drain");
-        let job_fields = format!("nodes: {nodes}\nisolation: {}\n", self.isolation);
+        let job_fields = format!("nodes: {node_count}\nisolation: {}\n", self.isolation);
         // The worst case for a partitioned or frozen rank is that it keeps running.
-        let ignores_sigterm = !matches!(self.fault, Fault::PowerOff | Fault::Reboot);
+        let should_ignore_sigterm = !matches!(self.fault, Fault::PowerOff | Fault::Reboot);
         let jobs: Vec<u64> =
-            (0..self.job_count).map(|_| fleet.submit(&job_fields, ignores_sigterm)).collect();
-        jobs.iter().for_each(|job| drop(fleet.await_running(*job, nodes)));
+            (0..self.job_count).map(|_| fleet.submit(&job_fields, should_ignore_sigterm)).collect();
+        jobs.iter().for_each(|job| drop(fleet.await_running(*job, node_count)));
         run_on_unused_hosts("undrain");
         jobs
     }
@@ -276,23 +279,27 @@ impl FaultTrial {
         }
     }
 
-    /// Lets the old attempts try to affect their jobs, and waits for those that end before the
-    /// repair.
+    /// Makes the old attempts try to affect their jobs, and waits for those that exit before the
+    /// fault is reverted.
     fn play_out_old_attempts(&self, fleet: &Fleet, jobs: &[u64]) {
         let is_partition = !matches!(self.fault, Fault::PowerOff | Fault::Reboot | Fault::Freeze);
         let is_old_attempt_running = is_partition
             && self.isolation == "fenced"
             && self.extra_failure != ExtraFailure::ShimsKilled;
-        for job in jobs.iter().filter(|_| is_old_attempt_running) {
-            fleet.witness.save_checkpoint(*job, 1);
+        if is_old_attempt_running {
+            for job in jobs {
+                fleet.witness.save_checkpoint(*job, 1);
+            }
         }
-        for job in jobs.iter().filter(|_| self.old_attempt_fate == OldAttemptFate::Succeeds) {
-            fleet.witness.send_instruction(*job, 1, "exit 0");
+        if self.old_attempt_fate == OldAttemptFate::Succeeds {
+            for job in jobs {
+                fleet.witness.send_instruction(*job, 1, "exit 0");
+            }
         }
-        for job in jobs.iter().filter(|_| {
-            self.old_attempt_fate != OldAttemptFate::Reconnects && self.fault != Fault::Freeze
-        }) {
-            fleet.witness.await_end(*job, 1);
+        if self.old_attempt_fate != OldAttemptFate::Reconnects && self.fault != Fault::Freeze {
+            for job in jobs {
+                fleet.witness.await_end(*job, 1);
+            }
         }
     }
 
@@ -340,7 +347,7 @@ fn finish_and_list_violations(
     }
     let all_ranks = fleet.witness.all_ranks(job);
     if all_ranks.iter().filter(|rank| rank.is_alive).count() != new_ranks.len() {
-        violations.push(format!("attempt {attempt} alone should live: {all_ranks:?}"));
+        violations.push(format!("attempt {attempt} alone should be alive: {all_ranks:?}"));
     }
     let latest_attempt = all_ranks.last().map_or(attempt, |rank| rank.attempt);
     let job_exit_code = fleet.finish_job(job, latest_attempt, CURRENT_ATTEMPT_EXIT_CODE);

@@ -44,9 +44,9 @@ impl Fleet {
     }
 
     /// Submits a job that runs `yard-witness`, with `extra_fields` in its job file. Returns its id.
-    pub(crate) fn submit(&self, extra_fields: &str, ignores_sigterm: bool) -> u64 {
+    pub(crate) fn submit(&self, extra_fields: &str, should_ignore_sigterm: bool) -> u64 {
         let trap_sigterm = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
-        let wrapper = if ignores_sigterm { &trap_sigterm[..] } else { &[] };
+        let wrapper = if should_ignore_sigterm { &trap_sigterm[..] } else { &[] };
         let command = [wrapper, &self.witness.command_line()].concat();
         let job_yaml = format!(
             "resources: {{gpus: 1, cpus: 0.1, memory: 64MiB}}\ncommand: {command:?}\n{extra_fields}\

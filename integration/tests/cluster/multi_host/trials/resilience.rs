@@ -45,7 +45,8 @@ pub(crate) fn run_coordinator_outage(fleet: &mut Fleet, duration: Duration) -> D
 }
 
 /// Drops 1% of all packets for `minutes`. In each minute, it also freezes every host and every
-/// coordinator once, one after another. Also returns the duration of each freeze, in milliseconds.
+/// coordinator once, one after another. Returns the report, and the duration of each freeze in
+/// milliseconds.
 pub(crate) fn run_packet_loss_and_freezes(
     fleet: &Fleet,
     job_count: usize,
@@ -78,12 +79,12 @@ pub(crate) fn run_packet_loss_and_freezes(
 }
 
 /// Starts one job for each gang size, and returns each job's id with its ranks. The ranks do not
-/// ignore SIGTERM, so any attempt to stop them is noticed.
+/// ignore SIGTERM, so the trial notices if the cluster tries to stop them.
 fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)> {
     fleet.await_idle_and_healthy();
-    let ignores_sigterm = false;
+    let should_ignore_sigterm = false;
     let start_job = |nodes: &usize| {
-        let job = fleet.submit(&format!("nodes: {nodes}\n"), ignores_sigterm);
+        let job = fleet.submit(&format!("nodes: {nodes}\n"), should_ignore_sigterm);
         (job, fleet.await_running(job, *nodes))
     };
     gang_sizes.iter().map(start_job).collect()
@@ -92,7 +93,7 @@ fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)
 /// Lets the jobs finish, and reports whether they or their nodes were disturbed.
 fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceReport {
     fleet.hosts.await_coordinators();
-    // Give a new leader enough time to mark nodes `Lost` from which it has had no heartbeat.
+    // A new leader gets enough time to mark nodes `Lost` if it receives no heartbeat from them.
     std::thread::sleep(Duration::from_secs(5));
     let mut report = DisturbanceReport {
         rank_count: 0,

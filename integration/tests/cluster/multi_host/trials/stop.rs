@@ -24,8 +24,8 @@ pub(crate) fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Du
             format!("time_limit: {limit_ms}ms\nretry: {{on: {{timed_out: 1}}, backoff: 1s..1s}}\n")
         }
     };
-    let ignores_sigterm = false;
-    let job = fleet.submit(&job_fields, ignores_sigterm);
+    let should_ignore_sigterm = false;
+    let job = fleet.submit(&job_fields, should_ignore_sigterm);
     let node = format!("n{}", fleet.await_running(job, 1)[0].host);
     if let StopReason::Drain = reason {
         std::thread::sleep(run_time);

@@ -13,7 +13,7 @@ pub(crate) fn now_ms() -> f64 {
     now.tv_sec as f64 * 1e3 + now.tv_nsec as f64 / 1e6
 }
 
-/// What one rank of one attempt has recorded so far.
+/// The values that one rank of one attempt has recorded so far.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RankRecord {
     pub(crate) attempt: u32,
@@ -104,8 +104,9 @@ impl Witness {
         self.all_ranks(job).into_iter().filter(|record| record.attempt == attempt).collect()
     }
 
-    /// Waits until `rank_count` ranks of an attempt after `attempt` have started, and returns them.
-    /// Attempts in between may have been placed on a host whose failure was not yet detected.
+    /// Waits until `rank_count` ranks of an attempt later than `attempt` have started, and returns
+    /// them. That need not be the next attempt, which may have been placed on a host whose failure
+    /// was not yet detected.
     pub(crate) fn await_later_attempt(
         &self,
         job: u64,
