@@ -1,5 +1,5 @@
-//! Arguments of the administrative commands: nodes, pools, queues, workspaces, volumes, file
-//! servers, secrets, the cluster and its contexts.
+//! Arguments of the administrative commands: nodes, pools, queues, workspaces, volumes (`yard
+//! mount`), file servers, secrets, the cluster and its contexts.
 
 use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};

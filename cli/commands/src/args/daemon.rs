@@ -1,4 +1,7 @@
 //! Arguments of the commands for coordinators, agents, the provider and the development cluster.
+//!
+//! Clap derives the flags from the field names, so these keep their released spelling: `folder` is
+//! a data directory, `patience` a retry timeout, and `member` a coordinator.
 
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;

@@ -45,8 +45,8 @@ fn parse_command_group<T: Subcommand>(
 }
 
 /// Parses `arguments`, which start with the command's name, with a parser that has only the global
-/// flags and the arguments that `add_arguments` defines. `to_command` is the variant of
-/// [`Command`].
+/// flags and the arguments that `add_arguments` defines. `to_command` wraps the result in its
+/// variant of [`Command`].
 fn parse_with<T: FromArgMatches>(
     add_arguments: fn(clap::Command) -> clap::Command,
     arguments: &[OsString],

@@ -14,8 +14,8 @@ Example: yard run --gpus 1 --code . -- python3 train.py
 `yard --help` lists all commands and the global options.
 `yard help COMMAND` shows the flags and examples of a command.";
 
-/// A command group without examples of its own shows one example for each of its first subcommands,
-/// up to this many.
+/// The most subcommands from which a command group without examples of its own borrows one example
+/// each.
 const GROUP_EXAMPLES_MAX: usize = 3;
 
 /// The headings of `yard --help` in order, each with the space-separated names of its commands.
@@ -36,7 +36,8 @@ pub(super) const HELP_CATEGORIES: [(&str, &str); 6] = [
     ("Set up and get help", "login config init import schema completion doctor explain help"),
 ];
 
-/// One section per command: a `[command path]` line, comments and command lines, a blank line.
+/// The examples of all commands. Blank lines separate the sections, one per command. A section has
+/// a header such as `[node drain]`, followed by comments and command lines.
 const EXAMPLES: &str = include_str!("examples.txt");
 
 /// The summary of `yard help`, a command that clap adds only while it parses.
@@ -268,9 +269,9 @@ mod tests {
         for example in EXAMPLES.lines().flat_map(yard_invocations) {
             let mut arguments: Vec<OsString> = example.iter().map(Into::into).collect();
             arguments.insert(2, "--context=other".into());
-            let Some(fast) = crate::args::fast_path::parse(&arguments) else { continue };
-            let complete: Cli = clap::Parser::try_parse_from(&arguments).unwrap();
-            assert_eq!(format!("{fast:?}"), format!("{complete:?}"));
+            let Some(fast_result) = crate::args::fast_path::parse(&arguments) else { continue };
+            let complete_result: Cli = clap::Parser::try_parse_from(&arguments).unwrap();
+            assert_eq!(format!("{fast_result:?}"), format!("{complete_result:?}"));
             compared_count += 1;
         }
         assert!(compared_count > 40, "{compared_count}");
@@ -279,13 +280,13 @@ mod tests {
     #[test]
     fn every_command_is_in_exactly_one_help_category() {
         let root = command();
-        let mut defined: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
-        defined.push("help");
-        defined.sort_unstable();
-        let mut categorized: Vec<&str> =
+        let mut defined_names: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
+        defined_names.push("help");
+        defined_names.sort_unstable();
+        let mut categorized_names: Vec<&str> =
             HELP_CATEGORIES.iter().flat_map(|(_, names)| names.split(' ')).collect();
-        categorized.sort_unstable();
-        assert_eq!(categorized, defined);
+        categorized_names.sort_unstable();
+        assert_eq!(categorized_names, defined_names);
     }
 
     #[test]
@@ -294,7 +295,7 @@ mod tests {
             let error = parse_error(line);
             assert_eq!(error.use_stderr(), is_error, "{line}");
             let help = error.to_string();
-            // The command line and the next prompt take two of the 24 rows.
+            // The command line and the next prompt take two of a terminal's 24 rows.
             assert!(help.lines().count() <= 22, "{help}");
             assert!(help.lines().all(|row| row.len() < 80), "{help}");
             let rows = help.lines().filter_map(|row| row.strip_prefix("  "));

@@ -130,8 +130,8 @@ impl SubmissionArgs {
     pub(crate) fn to_job_source(&self) -> yard_sdk::JobSource {
         let SubmissionArgs {
             file,
-            words,
-            mut set,
+            words: command,
+            set: mut field_overrides,
             array,
             each,
             rows_per_task,
@@ -142,10 +142,10 @@ impl SubmissionArgs {
             dry_run: _,
         } = self.clone();
         if fields.preemptible {
-            set.insert(0, "preemptible=true".into());
+            field_overrides.insert(0, "preemptible=true".into());
         }
         if fields.spot || fields.no_spot {
-            set.insert(0, format!("spot={}", fields.spot));
+            field_overrides.insert(0, format!("spot={}", fields.spot));
         }
         let fields = yard_sdk::JobFields {
             name: fields.name,
@@ -171,8 +171,8 @@ impl SubmissionArgs {
         };
         yard_sdk::JobSource {
             file,
-            words,
-            set,
+            words: command,
+            set: field_overrides,
             array,
             each,
             rows_per_task,
@@ -491,7 +491,7 @@ pub struct SetArgs {
 /// Parses a priority: a number, or a name such as `high` as in a job file. The coordinator checks
 /// the range of a number.
 fn parse_priority(text: &str) -> Result<i32, String> {
-    let parse_name = |_| text.parse::<Priority>().map(|priority| priority.get().into());
+    let parse_name = |_not_a_number| text.parse::<Priority>().map(|priority| priority.get().into());
     text.parse().or_else(parse_name)
 }
 

@@ -350,9 +350,10 @@ mod tests {
             "yard submit a.yaml --context b",
             "yard submit",
         ] {
-            let fast = Cli::parse_arguments("1", "1", line.split(' ').map(OsString::from)).ok();
-            let complete = parse(line).ok();
-            assert_eq!(format!("{fast:?}"), format!("{complete:?}"), "{line}");
+            let arguments = line.split(' ').map(OsString::from);
+            let fast_result = Cli::parse_arguments("1", "1", arguments).ok();
+            let complete_result = parse(line).ok();
+            assert_eq!(format!("{fast_result:?}"), format!("{complete_result:?}"), "{line}");
         }
     }
 

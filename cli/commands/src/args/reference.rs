@@ -17,7 +17,7 @@ exit codes.
 fn render_page() -> String {
     let mut root = super::command();
     root.build();
-    let mut parts = vec![INTRODUCTION.to_string()];
+    let mut blocks = vec![INTRODUCTION.to_string()];
     let mut index_rows = vec!["| Task | Commands |\n|---|---|\n".to_string()];
     let mut sections = Vec::new();
     for (title, names) in HELP_CATEGORIES {
@@ -33,30 +33,31 @@ fn render_page() -> String {
             );
         }
     }
-    parts.push(index_rows.concat());
-    parts.push("## Global options\n".into());
-    parts.extend(render_argument_table(
+    blocks.push(index_rows.concat());
+    blocks.push("## Global options\n".into());
+    blocks.extend(render_argument_table(
         root.get_arguments().filter(|argument| argument.is_global_set()),
     ));
-    parts.extend(sections);
-    parts.join("\n")
+    blocks.extend(sections);
+    blocks.join("\n")
 }
 
 fn render_command_section(path: &str, command: &Command) -> String {
     let heading_marker = if path.contains(' ') { "####" } else { "###" };
     let usage = command.clone().render_usage().to_string();
-    let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-    let mut parts = vec![
+    let usage_lines: Vec<&str> =
+        usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+    let mut blocks = vec![
         format!("{heading_marker} yard {path}\n"),
         format!("{}.\n", summary(command)),
-        format!("```text\n{}\n```\n", usage.join("\n")),
+        format!("```text\n{}\n```\n", usage_lines.join("\n")),
     ];
     let is_listed = |argument: &&Arg| {
         !argument.is_global_set() && !argument.is_hide_set() && argument.get_id() != "help"
     };
-    parts.extend(render_argument_table(command.get_arguments().filter(is_listed)));
-    parts.extend(examples(path).map(|text| format!("```sh\n{text}\n```\n")));
-    parts.join("\n")
+    blocks.extend(render_argument_table(command.get_arguments().filter(is_listed)));
+    blocks.extend(examples(path).map(|text| format!("```sh\n{text}\n```\n")));
+    blocks.join("\n")
 }
 
 /// Renders a table of the arguments, positional ones first. Returns `None` if there are none.

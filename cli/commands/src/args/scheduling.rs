@@ -1,4 +1,4 @@
-//! The arguments for scheduling policies.
+//! The arguments for queue policies, fair share, reservations and scheduler settings.
 
 use clap::{Args, Subcommand, value_parser};
 use yard_common::spec::time::{DurationMs, Time};
@@ -129,8 +129,8 @@ fn parse_period_ms_or_none(text: &str) -> Result<u64, String> {
 
 /// Parses a duration of at least 1s.
 fn parse_period(text: &str) -> Result<DurationMs, String> {
-    let period: DurationMs = text.parse()?;
-    if period.ms() < 1_000 { Err("write a duration of at least 1s".into()) } else { Ok(period) }
+    let duration: DurationMs = text.parse()?;
+    if duration.ms() < 1_000 { Err("write a duration of at least 1s".into()) } else { Ok(duration) }
 }
 
 fn parse_weight(text: &str) -> Result<u32, &'static str> {

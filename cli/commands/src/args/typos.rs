@@ -46,7 +46,7 @@ const FOREIGN_FLAGS: [(&str, &str); 29] = [
     ("--requirements", "--python"),
     ("--pip", "--python"),
 ];
-/// Foreign flags that count per job or per process, while their equivalents count per node.
+/// Foreign flags that count per job or per process, while their `yard` equivalents count per node.
 const FLAGS_WITH_PER_NODE_EQUIVALENT: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
 /// Subcommands and flags that users expect but that do not exist. Each entry has the parent
 /// command, the unknown argument, and the hint to print.
@@ -77,12 +77,13 @@ fn classify_arguments(root: &Command, arguments: &[String]) -> (Vec<ArgumentKind
             expects_value = false;
             ArgumentKind::Value
         } else if let Some(flag) = argument.strip_prefix('-').filter(|flag| !flag.is_empty()) {
-            let matches_flag = |arg: &&Arg| match flag.strip_prefix('-') {
-                Some(long) => arg.get_long() == Some(&normalize_flag_name(long)),
-                None => flag.chars().count() == 1 && arg.get_short() == flag.chars().next(),
+            let matches_flag = |candidate: &&Arg| match flag.strip_prefix('-') {
+                Some(long_name) => candidate.get_long() == Some(&normalize_flag_name(long_name)),
+                None => flag.chars().count() == 1 && candidate.get_short() == flag.chars().next(),
             };
             let definition = current_command.get_arguments().find(matches_flag);
-            expects_value = definition.is_some_and(|arg| arg.get_action().takes_values());
+            expects_value =
+                definition.is_some_and(|candidate| candidate.get_action().takes_values());
             ArgumentKind::Flag
         } else if let Some(subcommand) = current_command.find_subcommand(argument) {
             current_command = subcommand;
@@ -194,17 +195,17 @@ pub fn suggest_correction(
     };
     let (kinds, subcommand) = classify_arguments(&built_command(), arguments);
     let is_submission = matches!(subcommand.as_str(), "run" | "submit");
-    let positional_index = |(index, kind): (usize, &ArgumentKind)| {
+    let index_if_positional = |(index, kind): (usize, &ArgumentKind)| {
         (*kind == ArgumentKind::Positional).then_some(index)
     };
-    let mut positional_indices = kinds.iter().enumerate().filter_map(positional_index);
+    let mut positional_indices = kinds.iter().enumerate().filter_map(index_if_positional);
     let first_positional_index = positional_indices.next();
     let is_rejected = |argument: &String| match argument.strip_prefix("--") {
         Some(_) => normalize_flag_name(argument).split('=').next() == Some(unknown_argument),
         // For combined short flags such as `-la`, clap reports only the unknown one, `-l`.
         None => {
             argument == unknown_argument
-                || unknown_argument.len() == 2 && argument.starts_with(unknown_argument)
+                || (unknown_argument.len() == 2 && argument.starts_with(unknown_argument))
         }
     };
     let rejected_index = arguments.iter().position(is_rejected);
@@ -224,12 +225,12 @@ pub fn suggest_correction(
     }
     // An unknown flag before any program or file cannot belong to the job's command.
     let precedes_positionals =
-        |index: usize| first_positional_index.is_none_or(|positional| index < positional);
+        |index: usize| first_positional_index.is_none_or(|first_index| index < first_index);
     if is_submission && rejected_index.is_some_and(precedes_positionals) {
         return suggest_set_flag(unknown_argument);
     }
     let has_clap_suggestion = error.get(ContextKind::SuggestedArg).is_some();
-    if has_separator || !is_submission && subcommand != "exec" {
+    if has_separator || (!is_submission && subcommand != "exec") {
         return None;
     }
     let first_positional_index = first_positional_index?;
@@ -244,6 +245,7 @@ pub fn suggest_correction(
         let program_index = positional_indices.next().unwrap_or(rejected_index);
         (program_index.min(rejected_index), "put the command after --")
     };
+    // If clap suggests a similar flag, the argument is more likely a mistyped flag of `yard`.
     if separator_index == rejected_index && has_clap_suggestion {
         return None;
     }
@@ -355,7 +357,7 @@ fn looks_like_program(argument: &str) -> bool {
         let extension = argument.rsplit_once('.').map(|(_, extension)| extension);
         extension.is_some_and(|extension| extension.starts_with(|c: char| !c.is_ascii_digit()))
     };
-    argument.contains(char::is_whitespace) || !argument.contains('/') && !has_extension()
+    argument.contains(char::is_whitespace) || (!argument.contains('/') && !has_extension())
 }
 
 /// Returns the hint for a job file that does not exist. The user may have meant the argument as a
@@ -383,26 +385,28 @@ mod tests {
     use super::*;
     use crate::args::Cli;
 
-    /// Returns the hint for a command line: `fine` if it is valid, and `usage` if only clap's own
-    /// error applies. Only `job.yaml` and `train.py` exist as files.
+    /// Returns the hint for a command line. Returns `"valid"` instead if there is no error, and
+    /// `"clap error"` if there is no better suggestion than clap's. Only `job.yaml` and `train.py`
+    /// exist as files.
     fn hint_for(line: &str) -> String {
         let arguments: Vec<String> = line.split(' ').map(String::from).collect();
         if let Err(failure) = check_dashes(&arguments) {
             return failure.hint;
         }
         match Cli::parse_arguments("1", "1", arguments.iter().map(OsString::from)) {
-            Ok(_) => "fine".into(),
+            Ok(_) => "valid".into(),
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");
                 suggest_correction(&arguments, &error, is_file)
-                    .map_or("usage".into(), |failure| failure.hint)
+                    .map_or("clap error".into(), |failure| failure.hint)
             }
         }
     }
 
     #[test]
     fn a_typo_gets_the_corrected_command_line() {
-        let (_, _, failed_logs_hint) = COMMON_MISTAKES[2];
+        let failed_logs_mistake = COMMON_MISTAKES.iter().find(|(parent, ..)| *parent == "logs");
+        let (_, _, failed_logs_hint) = *failed_logs_mistake.unwrap();
         for (command_line, expected_hint) in [
             ("yard run python3 train.py", "yard run -- python3 train.py"),
             ("yard run --gpus 1 python3 a.py --lr 3", "yard run --gpus 1 -- python3 a.py --lr 3"),
@@ -426,20 +430,20 @@ mod tests {
             ("yard submit -N2 --mem=8G job.sh", "yard submit --nodes 2 --memory 8G job.sh"),
             ("yard submit --gres gpu:2 job.sh", "yard submit --gpus 2 job.sh"),
             ("yard run -J a -p gpu -- x -N 2", "yard run --name a --queue gpu -- x -N 2"),
-            ("yard run --time_limit 2h --dry_run -- x --a_b", "fine"),
-            ("yard run --name=a_b -- x", "fine"),
+            ("yard run --time_limit 2h --dry_run -- x --a_b", "valid"),
+            ("yard run --name=a_b -- x", "valid"),
             ("yard run --requirements r.txt -- x", "yard run --python r.txt -- x"),
             ("yard run --inherit-env A x", "write --set inherit_env=VALUE"),
             ("yard run --output m -- x", "write --outputs m, or put the program's flags after --"),
             ("yard node resume n1", "yard node undrain NODE"),
             ("yard cluster backup", "yard cluster snapshot save FILE"),
             ("yard logs 8 --failed", failed_logs_hint),
-            ("yard pool resume", "usage"),
-            ("yard run --frobnicate A x", "usage"),
-            // The parser itself suggests similar flags.
-            ("yard submit --node 2 -- x", "usage"),
-            ("yard ls --al-users", "usage"),
-            ("yard cancel 8 --reason –later", "fine"),
+            ("yard pool resume", "clap error"),
+            ("yard run --frobnicate A x", "clap error"),
+            // Clap itself suggests similar flags.
+            ("yard submit --node 2 -- x", "clap error"),
+            ("yard ls --al-users", "clap error"),
+            ("yard cancel 8 --reason –later", "valid"),
         ] {
             assert_eq!(hint_for(command_line), expected_hint, "{command_line}");
         }
@@ -447,10 +451,13 @@ mod tests {
 
     #[test]
     fn the_hint_for_a_missing_file_depends_on_its_name() {
-        let hint = |file: &str, words: &[&str]| {
-            let words = words.iter().map(|word| (*word).to_string()).collect();
-            let args =
-                SubmissionArgs { file: Some(file.into()), words, ..SubmissionArgs::default() };
+        let hint = |file: &str, command: &[&str]| {
+            let command = command.iter().map(|word| (*word).to_string()).collect();
+            let args = SubmissionArgs {
+                file: Some(file.into()),
+                words: command,
+                ..SubmissionArgs::default()
+            };
             missing_job_file_hint(&args, &Failure::usage(format!("cannot open {file}"), ""))
         };
         assert!(hint("hostname", &[]).contains("yard run -- hostname;"));
