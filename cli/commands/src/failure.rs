@@ -176,14 +176,14 @@ mod tests {
             message: "there is no job 812".into(),
         };
         let failure = Failure::from(ClientError::Refused(refusal));
-        assert_eq!(failure.exit_code, 66);
+        assert_eq!(failure.exit_code, 66, "the documented code for a missing object");
         assert_eq!(
             failure.render(),
             "error[Y2001]: there is no job 812\n  more: yard explain Y2001\n"
         );
         let connection_errors = vec![("10.0.0.1:7100".into(), "Connection refused".into())];
         let failure = Failure::from(ClientError::Unreachable(connection_errors));
-        assert_eq!(failure.exit_code, 69);
+        assert_eq!(failure.exit_code, 69, "the documented code for an unreachable cluster");
         assert_eq!(
             failure.render(),
             "error: no coordinator is reachable: 10.0.0.1:7100: Connection refused\n  \

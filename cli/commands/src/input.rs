@@ -7,7 +7,7 @@ use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_sdk::Error;
-use yard_sdk::input::{TOO_LARGE_FIX, text};
+use yard_sdk::input::TOO_LARGE_FIX;
 use zeroize::Zeroizing;
 
 /// The minimum length of a new passphrase.
@@ -20,7 +20,7 @@ pub(crate) const UNCONFIRMED_JOBS_MAX: usize = 10;
 /// # Errors
 /// If it cannot be read, is too large, or is not text.
 pub fn read_stdin_text() -> Result<String, Error> {
-    text(&read_stdin_bytes()?, "standard input")
+    yard_sdk::input::text(&read_stdin_bytes()?, "standard input")
 }
 
 fn read_stdin_bytes() -> Result<Vec<u8>, Error> {

@@ -1,5 +1,5 @@
-//! The command line of `yard`, and its client commands. It links neither daemon: the package
-//! `yard` adds the commands that need one.
+//! The command line of `yard`, and its client commands. This crate links neither the coordinator
+//! nor the agent: the package `yard` adds the commands that need them.
 //!
 //! - [`args`] parses the command line; [`run`] dispatches to a module of `command`.
 //! - [`session`] connects to a cluster through `yard-sdk`; `yard-present` formats the results.

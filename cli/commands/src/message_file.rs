@@ -1,6 +1,6 @@
 //! `YARD_MESSAGE_FILE`: writes the messages of `yard` to a file as JSON lines.
 //!
-//! On standard error, a calling program could not distinguish them from the logs of a job.
+//! On standard error, a program that runs `yard` could not distinguish them from a job's logs.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -66,8 +66,8 @@ enum Level {
 fn split_messages(text: &str) -> Vec<Message> {
     let mut messages: Vec<Message> = Vec::new();
     for line in text.lines() {
-        if let Some(last) = messages.last_mut().filter(|_| line.starts_with(' ')) {
-            last.text += &format!("\n{line}");
+        if let Some(last_message) = messages.last_mut().filter(|_| line.starts_with(' ')) {
+            last_message.text += &format!("\n{line}");
             continue;
         }
         let level = match line.split_once([':', '[']) {

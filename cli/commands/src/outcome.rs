@@ -43,6 +43,7 @@ mod tests {
     #[test]
     fn exit_code_follows_the_exit_cause_of_the_job() {
         use v1::{ExitKind, JobState};
+        // Scripts rely on these numbers: 124 is a timeout, and 125 a job without an exit status.
         for (state, kind, status_or_signal, expected) in [
             (JobState::Succeeded, ExitKind::Exited, 0, 0),
             (JobState::Failed, ExitKind::Exited, 3, 3),

@@ -75,7 +75,7 @@ impl OutputWriter {
         let bytes = bytes.into();
         if !bytes.is_empty() {
             self.pushed_bytes += bytes.len() as u64;
-            // The send cannot fail: the thread runs until this sender is dropped.
+            // Sending cannot fail: the thread runs until this sender is dropped.
             let _ = self.queue.send((pipe, bytes));
         }
     }
@@ -141,7 +141,7 @@ fn write_all(mut file: &File, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match file.write(bytes) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(count) => bytes = &bytes[count..],
+            Ok(written_len) => bytes = &bytes[written_len..],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 std::thread::sleep(WOULD_BLOCK_RETRY_DELAY)

@@ -13,13 +13,13 @@ pub(crate) struct CleanedValue {
     pub(crate) notes: Vec<&'static str>,
 }
 
-/// Decodes text, and trims it if it has one line. Binary data is returned unchanged, and text of
-/// several lines keeps its line endings: SSH keys need the last one.
+/// Decodes text, and trims it if it has one line. Binary data is returned unchanged. Text of
+/// several lines keeps its line endings, because SSH keys need the final newline.
 pub(crate) fn clean(bytes: Vec<u8>) -> CleanedValue {
     let mut notes = Vec::new();
     let text = match (std::str::from_utf8(&bytes), decode::text(&bytes)) {
         (Ok(text), _) => text.to_string(),
-        // Random bytes can start like UTF-16, but do not decode to ASCII.
+        // Random bytes can start like UTF-16, so convert only if the result is ASCII.
         (Err(_), Ok(text)) if text.is_ascii() && !text.is_empty() => {
             notes.push("converted the value from UTF-16 to UTF-8");
             text.into_owned()

@@ -13,7 +13,7 @@ use yard_proto::v1;
 use yard_sdk::pages::{self, Rows};
 use yard_sdk::{Cluster, ConnectOptions, Error, Notice};
 
-/// Smaller uploads finish too quickly to need a note.
+/// The smallest upload for which a note is printed. Smaller ones finish too quickly to need it.
 const UPLOAD_NOTE_BYTES_MIN: u64 = 16 << 20;
 
 /// A cluster, and the format in which results are printed.

@@ -7,7 +7,8 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Parses the command line, passes it to `run`, and prints a failure.
+/// Parses the command line, and passes it to `run`. Prints the failure, if any, and returns the
+/// exit code.
 pub fn start(
     version: &'static str,
     long_version: &'static str,

@@ -38,7 +38,9 @@ pub(crate) fn size() -> TerminalSize {
 
 /// Keeps typed input hidden. Holds the original terminal modes, and restores them when dropped.
 #[derive(Debug)]
-pub(crate) struct EchoGuard(Option<Termios>);
+pub(crate) struct EchoGuard {
+    original_modes: Option<Termios>,
+}
 
 impl EchoGuard {
     /// Disables echo, if standard input is a terminal.
@@ -49,13 +51,13 @@ impl EchoGuard {
             modes.local_modes.remove(LocalModes::ECHO);
             let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &modes);
         }
-        EchoGuard(original_modes)
+        EchoGuard { original_modes }
     }
 }
 
 impl Drop for EchoGuard {
     fn drop(&mut self) {
-        if let Some(original_modes) = &self.0 {
+        if let Some(original_modes) = &self.original_modes {
             let _ = tcsetattr(io::stdin(), OptionalActions::Flush, original_modes);
         }
     }
@@ -64,25 +66,27 @@ impl Drop for EchoGuard {
 /// Keeps the terminal in raw mode, so that keys reach the remote program unprocessed. Holds the
 /// original terminal modes, and restores them when dropped.
 #[derive(Debug)]
-pub(crate) struct RawModeGuard(Option<Termios>);
+pub(crate) struct RawModeGuard {
+    original_modes: Option<Termios>,
+}
 
 impl RawModeGuard {
     /// Enables raw mode, if standard input is a terminal.
     pub(crate) fn enable() -> RawModeGuard {
-        let guard = RawModeGuard(tcgetattr(io::stdin()).ok());
+        let guard = RawModeGuard { original_modes: tcgetattr(io::stdin()).ok() };
         guard.set_raw_mode();
         guard
     }
 
     /// A guard that does not change the terminal.
     pub(crate) fn inactive() -> RawModeGuard {
-        RawModeGuard(None)
+        RawModeGuard { original_modes: None }
     }
 
     /// Sets raw mode. Needed again after a suspension, because the shell resets the terminal's
     /// modes.
     pub(crate) fn set_raw_mode(&self) {
-        if let Some(original_modes) = &self.0 {
+        if let Some(original_modes) = &self.original_modes {
             let mut modes = original_modes.clone();
             modes.make_raw();
             // Ignore errors: the terminal still works in line mode.
@@ -92,7 +96,7 @@ impl RawModeGuard {
 
     /// Restores the original modes, for example before this process is suspended.
     pub(crate) fn restore_modes(&self) {
-        if let Some(original_modes) = &self.0 {
+        if let Some(original_modes) = &self.original_modes {
             let _ = tcsetattr(io::stdin(), OptionalActions::Now, original_modes);
         }
     }
@@ -147,7 +151,8 @@ impl SignalListener {
     /// Waits for the next signal. Cancel-safe.
     pub(crate) async fn next(&mut self) -> TerminalSignal {
         poll_fn(|cx| {
-            let mut received_actions = self.0.iter_mut().filter_map(|(listener, action)| {
+            let SignalListener(listeners) = self;
+            let mut received_actions = listeners.iter_mut().filter_map(|(listener, action)| {
                 listener.poll_recv(cx).is_ready().then_some(*action)
             });
             received_actions.next().map_or(Poll::Pending, Poll::Ready)
@@ -165,19 +170,19 @@ pub(crate) fn suspend_process() {
 /// Starts a thread that sends chunks of standard input to the returned channel, until end of file.
 ///
 /// The thread is never joined: only the exit of the process can abort a blocked terminal read.
-pub(crate) fn spawn_stdin_reader(is_raw: bool) -> mpsc::Receiver<Vec<u8>> {
+pub(crate) fn spawn_stdin_reader(is_raw_mode: bool) -> mpsc::Receiver<Vec<u8>> {
     let (chunk_tx, chunk_rx) = mpsc::channel(QUEUE_LEN_MAX);
     std::thread::spawn(move || {
-        read_stdin_chunks(is_raw, |bytes| chunk_tx.blocking_send(bytes).is_ok())
+        read_stdin_chunks(is_raw_mode, |bytes| chunk_tx.blocking_send(bytes).is_ok())
     });
     chunk_rx
 }
 
 /// Passes chunks of standard input to `on_chunk`, until end of file or until it returns false.
-/// Unless this process has set raw mode (`is_raw`), another process may be using the terminal, and
-/// its input is left unread.
-pub(crate) fn read_stdin_chunks(is_raw: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool) {
-    let is_shared_terminal = io::stdin().is_terminal() && !is_raw;
+/// Unless this process has set raw mode (`is_raw_mode`), another process may be using the terminal.
+/// That process's input is left unread.
+pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool) {
+    let is_shared_terminal = io::stdin().is_terminal() && !is_raw_mode;
     let mut buffer = [0; CHUNK_BYTES];
     loop {
         if is_shared_terminal && !wait_and_check_input_is_ours() {

@@ -14,24 +14,26 @@ use yard_proto::v1;
 pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Result<u8, Failure> {
     match command {
         ClusterCommand::Status => show_status(session).await?,
-        ClusterCommand::Token { life } => {
-            let request = v1::CreateMemberTokenRequest { life_ms: life.ms(), ..Default::default() };
+        ClusterCommand::Token { life: lifetime } => {
+            let request =
+                v1::CreateMemberTokenRequest { life_ms: lifetime.ms(), ..Default::default() };
             let response = session.client.member_token(request).await?;
             super::users::print_token(session, response.token, response.expires_wall_ms)?;
         }
-        ClusterCommand::Add { member } => {
-            let request = v1::AddMemberRequest { member_id: *member };
+        ClusterCommand::Add { member: coordinator_id } => {
+            let request = v1::AddMemberRequest { member_id: *coordinator_id };
             session.client.add_member(request).await?;
-            print_message(&format!("coordinator {member} is now a voter"));
+            print_message(&format!("coordinator {coordinator_id} is now a voter"));
         }
-        ClusterCommand::Remove { member, force, yes } => {
-            remove_coordinator(session, *member, *force, *yes).await?
+        ClusterCommand::Remove { member: coordinator_id, force, yes } => {
+            remove_coordinator(session, *coordinator_id, *force, *yes).await?
         }
-        // The package `yard` implements these, because they need the coordinator's backup format.
+        // The package `yard` implements the snapshot subcommands, because they need the
+        // coordinator's backup format.
         ClusterCommand::Snapshot(_) => {}
-        ClusterCommand::TransferLeader { member } => {
+        ClusterCommand::TransferLeader { member: coordinator_id } => {
             // Id 0 selects the most up-to-date coordinator.
-            let request = v1::TransferLeaderRequest { member_id: member.unwrap_or(0) };
+            let request = v1::TransferLeaderRequest { member_id: coordinator_id.unwrap_or(0) };
             let response = session.client.transfer_leader(request).await?;
             print_message(&format!(
                 "coordinator {} is now the leader",
@@ -48,8 +50,7 @@ async fn show_status(session: &Session) -> Result<(), Failure> {
     let replication =
         match session.client.replication_status(v1::ReplicationStatusRequest::default()).await {
             Ok(replication) => Some(replication),
-            // The call fails if the user has no cluster-wide role, or if the coordinator is too
-            // old.
+            // The call fails for a user without a cluster-wide role, and on an old coordinator.
             Err(ClientError::Denied(_)) => None,
             Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => None,
             Err(error) => {
@@ -65,37 +66,39 @@ async fn show_status(session: &Session) -> Result<(), Failure> {
 /// Moves a coordinator's data to the others, and removes it.
 async fn remove_coordinator(
     session: &Session,
-    member_id: u64,
+    coordinator_id: u64,
     force: bool,
-    yes: bool,
+    skip_confirmation: bool,
 ) -> Result<(), Failure> {
-    // With `--yes`, skip the check for an unknown id, so that repeating a removal is not an error.
-    if !yes {
-        let members = session.client.status(v1::StatusRequest { brief: true }).await?.members;
-        if members.iter().all(|coordinator| coordinator.id != member_id) {
-            let message = format!("there is no coordinator {member_id}");
+    // With `--yes`, do not check that the id exists, so that repeating a removal is not an error.
+    if !skip_confirmation {
+        let coordinators = session.client.status(v1::StatusRequest { brief: true }).await?.members;
+        if coordinators.iter().all(|coordinator| coordinator.id != coordinator_id) {
+            let message = format!("there is no coordinator {coordinator_id}");
             let fix = "`yard cluster status` lists the coordinators with their ids";
             return Err(Failure::new(exit::NOT_FOUND, message, fix));
         }
     }
     let loss_note = if force { ", and data that cannot be moved off it is lost" } else { "" };
     let question = format!(
-        "Coordinator {member_id} cannot rejoin under this id{loss_note}. Remove it permanently?"
+        "Coordinator {coordinator_id} cannot rejoin under this id{loss_note}. Remove it \
+         permanently?"
     );
-    confirm(&question, yes)?;
-    let request = v1::DecommissionMemberRequest { member_id, force };
+    confirm(&question, skip_confirmation)?;
+    let request = v1::DecommissionMemberRequest { member_id: coordinator_id, force };
     let mut last_progress = String::new();
+    // Repeat the request until the data is moved. Each response reports the progress.
     let removal = loop {
         let removal = match session.client.decommission_member(request).await {
             Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => {
-                return remove_with_legacy_rpc(session, member_id).await;
+                return remove_with_legacy_rpc(session, coordinator_id).await;
             }
             result => result?,
         };
         if removal.is_removed {
             break removal;
         }
-        let progress = view::replication::progress(member_id, &removal);
+        let progress = view::replication::progress(coordinator_id, &removal);
         if progress != last_progress {
             print_message(&progress);
             last_progress = progress;
@@ -107,24 +110,24 @@ async fn remove_coordinator(
     for warning in &removal.warnings {
         print_message(&format!("warning: {warning}"));
     }
-    print_removal_notes(member_id);
+    print_removal_notes(coordinator_id);
     Ok(())
 }
 
 /// Removes a coordinator with `RemoveMember`, for clusters that do not support
 /// `DecommissionMember`. A leader of such a version does not move the coordinator's data first.
-async fn remove_with_legacy_rpc(session: &Session, member_id: u64) -> Result<(), Failure> {
+async fn remove_with_legacy_rpc(session: &Session, coordinator_id: u64) -> Result<(), Failure> {
     print_message(
         "warning: a coordinator runs a version that does not move stored data; if it is the \
          leader, outputs and logs that only the removed coordinator has are lost",
     );
-    session.client.remove_member(v1::RemoveMemberRequest { member_id }).await?;
-    print_removal_notes(member_id);
+    session.client.remove_member(v1::RemoveMemberRequest { member_id: coordinator_id }).await?;
+    print_removal_notes(coordinator_id);
     Ok(())
 }
 
-fn print_removal_notes(member_id: u64) {
-    print_message(&format!("coordinator {member_id} removed"));
+fn print_removal_notes(coordinator_id: u64) {
+    print_message(&format!("coordinator {coordinator_id} removed"));
     print_message(
         "next: stop it, and run `yard coordinator reset` on its machine to delete its data",
     );

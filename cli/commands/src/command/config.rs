@@ -1,5 +1,6 @@
-//! `config ls`, `set` and `unset`. No cluster setting has an effect in this version, so `set`
-//! accepts none. Values that earlier versions stored can still be listed and removed.
+//! `yard config ls`, `set` and `unset`: the deprecated cluster settings. None has an effect in this
+//! version, so the program passes `set` an empty list of valid names. Values that earlier versions
+//! stored can still be listed and removed.
 
 use crate::args::ConfigCommand;
 use crate::failure::Failure;

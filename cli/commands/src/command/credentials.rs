@@ -34,6 +34,7 @@ struct IssuedCredential<'a> {
 /// Creates a credential, and prints it or writes it to a file.
 pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(), Failure> {
     let user_name = &args.user;
+    let lifetime_ms = args.life.ms();
     validate_args(args)?;
     let user = session.client.user(v1::GetUserRequest { user: user_name.clone() }).await?.user;
     if args.rotate {
@@ -41,7 +42,7 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
         session.client.revoke(request).await?;
         print_message(&format!("all earlier credentials and certificates of {user_name} revoked"));
     }
-    let credential = issue(session, user_name, args.life.ms()).await?;
+    let credential = issue(session, user_name, lifetime_ms).await?;
     let secret = credential.reveal();
     let expires_wall_ms = credential.identity.peer().not_after_wall_ms;
     let usage_hint = match &args.file {
@@ -53,13 +54,13 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
             format!("set YARD_CREDENTIAL_FILE={}", text::quoted(&file.display().to_string()))
         }
         None => {
-            let value = to_value(IssuedCredential {
+            let json = to_value(IssuedCredential {
                 user: user_name,
                 credential: &secret,
                 expires_wall_ms,
             });
             let line = format!("{}\n", *secret);
-            session.print_item(&Item::new("Credential", secret.to_string(), value, line))?;
+            session.print_item(&Item::new("Credential", secret.to_string(), json, line))?;
             "store it as a secret, and pass it in YARD_CREDENTIAL".into()
         }
     };
@@ -73,8 +74,9 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
 
 /// Rejects bad arguments before `--rotate` revokes anything.
 fn validate_args(args: &CredentialArgs) -> Result<(), Failure> {
-    if !CREDENTIAL_LIFE_MS.contains(&args.life.ms()) {
-        let message = format!("--life {} is out of range", text::duration(args.life.ms()));
+    let lifetime_ms = args.life.ms();
+    if !CREDENTIAL_LIFE_MS.contains(&lifetime_ms) {
+        let message = format!("--life {} is out of range", text::duration(lifetime_ms));
         return Err(Failure::usage(message, "give a lifetime from 1m to 365d"));
     }
     let Some(file) = &args.file else { return Ok(()) };
@@ -101,7 +103,7 @@ fn validate_args(args: &CredentialArgs) -> Result<(), Failure> {
 /// Generates a private key, and requests a certificate for it from the cluster.
 async fn issue(session: &Session, user: &str, lifetime_ms: u64) -> Result<Credential, Failure> {
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
-    let addresses = status.members.into_iter().map(|member| member.address).collect();
+    let addresses = status.members.into_iter().map(|coordinator| coordinator.address).collect();
     let key_request = KeyRequest::new().map_err(ClientError::from)?;
     let request = v1::CreateCredentialRequest {
         user: user.into(),
@@ -128,18 +130,18 @@ pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> R
     let credential = Credential::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| {
         Failure::usage(format!("cannot read {display_path}: {error}"), &revoke_all_hint)
     })?;
-    let peer = credential.identity.peer();
+    let certificate = credential.identity.peer();
     let cluster_id = session.client.who_am_i(v1::WhoAmIRequest {}).await?.cluster_id;
-    if peer.principal != Principal::User(PrincipalId(user.id))
-        || convert::cluster_id_bytes(peer.cluster) != cluster_id
+    if certificate.principal != Principal::User(PrincipalId(user.id))
+        || convert::cluster_id_bytes(certificate.cluster) != cluster_id
     {
         let message = format!("{display_path} is not a credential of {user_name} in this cluster");
         return Err(Failure::usage(message, revoke_all_hint));
     }
     let request = v1::RevokeRequest {
-        serial: peer.serial.clone().into(),
+        serial: certificate.serial.clone().into(),
         reason: format!("a credential of {user_name}"),
-        expires_wall_ms: peer.not_after_wall_ms,
+        expires_wall_ms: certificate.not_after_wall_ms,
         ..Default::default()
     };
     session.client.revoke(request).await?;

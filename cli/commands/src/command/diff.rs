@@ -1,4 +1,5 @@
-//! `diff`: compares the specs, code, packages, images and results of two jobs.
+//! `yard diff`: compares the specs, code, packages, images and results of two jobs. Each job is one
+//! *side* of the comparison.
 
 use crate::args::DiffArgs;
 use crate::failure::Failure;
@@ -60,7 +61,8 @@ async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Differ
     let file_difference = |path: &PathBuf| {
         let first_entry = first_files.get(path);
         let second_entry = second_files.get(path);
-        // `None` for a large, binary or unreadable file, which gets no patch.
+        // A missing file counts as empty. A large, binary or unreadable file yields `None`, and
+        // gets no patch.
         let text_for_patch = |root: &Path, entry: Option<&FileEntry>| match entry {
             None => Some(String::new()),
             Some(FileEntry::Symlink(target)) => Some(format!("symlink to {}\n", target.display())),
@@ -69,8 +71,9 @@ async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Differ
             }
             Some(FileEntry::File { .. }) => None,
         };
-        let size_bytes = |entry: &FileEntry| {
-            if let FileEntry::File { size_bytes: bytes, .. } = entry { *bytes } else { 0 }
+        let size_bytes = |entry: &FileEntry| match entry {
+            FileEntry::File { size_bytes, .. } => *size_bytes,
+            FileEntry::Symlink(_) => 0,
         };
         let sizes = [first_entry.map(size_bytes), second_entry.map(size_bytes)];
         let first_text = text_for_patch(first_root.as_path(), first_entry);
@@ -123,9 +126,9 @@ fn list_files(root: &Path) -> io::Result<BTreeMap<PathBuf, FileEntry>> {
 fn hash_file(path: &Path) -> io::Result<Hash> {
     let mut file = BufReader::new(File::open(path)?);
     let mut hasher = Sha256::default();
-    while let len @ 1.. = file.fill_buf()?.len() {
+    while let read_len @ 1.. = file.fill_buf()?.len() {
         hasher.update(file.buffer());
-        file.consume(len);
+        file.consume(read_len);
     }
     Ok(hasher.finish())
 }

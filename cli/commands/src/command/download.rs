@@ -1,16 +1,17 @@
-//! `files get` and `run --fetch`.
+//! `yard files get` and `yard run --fetch`: download the files of a job or a volume.
 
 use crate::args::FilesGetArgs;
 use crate::failure::{Failure, exit};
 use crate::session::Session;
 use std::path::{Path, PathBuf};
+use yard_common::spec::storage::Outputs;
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::files::download::{self, Summary};
 use yard_sdk::files::{FileScope, Place};
 
 /// Runs `files get`.
 pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Failure> {
-    let (place, remaining_args) = Place::read(&args.words)?;
+    let (remote_path, remaining_args) = Place::read(&args.words)?;
     let destination = match remaining_args {
         [] => None,
         [destination] => Some(Path::new(destination)),
@@ -21,14 +22,14 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
             ));
         }
     };
-    let summary =
-        download::get(session, &place, &args.spot.scope(), destination, args.per_node).await?;
+    let scope = args.spot.scope();
+    let summary = download::get(session, &remote_path, &scope, destination, args.per_node).await?;
     Ok(exit_code(&summary))
 }
 
 /// Rejects `--fetch` if the job declares no outputs, or if the download could overwrite files.
 pub(super) fn check_fetch(prepared: &PreparedJob, destination: &Path) -> Result<(), Failure> {
-    let outputs = &prepared.spec.outputs.0;
+    let Outputs(outputs) = &prepared.spec.outputs;
     if outputs.is_empty() {
         let hint = "add outputs: [model] to the job file, and have the job write into \
              $YARD_OUTPUT_MODEL";
@@ -59,6 +60,7 @@ pub(super) async fn fetch(
     Ok(exit_code(&download::outputs(session, job, &scope, destination, per_node).await?))
 }
 
+/// Returns 0 if the download is complete, and 1 if files are missing.
 fn exit_code(summary: &Summary) -> u8 {
     if summary.missing.is_empty() { 0 } else { exit::REFUSED }
 }

@@ -1,4 +1,4 @@
-//! `node drain` and `node undrain`.
+//! `yard node drain` and `yard node undrain`.
 
 use super::nodes::describe_unreplicated_files;
 use super::{file_servers, local_time};
@@ -16,16 +16,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Drains nodes, and prints what will happen to their running jobs.
 pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Failure> {
-    let now = jiff::ZonedDateTime::now();
+    let local_now = jiff::ZonedDateTime::now();
     for node in &args.nodes {
         let delay_ms = match args.at {
             Some(Time::After(delay)) => delay.ms(),
             Some(time) => {
-                let start_wall_ms = local_time::wall_ms(&local_time::resolve("--at", time, &now)?);
-                delay_until_ms(
-                    start_wall_ms,
-                    &get_node(session, node).await?.now.unwrap_or_default(),
-                )?
+                let start_wall_ms =
+                    local_time::wall_ms(&local_time::resolve("--at", time, &local_now)?);
+                let cluster_now = get_node(session, node).await?.now.unwrap_or_default();
+                delay_until_ms(start_wall_ms, &cluster_now)?
             }
             None => args.after.map_or(0, |delay| delay.ms()),
         };
@@ -97,11 +96,10 @@ pub(super) async fn undrain(
         session.client.undrain(request).await?;
         let response = get_node(session, node).await?;
         let conditions = response.node.unwrap_or_default().conditions;
-        if conditions.contains(&v1::NodeCondition::Notice.into()) {
-            print_message(&format!(
-                "{node}: undrained, but {}",
-                view::lines_of(&response.leaving).trim()
-            ))
+        let has_cloud_notice = conditions.contains(&v1::NodeCondition::Notice.into());
+        if has_cloud_notice {
+            let notice_text = view::lines_of(&response.leaving);
+            print_message(&format!("{node}: undrained, but {}", notice_text.trim()))
         } else {
             print_message(&format!("{node}: accepts jobs again{gpu_suffix}"))
         }
@@ -126,8 +124,8 @@ fn delay_until_ms(start_wall_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
     })
 }
 
-/// Describes what happens to the running jobs of a node whose drain starts in `delay_ms`, and
-/// evicts them `evict_after_ms` later.
+/// Describes what happens to the running jobs of a node. Its drain starts in `delay_ms`, and evicts
+/// the jobs `evict_after_ms` after that, or never if that is `None`.
 fn describe_effect_on_jobs(delay_ms: u64, evict_after_ms: Option<u64>) -> String {
     match evict_after_ms.map(|evict_after_ms| delay_ms.saturating_add(evict_after_ms)) {
         None => "left to finish; use --evict to stop and requeue".into(),
@@ -154,7 +152,9 @@ async fn wait_until_empty(session: &Session, name: &str) -> Result<(), Failure> 
                 "",
             ));
         };
-        let is_empty = node.shares.is_empty() && node.leftovers.is_empty();
+        let has_assignments = !node.shares.is_empty();
+        let has_unreleased_resources = !node.leftovers.is_empty();
+        let is_empty = !has_assignments && !has_unreleased_resources;
         if is_empty && drain.at_cluster_ms <= now.cluster_ms {
             print_message(&format!("{name}: empty"));
             return Ok(());

@@ -1,4 +1,4 @@
-//! `yard events`.
+//! `yard events`: prints or follows the cluster's events.
 
 use crate::args::EventsArgs;
 use crate::failure::Failure;
@@ -22,8 +22,7 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
         session.client.events(v1::EventsRequest { from_index, ..v1::EventsRequest::default() })
     };
     let mut events = watch_from(from_index);
-    // Events are printed as they arrive, so JSON lines replace the formats that need the whole
-    // list.
+    // Events are printed as they arrive. A format that needs the whole list becomes JSON lines.
     let format = match session.format {
         Format::Json | Format::Yaml | Format::Csv => Format::Jsonl,
         other => other,

@@ -22,8 +22,10 @@ const CONNECTIONS_MAX: usize = 24;
 const CHUNK_BYTES: usize = 32 * 1024;
 /// The number of the signal that a process receives when it writes to a closed pipe.
 const SIGPIPE: u8 = 13;
-/// After waiting this long for a port, `forward` prints a note with the ports that the job has
-/// opened instead.
+/// As in a shell, a process that a signal killed has this exit code plus the signal's number.
+const SIGNAL_EXIT_BASE: u8 = 128;
+/// The times, from the start of the wait for a port, at which `forward` prints why the port is not
+/// available yet, such as the other ports that the job has opened.
 const PORT_NOTE_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
 /// How long `run --pty` waits for its job to finish after the terminal session is over.
 const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,9 +34,10 @@ const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 /// program runs in an exec session. It reads the program's exit code from a FIFO, and exits with
 /// that code. If the session is killed, the FIFO closes, and it exits with 129 (SIGHUP). It also
 /// exits if no session attaches within 5 minutes, for example because the terminal was closed.
-const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; mkfifo -m 600 \"$f\" || exit 1; \
-                     (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
-                     read -r code < \"$f\" || code=129; exit \"$code\"";
+const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
+    mkfifo -m 600 \"$f\" || exit 1; \
+    (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
+    read -r code < \"$f\" || code=129; exit \"$code\"";
 /// The command of the exec session: it opens the placeholder's FIFO, runs the user's program, and
 /// writes the program's exit code to the FIFO.
 const ATTACH_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
@@ -62,7 +65,7 @@ fn wrap_shell_line(command: &[String]) -> Vec<String> {
     }
 }
 
-/// Resolves a job selector to the address of one rank. Without `attempt`, the address refers to the
+/// Resolves a job selector to one rank of one task. Without `attempt`, the result refers to the
 /// running attempt.
 pub(super) async fn resolve_rank(
     session: &Session,
@@ -91,12 +94,13 @@ pub(super) async fn run_exec_session(
         term: std::env::var("TERM").ok().filter(|_| uses_pty).unwrap_or_default(),
     };
     let mut exec = client.exec(start).await?;
-    let mut writer = OutputWriter::open()?;
+    let mut output_writer = OutputWriter::open()?;
     let mut stdin_forwarder = None;
-    let result = receive_output(&mut exec, &mut writer, &mut stdin_forwarder, uses_pty).await;
+    let result =
+        receive_output(&mut exec, &mut output_writer, &mut stdin_forwarder, uses_pty).await;
     // Flush the program's output before the terminal mode is restored, and before the caller prints
     // any error.
-    writer.flush().await?;
+    output_writer.flush().await?;
     drop(stdin_forwarder);
     result
 }
@@ -158,7 +162,7 @@ async fn receive_output(
         }
         // Exit as if the program itself had written to the closed pipe.
         if writer.is_closed(Pipe::Out) {
-            return Ok(128 + SIGPIPE);
+            return Ok(SIGNAL_EXIT_BASE + SIGPIPE);
         }
     }
 }
@@ -180,11 +184,11 @@ async fn handle_terminal_signal(
             terminal::suspend_process();
             return Ok(());
         }
-        TerminalSignal::Terminate(signal) => {
-            let name = yard_present::text::signal_name(signal);
-            let name = name.unwrap_or_else(|| format!("signal {signal}"));
+        TerminalSignal::Terminate(signal_number) => {
+            let name = yard_present::text::signal_name(signal_number);
+            let name = name.unwrap_or_else(|| format!("signal {signal_number}"));
             let message = format!("received {name}; the remote program is terminated too");
-            return Err(Failure::new(128 + signal, message, ""));
+            return Err(Failure::new(SIGNAL_EXIT_BASE + signal_number, message, ""));
         }
     }
     // Sending fails only if the session is over, and then the size does not matter.
@@ -208,8 +212,8 @@ impl StdinForwarder {
     }
 }
 
-async fn forward_stdin(inputs: Inputs<v1::ExecInput>, is_raw: bool) {
-    let mut stdin_chunks = terminal::spawn_stdin_reader(is_raw);
+async fn forward_stdin(inputs: Inputs<v1::ExecInput>, is_raw_mode: bool) {
+    let mut stdin_chunks = terminal::spawn_stdin_reader(is_raw_mode);
     while let Some(bytes) = stdin_chunks.recv().await {
         if inputs.write(bytes.into()).await.is_err() {
             return;
@@ -229,26 +233,28 @@ pub(crate) async fn run_on_terminal(
         let hint = "omit --pty: `yard run` streams the logs without it";
         return Err(Failure::usage("--pty needs a terminal", hint));
     }
-    let (prepared, program) = prepare_placeholder_job(global, args).await?;
+    let (prepared, user_command) = prepare_placeholder_job(global, args).await?;
     let session = Session::open(global).await?;
     let response = yard_sdk::submit::send(&session, &prepared, args.strict).await?;
     let job_id = response.job_id;
     print_message(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
     let mut interrupts = super::run::listen_for_interrupts()?;
-    let has_started = tokio::select! {
-        has_started = wait_until_running(&session, job_id) => has_started,
+    let start_result = tokio::select! {
+        result = wait_until_running(&session, job_id) => result,
         _ = interrupts.recv() => Ok(false),
     };
-    if !matches!(has_started, Ok(true)) {
+    let has_started = matches!(start_result, Ok(true));
+    if !has_started {
         let request = v1::CancelRequest { job_id, ..v1::CancelRequest::default() };
         // The job may have finished already, so ignore a failure to cancel it.
         let _ = session.client.cancel(request).await;
-        has_started?;
+        start_result?;
         return wait_for_job_end(&session, job_id).await;
     }
     drop(interrupts);
+    // The last argument becomes the script's `$0`.
     let attach_command = ["/bin/sh", "-c", ATTACH_SCRIPT, "yard"].map(String::from);
-    let command = attach_command.into_iter().chain(program).collect();
+    let command = attach_command.into_iter().chain(user_command).collect();
     let target = v1::RankPlace { job_id, ..v1::RankPlace::default() };
     let uses_pty = true;
     let exec_result = run_exec_session(&session.client, target, command, uses_pty).await;
@@ -266,14 +272,8 @@ pub(crate) async fn run_on_terminal(
 
 /// Waits for the job of `run --pty` to finish, and returns its exit code, or `exit::TIMED_OUT`.
 async fn wait_for_job_end(session: &Session, job_id: u64) -> Result<u8, Failure> {
-    let returns_after_any_job = false;
-    super::wait::wait_for_exit_code(
-        session,
-        &[job_id],
-        returns_after_any_job,
-        Some(JOB_END_TIMEOUT),
-    )
-    .await
+    let wait_for_any = false;
+    super::wait::wait_for_exit_code(session, &[job_id], wait_for_any, Some(JOB_END_TIMEOUT)).await
 }
 
 /// Returns the placeholder job of `run --pty`, and the user's command to run on the terminal.
@@ -283,7 +283,7 @@ async fn prepare_placeholder_job(
 ) -> Result<(PreparedJob, Vec<String>), Failure> {
     let placeholder_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
     let mut placeholder_args = args.clone();
-    let sets_launcher = |assignment: &String| assignment.starts_with("launch=");
+    let sets_launcher = |field_override: &String| field_override.starts_with("launch=");
     if placeholder_args.fields.launch.is_some() || placeholder_args.set.iter().any(sets_launcher) {
         let hint = "omit --launch, and start the other ranks from the terminal, using YARD_HOSTS";
         return Err(Failure::usage(
@@ -292,19 +292,20 @@ async fn prepare_placeholder_job(
         ));
     }
     let (None, [program, ..]) = (&args.file, &args.words[..]) else {
-        // The command comes from a job file, so the SDK replaces it after it has read the file.
+        // The command comes from a job file. `hold_terminal` replaces it by the placeholder, and
+        // the original becomes `on_terminal`.
         let mut unchecked_job = super::submit::read_job(args)?;
         unchecked_job.hold_terminal(&placeholder_command);
         let prepared = super::submit::validate_job(global, unchecked_job).await?;
-        let program = prepared.on_terminal.clone();
-        return Ok((prepared, program));
+        let user_command = prepared.on_terminal.clone();
+        return Ok((prepared, user_command));
     };
-    // The `custom` launcher starts only one process. Other ranks would not exit when the terminal
-    // closes.
+    // The `custom` launcher starts only one process. With several ranks, the others would not exit
+    // when the terminal closes.
     placeholder_args.fields.launch = Some("custom".into());
     placeholder_args.words = placeholder_command.map(String::from).into();
     if placeholder_args.fields.name.is_none()
-        && !placeholder_args.set.iter().any(|assignment| assignment.starts_with("name="))
+        && !placeholder_args.set.iter().any(|field_override| field_override.starts_with("name="))
     {
         placeholder_args.fields.name = job_name_from_program(program);
     }
@@ -349,34 +350,38 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
     // Ignore the result: for a finished job, the forward request fails with the reason.
     wait_until_running(session, target.job_id).await?;
     let mut listeners = Vec::new();
-    for port in &args.ports {
-        let listener = TcpListener::bind(("127.0.0.1", port.local)).await.map_err(|error| {
-            let message = format!("cannot listen on local port {}: {error}", port.local);
-            let hint = format!(
-                "let the system choose a free port: yard forward {} 0:{}",
-                args.job, port.remote
-            );
-            Failure::usage(message, hint)
-        })?;
-        let port = port.remote.into();
-        let start = v1::ForwardStart { place: Some(target), port, ..v1::ForwardStart::default() };
-        listeners.push((listener, start));
+    for port_pair in &args.ports {
+        let listener =
+            TcpListener::bind(("127.0.0.1", port_pair.local)).await.map_err(|error| {
+                let message = format!("cannot listen on local port {}: {error}", port_pair.local);
+                let hint = format!(
+                    "let the system choose a free port: yard forward {} 0:{}",
+                    args.job, port_pair.remote
+                );
+                Failure::usage(message, hint)
+            })?;
+        let forward_request = v1::ForwardStart {
+            place: Some(target),
+            port: port_pair.remote.into(),
+            ..v1::ForwardStart::default()
+        };
+        listeners.push((listener, forward_request));
     }
     // Wait for each port in its own Tokio task, because the job may open one long before another.
     let mut forwarders = JoinSet::new();
     let timeout = Duration::from_millis(args.timeout.ms());
-    for (listener, start) in listeners {
+    for (listener, forward_request) in listeners {
         let client = session.client.clone();
         forwarders.spawn(async move {
-            match announce_when_open(&client, start, &listener, timeout).await {
-                Ok(()) => serve_connections(client, start, listener).await,
+            match announce_when_open(&client, forward_request, &listener, timeout).await {
+                Ok(()) => serve_connections(client, forward_request, listener).await,
                 Err(failure) => failure,
             }
         });
     }
     let mut interrupts = super::run::listen_for_interrupts()?;
     tokio::select! {
-        joined = forwarders.join_next() => match joined {
+        join_result = forwarders.join_next() => match join_result {
             Some(Ok(failure)) => Err(failure),
             Some(Err(_)) | None => Ok(0),
         },
@@ -387,16 +392,16 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
 /// Waits until the job has opened the port, then prints the local URL.
 async fn announce_when_open(
     client: &Client,
-    start: v1::ForwardStart,
+    forward_request: v1::ForwardStart,
     listener: &TcpListener,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let node = wait_for_port(client, start, timeout).await?;
+    let node = wait_for_port(client, forward_request, timeout).await?;
     let local_address = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
-    let job_id = start.place.unwrap_or_default().job_id;
+    let job_id = forward_request.place.unwrap_or_default().job_id;
     print_message(&format!(
         "http://{local_address} is port {} of job {job_id} on {node}",
-        start.port
+        forward_request.port
     ));
     Ok(())
 }
@@ -404,16 +409,16 @@ async fn announce_when_open(
 /// Waits until the job listens on the port, and returns the name of the node.
 pub(super) async fn wait_for_port(
     client: &Client,
-    start: v1::ForwardStart,
+    forward_request: v1::ForwardStart,
     timeout: Duration,
 ) -> Result<String, Failure> {
     let mut elapsed = Duration::ZERO;
     let mut last_reason = String::new();
     for note_delay in PORT_NOTE_DELAYS.into_iter().filter(|note_delay| *note_delay < timeout) {
-        match probe_port(client, start, note_delay - elapsed).await {
+        match probe_port(client, forward_request, note_delay - elapsed).await {
             Err(failure) if failure.exit_code == exit::NOT_FOUND => {
                 if failure.message != last_reason {
-                    let port = start.port;
+                    let port = forward_request.port;
                     let reason = &failure.message;
                     print_message(&format!(
                         "note: waiting until the job opens port {port} ({reason})"
@@ -425,18 +430,19 @@ pub(super) async fn wait_for_port(
             result => return result,
         }
     }
-    probe_port(client, start, timeout - elapsed).await
+    probe_port(client, forward_request, timeout - elapsed).await
 }
 
 /// Waits up to `timeout` for a process of the job to listen on the port, without connecting to it.
 /// Returns the name of the node.
 async fn probe_port(
     client: &Client,
-    start: v1::ForwardStart,
+    forward_request: v1::ForwardStart,
     timeout: Duration,
 ) -> Result<String, Failure> {
-    let start = v1::ForwardStart { probe: true, wait_ms: timeout.as_millis() as u64, ..start };
-    let response = client.forward(start).await?.next().await?;
+    let forward_request =
+        v1::ForwardStart { probe: true, wait_ms: timeout.as_millis() as u64, ..forward_request };
+    let response = client.forward(forward_request).await?.next().await?;
     match response {
         Some(forward_output::What::Opened(opened)) => Ok(opened.node),
         Some(_) | None => Err(ClientError::Incomplete("node").into()),
@@ -446,24 +452,25 @@ async fn probe_port(
 /// Accepts local connections and forwards each to the job. Returns the first permanent failure.
 pub(super) async fn serve_connections(
     client: Client,
-    start: v1::ForwardStart,
+    forward_request: v1::ForwardStart,
     listener: TcpListener,
 ) -> Failure {
     let mut connections: JoinSet<Result<(), Failure>> = JoinSet::new();
     loop {
         let is_at_limit = connections.len() >= CONNECTIONS_MAX;
         tokio::select! {
-            Some(joined) = connections.join_next() => {
-                if let Ok(Err(failure)) = joined {
+            Some(join_result) = connections.join_next() => {
+                if let Ok(Err(failure)) = join_result {
                     if !is_transient(failure.exit_code) {
                         return failure;
                     }
-                    print_message(&format!("note: a forwarded connection failed: {}", failure.message));
+                    let reason = failure.message;
+                    print_message(&format!("note: a forwarded connection failed: {reason}"));
                 }
             }
-            accepted = listener.accept(), if !is_at_limit => {
-                if let Ok((stream, _)) = accepted {
-                    connections.spawn(relay_connection(client.clone(), start, stream));
+            accept_result = listener.accept(), if !is_at_limit => {
+                if let Ok((stream, _)) = accept_result {
+                    connections.spawn(relay_connection(client.clone(), forward_request, stream));
                 }
             }
         }
@@ -479,11 +486,11 @@ fn is_transient(exit_code: u8) -> bool {
 /// Relays one connection in both directions, until the job closes it or the local socket fails.
 async fn relay_connection(
     client: Client,
-    start: v1::ForwardStart,
+    forward_request: v1::ForwardStart,
     stream: TcpStream,
 ) -> Result<(), Failure> {
     let _ = stream.set_nodelay(true);
-    let mut tunnel = client.forward(start).await?;
+    let mut tunnel = client.forward(forward_request).await?;
     let inputs = tunnel.inputs();
     let (mut local_reader, mut local_writer) = stream.into_split();
     let send = async move {

@@ -20,7 +20,8 @@ use std::process::{Command, Stdio};
 /// Returns whether this process should start a child for the connection: it is not that child
 /// itself, it uses pipes, and it has a controlling terminal that could suspend it.
 pub(crate) fn needs_child_process(args: &ExecArgs) -> bool {
-    let is_parent_on_pipes = args.behind.is_none() && !args.uses_pty();
+    let is_child = args.behind.is_some();
+    let is_parent_on_pipes = !is_child && !args.uses_pty();
     // Only Linux has the parent-death signal that terminates the child with its parent.
     cfg!(target_os = "linux") && is_parent_on_pipes && File::open("/dev/tty").is_ok()
 }
@@ -40,8 +41,8 @@ pub(crate) fn run_in_child_process() -> Result<u8, Failure> {
     if let Some(mut child_stdin) = child.stdin.take() {
         // This thread is never joined, because a blocking read from a terminal cannot be cancelled.
         std::thread::spawn(move || {
-            let is_raw = false;
-            terminal::read_stdin_chunks(is_raw, |bytes| child_stdin.write_all(&bytes).is_ok())
+            let is_raw_mode = false;
+            terminal::read_stdin_chunks(is_raw_mode, |bytes| child_stdin.write_all(&bytes).is_ok())
         });
     }
     let duplicate_fd =
@@ -59,6 +60,7 @@ pub(crate) fn run_in_child_process() -> Result<u8, Failure> {
             Ok(_) | Err(_) => {}
         }
     }
+    // As in a shell, a signal yields the exit code 128 plus its number.
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX))
 }

@@ -16,7 +16,7 @@ use yard_proto::v1;
 const EXPERIMENTS_MAX: usize = 200_000;
 /// The most runs (tasks of all its jobs) that `experiment show` accepts.
 const RUNS_MAX: u64 = 200_000;
-/// The most jobs that `experiment rm` passes to one call of `yard rm`.
+/// The most jobs that `experiment rm` passes to one call of [`remove::rm`].
 const REMOVAL_BATCH_LEN: usize = 1_000;
 
 /// Runs a subcommand of `yard experiment`.
@@ -100,13 +100,16 @@ async fn show(
     }
     let job_ids: Vec<_> = jobs.iter().map(|job| job.id).collect();
     let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &job_ids).await;
-    let metrics_by_task: BTreeMap<_, _> =
-        latest_metrics.iter().map(|entry| ((entry.job_id, entry.task), entry)).collect();
+    let metrics_by_task: BTreeMap<_, _> = latest_metrics
+        .iter()
+        .map(|task_metrics| ((task_metrics.job_id, task_metrics.task), task_metrics))
+        .collect();
     let mut runs = Vec::new();
     for job in &jobs {
-        runs.extend(yard_sdk::inspect::runs_of(session, job, usize::MAX).await?);
+        let runs_max = usize::MAX;
+        runs.extend(yard_sdk::inspect::runs_of(session, job, runs_max).await?);
     }
-    let task_key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task, _)| task));
+    let task_key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task_index, _)| task_index));
     let row_metrics: Vec<_> =
         runs.iter().map(|run| metrics_by_task.get(&task_key(run)).copied()).collect();
     let listing = view::history::runs(&runs);
@@ -115,7 +118,11 @@ async fn show(
         .map(|()| 0)
 }
 
-async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result<u8, Failure> {
+async fn rm(
+    session: &Session,
+    experiment: &ExperimentArgs,
+    skip_confirmation: bool,
+) -> Result<u8, Failure> {
     let jobs = resolve_experiment_jobs(session, experiment).await?;
     let name = &experiment.name;
     if let Some(v1::Job { id, .. }) = jobs.iter().find(|job| job.ended.is_none()) {
@@ -129,12 +136,13 @@ async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result
     let job_count = text::count(jobs.len() as u64, "job");
     confirm(
         &format!("remove {job_count} of experiment {name}, with all logs, outputs and metrics?"),
-        yes,
+        skip_confirmation,
     )?;
     let mut exit_code = 0;
     for batch in jobs.chunks(REMOVAL_BATCH_LEN) {
-        let jobs = batch.iter().map(|job| job.id.to_string()).collect();
-        exit_code = remove::rm(session, &JobsArgs { jobs, yes: true }).await?.max(exit_code);
+        let selectors = batch.iter().map(|job| job.id.to_string()).collect();
+        exit_code =
+            remove::rm(session, &JobsArgs { jobs: selectors, yes: true }).await?.max(exit_code);
     }
     Ok(exit_code)
 }

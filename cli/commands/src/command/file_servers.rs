@@ -101,7 +101,8 @@ async fn wait_for_startup(
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
         let server = get_file_server(session, workspace, name).await?;
-        if !server.starts || Instant::now() > deadline {
+        let is_starting = server.starts;
+        if !is_starting || Instant::now() > deadline {
             return Ok(server);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,6 +115,7 @@ async fn get_file_server(
     workspace: &str,
     name: &str,
 ) -> Result<v1::FileServer, Failure> {
+    // `look` makes the coordinator query the node for the server's status.
     let request = v1::ListFileServersRequest {
         workspace: workspace.into(),
         name: name.into(),

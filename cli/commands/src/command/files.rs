@@ -1,4 +1,4 @@
-//! `yard files`: the files of volumes, and of a job on all nodes that it ran on.
+//! `yard files`: accesses the files of a volume, or of a job on all nodes that it ran on.
 
 use super::{download, follow_file, upload};
 use crate::args::{FilesCatArgs, FilesCommand, FilesLsArgs};
@@ -33,22 +33,24 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
         return ls_roots(session, job, args).await;
     }
     let all_tasks_by_default = false;
-    let tasks = remote_path.tasks(session, &args.spot.scope(), all_tasks_by_default).await?;
+    let scope = args.spot.scope();
+    let tasks = remote_path.tasks(session, &scope, all_tasks_by_default).await?;
     let mut all_entries = Vec::new();
     let mut missing_notes = Vec::new();
-    for TaskFiles { index, is_alone: is_only_task, files } in &tasks {
+    for TaskFiles { index: task_index, is_alone: is_only_task, files } in &tasks {
         let list_task = async { list_merged(session, files.as_ref().map_err(Clone::clone)?).await };
         match list_task.await {
             result if *is_only_task => (all_entries, missing_notes) = result?,
             Ok((task_entries, task_notes)) => {
                 let with_task_prefix = |entry: v1::FileEntry| v1::FileEntry {
-                    name: format!("{index}/{}", entry.name),
+                    name: format!("{task_index}/{}", entry.name),
                     ..entry
                 };
                 all_entries.extend(task_entries.into_iter().map(with_task_prefix));
-                missing_notes.extend(task_notes.iter().map(|note| format!("task {index}: {note}")));
+                missing_notes
+                    .extend(task_notes.iter().map(|note| format!("task {task_index}: {note}")));
             }
-            Err(failure) => missing_notes.push(format!("task {index}: {}", failure.message)),
+            Err(failure) => missing_notes.push(format!("task {task_index}: {}", failure.message)),
         }
     }
     session.print_list(&view::file::listing(&all_entries))?;
@@ -60,15 +62,16 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8
     // Resolving the path `logs` yields the nodes that the job's first selected task ran on.
     let logs_path = Place::Job { job: job.into(), path: "logs".into() };
     let all_tasks_by_default = false;
-    let tasks = logs_path.tasks(session, &args.spot.scope(), all_tasks_by_default).await?;
-    let mut roots = BTreeMap::new();
+    let scope = args.spot.scope();
+    let tasks = logs_path.tasks(session, &scope, all_tasks_by_default).await?;
+    let mut directories = BTreeMap::new();
     // A task that has not run has no outputs.
     if let Some(TaskFiles { files: Ok(files), .. }) = tasks.first() {
         for node_index in 0..files.node_names().len() {
             let outputs_directory =
                 v1::FilePlace { root: v1::FileRoot::Output.into(), ..files.place(node_index, "") };
             for entry in list_on_node(session, &outputs_directory).await.unwrap_or_default() {
-                roots.entry(entry.name.clone()).or_insert(entry);
+                directories.entry(entry.name.clone()).or_insert(entry);
             }
         }
     }
@@ -76,9 +79,13 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8
     if session.client.job(v1::GetJobRequest { job_id }).await?.code.is_some() {
         let name = yard_sdk::files::CODE.to_string();
         let kind = v1::FileKind::Directory.into();
-        roots.entry(name.clone()).or_insert(v1::FileEntry { name, kind, ..Default::default() });
+        directories.entry(name.clone()).or_insert(v1::FileEntry {
+            name,
+            kind,
+            ..Default::default()
+        });
     }
-    session.print_list(&view::file::roots(&roots.into_values().collect::<Vec<_>>()))?;
+    session.print_list(&view::file::roots(&directories.into_values().collect::<Vec<_>>()))?;
     Ok(0)
 }
 
@@ -121,10 +128,11 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     }
     let remote_path = Place::read_all(&args.place)?;
     let all_tasks_by_default = false;
-    let tasks = remote_path.tasks(session, &args.spot.scope(), all_tasks_by_default).await?;
+    let scope = args.spot.scope();
+    let tasks = remote_path.tasks(session, &scope, all_tasks_by_default).await?;
     let mut writer = OutputWriter::open()?;
     let mut missing_notes = Vec::new();
-    for TaskFiles { index, files, .. } in &tasks {
+    for TaskFiles { index: task_index, files, .. } in &tasks {
         let result = match files {
             _ if writer.is_closed(Pipe::Out) => break,
             Ok(files) => print_file(session, files, args, &mut writer).await,
@@ -133,7 +141,7 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
         writer.flush().await?;
         match result {
             Err(failure) if tasks.len() > 1 => {
-                missing_notes.push(format!("task {index}: {}", failure.message));
+                missing_notes.push(format!("task {task_index}: {}", failure.message));
             }
             result => result?,
         }

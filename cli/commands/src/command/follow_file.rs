@@ -21,10 +21,12 @@ const ALL_LINES: usize = usize::MAX;
 
 /// Follows a job's file until its task finishes, or a volume's file until the user interrupts.
 pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<u8, Failure> {
-    let remote_file = Place::read_all(&args.place)?.find(session, &args.spot.scope()).await?;
+    let scope = args.spot.scope();
+    let remote_file = Place::read_all(&args.place)?.find(session, &scope).await?;
     let mut follower =
         FileFollower { session, writer: OutputWriter::open()?, has_reported_missing_file: false };
-    let result = if remote_file.volume.is_empty() {
+    let is_job_file = remote_file.volume.is_empty();
+    let result = if is_job_file {
         follower.follow_across_attempts(remote_file, args.tail).await
     } else {
         follower.wait_and_follow(&remote_file, args.tail).await.map(drop)
@@ -41,6 +43,7 @@ enum FollowOutcome {
     StdoutClosed,
 }
 
+/// Prints a remote file as it grows.
 struct FileFollower<'a> {
     session: &'a Session,
     writer: OutputWriter,
@@ -59,7 +62,8 @@ impl FileFollower<'_> {
         let mut attempt_to_follow = if is_single_attempt {
             Some(remote_file.attempt)
         } else {
-            next_attempt(self.session, remote_file.job_id, remote_file.task, 0).await?
+            let after_attempt = 0;
+            next_attempt(self.session, remote_file.job_id, remote_file.task, after_attempt).await?
         };
         // A missing file is an error only if no attempt has it.
         let mut has_found_file = false;

@@ -1,4 +1,4 @@
-//! `usage` and `audit`, and searches of the job history.
+//! `yard usage` and `yard audit`, and paged queries of the job history.
 
 use crate::args::{AuditArgs, PastTime, UsageArgs};
 use crate::failure::{Failure, exit};

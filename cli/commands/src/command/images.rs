@@ -21,7 +21,7 @@ const CONCURRENT_NODES_MAX: usize = 16;
 pub(crate) async fn image(
     session: &Session,
     command: &ImageCommand,
-    program: ProgramHooks,
+    hooks: ProgramHooks,
 ) -> Result<u8, Failure> {
     match command {
         ImageCommand::Ls { nodes } => {
@@ -60,9 +60,10 @@ pub(crate) async fn image(
             call_each_node(&select_nodes(session, nodes).await?, remove_from_node, print_result)
                 .await?;
         }
-        ImageCommand::Login { registry } => login(session, registry, program).await?,
+        ImageCommand::Login { registry } => login(session, registry, hooks).await?,
         ImageCommand::Logout { registry } => {
             let host = registry.clone();
+            // A request without `login` deletes the credentials.
             let request = v1::SetRegistryLoginRequest { host, ..Default::default() };
             session.client.set_registry_login(request).await.map_err(
                 |error| match Failure::from(error) {
@@ -124,18 +125,18 @@ async fn call_each_node<T>(
     let call = &call;
     let calls = stream::iter(nodes).map(|node| async move { (node, call(node).await) });
     let mut results = calls.buffered(CONCURRENT_NODES_MAX);
-    let mut outcome = Ok(());
+    let mut overall_result = Ok(());
     while let Some((node, result)) = results.next().await {
         match result {
             Ok(response) => on_success(node, response),
             Err(failure) => {
-                if let Err(earlier_failure) = std::mem::replace(&mut outcome, Err(failure)) {
+                if let Err(earlier_failure) = std::mem::replace(&mut overall_result, Err(failure)) {
                     print_message(earlier_failure.render().trim_end());
                 }
             }
         }
     }
-    outcome
+    overall_result
 }
 
 /// Pulls an image to a node, and returns its digest. `shows_progress` draws a progress line on
@@ -163,11 +164,11 @@ async fn pull(
     }
 }
 
-async fn login(session: &Session, registry: &str, program: ProgramHooks) -> Result<(), Failure> {
+async fn login(session: &Session, registry: &str, hooks: ProgramHooks) -> Result<(), Failure> {
     let host = registry_host(registry);
     let host = host.map_err(|problem| Failure::usage(problem.message, problem.fix))?;
     let credentials = read_cleaned_value(&format!("USER:PASSWORD for {host}"))?;
-    (program.check_registry_login)(&credentials, &host).map_err(|reason| {
+    (hooks.check_registry_login)(&credentials, &host).map_err(|reason| {
         Failure::usage(
             format!("the registry login {reason}"),
             "give USER:PASSWORD, or ~/.docker/config.json",

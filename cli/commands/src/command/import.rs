@@ -28,20 +28,20 @@ pub(super) fn import(global: &GlobalArgs, command: &ImportCommand) -> Result<u8,
             .notes
             .iter()
             .for_each(|note| print_message(&format!("note: {}", text::harmless(note))));
-        translation
-            .commands
-            .iter()
-            .for_each(|line| print_message(&format!("run once: {}", text::harmless(line))));
+        translation.commands.iter().for_each(|command_line| {
+            print_message(&format!("run once: {}", text::harmless(command_line)))
+        });
     }
     Ok(0)
 }
 
 fn read_json(path: &Path) -> Result<Value, Failure> {
-    let invalid_file =
+    let invalid_file_failure =
         |problem: String, fix| Failure::usage(format!("{}: {problem}", path.display()), fix);
     let bytes = yard_runtime::files::read(path, FILE_BYTES_MAX);
     let bytes = bytes.map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?;
     let text = yard_common::decode::text(&bytes)
-        .map_err(|problem| invalid_file(problem.message, problem.fix))?;
-    serde_json::from_str(&text).map_err(|error| invalid_file(error.to_string(), "correct the JSON"))
+        .map_err(|problem| invalid_file_failure(problem.message, problem.fix))?;
+    serde_json::from_str(&text)
+        .map_err(|error| invalid_file_failure(error.to_string(), "correct the JSON"))
 }

@@ -10,7 +10,7 @@ use yard_common::spec::JobSpec;
 use yard_present::output::{Format, Row};
 use yard_present::view;
 use yard_proto::v1;
-use yard_sdk::inspect::{self, attempts, state, task_runs};
+use yard_sdk::inspect::{self, attempts, task_runs};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::{resolve, resolve_one};
 
@@ -32,8 +32,7 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
         }
         Rows { rows: jobs, now }
     };
-    // The coordinator does not reveal whether a user exists, so the note also covers a mistyped
-    // name.
+    // The coordinator does not reveal whether a user exists, so this note also covers a typo.
     if let Some(owner) = args.owner.as_ref().filter(|_| jobs.is_empty()) {
         print_message(&format!(
             "note: no matching jobs of a user named {owner:?} are visible to you"
@@ -47,10 +46,10 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
         let job_ids: Vec<_> = started_single_task_jobs.map(|job| job.id).collect();
         let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &job_ids).await;
         let metrics_by_job: BTreeMap<_, _> =
-            latest_metrics.iter().map(|entry| (entry.job_id, entry)).collect();
+            latest_metrics.iter().map(|task_metrics| (task_metrics.job_id, task_metrics)).collect();
         let row_metrics: Vec<_> =
             jobs.iter().map(|job| metrics_by_job.get(&job.id).copied()).collect();
-        if latest_metrics.iter().any(|entry| !entry.values.is_empty()) {
+        if latest_metrics.iter().any(|task_metrics| !task_metrics.values.is_empty()) {
             view::metrics::add_brief_columns(&mut listing, &row_metrics);
         }
     }
@@ -60,11 +59,10 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
 
 /// Returns the jobs that match the filter flags of `yard ls`.
 async fn list_matching_jobs(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failure> {
-    let states: Result<Vec<i32>, _> = args.state.iter().map(|name| state(name)).collect();
+    let states: Result<Vec<i32>, _> = args.state.iter().map(|name| inspect::state(name)).collect();
     let (since_wall_ms, ended_until_wall_ms) = history::resolve_period(args.since, args.until)?;
     let includes_history = args.all || args.since.is_some() || args.until.is_some();
-    // Send a duration unchanged, so that it counts back from the cluster's clock, not the local
-    // one.
+    // Send a duration as such, so that the cluster counts back from its own clock.
     let (ended_within_ms, ended_since_wall_ms) = match args.since {
         Some(PastTime::Ago(age_ms)) => (Some(age_ms), 0),
         Some(PastTime::At(_)) | None => {
@@ -113,6 +111,7 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
     let task_index = selected.only_task()?;
     let request = v1::ExplainRequest { job_id: selected.job, task_index };
     let mut response = session.client.explain(request).await?;
+    // This adds a hint to a failure report, or returns a line on the files that the job uses.
     let files_note = yard_sdk::hints::add(session, &mut response).await.map(|line| line + "\n");
     let value = view::explain::value(&response);
     let row = Row { value, name: selected.to_string(), ..Row::default() };
@@ -138,15 +137,18 @@ pub(super) async fn print_results(
     if let Some(search) = response.search {
         return print_trials(session, search, sort).await;
     }
-    let runs = task_runs(session, job_id, &[]).await?;
+    let any_state = &[];
+    let runs = task_runs(session, job_id, any_state).await?;
     let attempts = attempts(session, job_id).await?.rows;
     // The coordinator's canonical spec should always parse. If it does not, print the results
     // without their parameters.
     let spec = JobSpec::from_json(&response.spec).ok();
     let listing = view::results::listing(job_id, &runs, &attempts, spec.as_ref(), session.format);
     let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &[job_id]).await;
-    let metrics_by_task: BTreeMap<_, _> =
-        latest_metrics.iter().map(|entry| (entry.task.to_string(), entry)).collect();
+    let metrics_by_task: BTreeMap<_, _> = latest_metrics
+        .iter()
+        .map(|task_metrics| (task_metrics.task.to_string(), task_metrics))
+        .collect();
     let row_metrics: Vec<_> =
         listing.rows.iter().map(|row| metrics_by_task.get(&row.name).copied()).collect();
     // Insert the metrics before the last column, but append them in CSV, so that the other columns
@@ -171,7 +173,7 @@ async fn print_trials(
     let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &Vec::from_iter(job_ids)).await;
     view::search::update(&mut search, &latest_metrics);
     let metrics_by_task: BTreeMap<_, _> =
-        latest_metrics.iter().map(|entry| (entry.task, entry)).collect();
+        latest_metrics.iter().map(|task_metrics| (task_metrics.task, task_metrics)).collect();
     let row_metrics: Vec<_> =
         search.trials.iter().map(|trial| metrics_by_task.get(&trial.task).copied()).collect();
     let listing = view::search::listing(&search, session.format);

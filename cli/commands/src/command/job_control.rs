@@ -35,9 +35,9 @@ fn task_ranges(selected: &SelectedJob) -> Vec<Option<v1::TaskRange>> {
     }
 }
 
-/// Runs `action` on each job, and returns the last nonzero exit code, or 0. A failure is printed,
-/// and the remaining jobs are still processed. It is returned instead if only one job is selected,
-/// or if the cluster is unreachable.
+/// Runs `action` on each job, and returns the last nonzero exit code, or 0. Prints each failure,
+/// and continues with the remaining jobs. Returns a failure instead if only one job is selected, or
+/// if the cluster is unreachable.
 async fn for_each_job(
     jobs: Vec<SelectedJob>,
     action: impl AsyncFn(&SelectedJob) -> Result<u8, Failure>,
@@ -98,7 +98,8 @@ pub(crate) async fn checkpoint(session: &Session, args: &JobsArgs) -> Result<u8,
                 unreachable_nodes.join(", ")
             ));
         }
-        Ok(u8::from(rank_count == 0 || !unreachable_nodes.is_empty()))
+        let has_failed = rank_count == 0 || !unreachable_nodes.is_empty();
+        Ok(u8::from(has_failed))
     })
     .await
 }
@@ -116,8 +117,8 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, F
             };
             task_count += session.client.cancel(request).await?.tasks;
         }
-        let outcome = if task_count == 0 { "" } else { " cancelled" };
-        print_message(&format!("{selected}: {}{outcome}", describe_task_count(task_count)));
+        let suffix = if task_count == 0 { "" } else { " cancelled" };
+        print_message(&format!("{selected}: {}{suffix}", describe_task_count(task_count)));
         Ok(0)
     })
     .await
@@ -210,8 +211,8 @@ pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Fa
     .await
 }
 
-/// Suggests `yard retry` if the job has finished, because Slurm's `requeue` also restarts finished
-/// jobs.
+/// Suggests `yard retry` if the job has finished. Slurm users expect `requeue` to restart a
+/// finished job.
 fn with_retry_hint(mut failure: Failure, selected: &SelectedJob) -> Failure {
     if failure.code == Some(ErrorCode::WrongState.to_string()) {
         failure.hint =

@@ -26,12 +26,13 @@ pub(super) async fn print(session: &Session, jobs: &[v1::Job], shows_job_ids: bo
     let mut checks = pin!(checks.buffered(CONCURRENT_JOBS_MAX));
     for (checked_count, job_id) in job_ids.iter().enumerate() {
         let Ok(Some(lines)) = timeout_at(deadline, checks.next()).await else {
-            let others = match job_ids.len() - checked_count - 1 {
+            let others_suffix = match job_ids.len() - checked_count - 1 {
                 0 => String::new(),
                 other_count => format!(" and {other_count} more"),
             };
             print_message(&format!(
-                "note: cannot check job {job_id}{others} for warnings in time: yard why {job_id}"
+                "note: cannot check job {job_id}{others_suffix} for warnings in time: \
+                 yard why {job_id}"
             ));
             return;
         };
@@ -83,10 +84,14 @@ mod tests {
     #[test]
     fn volume_notes_and_warnings_are_extracted() {
         let remarks = ["mounts: /a: writes may be lost", "checkpoint: resumed", "warning: alone"];
-        let tail = b"mounts: mine\nyard: mounts: /b: the flush timed out\n".to_vec();
+        let stderr_tail =
+            b"mounts: printed by the job\nyard: mounts: /b: the flush timed out\n".to_vec();
         let explanation = v1::Explanation {
             remarks: remarks.map(String::from).into(),
-            failure: Some(v1::FailureReport { stderr_tail: tail.into(), ..Default::default() }),
+            failure: Some(v1::FailureReport {
+                stderr_tail: stderr_tail.into(),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let expected = [

@@ -40,6 +40,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     check_name(&name)?;
     let approval_from_token =
         |token| Approval { token, coordinators: vec![args.address.clone()], warnings: Vec::new() };
+    // Without a token, the address is that of a portal, whose single sign-on provides one.
     let Approval { token, coordinators, .. } = match args.token.as_deref() {
         Some("-") => approval_from_token(read_stdin_text()?),
         Some(token) => approval_from_token(token.into()),
@@ -53,11 +54,11 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
         "logged in as {} at {}; the context is {name}",
         login_result.name, args.address
     ));
-    let peer = login_result.identity.peer();
-    if !peer.is_renewable() {
+    let certificate = login_result.identity.peer();
+    if !certificate.is_renewable() {
         print_message(&format!(
             "note: log in again after {}",
-            text::moment(peer.not_after_wall_ms)
+            text::moment(certificate.not_after_wall_ms)
         ));
     }
     Ok(0)
@@ -199,15 +200,16 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
     {
         findings.extend(view::replication::findings(&replication));
     }
-    // List the nodes at the leader, because only it knows the route of each control stream.
-    let is_leader = |member: &&v1::Member| {
-        status.leader.as_ref().is_some_and(|leader| leader.member_id == member.id)
+    // List the nodes at the leader, because only the leader knows which control streams are relayed
+    // by another coordinator.
+    let is_leader = |coordinator: &&v1::Member| {
+        status.leader.as_ref().is_some_and(|leader| leader.member_id == coordinator.id)
     };
     let leader_address = status.members.iter().find(is_leader).map(|leader| leader.address.clone());
     let addresses = leader_address.into_iter().chain(options.addresses.clone()).collect();
     let leader_client = Client::connect(&Options { addresses, ..options })?;
-    let any_pool = "";
-    let nodes = super::nodes::list_nodes(&leader_client, any_pool).await?;
+    let all_pools = "";
+    let nodes = super::nodes::list_nodes(&leader_client, all_pools).await?;
     findings.extend(of_cordons(&nodes));
     findings.extend(of_shortages(&nodes));
     findings.extend(of_health(&nodes));
@@ -217,16 +219,18 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
         data_or_finding("pools", super::pools::list_pools(&leader_client).await, findings)
     {
         findings.extend(view::lease::findings(&pools, &status.members));
-        for member in status.members.iter().filter(|member| member.longest_lease_ms.is_none()) {
+        for coordinator in
+            status.members.iter().filter(|coordinator| coordinator.longest_lease_ms.is_none())
+        {
             print_message(&format!(
                 "note: did not check longest_lease_ms of coordinator {}, which did not report it",
-                member.id
+                coordinator.id
             ));
         }
         view::doctor::lease_notes(&pools).iter().for_each(|note| print_message(note));
     }
-    let includes_deleted = false;
-    let machines = super::scale::list_machines(&leader_client, any_pool, includes_deleted).await;
+    let include_deleted = false;
+    let machines = super::scale::list_machines(&leader_client, all_pools, include_deleted).await;
     if let Some(machines) = data_or_finding("machines", machines, findings) {
         let retention_problems = machines.rows.iter().filter_map(view::vm::kept);
         findings.extend(retention_problems.map(|(problem, fix)| finding(problem, fix)));
@@ -262,8 +266,8 @@ fn data_or_finding<T>(
 }
 
 /// Checks for the risk of losing all administrative access. Returns a finding if the caller is the
-/// only administrator, and their certificate expires soon. Otherwise a single administrator only
-/// causes a note, because that is usual on a one-person cluster.
+/// only administrator, and their certificate expires soon. For any other sole administrator, only
+/// prints a note, because that is usual on a one-person cluster.
 fn check_sole_administrator(
     users: &[v1::User],
     own_user_id: u64,
@@ -337,14 +341,14 @@ mod tests {
     fn sole_administrator_is_warned_before_their_certificate_expires() {
         let admin_id: u32 = 0;
         let operator_id: u32 = 1;
-        let user = |id, role: v1::Role, disabled| {
+        let user = |id, role: v1::Role| {
             let grants = vec![v1::Grant { workspace: String::new(), role: role.into() }];
-            v1::User { id, name: format!("u{id}"), grants, disabled, ..v1::User::default() }
+            v1::User { id, name: format!("u{id}"), grants, ..v1::User::default() }
         };
         let mut users = vec![
-            user(admin_id, v1::Role::Admin, false),
-            user(operator_id, v1::Role::Operator, false),
-            user(2, v1::Role::Admin, true),
+            user(admin_id, v1::Role::Admin),
+            user(operator_id, v1::Role::Operator),
+            v1::User { disabled: true, ..user(2, v1::Role::Admin) },
         ];
         let expiry_finding =
             check_sole_administrator(&users, admin_id.into(), EXPIRY_MS - 1).unwrap();

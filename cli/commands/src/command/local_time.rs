@@ -23,8 +23,7 @@ fn to_zoned(time: Time, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     match time {
         Time::At(wall_ms) => Some(timestamp_from_ms(wall_ms)?.to_zoned_datetime(zone)),
         Time::Civil(civil_ms) => {
-            // `civil_ms` encodes a date and time as if in UTC. Decode it, then apply the local
-            // zone.
+            // `civil_ms` encodes a date and time as if in UTC. Interpret them in the local zone.
             timestamp_from_ms(civil_ms)?
                 .to_zoned_datetime(TimeZone::UTC)
                 .datetime()
@@ -52,12 +51,13 @@ fn resolve_time_of_day(
     // Eight days, because today's weekday means next week once the time has passed.
     let candidate_dates =
         std::iter::successors(Some(now.date()), |date| date.tomorrow().ok()).take(8);
-    let mut upcoming = candidate_dates.filter_map(at_clock_time).filter(|instant| instant > now);
+    let mut upcoming_instants =
+        candidate_dates.filter_map(at_clock_time).filter(|instant| instant > now);
     match day {
         Day::Today => at_clock_time(now.date()),
         Day::Tomorrow => at_clock_time(now.date().tomorrow().ok()?),
-        Day::Next => upcoming.next(),
-        Day::Weekday(weekday) => upcoming.find(|instant| {
+        Day::Next => upcoming_instants.next(),
+        Day::Weekday(weekday) => upcoming_instants.find(|instant| {
             usize::try_from(instant.weekday().to_monday_zero_offset()) == Ok(weekday)
         }),
     }
@@ -75,9 +75,9 @@ fn duration_from_ms(ms: u64) -> Option<SignedDuration> {
 
 /// Formats a time in the local time zone, such as `Mon 2027-01-04 09:00 CET`.
 pub(super) fn format(wall_ms: u64) -> String {
-    let local =
+    let local_time =
         timestamp_from_ms(wall_ms).unwrap_or_default().to_zoned_datetime(TimeZone::system());
-    local.strftime("%a %F %H:%M %Z").to_string()
+    local_time.strftime("%a %F %H:%M %Z").to_string()
 }
 
 fn timestamp_from_ms(wall_ms: u64) -> Option<Timestamp> {

@@ -12,14 +12,14 @@ use yard_proto::v1;
 use yard_sdk::follow::{last_run, next_attempt};
 use yard_sdk::now_wall_ms;
 use yard_sdk::select::{SelectedJob, resolve_one};
-use yard_sdk::tasks::{Task, selected};
+use yard_sdk::tasks::{self, Task};
 
 /// By default, all ranks are shown only for gangs of up to this many ranks.
 const SHOW_ALL_RANKS_MAX: u32 = 8;
 /// The most ranks that `--rank` may list.
 const RANK_LIST_LEN_MAX: usize = 1_024;
 
-/// Whether an unavailable log is requested again for a few seconds.
+/// Whether the request for unavailable logs is retried for a few seconds.
 #[derive(Clone, Copy, PartialEq)]
 enum Retries {
     Enabled,
@@ -47,7 +47,7 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failu
         .map(|_| 0)
 }
 
-/// Prints several tasks one after the other, each after a line on standard error that names it.
+/// Prints the logs of several tasks in turn. A line on standard error names each task.
 async fn print_logs_of_tasks(
     session: &Session,
     args: &LogsArgs,
@@ -58,7 +58,7 @@ async fn print_logs_of_tasks(
     let mut exit_code = 0;
     let mut failed_count = 0;
     let mut retries = Retries::Enabled;
-    for Task { index, attempt, .. } in selected(session, selected_job).await? {
+    for Task { index, attempt, .. } in tasks::selected(session, selected_job).await? {
         print_message(&format!("==> {job_id}[{index}] <=="));
         if attempt == 0 && !args.follow {
             print_message("note: this task has not run");
@@ -70,7 +70,7 @@ async fn print_logs_of_tasks(
             Err(failure) => {
                 if failure.exit_code == exit::UNREACHABLE {
                     // Probe the coordinators. If they respond, only a node is down. That node may
-                    // have run thousands of these tasks, so stop retrying for each.
+                    // have run thousands of these tasks, so disable the retries for the others.
                     session.client.job(v1::GetJobRequest { job_id }).await?;
                     if !args.follow {
                         retries = Retries::Disabled;
@@ -110,7 +110,8 @@ async fn print_logs_of_task(
     let requested_attempt = resolve_attempt(session, args, job_id, task).await?;
     let follows_new_attempts = args.follow && requested_attempt == 0;
     let first_attempt = if follows_new_attempts {
-        next_attempt(session, job_id, task, 0).await?
+        let after_attempt = 0;
+        next_attempt(session, job_id, task, after_attempt).await?
     } else {
         Some(requested_attempt)
     };
@@ -125,6 +126,7 @@ async fn print_logs_of_task(
     loop {
         let ranks = match &listed_ranks {
             Some(ranks) => ranks.clone(),
+            // An empty list selects all ranks.
             None if args.prepare || args.rank.is_some() => Vec::new(),
             None => {
                 let selection = choose_default_ranks(session, job_id, task).await?;
@@ -196,7 +198,7 @@ fn create_printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<LogPrinter, 
     })
 }
 
-/// Prints a note if the job is an array, of which only the first task is shown.
+/// Prints a note if the job is an array, because only its first task is shown.
 async fn note_other_tasks(session: &Session, job_id: u64) -> Result<(), Failure> {
     let response = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = response.job.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `yard machine`.
+//! `yard machine`: lists, shows and removes the machines of managed pools.
 
 use super::pools::get_pool;
 use super::provisioning;
@@ -16,11 +16,11 @@ use yard_proto::v1::{self, MachineState};
 /// Runs a subcommand of `yard machine`.
 pub(crate) async fn machine(session: &Session, command: &MachineCommand) -> Result<u8, Failure> {
     match command {
-        MachineCommand::Ls { pool, all: includes_deleted } => {
+        MachineCommand::Ls { pool, all: include_deleted } => {
             let machines = scale::list_machines(
                 &session.client,
                 pool.as_deref().unwrap_or_default(),
-                *includes_deleted,
+                *include_deleted,
             )
             .await?;
             session.print_list(&vm::listing(&machines.rows, &machines.now))?;
@@ -39,14 +39,15 @@ async fn get_machine(session: &Session, name: &str) -> Result<v1::Machine, Failu
     Ok(response.machine.unwrap_or_default())
 }
 
-/// Resolves the names into machines and, with `--force`, VMs that the cluster has no record of. All
-/// names are resolved first, so that a mistyped one fails the command before anything is removed.
+/// Resolves the names into machines and, with `--force`, unknown VMs: those that the cluster has no
+/// record of. All names are resolved first, so that a mistyped one fails the command before
+/// anything is removed.
 async fn resolve_removal_targets(
     session: &Session,
     args: &MachineRmArgs,
 ) -> Result<(Vec<v1::Machine>, Vec<UnknownVm>), Failure> {
     let mut machines = Vec::new();
-    let mut unrecorded_vms = Vec::new();
+    let mut unknown_vm_list = Vec::new();
     for name in &args.machines {
         // `Ok` if the machine is already deleted, and `Err` if there is no such machine.
         let deleted_or_not_found = match get_machine(session, name).await {
@@ -61,23 +62,23 @@ async fn resolve_removal_targets(
         if args.force
             && let Some(vm) = unknown_vms::find(session, name).await?
         {
-            unrecorded_vms.push(vm);
+            unknown_vm_list.push(vm);
             continue;
         }
         deleted_or_not_found?;
         print_message(&format!("{name}: already deleted"));
     }
-    Ok((machines, unrecorded_vms))
+    Ok((machines, unknown_vm_list))
 }
 
 async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> {
-    let (machines, unrecorded_vms) = resolve_removal_targets(session, args).await?;
+    let (machines, unknown_vm_list) = resolve_removal_targets(session, args).await?;
     if args.forget {
         return forget(session, &machines, args.yes).await;
     }
     let mut loss_warnings: Vec<String> =
         machines.iter().filter(|_| args.force).filter_map(describe_forced_removal).collect();
-    loss_warnings.extend(unrecorded_vms.iter().map(|UnknownVm { name, provider }| {
+    loss_warnings.extend(unknown_vm_list.iter().map(|UnknownVm { name, provider }| {
         format!(
             "{name}: the cluster has no record of this VM of provider {provider}; all data on it \
              will be lost, even if a copy of this cluster uses it"
@@ -107,7 +108,7 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
             ));
         }
     }
-    for vm in &unrecorded_vms {
+    for vm in &unknown_vm_list {
         unknown_vms::delete(session, vm).await?;
     }
     let pools: std::collections::BTreeSet<&str> =
@@ -115,12 +116,13 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
     for pool in pools {
         note_replacements(session, pool).await?;
     }
-    if args.wait.wait {
+    let should_wait = args.wait.wait;
+    if should_wait {
         let mut progress = WaitProgress::new(&args.wait);
         for machine in &machines {
             wait_until_deleted(session, &machine.name, &mut progress).await?;
         }
-        for vm in &unrecorded_vms {
+        for vm in &unknown_vm_list {
             unknown_vms::await_deleted(session, vm, &mut progress).await?;
         }
     }
@@ -128,9 +130,16 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
 }
 
 /// Records machines as deleted without their provider's confirmation.
-async fn forget(session: &Session, machines: &[v1::Machine], yes: bool) -> Result<(), Failure> {
+async fn forget(
+    session: &Session,
+    machines: &[v1::Machine],
+    skip_confirmation: bool,
+) -> Result<(), Failure> {
     for v1::Machine { name, .. } in machines {
-        confirm(&format!("Have you checked in the cloud that the VM {name} is gone?"), yes)?;
+        confirm(
+            &format!("Have you checked in the cloud that the VM {name} is gone?"),
+            skip_confirmation,
+        )?;
         let machine = name.clone();
         let request = v1::RemoveMachineRequest { machine, forget: true, ..Default::default() };
         session.client.remove_machine(request).await?;
@@ -158,13 +167,13 @@ pub(super) fn describe_forced_removal(machine: &v1::Machine) -> Option<String> {
 
 /// Prints a note if the pool will replace the removed machines, and a warning if no provider is
 /// available to delete them.
-async fn note_replacements(session: &Session, name: &str) -> Result<(), Failure> {
-    let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-    let min = pool.settings.as_ref().map_or(0, |settings| settings.min);
-    if min > 0 && scale::count_staying_machines(&pool) <= min {
-        let minimum_text = text::count(min.into(), "machine");
+async fn note_replacements(session: &Session, pool_name: &str) -> Result<(), Failure> {
+    let pool = get_pool(session, pool_name).await?.managed.unwrap_or_default();
+    let size_min = pool.settings.as_ref().map_or(0, |settings| settings.min);
+    if size_min > 0 && scale::count_staying_machines(&pool) <= size_min {
+        let minimum_text = text::count(size_min.into(), "machine");
         print_message(&format!(
-            "note: pool {name} keeps at least {minimum_text}, and orders replacements"
+            "note: pool {pool_name} keeps at least {minimum_text}, and orders replacements"
         ));
     }
     if let Some((problem, fix)) = managed_pool::no_provider(&pool) {

@@ -1,4 +1,4 @@
-//! `metrics`, and the metric columns of other commands.
+//! `yard metrics`, and the metric columns of other commands.
 
 use crate::args::{MetricsArgs, SortArgs};
 use crate::failure::{Failure, exit};
@@ -27,7 +27,9 @@ const CHART_POINTS: u32 = 2_000;
 const DOCUMENT_POINTS_MAX: usize = 1_000_000;
 /// The terminal rows that are reserved per chart for text and spacing.
 const CHART_MARGIN_ROWS: usize = 4;
+/// The minimum height of a chart, in terminal rows.
 const CHART_ROWS_MIN: usize = 4;
+/// The maximum height of a chart, in terminal rows.
 const CHART_ROWS_MAX: usize = 12;
 /// The most metric names that the hint for an unknown `--sort` metric lists.
 const HINT_NAMES_MAX: usize = 50;
@@ -88,7 +90,7 @@ async fn draw_charts(
     session: &Session,
     job: &SelectedJob,
     filter: v1::ReadMetricsRequest,
-    follow: bool,
+    should_follow: bool,
 ) -> Result<BTreeSet<String>, Failure> {
     let filter = v1::ReadMetricsRequest { points_max: CHART_POINTS, ..filter };
     loop {
@@ -115,7 +117,7 @@ async fn draw_charts(
             chart::render(&all_series, chart::Size { columns: screen.columns as usize, rows });
         print_to_stdout(&format!(
             "{}{charts}",
-            if follow { super::top::CLEAR_SCREEN } else { "" }
+            if should_follow { super::top::CLEAR_SCREEN } else { "" }
         ))?;
         if let Some(hidden_task) = first_hidden_task {
             print_message(&format!(
@@ -124,7 +126,7 @@ async fn draw_charts(
             ));
         }
         print_warnings(&reader.warnings);
-        if !follow || job_status.is_none_or(|job| job.ended.is_some()) {
+        if !should_follow || job_status.is_none_or(|job| job.ended.is_some()) {
             return Ok(names);
         }
         sleep(REDRAW_INTERVAL).await;
@@ -135,10 +137,10 @@ async fn draw_charts(
 async fn print_points(
     mut reader: MetricReader,
     format: Format,
-    follow: bool,
+    should_follow: bool,
 ) -> Result<BTreeSet<String>, Failure> {
     let is_document = matches!(format, Format::Json | Format::Yaml);
-    let format = if is_document && follow { Format::Jsonl } else { format };
+    let format = if is_document && should_follow { Format::Jsonl } else { format };
     let mut writer = OutputWriter::open()?;
     let mut document = view::metrics::points(&[]);
     let csv_header = if format == Format::Csv { document.render(format) } else { String::new() };
@@ -147,7 +149,7 @@ async fn print_points(
     let mut is_downsampled = false;
     while !writer.is_closed(Pipe::Out) {
         let Some(page) = reader.next_page().await? else {
-            if !follow || reader.is_finished() {
+            if !should_follow || reader.is_finished() {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -173,7 +175,7 @@ async fn print_points(
         }
         writer.flush().await?;
     }
-    if is_document && !follow {
+    if is_document && !should_follow {
         print_to_stdout(&document.render(format))?;
     }
     if is_downsampled && format != Format::Name {
@@ -186,14 +188,14 @@ async fn print_points(
 }
 
 /// Prints `listing` with a column for each metric, inserted at `insert_index`. `row_metrics` has an
-/// entry for each row. `already_shown` names a metric that `listing` has a column for.
+/// entry for each row. `existing_column` names a metric that `listing` already shows.
 pub(super) fn print_with_metric_columns(
     session: &Session,
     mut listing: Listing,
     insert_index: usize,
     row_metrics: &[Option<&v1::TaskMetrics>],
     sort_args: &SortArgs,
-    already_shown: Option<&str>,
+    existing_column: Option<&str>,
 ) -> Result<(), Failure> {
     let mut names = view::metrics::names(row_metrics);
     let sort_metric = sort_args.sort.as_deref();
@@ -206,10 +208,10 @@ pub(super) fn print_with_metric_columns(
         };
         return Err(Failure::usage(format!("--sort: no task has the metric {name:?}"), hint));
     }
-    names.retain(|name| Some(*name) != already_shown);
+    names.retain(|name| Some(*name) != existing_column);
     // Move the sort metric to the first column.
     names.sort_by_key(|name| Some(*name) != sort_metric);
-    let (column_count_max, fuller_format) = match session.format {
+    let (column_count_max, wider_format) = match session.format {
         Format::Table => (view::metrics::COLUMNS_SHOWN, Some("wide")),
         Format::Wide | Format::Csv => (view::metrics::COLUMNS_MAX, Some("json")),
         Format::Json | Format::Jsonl | Format::Yaml | Format::Name => (0, None),
@@ -225,7 +227,7 @@ pub(super) fn print_with_metric_columns(
         view::metrics::sort(&mut listing, row_metrics, name, sort_args.desc);
     }
     session.print_list(&listing)?;
-    if let Some(format) = fuller_format.filter(|_| names.len() > column_count_max) {
+    if let Some(format) = wider_format.filter(|_| names.len() > column_count_max) {
         print_message(&format!(
             "note: {column_count_max} of {} metrics are shown; -o {format} shows more",
             names.len()

@@ -66,7 +66,7 @@ use crate::args::{Cli, ClusterCommand, Command, GlobalArgs, PortalCommand, RunAr
 use crate::failure::Failure;
 use crate::session::Session;
 
-/// The values that the client commands need from the binary that links them.
+/// The data and functions that the client commands need from the program that links them.
 #[derive(Clone, Copy, Debug)]
 pub struct ProgramHooks {
     /// The names that `yard config set` accepts.
@@ -80,7 +80,7 @@ pub struct ProgramHooks {
 ///
 /// # Errors
 /// If the command fails, or is one that only the package `yard` implements.
-pub async fn run(cli: Cli, program: ProgramHooks) -> Result<u8, Failure> {
+pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
     let global = cli.global;
     // These commands need no session, or open their own.
     match &cli.command {
@@ -133,7 +133,7 @@ pub async fn run(cli: Cli, program: ProgramHooks) -> Result<u8, Failure> {
         _ => {}
     }
     let session = Session::open(&global).await?;
-    let result = run_on_cluster(&session, &global, &cli.command, program).await;
+    let result = run_on_cluster(&session, &global, &cli.command, hooks).await;
     session.remember_members();
     result
 }
@@ -144,7 +144,7 @@ async fn run_on_cluster(
     session: &Session,
     global: &GlobalArgs,
     command: &Command,
-    program: ProgramHooks,
+    hooks: ProgramHooks,
 ) -> Result<u8, Failure> {
     match command {
         Command::Ls(args) => inspect::ls(session, args).await,
@@ -157,7 +157,9 @@ async fn run_on_cluster(
         Command::Ui(args) => portal::ui(session, args).await,
         Command::Portal(args) => match &args.command {
             Some(PortalCommand::Link) => portal::link(session).await,
-            Some(PortalCommand::Token { life }) => portal::token(session, global, *life).await,
+            Some(PortalCommand::Token { life: lifetime }) => {
+                portal::token(session, global, *lifetime).await
+            }
             _ => Err(client_only_error()),
         },
         Command::Experiment(command) => experiments::experiment(session, command).await,
@@ -193,11 +195,11 @@ async fn run_on_cluster(
         Command::Scheduler(command) => scheduling::scheduler(session, command).await,
         Command::Plan(args) => submit::plan(session, global, args).await,
         Command::Queue(command) => queues_and_workspaces::queue(session, command).await,
-        Command::Config(command) => config::config(session, command, program.setting_names).await,
+        Command::Config(command) => config::config(session, command, hooks.setting_names).await,
         Command::Workspace(command) => queues_and_workspaces::workspace(session, command).await,
         Command::Mount(command) => mounts::mount(session, command).await,
         Command::Fileserver(command) => file_servers::file_server(session, command).await,
-        Command::Image(command) => images::image(session, command, program).await,
+        Command::Image(command) => images::image(session, command, hooks).await,
         Command::Secret(command) => secrets::secret(session, command).await,
         Command::User(command) => users::user(session, command).await,
         Command::Service(command) => services::service(session, command).await,
@@ -220,7 +222,8 @@ async fn run_on_cluster(
     }
 }
 
-/// Returns the error for a command that only the full program, the package `yard`, implements.
+/// Returns the error for a command that this crate does not implement: it needs a daemon's code,
+/// which only the package `yard` links.
 fn client_only_error() -> Failure {
     Failure::usage("this program has only the client commands", "run this command on Linux")
 }

@@ -14,8 +14,8 @@ pub(super) enum Error {
 /// Parses an amount such as `3.06`, `$3.06` or `3.06 EUR` into millionths.
 pub(super) fn parse_micros(amount: &str) -> Result<u64, Error> {
     let is_currency_char = |c: char| "$€£¥₹ ".contains(c) || c.is_ascii_uppercase();
-    // A currency code such as `EUR` has exactly three uppercase letters. Any other number of them,
-    // as in `5K`, must not be stripped.
+    // Strip uppercase letters only if there are three, as in `EUR`. The `K` of `5K` must remain, so
+    // that the amount is rejected.
     let can_strip_currency = [0, 3].contains(&amount.matches(char::is_uppercase).count());
     let number = if can_strip_currency { amount.trim_matches(is_currency_char) } else { amount };
     let (integer_part, fraction) = number.split_once('.').unwrap_or((number, "0"));
@@ -27,5 +27,6 @@ pub(super) fn parse_micros(amount: &str) -> Result<u64, Error> {
     if fraction.len() > 6 {
         return Err(Error::TooPrecise);
     }
+    // Pad the fraction with zeros to six digits.
     format!("{integer_part}{fraction:0<6}").parse().map_err(|_| Error::TooLarge)
 }

@@ -48,26 +48,7 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
                  /data}}]"
             ));
         }
-        MountCommand::Set(args) => {
-            let request = v1::SetVolumeRequest {
-                workspace: workspace.clone(),
-                name: args.volume.clone(),
-                definition: definition_json(args)?,
-                ..Default::default()
-            };
-            session.client.set_volume(request).await?;
-            print_message(&format!(
-                "volume {} updated; the change applies to new attempts",
-                args.volume
-            ));
-            let volumes = list_volumes(session, workspace).await.unwrap_or_default();
-            let volume = volumes.iter().find(|candidate| candidate.name == args.volume);
-            if let Some(used_by) = volume.and_then(view::volume::users) {
-                print_message(&format!(
-                    "note: running mounts keep their settings and their key: {used_by}"
-                ));
-            }
-        }
+        MountCommand::Set(args) => set_volume(session, workspace, args).await?,
         MountCommand::Rm { volumes, .. } => {
             for name in volumes {
                 let request = v1::RemoveVolumeRequest {
@@ -91,6 +72,26 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
     Ok(0)
 }
 
+/// Replaces a volume's definition, and prints a note if the volume is currently mounted.
+async fn set_volume(session: &Session, workspace: &str, args: &MountArgs) -> Result<(), Failure> {
+    let request = v1::SetVolumeRequest {
+        workspace: workspace.to_string(),
+        name: args.volume.clone(),
+        definition: definition_json(args)?,
+        ..Default::default()
+    };
+    session.client.set_volume(request).await?;
+    print_message(&format!("volume {} updated; the change applies to new attempts", args.volume));
+    let volumes = list_volumes(session, workspace).await.unwrap_or_default();
+    let volume = volumes.iter().find(|candidate| candidate.name == args.volume);
+    if let Some(used_by) = volume.and_then(view::volume::users) {
+        print_message(&format!(
+            "note: running mounts keep their settings and their key: {used_by}"
+        ));
+    }
+    Ok(())
+}
+
 /// Prints a note for each volume that running jobs have mounted with the previous value of
 /// `secret`.
 pub(super) async fn note_secret_rotation(session: &Session, workspace: &str, secret: &str) {
@@ -109,13 +110,15 @@ async fn rotation_notes(
     secret: &str,
 ) -> Result<Vec<String>, Failure> {
     let volumes = list_volumes(session, workspace).await?;
-    let notes = view::volume::rotation_notes(&volumes, &[], secret);
-    // Skip listing the nodes, which may be many: most secrets belong to no mounted volume.
+    let no_nodes = &[];
+    let notes = view::volume::rotation_notes(&volumes, no_nodes, secret);
+    // Most secrets belong to no mounted volume. For those, skip listing the nodes, which is slow in
+    // a large cluster.
     if notes.is_empty() {
         return Ok(notes);
     }
-    let any_pool = "";
-    let nodes = super::nodes::list_nodes(&session.client, any_pool).await;
+    let all_pools = "";
+    let nodes = super::nodes::list_nodes(&session.client, all_pools).await;
     Ok(nodes.map_or(notes, |nodes| view::volume::rotation_notes(&volumes, &nodes, secret)))
 }
 

@@ -1,4 +1,4 @@
-//! `yard node`.
+//! `yard node`: lists, inspects, invites and removes nodes.
 
 use super::{drain, file_servers, setup};
 use crate::args::NodeCommand;
@@ -46,10 +46,10 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
                 remove(session, node, *yes).await?;
             }
         }
-        NodeCommand::Invite { pool, life } => {
+        NodeCommand::Invite { pool, life: lifetime } => {
             let request = v1::CreateJoinTokenRequest {
                 pool: pool.clone(),
-                life_ms: life.ms(),
+                life_ms: lifetime.ms(),
                 ..v1::CreateJoinTokenRequest::default()
             };
             let response = session.client.join_token(request).await?;
@@ -59,7 +59,7 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
     Ok(0)
 }
 
-async fn remove(session: &Session, node: &str, yes: bool) -> Result<(), Failure> {
+async fn remove(session: &Session, node: &str, skip_confirmation: bool) -> Result<(), Failure> {
     let served_volumes = file_servers::volumes_served_by(session, node).await;
     if let Some(summary) = describe_unreplicated_files(session, node).await {
         print_message(&format!(
@@ -68,7 +68,7 @@ async fn remove(session: &Session, node: &str, yes: bool) -> Result<(), Failure>
         ));
         // Ask only on a terminal, so that existing scripts can still remove nodes without `--yes`.
         let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
-        confirm(&format!("Remove {node}?"), yes || !is_interactive)?;
+        confirm(&format!("Remove {node}?"), skip_confirmation || !is_interactive)?;
     }
     let request = v1::RemoveNodeRequest { node: node.into(), ..Default::default() };
     session.client.remove_node(request).await?;
@@ -89,7 +89,7 @@ pub(super) async fn describe_unreplicated_files(session: &Session, node: &str) -
     let request = v1::ReplicationStatusRequest { node: node.into() };
     match session.client.replication_status(request).await {
         Ok(status) => view::replication::only_on_node(node, &status),
-        // The node does not exist, the coordinator is too old, or the user has no role for it.
+        // The node does not exist, the coordinator is too old, or the user lacks permission.
         Err(ClientError::Refused(_) | ClientError::Denied(_)) => None,
         Err(error) => {
             print_message(&format!("warning: cannot check which files only {node} has: {error}"));

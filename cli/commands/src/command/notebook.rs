@@ -1,4 +1,4 @@
-//! `notebook`: JupyterLab as a job, on a local port.
+//! `yard notebook`: runs JupyterLab as a job, and forwards a local port to it.
 //!
 //! **Invariant:** the token is created on the node, and is in no job spec, log or argument list.
 
@@ -21,7 +21,7 @@ use yard_proto::v1::{self, exec_output};
 const NOTEBOOK_LABEL: &str = "yard-notebook";
 /// How long to wait for JupyterLab to listen on its port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Reading Jupyter's server info file stops after this many bytes.
+/// The most bytes that are read of Jupyter's server info file.
 const SERVER_INFO_BYTES_MAX: usize = 64 * 1024;
 /// How long to wait for the job to finish after the connection has failed.
 const JOB_END_GRACE: Duration = Duration::from_secs(3);
@@ -67,8 +67,8 @@ pub(super) async fn notebook(
     let job_handle = session.job(&job_id.to_string()).await?;
     let serve = async {
         let outcome = connect(session, target, listener, !args.no_browser).await;
-        // A failed connection usually means that the job is finishing. Give the other branch of the
-        // `select!` time to report that, since it explains more.
+        // A failed connection usually means that the job is finishing. Wait, so that the `select!`
+        // below reports the end of the job instead, which is more informative.
         tokio::time::sleep(JOB_END_GRACE).await;
         outcome
     };
@@ -101,7 +101,8 @@ async fn submit_notebook_job(
     let mut fields = args.fields.clone();
     fields.name.get_or_insert_with(|| "notebook".into());
     fields.launch.get_or_insert_with(|| "custom".into());
-    let set = [&args.set[..], &[format!("labels.{NOTEBOOK_LABEL}=jupyterlab")]].concat();
+    let field_overrides =
+        [&args.set[..], &[format!("labels.{NOTEBOOK_LABEL}=jupyterlab")]].concat();
     let idle_policy = IdlePolicy::choose(args.idle_limit, &possible_pools(session, args).await?);
     let mut command = vec!["/bin/sh".to_string(), "-c".to_string()];
     match &idle_policy {
@@ -113,7 +114,7 @@ async fn submit_notebook_job(
     }
     let prepared = submit::prepare(
         global,
-        &SubmissionArgs { words: command, set, fields, ..Default::default() },
+        &SubmissionArgs { words: command, set: field_overrides, fields, ..Default::default() },
     )
     .await?;
     let is_strict = false;
@@ -155,15 +156,15 @@ async fn connect(
         let hint = format!("yard logs {}", target.job_id);
         return Err(Failure::new(exit::REFUSED, "cannot read Jupyter's port and token", hint));
     };
-    let start = v1::ForwardStart { place: Some(target), port, ..Default::default() };
-    let node = wait_for_port(&session.client, start, PORT_TIMEOUT).await?;
+    let forward_request = v1::ForwardStart { place: Some(target), port, ..Default::default() };
+    let node = wait_for_port(&session.client, forward_request, PORT_TIMEOUT).await?;
     let address = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
     let url = format!("http://{address}/lab?token={token}");
     print_message(&format!("JupyterLab runs on {node}; Ctrl-C disconnects"));
     print_to_stdout(&format!("{url}\n"))?;
     // If no browser opens, the user can still use the printed URL.
     let _redirect_page = should_open_browser.then(|| open_in_browser(&url));
-    Err(serve_connections(session.client.clone(), start, listener).await)
+    Err(serve_connections(session.client.clone(), forward_request, listener).await)
 }
 
 /// Reads Jupyter's server info file through an exec session. Returns JSON `null` if it is invalid.

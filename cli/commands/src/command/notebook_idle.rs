@@ -46,8 +46,8 @@ impl IdlePolicy {
         }
     }
 
-    /// Returns the arguments of [`INSTALL_SCRIPT`]: `$0`, the limit in seconds, the nodes on which it
-    /// applies, and the configuration file's content.
+    /// Returns the arguments of [`INSTALL_SCRIPT`]: `$0`, the limit in seconds, the nodes on which
+    /// it applies, and the configuration file's content.
     pub(super) fn script_arguments(&self) -> [String; 4] {
         let seconds = (self.limit.ms() / 1_000).to_string();
         let node_scope = if self.is_only_on_managed_nodes { "managed" } else { "all" };

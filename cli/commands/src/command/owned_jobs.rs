@@ -83,18 +83,18 @@ async fn list_unfinished_jobs(session: &Session, owner: &str) -> Result<Vec<v1::
 
 /// Returns lines that list the queued and the running jobs, each with a command to cancel them.
 fn report_lines(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
-    let (running, queued): (Vec<&v1::Job>, Vec<&v1::Job>) =
+    let (running_jobs, queued_jobs): (Vec<&v1::Job>, Vec<&v1::Job>) =
         jobs.iter().partition(|job| ACTIVE_STATES.contains(&job.state()));
     let mut lines = Vec::new();
-    if !queued.is_empty() {
-        lines.push(format!("queued, and now held: {}", summarize_jobs(&queued)));
-        lines.push(format!("  to cancel: {}", cancel_command(owner, &queued, "queued")));
+    if !queued_jobs.is_empty() {
+        lines.push(format!("queued, and now held: {}", summarize_jobs(&queued_jobs)));
+        lines.push(format!("  to cancel: {}", cancel_command(owner, &queued_jobs, "queued")));
     }
-    if !running.is_empty() {
-        let command = cancel_command(owner, &running, "preparing,running,stopping");
+    if !running_jobs.is_empty() {
+        let command = cancel_command(owner, &running_jobs, "preparing,running,stopping");
         lines.push(format!(
             "warning: still running: {}; retries and waiting array tasks are held",
-            summarize_jobs(&running)
+            summarize_jobs(&running_jobs)
         ));
         lines.push(format!("  to stop: {command}"));
     }
@@ -141,14 +141,14 @@ mod tests {
         let mut jobs: Vec<v1::Job> = (0..12).map(|id| job(id, JobState::Queued)).collect();
         jobs.extend([job(12, JobState::Running), job(13, JobState::Preparing)]);
         let lines = report_lines("ben", &jobs);
-        let [queued, cancel_queued, _running, stop_running] = &lines[..] else {
+        let [queued_line, cancel_line, _running_line, stop_line] = &lines[..] else {
             panic!("{lines:?}")
         };
-        assert!(queued.ends_with("12 jobs (0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more)"), "{lines:?}");
         assert!(
-            cancel_queued.contains("--owner ben --workspace speech --state queued"),
+            queued_line.ends_with("12 jobs (0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more)"),
             "{lines:?}"
         );
-        assert_eq!(stop_running, "  to stop: yard cancel 12 13");
+        assert!(cancel_line.contains("--owner ben --workspace speech --state queued"), "{lines:?}");
+        assert_eq!(stop_line, "  to stop: yard cancel 12 13");
     }
 }

@@ -37,12 +37,12 @@ pub(super) fn apply_network_flags(
 /// Validates and normalizes the networks of one flag. `list_name` is `allow` or `deny`.
 fn parse_networks(list_name: &str, values: &[String]) -> Result<Vec<String>, Failure> {
     let networks = values.iter().flat_map(|value| value.split_whitespace()).map(|text| {
-        let invalid = |fix: &str| {
+        let invalid_entry = |fix: &str| {
             Failure::usage(format!("--{list_name}-networks: invalid entry {text:?}"), fix)
         };
-        match text.parse::<Cidr>().map_err(|fix| invalid(&fix))? {
+        match text.parse::<Cidr>().map_err(|fix| invalid_entry(&fix))? {
             network if list_name == "deny" && network.address.to_canonical().is_loopback() => {
-                Err(invalid("remove it; jobs can always reach their own nodes"))
+                Err(invalid_entry("remove it; jobs can always reach their own nodes"))
             }
             network => Ok(network.to_string()),
         }
@@ -58,6 +58,7 @@ pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> R
     let v1::PoolNetworks { allow, deny } =
         pool.settings.and_then(|settings| settings.networks).unwrap_or_default();
     let policy = Policy { allow, deny };
+    // An older coordinator silently drops the restrictions.
     if policy.is_empty() && requested != v1::PoolNetworks::default() {
         return Err(super::pools::ignored_setting_error("the network restrictions"));
     }
@@ -77,9 +78,10 @@ pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> R
         session.client.nodes(request).await.map(|response| (response.nodes, response.page))
     });
     let nodes = nodes.await?.rows;
-    let mut unhealthy_nodes = nodes
-        .iter()
-        .filter(|node| node.conditions().any(|condition| condition == v1::NodeCondition::Unwell));
+    let is_unhealthy = |node: &&v1::Node| {
+        node.conditions().any(|condition| condition == v1::NodeCondition::Unwell)
+    };
+    let mut unhealthy_nodes = nodes.iter().filter(is_unhealthy);
     if let Some(first_node) = unhealthy_nodes.next() {
         print_message(&format!(
             "warning: no jobs start on {} (unhealthy, or unable to enforce this); see `yard node \

@@ -1,4 +1,4 @@
-//! `yard pool`.
+//! `yard pool`: lists, creates, changes, checks and removes pools.
 
 use super::{lease, pool_networks, provisioning, scale, setup, stop_pools, unknown_vms};
 use crate::args::{PoolArgs, PoolCommand};
@@ -60,7 +60,7 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
         PoolCommand::Scale(args) => scale::scale(session, args).await?,
         PoolCommand::Stop(args) => return stop_pools::stop(session, args).await,
         PoolCommand::Rm { pool } => {
-            let managed = get_pool(session, pool).await?.managed;
+            let managed_details = get_pool(session, pool).await?.managed;
             let had_budget = super::spending::has_budget(session, pool).await;
             if let Err(failure) = remove(session, pool).await {
                 return Err(with_emptying_hint(session, pool, failure).await);
@@ -69,7 +69,7 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
             if let Some(note) = super::spending::removed_budget_note(had_budget) {
                 print_message(&note);
             }
-            if let Some(settings) = managed.and_then(|managed| managed.settings) {
+            if let Some(settings) = managed_details.and_then(|details| details.settings) {
                 unknown_vms::warn_about_leftover_vms(session, &settings.provider).await;
             }
         }
@@ -123,7 +123,8 @@ async fn check(session: &Session, pool: &str) -> Result<u8, Failure> {
     let findings =
         session.client.check_pool(v1::CheckPoolRequest { pool: pool.into() }).await?.findings;
     session.print_list(&view::pool_check::listing(&findings))?;
-    Ok(findings.iter().any(|finding| finding.outcome() == v1::FindingOutcome::Failed).into())
+    let has_failed = findings.iter().any(|finding| finding.outcome() == v1::FindingOutcome::Failed);
+    Ok(has_failed.into())
 }
 
 /// Returns the error for a setting that an older coordinator has silently dropped.
@@ -377,7 +378,8 @@ async fn wait_for_shape_descriptions(
     let started_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-        let timeout = if pool.instance.is_some() {
+        let has_connected_provider = pool.instance.is_some();
+        let timeout = if has_connected_provider {
             SHAPE_DESCRIPTION_TIMEOUT
         } else {
             PROVIDER_CONNECT_TIMEOUT
@@ -420,19 +422,22 @@ fn apply_pool_flags(
             mounts.iter().filter(|text| !text.is_empty()).map(|text| parse_pool_mount(text));
         mounts.collect::<Result<_, _>>().map(|mounts| v1::PoolMounts { mounts })
     });
-    let class = args.isolation.as_ref().and_then(|class| {
-        v1::IsolationClass::from_str_name(&format!("ISOLATION_CLASS_{}", class.to_uppercase()))
+    let isolation_class = args.isolation.as_ref().and_then(|isolation_class| {
+        v1::IsolationClass::from_str_name(&format!(
+            "ISOLATION_CLASS_{}",
+            isolation_class.to_uppercase()
+        ))
     });
     Ok(v1::PoolSettings {
         description: args.description.clone().unwrap_or(current.description),
         lease_ms: args.lease.map_or(current.lease_ms, |lease| lease.ms()),
-        needs: args.needs.as_ref().map_or(current.needs, |needs| {
-            let paths = needs.iter().filter(|path| !path.is_empty()).cloned().collect();
+        needs: args.needs.as_ref().map_or(current.needs, |required_paths| {
+            let paths = required_paths.iter().filter(|path| !path.is_empty()).cloned().collect();
             Some(v1::PoolNeeds { paths })
         }),
         mounts: mounts.transpose()?.or(current.mounts),
         fence_ms: args.fence.map(|fence| fence.ms()).or(current.fence_ms),
-        isolation: class.map_or(current.isolation, Into::into),
+        isolation: isolation_class.map_or(current.isolation, Into::into),
         image: args.image.clone().or(current.image),
         networks: pool_networks::apply_network_flags(current.networks, args)?,
         preload: args.preload.as_ref().map_or(current.preload, |images| {

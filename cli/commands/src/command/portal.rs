@@ -53,9 +53,8 @@ pub(super) async fn link(session: &Session) -> Result<u8, Failure> {
         return Err(Failure::new(exit::NOT_FOUND, "this cluster has no shared portal", fix));
     }
     let url = format!("{}login#{}", response.portal_url, response.token.unwrap_or_default().text);
-    let value =
-        to_value(PortalLink { url: url.clone(), expires_wall_ms: response.expires_wall_ms });
-    session.print_item(&Item::new("PortalLink", url.clone(), value, url + "\n"))?;
+    let json = to_value(PortalLink { url: url.clone(), expires_wall_ms: response.expires_wall_ms });
+    session.print_item(&Item::new("PortalLink", url.clone(), json, url + "\n"))?;
     print_message(&format!(
         "note: the link works once, until {}",
         text::moment(response.expires_wall_ms)
@@ -70,16 +69,16 @@ pub(super) async fn token(
     lifetime: Option<DurationMs>,
 ) -> Result<u8, Failure> {
     let (_, options) = super::local::client_options(global, &Environment::of_process())?;
-    // A renewable login gets a separate, short-lived certificate as its token. A non-renewable
-    // login, such as one from single sign-on, is itself used as the token.
+    // A renewable login gets a separate, short-lived certificate as its API token. For a
+    // non-renewable login, such as one from single sign-on, its own credential is the API token.
     let identity = if options.identity.peer().is_renewable() {
         let response = create_session_token(
             session,
             lifetime.map_or(SESSION_LIFETIME_MS_DEFAULT, DurationMs::ms),
         )
         .await?;
-        let login_token = response.token.unwrap_or_default();
-        yard_client::login_at_any(&options.addresses, &login_token.text).await?.identity
+        let session_token = response.token.unwrap_or_default();
+        yard_client::login_at_any(&options.addresses, &session_token.text).await?.identity
     } else if lifetime.is_none() {
         options.identity
     } else {

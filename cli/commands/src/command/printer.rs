@@ -117,15 +117,16 @@ impl LogPrinter {
             LogItem::End(end) => {
                 let pipe = pipe_for_stream(end.stream);
                 self.has_stdout_gap |= pipe == Pipe::Out && !end.complete;
-                self.write_formatted(pipe, |format, out| {
+                self.write_formatted(pipe, |format, buffer| {
                     if let StreamFormat::Lines(lines) = format {
-                        lines.end(Some(end.rank), out);
+                        lines.end(Some(end.rank), buffer);
                     }
                 });
             }
         }
     }
 
+    /// Chooses the format of one stream, for an attempt with `rank_count` ranks.
     fn choose_format(&self, pipe: Pipe, rank_count: u32) -> StreamFormat {
         let PrintOptions { is_raw, shows_timestamps, is_single_rank } = self.options;
         let is_on_terminal = is_terminal(pipe);
@@ -165,9 +166,9 @@ impl LogPrinter {
                 let text = self.cursor.render_text(pipe, &text);
                 self.writer.push(pipe, text);
             }
-            StreamFormat::Lines(_) => self.write_formatted(pipe, |format, out| {
+            StreamFormat::Lines(_) => self.write_formatted(pipe, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {
-                    is_line_split = lines.take(*rank, *written_wall_ms, data, out);
+                    is_line_split = lines.take(*rank, *written_wall_ms, data, buffer);
                 }
             }),
         }
@@ -188,9 +189,9 @@ impl LogPrinter {
             // The gap's length is unknown. Both streams of a rank are interrupted together, so skip
             // the note if it was printed for the other stream.
             let is_stderr = pipe == Pipe::Err;
-            let in_other_stream =
+            let other_stream_interruption =
                 Interruption { rank, is_stderr: !is_stderr, reason: reason.clone() };
-            if !self.reported_interruptions.contains(&in_other_stream) {
+            if !self.reported_interruptions.contains(&other_stream_interruption) {
                 self.print_message(&format!(
                     "note: the logs of rank {rank} may be incomplete: {reason}"
                 ));
@@ -200,12 +201,12 @@ impl LogPrinter {
         }
         self.has_stdout_gap |= pipe == Pipe::Out;
         // End the current line, because the bytes before and after a gap do not form one line.
-        self.write_formatted(pipe, |format, out| match format {
+        self.write_formatted(pipe, |format, buffer| match format {
             StreamFormat::Exact { is_mid_line } if *is_mid_line && !is_raw => {
-                out.push(b'\n');
+                buffer.push(b'\n');
                 *is_mid_line = false;
             }
-            StreamFormat::Lines(lines) => lines.end(Some(rank), out),
+            StreamFormat::Lines(lines) => lines.end(Some(rank), buffer),
             StreamFormat::Exact { .. } | StreamFormat::Text(_) => {}
         });
         self.print_message(&format!(
@@ -214,7 +215,8 @@ impl LogPrinter {
     }
 
     /// Writes the bytes that `render` produces to `pipe`. Both streams may share a terminal, so the
-    /// other stream's unfinished line is hidden meanwhile.
+    /// other stream's unfinished line, such as a progress bar, is erased first and redrawn
+    /// afterwards.
     fn write_formatted(
         &mut self,
         pipe: Pipe,
@@ -222,25 +224,25 @@ impl LogPrinter {
     ) {
         let other_pipe = if pipe == Pipe::Out { Pipe::Err } else { Pipe::Out };
         self.hide_unfinished_line(other_pipe);
-        let mut out = Vec::new();
-        render(&mut self.formats[pipe as usize], &mut out);
-        self.writer.push(pipe, out);
+        let mut buffer = Vec::new();
+        render(&mut self.formats[pipe as usize], &mut buffer);
+        self.writer.push(pipe, buffer);
         self.restore_unfinished_line(other_pipe);
     }
 
     fn hide_unfinished_line(&mut self, pipe: Pipe) {
         if let StreamFormat::Lines(lines) = &self.formats[pipe as usize] {
-            let mut out = Vec::new();
-            lines.hide(&mut out);
-            self.writer.push(pipe, out);
+            let mut buffer = Vec::new();
+            lines.hide(&mut buffer);
+            self.writer.push(pipe, buffer);
         }
     }
 
     fn restore_unfinished_line(&mut self, pipe: Pipe) {
         if let StreamFormat::Lines(lines) = &mut self.formats[pipe as usize] {
-            let mut out = Vec::new();
-            lines.show(&mut out);
-            self.writer.push(pipe, out);
+            let mut buffer = Vec::new();
+            lines.show(&mut buffer);
+            self.writer.push(pipe, buffer);
         }
     }
 
@@ -297,9 +299,9 @@ impl LogPrinter {
     /// Finishes an attempt's logs: writes all unfinished lines, and erases the progress text.
     pub(crate) fn finish(&mut self) {
         for pipe in BOTH_PIPES {
-            self.write_formatted(pipe, |format, out| {
+            self.write_formatted(pipe, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {
-                    lines.end(None, out);
+                    lines.end(None, buffer);
                 }
             });
         }
@@ -348,22 +350,21 @@ impl CursorState {
         if text.is_empty() {
             return Vec::new();
         }
-        let mut out = match self.mid_line_pipe {
+        let mut rendered = match self.mid_line_pipe {
             Some(other_pipe) if other_pipe != pipe => self.end_line(),
             Some(_) | None => Vec::new(),
         };
-        // If a newline was inserted for this stream, drop the stream's own one, to avoid a blank
-        // line.
+        // If a newline was already inserted for this stream, drop its own, to avoid a blank line.
         let text = if std::mem::take(&mut self.has_inserted_newline[pipe as usize]) {
             text.strip_prefix(b"\r\n").or(text.strip_prefix(b"\n")).unwrap_or(text)
         } else {
             text
         };
-        out.extend_from_slice(text);
-        if let Some(last_byte) = out.last() {
+        rendered.extend_from_slice(text);
+        if let Some(last_byte) = rendered.last() {
             self.mid_line_pipe = (*last_byte != b'\n').then_some(pipe);
         }
-        out
+        rendered
     }
 
     /// Returns a newline if a stream's line is unfinished, and records that it was inserted.

@@ -34,8 +34,8 @@ impl LiveProgress {
         let (Some(progress), Some(job)) = (view::progress::summary(details), &details.job) else {
             return;
         };
-        // Show any started, unfinished job as "Running", without a cause: its cause would be that
-        // of a single trial, and trials stop routinely.
+        // Show any started, unfinished job as "Running", without an exit cause. The cause would be
+        // that of a single trial, and trials stop routinely.
         let state = match job.state() {
             v1::JobState::Queued if job.reason() != v1::PendingReason::ArrayThrottle => {
                 view::job::explained(job, None)

@@ -29,10 +29,10 @@ pub(super) fn apply_provisioning_flags(
     current: Option<&v1::Provisioning>,
     args: &ProvisioningArgs,
 ) -> Result<Option<v1::Provisioning>, Failure> {
-    let Some(flag) = first_given_flag(args) else { return Ok(None) };
+    let Some(given_flag) = first_given_flag(args) else { return Ok(None) };
     let current = match current {
         Some(current) => current.clone(),
-        None => default_settings(pool, flag, args)?,
+        None => default_settings(pool, given_flag, args)?,
     };
     let capacity_flags = [
         (args.spot, v1::Capacity::Spot),
@@ -130,7 +130,7 @@ pub(super) fn unpriced_shape_warnings(
     let is_added =
         |shape: &&v1::ShapeChoice| old.shapes.iter().all(|old_shape| old_shape.name != shape.name);
     let added_shapes = new.shapes.iter().filter(is_added);
-    let warning = |shape: &v1::ShapeChoice| {
+    let to_warning = |shape: &v1::ShapeChoice| {
         format!(
             "warning: shape {} has no price, so its machines are missing from the cost\n  fix: \
              yard pool set {pool} --price {}",
@@ -138,7 +138,10 @@ pub(super) fn unpriced_shape_warnings(
             quoted(&format!("{}=PRICE", shape.name))
         )
     };
-    added_shapes.filter(|shape| had_prices && shape.price_micros.is_none()).map(warning).collect()
+    added_shapes
+        .filter(|shape| had_prices && shape.price_micros.is_none())
+        .map(to_warning)
+        .collect()
 }
 
 /// Returns the first flag for managed pools that is given, if any.
@@ -169,16 +172,16 @@ fn first_given_flag(args: &ProvisioningArgs) -> Option<&'static str> {
     flags.into_iter().find(|(is_given, _)| *is_given).map(|(_, flag)| flag)
 }
 
-/// Returns the default settings of a pool that gets its first provider. `flag` is one of the given
-/// flags, for the error if `--provider` is missing.
+/// Returns the default settings of a pool that gets its first provider. The error for a missing
+/// `--provider` names `given_flag`.
 fn default_settings(
     pool: &str,
-    flag: &str,
+    given_flag: &str,
     args: &ProvisioningArgs,
 ) -> Result<v1::Provisioning, Failure> {
     if args.provider.is_none() {
         return Err(Failure::usage(
-            format!("{flag} applies only to managed pools, and pool {pool} has no provider"),
+            format!("{given_flag} applies only to managed pools, and pool {pool} has no provider"),
             "add --provider NAME and --shape SHAPE; `yard service ls` lists the providers",
         ));
     }
@@ -265,8 +268,8 @@ fn apply_shape_flags(
     for text in &args.resources {
         // Split at the last colon before the first `=`: a shape's name may contain a colon, but a
         // key cannot.
-        let colon = text[..text.find('=').unwrap_or(text.len())].rfind(':');
-        let (shape_name, resource_list) = match colon {
+        let colon_index = text[..text.find('=').unwrap_or(text.len())].rfind(':');
+        let (shape_name, resource_list) = match colon_index {
             Some(index) => (Some(&text[..index]), &text[index + 1..]),
             None => (None, text.as_str()),
         };
@@ -331,7 +334,7 @@ fn parse_hourly_price_micros(flag: &str, text: &str) -> Result<u64, Failure> {
 /// Parses `cpus=8,memory=64GiB,gpus=1`.
 fn parse_resources(list: &str) -> Result<v1::ShapeResources, Failure> {
     let example = "write for example cpus=96,memory=1TiB,gpus=8,gpu-model=h100";
-    let mut parsed = v1::ShapeResources::default();
+    let mut resources = v1::ShapeResources::default();
     let mut amounts = v1::ResourceAmounts::default();
     for entry in list.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let invalid = |reason: &dyn std::fmt::Display| {
@@ -348,9 +351,11 @@ fn parse_resources(list: &str) -> Result<v1::ShapeResources, Failure> {
             }
             "memory" => amounts.memory_bytes = parse_bytes()?,
             "disk" => amounts.disk_bytes = parse_bytes()?,
-            "gpus" => parsed.gpus = value.parse::<u16>().map_err(|reason| invalid(&reason))?.into(),
-            "gpu-model" => parsed.gpu_model = model_name(value),
-            "gpu-memory" => parsed.gpu_memory_bytes = parse_bytes()?,
+            "gpus" => {
+                resources.gpus = value.parse::<u16>().map_err(|reason| invalid(&reason))?.into()
+            }
+            "gpu-model" => resources.gpu_model = model_name(value),
+            "gpu-memory" => resources.gpu_memory_bytes = parse_bytes()?,
             unknown_key => {
                 let fix = match nearest(unknown_key, RESOURCE_KEYS.into_iter()) {
                     Some(key) => format!("did you mean {key}?"),
@@ -363,16 +368,16 @@ fn parse_resources(list: &str) -> Result<v1::ShapeResources, Failure> {
             }
         }
     }
-    let describes_gpus = !parsed.gpu_model.is_empty() || parsed.gpu_memory_bytes > 0;
+    let describes_gpus = !resources.gpu_model.is_empty() || resources.gpu_memory_bytes > 0;
     let required_keys = [
         (amounts.cpu_milli == 0, "cpus"),
         (amounts.memory_bytes == 0, "memory"),
-        (parsed.gpus == 0 && describes_gpus, "gpus"),
-        (parsed.gpus > 0 && parsed.gpu_model.is_empty(), "gpu-model"),
+        (resources.gpus == 0 && describes_gpus, "gpus"),
+        (resources.gpus > 0 && resources.gpu_model.is_empty(), "gpu-model"),
     ];
     match required_keys.into_iter().find(|(is_missing, _)| *is_missing) {
         Some((_, key)) => Err(Failure::usage(format!("--resources {list:?} lacks {key}"), example)),
-        None => Ok(v1::ShapeResources { amounts: Some(amounts), ..parsed }),
+        None => Ok(v1::ShapeResources { amounts: Some(amounts), ..resources }),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `yard queue` and `yard workspace`.
+//! `yard queue` and `yard workspace`: list, create, change and remove queues and workspaces.
 
 use super::quotas;
 use crate::args::{QueueArgs, QueueCommand, QuotaArgs, WorkspaceCommand};
@@ -9,16 +9,16 @@ use yard_common::spec::time::DurationMs;
 use yard_present::output::{Format, Listing};
 use yard_present::view;
 use yard_proto::v1;
-use yard_proto::v1::limit_scope::What;
+use yard_proto::v1::limit_scope::What as QuotaScope;
 use yard_sdk::pages::Rows;
 
-/// Prints the only row of `listing`. The table formats append `quota_lines`.
+/// Prints the only row of `listing` as an object. The table formats append `extra_text`.
 pub(super) fn show_with_quotas(
     session: &Session,
     listing: Listing,
-    quota_lines: &str,
+    extra_text: &str,
 ) -> Result<(), Failure> {
-    let text = listing.render(Format::Table) + quota_lines;
+    let text = listing.render(Format::Table) + extra_text;
     let kind = listing.kind;
     let row = listing.rows.into_iter().next().unwrap_or_default();
     session.print_row(kind, &row, &text)
@@ -40,11 +40,12 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             let details = get_queue(session, queue).await?;
             let per_user_line =
                 view::quota::line("per-user quota", details.limit_each_owner.as_ref());
-            let quota_lines = view::quota::details(details.limit.as_ref(), details.held.as_ref())
+            let usage = details.held.as_ref();
+            let detail_lines = view::quota::details(details.limit.as_ref(), usage)
                 + &per_user_line
                 + view::admin::capacity_line(&details)
                 + &view::scheduling::policy_lines(&details);
-            show_with_quotas(session, view::admin::queues(&[details]), &quota_lines)?;
+            show_with_quotas(session, view::admin::queues(&[details]), &detail_lines)?;
         }
         QueueCommand::Create(args) => {
             let request = v1::CreateQueueRequest {
@@ -63,9 +64,9 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             }
             print_message(&format!("queue {} created", args.queue));
         }
-        QueueCommand::Set { queue: args, limits, each_user } => {
+        QueueCommand::Set { queue: args, limits: quota_args, each_user } => {
             if *each_user {
-                check_per_user_flags(args, limits)?;
+                check_per_user_flags(args, quota_args)?;
             }
             let queue = get_queue(session, &args.queue).await?;
             let current_settings = queue.settings.unwrap_or_default();
@@ -73,7 +74,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             let settings = apply_queue_flags(current_settings.clone(), args)?;
             super::scheduling::set_policy(session, args).await?;
             // Skip this request if only quotas change.
-            if settings != current_settings || !quotas::has_quota_flag(limits) {
+            if settings != current_settings || !quotas::has_quota_flag(quota_args) {
                 let queue = name.clone();
                 let settings = Some(settings);
                 let request = v1::SetQueueRequest { queue, settings, ..Default::default() };
@@ -81,11 +82,11 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             }
             set_capacity_order(session, args).await?;
             let (scope, current_quota) = if *each_user {
-                (What::EachOwnerInQueue(name), queue.limit_each_owner)
+                (QuotaScope::EachOwnerInQueue(name), queue.limit_each_owner)
             } else {
-                (What::Queue(name), queue.limit)
+                (QuotaScope::Queue(name), queue.limit)
             };
-            quotas::update_quota(session, scope, current_quota, limits).await?;
+            quotas::update_quota(session, scope, current_quota, quota_args).await?;
             print_message(&format!("queue {} updated", args.queue));
         }
         QueueCommand::Rm { queue } => {
@@ -98,7 +99,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
 }
 
 /// Rejects `--each-user` together with a setting of the whole queue, or without a quota flag.
-fn check_per_user_flags(args: &QueueArgs, quotas: &QuotaArgs) -> Result<(), Failure> {
+fn check_per_user_flags(args: &QueueArgs, quota_args: &QuotaArgs) -> Result<(), Failure> {
     let QueueArgs {
         queue,
         priority,
@@ -128,7 +129,7 @@ fn check_per_user_flags(args: &QueueArgs, quotas: &QuotaArgs) -> Result<(), Fail
             format!("to change all of {queue}, use a separate command without --each-user"),
         ));
     }
-    if !quotas::has_quota_flag(quotas) {
+    if !quotas::has_quota_flag(quota_args) {
         let fix = "add --gpus-max, --tasks-max, --jobs-max or --job-bytes-max";
         return Err(Failure::usage("--each-user needs a quota", fix));
     }
@@ -153,7 +154,8 @@ pub(crate) async fn workspace(
         WorkspaceCommand::Show { workspace } => {
             let workspace = session.workspace(workspace.as_deref()).await?;
             let details = get_workspace(session, &workspace).await?;
-            let quota_lines = view::quota::details(details.limit.as_ref(), details.held.as_ref());
+            let usage = details.held.as_ref();
+            let quota_lines = view::quota::details(details.limit.as_ref(), usage);
             show_with_quotas(session, view::admin::workspaces(&[details]), &quota_lines)?;
         }
         WorkspaceCommand::Create { workspace } => {
@@ -169,10 +171,10 @@ pub(crate) async fn workspace(
                 print_message(&format!("note: {note}"));
             }
         }
-        WorkspaceCommand::Set { workspace, limits } => {
+        WorkspaceCommand::Set { workspace, limits: quota_args } => {
             let current_quota = get_workspace(session, workspace).await?.limit;
-            let scope = What::Workspace(workspace.clone());
-            quotas::update_quota(session, scope, current_quota, limits).await?;
+            let scope = QuotaScope::Workspace(workspace.clone());
+            quotas::update_quota(session, scope, current_quota, quota_args).await?;
             print_message(&format!("workspace {workspace} updated"));
         }
         WorkspaceCommand::Rm { workspace } => {
@@ -301,9 +303,12 @@ mod tests {
         assert_eq!(apply_queue_flags(current.clone(), &no_flags).unwrap(), current);
         let three_flags =
             parse_queue_args("yard queue set gpu --starts false --pools a,b --time-limit-max none");
-        let changed = apply_queue_flags(current.clone(), &three_flags).unwrap();
-        assert_eq!((changed.starts, changed.accepts, changed.priority), (false, true, 3));
-        assert_eq!((changed.pools.len(), changed.time_limit_max_ms), (2, None));
+        let updated_settings = apply_queue_flags(current.clone(), &three_flags).unwrap();
+        assert_eq!(
+            (updated_settings.starts, updated_settings.accepts, updated_settings.priority),
+            (false, true, 3)
+        );
+        assert_eq!((updated_settings.pools.len(), updated_settings.time_limit_max_ms), (2, None));
         let any_pool =
             apply_queue_flags(current.clone(), &parse_queue_args("yard queue set gpu --pools any"));
         assert!(any_pool.unwrap().pools.is_empty());

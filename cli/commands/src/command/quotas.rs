@@ -1,18 +1,18 @@
-//! Quotas: the limits on all jobs of a queue, a workspace or a user together.
+//! Quotas: the limits on all jobs of a quota scope (a queue, a workspace or a user) together.
 
 use crate::args::QuotaArgs;
 use crate::failure::Failure;
 use crate::session::Session;
 use yard_common::Bytes;
 use yard_common::gpu::GPU_PARTS;
-use yard_proto::v1;
-use yard_proto::v1::limit_scope::What;
+use yard_proto::v1::limit_scope::What as QuotaScope;
+use yard_proto::v1::{self, HolderLimit as Quota};
 
 /// Applies the quota flags to the `current` quota of `scope`. Sends no request if nothing changes.
 pub(super) async fn update_quota(
     session: &Session,
-    scope: What,
-    current: Option<v1::HolderLimit>,
+    scope: QuotaScope,
+    current: Option<Quota>,
     args: &QuotaArgs,
 ) -> Result<(), Failure> {
     let current = current.unwrap_or_default();
@@ -22,7 +22,7 @@ pub(super) async fn update_quota(
     }
     // A quota without any limit is removed rather than stored.
     let amounts = quota.amounts.filter(|amounts| *amounts != v1::ResourceAmounts::default());
-    let has_any_limit = v1::HolderLimit { amounts, ..quota } != v1::HolderLimit::default();
+    let has_any_limit = Quota { amounts, ..quota } != Quota::default();
     let request = v1::SetLimitRequest {
         scope: Some(v1::LimitScope { what: Some(scope) }),
         limit: has_any_limit.then_some(quota),
@@ -39,17 +39,14 @@ pub(super) fn has_quota_flag(args: &QuotaArgs) -> bool {
 }
 
 /// Returns the `current` quota with the given flags applied.
-fn apply_quota_flags(
-    current: v1::HolderLimit,
-    args: &QuotaArgs,
-) -> Result<v1::HolderLimit, Failure> {
+fn apply_quota_flags(current: Quota, args: &QuotaArgs) -> Result<Quota, Failure> {
     let parse_count = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
     let parse_bytes = |text: &str| match text.parse::<Bytes>() {
         Ok(Bytes(size_bytes)) => Ok(size_bytes),
         Err(error) => Err(error.to_string()),
     };
     let parse_gpu_parts = |text: &str| Ok(parse_count(text)?.saturating_mul(GPU_PARTS.into()));
-    Ok(v1::HolderLimit {
+    Ok(Quota {
         jobs: apply_limit_flag("--jobs-max", args.jobs_max.as_deref(), current.jobs, parse_count)?,
         job_bytes: {
             let text = args.job_bytes_max.as_deref();
@@ -99,7 +96,7 @@ mod tests {
 
     #[test]
     fn omitted_flags_keep_the_current_limits() {
-        let current = v1::HolderLimit { jobs: Some(5), tasks: Some(7), ..Default::default() };
+        let current = Quota { jobs: Some(5), tasks: Some(7), ..Default::default() };
         assert_eq!(apply_quota_flags(current, &QuotaArgs::default()).unwrap(), current);
         let flag_value = |text: &str| Some(text.to_string());
         let args = QuotaArgs {
@@ -110,7 +107,7 @@ mod tests {
         };
         let quota = apply_quota_flags(current, &args).unwrap();
         assert_eq!((quota.jobs, quota.job_bytes, quota.tasks), (None, Some(1 << 30), Some(7)));
-        assert_eq!(quota.gpu_parts, Some(80_000));
+        assert_eq!(quota.gpu_parts, Some(8 * u64::from(GPU_PARTS)));
         let invalid_args = QuotaArgs { jobs_max: flag_value("many"), ..QuotaArgs::default() };
         assert_eq!(apply_quota_flags(current, &invalid_args).unwrap_err().exit_code, exit::USAGE);
     }

@@ -22,14 +22,14 @@ pub(super) async fn raise_level(
     for finding in old_agents::findings(&nodes, &status.version) {
         print_message(&format!("warning: {}\n    fix: {}", finding.problem, finding.fix));
     }
-    let current = status.feature_level;
-    let highest = highest_level(&status);
-    let levels = levels_to_request(current, highest, requested_level);
-    let target = *levels.end();
+    let current_level = status.feature_level;
+    let highest_supported = highest_level(&status);
+    let levels = levels_to_request(current_level, highest_supported, requested_level);
+    let target_level = *levels.end();
     if !levels.is_empty() {
         let question = format!(
-            "At feature level {target}, coordinators cannot be rolled back to an earlier version. \
-             Raise the level?"
+            "At feature level {target_level}, coordinators cannot be rolled back to an earlier \
+             version. Raise the level?"
         );
         confirm(&question, skip_confirmation)?;
     }
@@ -45,20 +45,24 @@ pub(super) async fn raise_level(
         }
         result?;
     }
-    print_message(&format!("the cluster is at feature level {}", target.max(current)));
+    print_message(&format!("the cluster is at feature level {}", target_level.max(current_level)));
     Ok(())
 }
 
 /// The levels to request, in order. An unsupported level is requested without the levels below it,
 /// so that the leader rejects it with an explanation and nothing changes.
 fn levels_to_request(
-    current: u32,
-    highest: u32,
+    current_level: u32,
+    highest_supported: u32,
     requested_level: Option<u32>,
 ) -> RangeInclusive<u32> {
-    let next_level = current.saturating_add(1);
-    let target = requested_level.unwrap_or(highest.max(next_level));
-    if target > highest { target..=target } else { next_level..=target }
+    let next_level = current_level.saturating_add(1);
+    let target_level = requested_level.unwrap_or(highest_supported.max(next_level));
+    if target_level > highest_supported {
+        target_level..=target_level
+    } else {
+        next_level..=target_level
+    }
 }
 
 #[cfg(test)]

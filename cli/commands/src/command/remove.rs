@@ -25,7 +25,7 @@ struct JobToRemove {
 
 impl JobToRemove {
     fn new(job: &v1::Job, spec_json: &str) -> JobToRemove {
-        // A spec that cannot be parsed comes from a later version. The job is still removed.
+        // If the spec cannot be parsed, a later version wrote it. Remove the job anyway.
         let Ok(spec) = JobSpec::from_json(spec_json) else {
             return JobToRemove { id: job.id, name: job.name.clone(), ..JobToRemove::default() };
         };
@@ -51,9 +51,9 @@ impl JobToRemove {
 /// The question to confirm before `jobs` are removed; `None` if they are few and have no stored
 /// outputs.
 fn confirmation_question(jobs: &[JobToRemove]) -> Option<String> {
-    let with_outputs: Vec<&JobToRemove> =
+    let jobs_with_outputs: Vec<&JobToRemove> =
         jobs.iter().filter(|job| !job.stored_outputs.is_empty()).collect();
-    match (jobs, with_outputs.as_slice()) {
+    match (jobs, jobs_with_outputs.as_slice()) {
         (_, []) if jobs.len() <= UNCONFIRMED_JOBS_MAX => None,
         (_, []) => Some(format!("remove {} jobs with their logs?", jobs.len())),
         ([job], _) => {
@@ -71,7 +71,7 @@ fn confirmation_question(jobs: &[JobToRemove]) -> Option<String> {
         }
         _ => {
             let count = jobs.len();
-            let output_job_count = with_outputs.len();
+            let output_job_count = jobs_with_outputs.len();
             Some(format!(
                 "remove {count} jobs, including the outputs of {output_job_count} of them?"
             ))
@@ -86,13 +86,13 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
     let has_several_jobs = selected_jobs.len() > 1;
     let mut jobs = Vec::new();
     let mut exit_code = 0;
-    let mut report_failure = |failure: Failure, id: &dyn std::fmt::Display| {
+    let mut report_failure = |failure: Failure, job_label: &dyn std::fmt::Display| {
         // If no coordinator is reachable, the remaining jobs would fail too.
         if !has_several_jobs || failure.exit_code == exit::UNREACHABLE {
             return Err(failure);
         }
         let separator = if failure.hint.is_empty() { "" } else { "; " };
-        print_message(&format!("{id}: {}{separator}{}", failure.message, failure.hint));
+        print_message(&format!("{job_label}: {}{separator}{}", failure.message, failure.hint));
         exit_code = failure.exit_code;
         Ok(())
     };

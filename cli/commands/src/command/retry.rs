@@ -1,4 +1,4 @@
-//! `retry`: submits a finished job again.
+//! `yard retry`: submits a finished job again.
 
 use crate::args::RetryArgs;
 use crate::failure::Failure;
@@ -16,11 +16,12 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         code: args.code.clone(),
         trials: args.trials,
     };
-    let mut print_outcome = Ok(());
+    let mut print_result = Ok(());
     let on_retried = |retried: Retried| {
         print_message(&retried.summary);
-        print_outcome = session.print_item(&submission::retried(&retried.response, retried.of));
+        let original_job_id = retried.of;
+        print_result = session.print_item(&submission::retried(&retried.response, original_job_id));
     };
     retry::retry(session, &request, on_retried).await?;
-    print_outcome.map(|()| 0)
+    print_result.map(|()| 0)
 }

@@ -24,7 +24,7 @@ use yard_client::{ClientError, LogItem, Logs, Watch, WatchItem};
 use yard_present::view::state::has_ended;
 use yard_present::{text, view};
 use yard_proto::v1;
-use yard_proto::v1::event::What;
+use yard_proto::v1::event::What as EventKind;
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::follow::{QUIET, SAVING, watch};
 use yard_sdk::inspect::warnings;
@@ -33,7 +33,8 @@ use yard_sdk::submit::send;
 /// How long to wait for the remaining logs of a finished attempt before its end is reported. Its
 /// node may be unreachable.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a job may wait for its placement before a note says that its files were not copied.
+/// How long a job without uploaded code may wait for its placement before the *live files note* is
+/// printed: the job runs the files of its working directory as they are when it starts.
 const LIVE_FILES_NOTE_DELAY: Duration = Duration::from_secs(2);
 /// How long a job may be `Preparing` before its current prepare step is shown.
 const STEP_REPORT_DELAY: Duration = Duration::from_secs(3);
@@ -59,7 +60,7 @@ pub(crate) async fn run(
     }
     let response = send(session, prepared, args.submit.strict).await?;
     let mut follower = JobFollower::new(session, response.job_id, response.applied_index)?;
-    // Uploaded code is a snapshot. Only a job without it runs the files as they are at its start.
+    // Uploaded code is a snapshot. A job without it runs the live files of its directory.
     if prepared.code.is_none() {
         let directory = prepared.spec.workdir.as_ref().map(|path| path.as_str());
         follower.live_files_directory = directory.unwrap_or(&prepared.submit_dir).to_string();
@@ -124,7 +125,7 @@ struct JobFollower<'a> {
     is_disconnected: bool,
     /// The working directory of a job without uploaded code; empty for other jobs.
     live_files_directory: String,
-    /// When to note that a waiting job's files were not copied; `None` once that time has passed.
+    /// When to print the live files note ([`LIVE_FILES_NOTE_DELAY`]); `None` after that time.
     live_files_note_at: Option<Instant>,
     /// When to show the current prepare step next; `None` unless the job is `Preparing`.
     step_report_at: Option<Instant>,
@@ -282,15 +283,17 @@ impl<'a> JobFollower<'a> {
     /// Prints an event, and refreshes the job. Returns the job if this event finished it.
     async fn handle_event(&mut self, event: &v1::Event) -> Result<Option<v1::Job>, StopReason> {
         match &event.what {
-            Some(What::Granted(granted)) => self.print_placement(granted.attempt, &granted.nodes),
+            Some(EventKind::Granted(granted)) => {
+                self.print_placement(granted.attempt, &granted.nodes)
+            }
             // For an array, the table of results reports on each task instead.
-            Some(What::AttemptEnded(ended)) if !self.is_array => {
+            Some(EventKind::AttemptEnded(ended)) if !self.is_array => {
                 self.saving_note_at = None;
                 if ended.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::Cancelled) {
                     self.skip_logs_if_unstarted(ended.attempt).await?;
                 }
-                // A short attempt may end before it was seen running. Print its logs before its
-                // end.
+                // A short attempt may end before this command sees it running. Print its logs
+                // before the message about its end.
                 self.open_logs(ended.attempt).await?;
                 if let Ok(drain_result) = timeout(LOG_DRAIN_TIMEOUT, self.drain_logs()).await {
                     drain_result?;
@@ -301,8 +304,9 @@ impl<'a> JobFollower<'a> {
             _ => {}
         }
         let (job, _) = self.refresh().await?;
+        // The fetched job may be newer than the event, so the event itself must report the end.
         let job_at_event = match &event.what {
-            Some(What::Job(transition)) => {
+            Some(EventKind::Job(transition)) => {
                 v1::Job { state: transition.state, ..v1::Job::default() }
             }
             _ => v1::Job::default(),
@@ -310,7 +314,7 @@ impl<'a> JobFollower<'a> {
         Ok(Some(job).filter(|job| has_ended(&job_at_event) && has_ended(job)))
     }
 
-    /// Waits for the next event. Meanwhile, handles the timers and reconnects to a coordinator.
+    /// Waits for the next input. Meanwhile, handles the timers and reconnects to a coordinator.
     async fn next_event(&mut self) -> Result<RunEvent, StopReason> {
         loop {
             let live_files_note_at = self.live_files_note_at;
@@ -366,7 +370,7 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    /// Notes that the files of a waiting job were not copied, so edits before its start affect it.
+    /// Notes that a waiting job runs live files, so that edits before its start affect it.
     fn note_live_files(&mut self) {
         self.live_files_note_at = None;
         if self.placed_attempt == 0
@@ -459,10 +463,13 @@ impl<'a> JobFollower<'a> {
         self.pool_wait_refresh_at =
             job.pool_wait.as_ref().map(|_| Instant::now() + STATUS_REFRESH_INTERVAL);
         // An array's progress line counts its tasks.
-        if let Some(wait) = job.pool_wait.as_ref().filter(|_| !self.is_array) {
-            let text = view::pool_wait::cause(wait, response.now.unwrap_or_default().cluster_ms);
-            self.printer
-                .show_progress(&text, &format!("{} {} {}", wait.pool, wait.kind, wait.error));
+        if let Some(pool_wait) = job.pool_wait.as_ref().filter(|_| !self.is_array) {
+            let text =
+                view::pool_wait::cause(pool_wait, response.now.unwrap_or_default().cluster_ms);
+            self.printer.show_progress(
+                &text,
+                &format!("{} {} {}", pool_wait.pool, pool_wait.kind, pool_wait.error),
+            );
         }
         let is_preparing = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
         let first_report_at = || Instant::now() + STEP_REPORT_DELAY;
@@ -502,7 +509,7 @@ impl<'a> JobFollower<'a> {
 
     /// Skips the logs of an attempt whose ranks never started: its node may have no record of it.
     async fn skip_logs_if_unstarted(&mut self, attempt: u32) -> Result<(), StopReason> {
-        // A missing start time is conclusive only in a record that still has the placement time.
+        // A record with neither a placement time nor a start time proves nothing.
         let is_unstarted =
             |record: v1::Attempt| record.granted.is_some() && record.started.is_none();
         if attempt > self.logs_attempt
@@ -513,14 +520,17 @@ impl<'a> JobFollower<'a> {
         Ok(())
     }
 
-    /// Fetches the job's last attempt; `None` unless it has this number.
-    async fn fetch_last_attempt(&mut self, number: u32) -> Result<Option<v1::Attempt>, StopReason> {
+    /// Fetches the record of the job's last attempt; `None` unless it has `attempt_number`.
+    async fn fetch_last_attempt(
+        &mut self,
+        attempt_number: u32,
+    ) -> Result<Option<v1::Attempt>, StopReason> {
         let page = Some(v1::Page { size: 1, ..v1::Page::default() });
         let request = v1::AttemptsRequest { job_id: self.job_id, page, ..Default::default() };
         let list_attempts =
             async |session: &Session| Ok(session.client.attempts(request.clone()).await?.attempts);
         let attempts = self.retry_call(list_attempts).await?;
-        Ok(attempts.into_iter().next().filter(|last| last.attempt == number))
+        Ok(attempts.into_iter().next().filter(|record| record.attempt == attempt_number))
     }
 
     /// Prints the nodes of an attempt, once.
@@ -543,9 +553,9 @@ impl<'a> JobFollower<'a> {
         self.logs = Some(self.session.client.logs(request).on_wait(crate::session::on_stream_wait));
     }
 
-    fn close_logs(&mut self, end: LogsEnd) {
+    fn close_logs(&mut self, completeness: LogsEnd) {
         self.logs = None;
-        self.are_logs_complete = matches!(end, LogsEnd::Complete);
+        self.are_logs_complete = matches!(completeness, LogsEnd::Complete);
         self.printer.finish();
     }
 
@@ -585,8 +595,8 @@ impl<'a> JobFollower<'a> {
         Ok(())
     }
 
-    /// Prints the image notes from the prepare log. They list what is different inside the image,
-    /// such as the working directory, which explains most failures.
+    /// Prints the image notes from the prepare log. They list the differences between the image and
+    /// the host, such as the working directory, which explain most failures.
     async fn print_image_notes(&mut self) {
         let job_id = self.job_id;
         let attempt = self.logs_attempt;

@@ -38,11 +38,11 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
         ));
     };
     let candidates = removal_candidates(session, name, &pool, count).await?;
-    let running_policy = provisioning::running_jobs_to_proto(args.running).into();
+    let running_jobs_action = provisioning::running_jobs_to_proto(args.running).into();
     let settings = v1::Provisioning {
         min: count,
         max: count,
-        running: running_policy,
+        running: running_jobs_action,
         ..old_settings.clone()
     };
     let initial_count = 0;
@@ -58,7 +58,8 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
         managed_pool::size(&settings)
     ));
     report_removals(session, name, &settings, &candidates).await?;
-    if args.wait.wait {
+    let should_wait = args.wait.wait;
+    if should_wait {
         return await_size(session, args, &pool).await;
     }
     if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
@@ -67,7 +68,7 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
     Ok(())
 }
 
-/// The number of machines that are neither draining nor being deleted.
+/// The number of machines that stay in the pool: they are neither draining nor being deleted.
 pub(super) fn count_staying_machines(pool: &v1::ManagedPool) -> u32 {
     managed_pool::count(pool, |state| !vm::is_leaving(state))
 }
@@ -171,11 +172,14 @@ fn removed_by_resize<'a>(
 }
 
 /// Describes what happens to the jobs on machines that are being removed.
-pub(super) fn describe_effect_on_jobs(job_ids: &[u64], running_policy: v1::RunningJobs) -> String {
+pub(super) fn describe_effect_on_jobs(
+    job_ids: &[u64],
+    running_jobs_action: v1::RunningJobs,
+) -> String {
     if job_ids.is_empty() {
         return "no job is affected".into();
     }
-    let effect = match running_policy {
+    let effect = match running_jobs_action {
         v1::RunningJobs::Requeue | v1::RunningJobs::Unspecified => {
             "will get a checkpoint request, and be stopped and requeued"
         }
@@ -201,8 +205,9 @@ async fn await_size(
     let mut last_progress_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-        let is_known =
-            |error: &v1::MachineError| known_errors.iter().any(|known| is_same_error(known, error));
+        let is_known = |error: &v1::MachineError| {
+            known_errors.iter().any(|known_error| is_same_error(known_error, error))
+        };
         for error in pool.errors.iter().filter(|error| !is_known(error)) {
             print_message(&format!("warning: {}", managed_pool::error(error)));
         }
@@ -216,14 +221,15 @@ async fn await_size(
         }
         let to_failure =
             |(problem, fix): (String, String)| Failure::new(exit::REFUSED, problem, fix);
-        if let Some(obstacle) = blocking_problem(name, &pool, count) {
-            return Err(to_failure(obstacle));
+        if let Some(problem_and_fix) = blocking_problem(name, &pool, count) {
+            return Err(to_failure(problem_and_fix));
         }
         // The pool is stuck if it is too large, and none of its machines is being removed.
         if machine_count <= count || count_staying_machines(&pool) < machine_count {
             last_progress_at = Instant::now();
         } else if last_progress_at.elapsed() >= STUCK_TIMEOUT {
-            return Err(to_failure(pool.stuck.iter().find_map(vm::kept).unwrap_or_else(|| {
+            let kept_machine_problem = pool.stuck.iter().find_map(vm::kept);
+            return Err(to_failure(kept_machine_problem.unwrap_or_else(|| {
                 let problem = format!("pool {name} keeps {machine_count} of its machines");
                 (problem, "a file server's node is never removed; see `yard fileserver ls`".into())
             })));
@@ -238,8 +244,9 @@ async fn await_size(
 }
 
 /// Whether two entries describe the same error. The boot log is ignored: it is added later.
-fn is_same_error(a: &v1::MachineError, b: &v1::MachineError) -> bool {
-    (&a.machine, a.wall_ms, a.reason) == (&b.machine, b.wall_ms, b.reason)
+fn is_same_error(first: &v1::MachineError, second: &v1::MachineError) -> bool {
+    (&first.machine, first.wall_ms, first.reason)
+        == (&second.machine, second.wall_ms, second.reason)
 }
 
 /// The problem and its fix, if the pool cannot reach `count` machines unless an operator acts.
@@ -316,10 +323,10 @@ mod tests {
             ..v1::Machine::default()
         };
         let busy = |name| machine(name, MachineState::Busy, Unspecified);
-        let idle = machine("idle", MachineState::Draining, Idle);
-        let machines_before = [busy("stays"), busy("drains"), busy("gone"), idle.clone()];
+        let idle_machine = machine("idle", MachineState::Draining, Idle);
+        let machines_before = [busy("stays"), busy("drains"), busy("gone"), idle_machine.clone()];
         let machines_after =
-            [busy("stays"), machine("drains", MachineState::Draining, Resized), idle];
+            [busy("stays"), machine("drains", MachineState::Draining, Resized), idle_machine];
         let names: Vec<&str> = removed_by_resize(&machines_before, &machines_after)
             .iter()
             .map(|machine| &*machine.name)

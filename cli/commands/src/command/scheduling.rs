@@ -18,8 +18,8 @@ fn print_warnings(warnings: impl IntoIterator<Item = String>) {
 }
 
 /// The policy in the scheduling flags of `queue create` and `queue set`; `None` without such flags.
-pub(super) fn policy_from_flags(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
-    let args = &queue.policy;
+pub(super) fn policy_from_flags(queue_args: &QueueArgs) -> Option<v1::QueuePolicy> {
+    let args = &queue_args.policy;
     let backfill = match args.backfill.as_deref() {
         None => v1::Backfill::Unspecified,
         Some("off") => v1::Backfill::Off,
@@ -41,10 +41,10 @@ pub(super) fn policy_from_flags(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
 }
 
 /// Sets the policy of a queue, if any scheduling flag is given.
-pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(), Failure> {
-    let Some(policy) = policy_from_flags(queue) else { return Ok(()) };
+pub(super) async fn set_policy(session: &Session, queue_args: &QueueArgs) -> Result<(), Failure> {
+    let Some(policy) = policy_from_flags(queue_args) else { return Ok(()) };
     let request = v1::SetQueuePolicyRequest {
-        queue: queue.queue.clone(),
+        queue: queue_args.queue.clone(),
         policy: Some(policy),
         ..Default::default()
     };
@@ -68,7 +68,8 @@ pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u
     let scheduling = get_scheduling(session).await?;
     if let ShareCommand::Ls = command {
         session.print_list(&view::shares(&scheduling.shares))?;
-        print_warnings(scheduling.more.then(|| "the list of users is truncated".into()));
+        let is_truncated = scheduling.more;
+        print_warnings(is_truncated.then(|| "the list of users is truncated".into()));
     }
     print_warnings(scheduling.warnings);
     Ok(0)
@@ -97,11 +98,9 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
     session.client.create_reservation(request).await?;
     let mut reservations = get_scheduling(session).await?.reservations;
     reservations.retain(|reservation| reservation.name == name);
-    super::queues_and_workspaces::show_with_quotas(
-        session,
-        view::reservations(&reservations, local_time::format),
-        "",
-    )?;
+    let listing = view::reservations(&reservations, local_time::format);
+    let extra_text = "";
+    super::queues_and_workspaces::show_with_quotas(session, listing, extra_text)?;
     print_warnings(reservations.iter().flat_map(view::reservation_warnings));
     Ok(0)
 }

@@ -91,7 +91,7 @@ fn read_raw_value(description: &str) -> Result<Vec<u8>, Failure> {
         let mut line = Vec::new();
         let result = io::stdin().lock().read_until(b'\n', &mut line);
         result.map_err(|error| Failure::local(&error, ""))?;
-        line.pop_if(|last| *last == b'\n');
+        line.pop_if(|last_byte| *last_byte == b'\n');
         line
     } else {
         input::read_file_or_stdin(Path::new("-"), SECRET_BYTES_MAX)?

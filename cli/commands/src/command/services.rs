@@ -47,7 +47,8 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
 /// Creates a token, and prints the command that uses it.
 async fn create_token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure> {
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
-    let addresses: Vec<_> = status.members.iter().map(|member| member.address.as_str()).collect();
+    let addresses: Vec<_> =
+        status.members.iter().map(|coordinator| coordinator.address.as_str()).collect();
     let coordinators = addresses.join(",");
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
     let is_portal = services
@@ -94,7 +95,7 @@ async fn create_token(session: &Session, args: &ServiceTokenArgs) -> Result<(), 
 /// Removes a service. Without `force`, refuses to remove a provider that is known to have VMs.
 async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failure> {
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
-    // The cluster itself refuses to remove a provider that a pool uses, with a better message.
+    // If a pool uses the provider, the cluster itself refuses the removal, with a better message.
     let is_unused_provider = services.iter().any(|service| {
         service.name == name
             && service.kind() == v1::ServiceKind::Provider

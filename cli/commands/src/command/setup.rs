@@ -9,7 +9,6 @@ use std::io::{self, Read, Write};
 use yard_common::limits::SETUP_BYTES_MAX;
 use yard_common::spec::interpreter::plain_text;
 use yard_proto::v1;
-use yard_sdk::input::text;
 
 /// Updates the setup of a pool, if any setup flag is given.
 pub(super) async fn update_setup(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
@@ -18,9 +17,9 @@ pub(super) async fn update_setup(session: &Session, args: &PoolArgs) -> Result<(
     if !has_setup_flags(flags) {
         return Ok(());
     }
-    let current = get_pool(session, pool).await?.setup;
-    let had_setup = current.is_some();
-    let setup = apply_flags(current.and_then(|status| status.setup), had_setup, flags)?;
+    let current_status = get_pool(session, pool).await?.setup;
+    let had_setup = current_status.is_some();
+    let setup = apply_flags(current_status.and_then(|status| status.setup), had_setup, flags)?;
     let has_setup = setup.is_some();
     let request =
         v1::SetPoolSetupRequest { pool: pool.clone(), setup, ..v1::SetPoolSetupRequest::default() };
@@ -65,7 +64,7 @@ fn apply_flags(
     let mut setup = match (current, &new_script) {
         (Some(setup), _) => setup,
         (None, Some(_)) => v1::Setup::default(),
-        // Only operators receive the setup, so there is nothing to apply the flags to.
+        // The coordinator sends the setup only to operators, so the flags have no base to change.
         (None, None) if had_setup => {
             let message = "cannot change part of the pool's setup: only operators can read it";
             return Err(Failure::usage(message, "give the complete setup with --setup"));
@@ -101,17 +100,17 @@ fn read_script(path: &std::path::Path) -> Result<String, Failure> {
     let mut bytes = Vec::new();
     // Read one byte past the limit, so that the coordinator rejects a script that is too large.
     reader.take(SETUP_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(to_failure)?;
-    let script = text(&bytes, &path.display().to_string())?;
+    let script = yard_sdk::input::text(&bytes, &path.display().to_string())?;
     Ok(plain_text(&script).into_owned())
 }
 
-/// Prints the log of the setup script on a node; with `previous`, the log of its previous run.
+/// Prints the log of the setup script on a node: that of its latest run, or of the previous one.
 pub(super) async fn print_log(
     session: &Session,
     node: &str,
-    previous: bool,
+    is_previous_run: bool,
 ) -> Result<(), Failure> {
-    let request = v1::SetupLogRequest { node: node.to_string(), previous };
+    let request = v1::SetupLogRequest { node: node.to_string(), previous: is_previous_run };
     let mut chunks = session.client.setup_log(request).await?;
     while let Some(chunk) = chunks.message().await.map_err(yard_client::ClientError::from)? {
         let mut stdout = io::stdout().lock();
@@ -169,8 +168,8 @@ mod tests {
         std::fs::write(&file, "").unwrap();
         assert_eq!(with_flags(&["--setup", file.to_str().unwrap()]).unwrap(), None);
         let script_with_bom = "\u{feff}date\r\n";
-        let utf16 = script_with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for bytes in [script_with_bom.as_bytes().to_vec(), utf16] {
+        let utf16_bytes = script_with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [script_with_bom.as_bytes().to_vec(), utf16_bytes] {
             std::fs::write(&file, bytes).unwrap();
             let from_file = with_flags(&["--setup", file.to_str().unwrap()]).unwrap().unwrap();
             assert_eq!(from_file.command, "date\n", "as editors on Windows save it");

@@ -51,7 +51,10 @@ pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result
         BudgetCommand::Ls => {
             let response = list_budgets(session).await?;
             session.print_list(&budget::listing(&response.budgets, session.format))?;
-            response.budgets.iter().for_each(|entry| print_findings(entry, &response));
+            response
+                .budgets
+                .iter()
+                .for_each(|listed_budget| print_findings(listed_budget, &response));
             if response.budgets.is_empty() {
                 let status = session.client.status(v1::StatusRequest::default()).await;
                 let level = status.map(|status| status.feature_level).map_err(Failure::from);
@@ -68,9 +71,10 @@ pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result
 async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
     let (limit_micros, period) = parse_limit(&args.limit)?;
     let key = budget_key(&args.scope, period);
-    let has_key = |entry: &&v1::Budget| entry.key.as_ref() == Some(&key);
+    let has_key = |candidate: &&v1::Budget| candidate.key.as_ref() == Some(&key);
     let old_budgets = list_budgets(session).await?.budgets;
-    let old_settings = old_budgets.iter().find(has_key).and_then(|entry| entry.settings.clone());
+    let old_settings =
+        old_budgets.iter().find(has_key).and_then(|candidate| candidate.settings.clone());
     let old_settings = old_settings.unwrap_or_default();
     let settings = v1::BudgetSettings {
         limit_micros,
@@ -89,7 +93,7 @@ async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failu
             budget::summary(new_budget)
         ));
     }
-    // The budget of the other period may still be exhausted.
+    // Report on both periods of the scope, because the other budget may still be exhausted.
     let has_scope =
         |other: &v1::BudgetKey| *other == v1::BudgetKey { period: other.period, ..key.clone() };
     for budget in
@@ -117,7 +121,7 @@ async fn remove_budgets(
         both_keys => format!("{} has no budget", budget::scope(&both_keys[0])),
     };
     let existing_budgets = list_budgets(session).await?.budgets;
-    keys.retain(|key| existing_budgets.iter().any(|entry| entry.key.as_ref() == Some(key)));
+    keys.retain(|key| existing_budgets.iter().any(|existing| existing.key.as_ref() == Some(key)));
     if keys.is_empty() {
         return Err(Failure::new(
             exit::NOT_FOUND,
@@ -146,7 +150,7 @@ pub(super) async fn has_budget(session: &Session, pool: &str) -> Result<bool, Fa
     Ok(budgets.iter().any(|budget| budget.key.as_ref().is_some_and(|key| key.pool == pool)))
 }
 
-/// What to print about the budget of a removed pool, given the result of [`has_budget`].
+/// The note about the budget of a removed pool, if any, given the result of [`has_budget`].
 pub(super) fn removed_budget_note(had_budget: Result<bool, Failure>) -> Option<String> {
     match had_budget {
         Ok(had_budget) => had_budget
@@ -178,8 +182,8 @@ fn level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
     match feature_level {
         Ok(BUDGETS_FEATURE_LEVEL..) => None,
         Ok(level) => Some(format!(
-            "budgets need feature level {BUDGETS_FEATURE_LEVEL}, and the cluster is at level {level}\n  \
-             fix: upgrade all coordinators, then run `yard cluster raise-level`"
+            "budgets need feature level {BUDGETS_FEATURE_LEVEL}, and the cluster is at level \
+             {level}\n  fix: upgrade all coordinators, then run `yard cluster raise-level`"
         )),
         Err(Failure { message, .. }) => {
             Some(format!("cannot check whether the cluster supports budgets: {message}"))
@@ -198,8 +202,8 @@ async fn write_budget(
     Ok(())
 }
 
-fn print_findings(entry: &v1::Budget, response: &v1::ListBudgetsResponse) {
-    for finding in budget::findings(entry, response.now.unwrap_or_default().wall_ms) {
+fn print_findings(listed_budget: &v1::Budget, response: &v1::ListBudgetsResponse) {
+    for finding in budget::findings(listed_budget, response.now.unwrap_or_default().wall_ms) {
         print_message(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
     }
 }
@@ -207,7 +211,7 @@ fn print_findings(entry: &v1::Budget, response: &v1::ListBudgetsResponse) {
 /// A warning for each pool in a budget's scope whose VMs have no price, and so are not counted.
 fn missing_price_warnings(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String> {
     let pools_in_scope = pools.iter().filter(|pool| key.pool.is_empty() || pool.name == key.pool);
-    let warning = |pool: &v1::Pool| {
+    let to_warning = |pool: &v1::Pool| {
         let settings = pool.managed.as_ref()?.settings.as_ref()?;
         let flag = if settings.shapes.iter().any(|shape| shape.price_micros.is_none()) {
             "--price"
@@ -224,7 +228,7 @@ fn missing_price_warnings(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String
             pool.name
         ))
     };
-    pools_in_scope.filter_map(warning).collect()
+    pools_in_scope.filter_map(to_warning).collect()
 }
 
 /// Parses a limit such as `5000/month` into millionths of the currency unit, and a period.
@@ -251,11 +255,11 @@ fn parse_limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
     if amount.starts_with('0') && amount.len() > 1 && !amount.starts_with("0.") {
         return Err(invalid("the amount starts with 0", "omit the $, which your shell expands"));
     }
-    let decimals = amount
+    let decimal_places = amount
         .split_once('.')
         .map_or(0, |(_, fraction)| fraction.matches(char::is_numeric).count());
     // In some locales, `5.000` means five thousand.
-    if decimals == 3 && micros >= 1_000_000 {
+    if decimal_places == 3 && micros >= 1_000_000 {
         let fix = "omit the dot if it separates thousands, or write two decimal places";
         return Err(invalid("the amount is ambiguous", fix));
     }

@@ -1,5 +1,5 @@
-//! `ssh`: an OpenSSH `ProxyCommand`. It runs `sshd` in inetd mode as an exec session, so no port is
-//! opened, and mutual TLS has authenticated both ends before SSH begins.
+//! `yard ssh`: an OpenSSH `ProxyCommand`. It runs `sshd` in inetd mode as an exec session, so no
+//! port is opened, and mutual TLS has authenticated both ends before SSH begins.
 
 use super::exec::{resolve_rank, run_exec_session, wait_until_running};
 use crate::args::{GlobalArgs, SshArgs};
@@ -35,13 +35,13 @@ pub(super) async fn ssh(
         let message = "there is no SSH key in ~/.ssh/*.pub or in ssh-agent";
         return Err(Failure::usage(message, "create one: ssh-keygen -t ed25519"));
     }
-    let rank_place = resolve_rank(session, job, args.rank, None).await?;
-    wait_until_running(session, rank_place.job_id).await?;
+    let target = resolve_rank(session, job, args.rank, None).await?;
+    wait_until_running(session, target.job_id).await?;
     let login = args.login.as_deref().unwrap_or_default();
     let arguments = ["/bin/sh", "-c", SSHD_SCRIPT, "yard-ssh", login];
     let command = arguments.map(String::from).into_iter().chain(keys).collect();
-    let use_terminal = false;
-    run_exec_session(&session.client, rank_place, command, use_terminal).await
+    let uses_pty = false;
+    run_exec_session(&session.client, target, command, uses_pty).await
 }
 
 /// Prints a `Host *.yard` block for `~/.ssh/config`.
@@ -72,8 +72,8 @@ fn public_keys() -> Vec<String> {
     let paths = paths.filter(|path| path.extension().is_some_and(|extension| extension == "pub"));
     let mut key_lists: Vec<_> =
         paths.filter_map(|path| yard_sdk::input::read(&path, KEY_FILE_BYTES_MAX).ok()).collect();
-    let agent_output = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output();
-    key_lists.extend(agent_output.ok().map(|output| output.stdout));
+    let ssh_agent_output = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output();
+    key_lists.extend(ssh_agent_output.ok().map(|output| output.stdout));
     let is_key =
         |line: &&str| ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| line.starts_with(prefix));
     String::from_utf8_lossy(&key_lists.join(&b'\n'))

@@ -18,29 +18,29 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         ));
         return Ok(());
     }
-    let (sso, roles_note) = if args.groups {
+    let (sso_mode, roles_note) = if args.groups {
         (v1::Sso::Groups, "each sign-in replaces their roles by those of their groups")
     } else {
         (v1::Sso::Local, "their groups do not change their roles")
     };
     let request = v1::LinkSsoRequest {
         user: name.clone(),
-        sso: sso.into(),
+        sso: sso_mode.into(),
         subject: args.subject.clone().unwrap_or_default(),
         issuer: args.issuer.clone().unwrap_or_default(),
         life_ms: args.life.ms(),
         ..Default::default()
     };
-    let user_before = super::users::get_user(session, name).await?;
+    let old_user = super::users::get_user(session, name).await?;
     let response = match session.client.link_sso(request).await {
         // Older coordinators have only `SetSso`, which lets any account with a matching name claim
         // the user. Fall back to it only for a user who already has single sign-on.
         Err(ClientError::Refused(refusal))
             if refusal.status == UNIMPLEMENTED
                 && args.subject.is_none()
-                && user_before.sso() != v1::Sso::Unspecified =>
+                && old_user.sso() != v1::Sso::Unspecified =>
         {
-            set_sso_mode(session, name, sso).await?;
+            set_sso_mode(session, name, sso_mode).await?;
             print_message(&format!("{name} has single sign-on, and {roles_note}"));
             print_message(
                 "warning: these coordinators let a name claim a user who has not signed in yet; \
@@ -66,12 +66,10 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
             print_message(&format!(
                 "note: for a link to another account, first run: yard user sso {name} --off"
             ));
-        } else if !user_before.sso_subject.is_empty()
-            && user_before.sso_subject != response.sso_subject
-        {
+        } else if !old_user.sso_subject.is_empty() && old_user.sso_subject != response.sso_subject {
             print_message(&format!(
                 "note: this replaces {}; to end its sign-ins: yard user revoke {name}",
-                view::sso::account(&user_before.sso_subject)
+                view::sso::account(&old_user.sso_subject)
             ));
         }
     }
@@ -81,8 +79,9 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
     Ok(())
 }
 
-async fn set_sso_mode(session: &Session, name: &str, sso: v1::Sso) -> Result<(), Failure> {
-    let request = v1::SetSsoRequest { user: name.into(), sso: sso.into(), ..Default::default() };
+async fn set_sso_mode(session: &Session, name: &str, sso_mode: v1::Sso) -> Result<(), Failure> {
+    let request =
+        v1::SetSsoRequest { user: name.into(), sso: sso_mode.into(), ..Default::default() };
     session.client.set_sso(request).await?;
     Ok(())
 }

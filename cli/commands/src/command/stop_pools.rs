@@ -21,11 +21,11 @@ use yard_proto::v1::{self, MachineState};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest time between two polls of the clouds. Polls back off, since clouds throttle them.
 const CLOUD_POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// How long to keep waiting when progress seems to need an operator. The autoscaler may not have
-/// seen the change yet.
+/// How long to keep waiting if the remaining VMs need an operator ([`Outlook::Blocked`]). The
+/// autoscaler may not have seen the change yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to keep waiting when progress depends on a leader election, on a provider's
-/// reconnection or on a cloud's next response.
+/// How long to keep waiting if the obstacle may be transient ([`Outlook::Doubtful`]): a leader
+/// election, a provider's reconnection or a cloud's failed response.
 const DOUBTFUL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `yard pool stop`.
@@ -52,8 +52,7 @@ pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, 
         match scale_to_zero(session, args, name).await {
             Ok(size) => previous_sizes.push(size),
             Err(failure) if failure.exit_code == exit::DENIED => return Err(failure),
-            // Continue with the other pools, which cost money too. The final report names this
-            // pool.
+            // Continue, because the other pools cost money too. The final report names this pool.
             Err(failure) => {
                 print_message(&format!("warning: cannot stop pool {name}: {}", failure.message))
             }
@@ -110,6 +109,7 @@ fn print_planned_changes(
             "all other data on their disks will be lost too, including that of file servers",
         );
     } else {
+        // A machine is kept if it has the only copy of some data.
         let (kept_machines, leaving_machines): (Vec<_>, Vec<_>) =
             machines.iter().partition(|machine| vm::is_kept(machine));
         for v1::Machine { name, .. } in kept_machines {
@@ -149,9 +149,9 @@ async fn scale_to_zero(
     // The settings may have changed while the command waited for confirmation.
     let old_settings =
         settings_of(&pools::get_pool(session, name).await?).cloned().unwrap_or_default();
-    let running_policy = provisioning::running_jobs_to_proto(args.running).into();
+    let running_jobs_action = provisioning::running_jobs_to_proto(args.running).into();
     let settings =
-        v1::Provisioning { min: 0, max: 0, running: running_policy, ..old_settings.clone() };
+        v1::Provisioning { min: 0, max: 0, running: running_jobs_action, ..old_settings.clone() };
     if settings != old_settings {
         let initial_count = 0;
         pools::set_provisioning(session, name, &settings, initial_count).await?;
@@ -173,7 +173,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
     let started_at = Instant::now();
     let timeout = Duration::from_millis(args.timeout.ms());
     let mut last_progress_at = started_at;
-    let mut interval = POLL_INTERVAL;
+    let mut poll_interval = POLL_INTERVAL;
     let mut last_line = String::new();
     let mut reported_vms = BTreeSet::new();
     loop {
@@ -183,6 +183,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
         }
         let (pools, machines) = fetch_selected_pools(session, args).await?;
         let mut survey = Survey::of_pools(&pools, &machines);
+        // Query the clouds only at the timeout, or when the cluster has no deletion in progress.
         if is_timed_out || survey.outlook() != Some(Outlook::InProgress) {
             // With `--all`, the list of providers stays empty, which selects all of them.
             let providers = pools.iter().filter_map(settings_of).filter(|_| !args.all);
@@ -203,16 +204,16 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
                     ));
                 }
             }
-            interval = CLOUD_POLL_INTERVAL_MAX.min(interval * 2);
+            poll_interval = CLOUD_POLL_INTERVAL_MAX.min(poll_interval * 2);
         } else {
-            interval = POLL_INTERVAL;
+            poll_interval = POLL_INTERVAL;
         }
-        let stalled_for = last_progress_at.elapsed();
+        let stall_duration = last_progress_at.elapsed();
         match survey.outlook() {
             None => return Ok((survey, 0)),
             Some(Outlook::InProgress) => last_progress_at = Instant::now(),
-            Some(Outlook::Doubtful) if stalled_for < DOUBTFUL_TIMEOUT => {}
-            Some(Outlook::Blocked) if stalled_for < BLOCKED_TIMEOUT => {}
+            Some(Outlook::Doubtful) if stall_duration < DOUBTFUL_TIMEOUT => {}
+            Some(Outlook::Blocked) if stall_duration < BLOCKED_TIMEOUT => {}
             Some(Outlook::Doubtful | Outlook::Blocked) => return Ok((survey, exit::REFUSED)),
         }
         if is_timed_out {
@@ -223,7 +224,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
             print_message(&line);
             last_line = line;
         }
-        sleep(interval.min(timeout.saturating_sub(started_at.elapsed()))).await;
+        sleep(poll_interval.min(timeout.saturating_sub(started_at.elapsed()))).await;
     }
 }
 
@@ -240,7 +241,8 @@ fn is_named_after(vm: &v1::Vm, pool: &str) -> bool {
         |name: &str| name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "");
     let stem = normalize(vm.name.rsplit_once('-').map_or("", |(stem, _)| stem));
     let pool = normalize(pool);
-    pool.starts_with(&stem) || stem.strip_prefix("vm").is_some_and(|rest| pool.starts_with(rest))
+    pool.starts_with(&stem)
+        || stem.strip_prefix("vm").is_some_and(|unprefixed| pool.starts_with(unprefixed))
 }
 
 /// Deletes the machines of the stopped pools without draining them.

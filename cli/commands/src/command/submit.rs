@@ -128,11 +128,11 @@ pub(crate) async fn plan(
     let response = send_request(session, &prepared, bundle.as_ref(), is_dry_run).await?;
     report_prices(print_notice, &response);
     report_warnings(print_notice, &prepared, bundle.as_deref(), &response.warnings, args.strict)?;
-    let too_old_error =
+    let old_coordinators_error =
         || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");
     session.print_item(&view::start::plan(
         prepared.spec.name(),
-        response.plan.ok_or_else(too_old_error)?,
+        response.plan.ok_or_else(old_coordinators_error)?,
     ))?;
     if prepared.spec.array.is_some() || prepared.spec.sweep.is_some() {
         print_message(

@@ -1,4 +1,4 @@
-//! `tensorboard`: writes the metrics of jobs to event files, and runs TensorBoard on them.
+//! `yard tensorboard`: writes the metrics of jobs to event files, and runs TensorBoard on them.
 
 use super::experiments::list_experiment_jobs;
 use crate::args::TensorboardArgs;
@@ -57,8 +57,8 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
         jobs: BTreeMap::new(),
         point_count: 0,
     };
-    for name in &args.runs {
-        exporter.select(name).await?;
+    for selector in &args.runs {
+        exporter.select(selector).await?;
     }
     exporter.export_new_points().await?;
     exporter.jobs.values().for_each(|(_, reader)| print_warnings(&reader.warnings));

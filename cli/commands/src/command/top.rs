@@ -51,7 +51,8 @@ fn missing_row_notes(response: &v1::LatestSamplesResponse) -> Vec<String> {
         let nodes = response.missing_nodes.join(", ");
         notes.push(format!("note: no response from {nodes}"));
     }
-    if response.more {
+    let is_truncated = response.more;
+    if is_truncated {
         notes.push("note: the list is truncated; name the jobs to show".to_string());
     }
     notes

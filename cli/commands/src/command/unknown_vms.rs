@@ -64,15 +64,18 @@ pub(super) async fn find_leftover_vms(
     provider: &str,
 ) -> Result<LeftoverVms, Failure> {
     let mut vm_lists = list_vms(session, vec![provider.into()]).await?;
-    // The request makes the provider recheck VMs that are on record but no longer listed by the
-    // cloud. Wait for that result, and list again.
-    if vm_lists.iter().any(|list| list.error.is_empty() && list.vms.iter().any(|vm| !vm.listed)) {
+    // That request also makes the provider recheck VMs that are on record, but that the cloud no
+    // longer lists. If there are any, wait for the recheck, and list again.
+    if vm_lists
+        .iter()
+        .any(|vm_list| vm_list.error.is_empty() && vm_list.vms.iter().any(|vm| !vm.listed))
+    {
         sleep(CLOUD_POLL_INTERVAL).await;
         vm_lists = list_vms(session, vec![provider.into()]).await?;
     }
     let mut survey = Survey::default();
     survey.add_listed(&vm_lists, |vm| vm.pool.is_empty());
-    let has_vms = vm_lists.iter().flat_map(|list| &list.vms).any(|vm| vm.pool.is_empty());
+    let has_vms = vm_lists.iter().flat_map(|vm_list| &vm_list.vms).any(|vm| vm.pool.is_empty());
     Ok(LeftoverVms { has_vms, findings: survey.findings() })
 }
 
@@ -102,8 +105,8 @@ pub(super) fn print_findings(findings: &[Finding]) {
 /// If the VM's name shows that the cluster did not create it.
 pub(super) async fn find(session: &Session, name: &str) -> Result<Option<UnknownVm>, Failure> {
     let vm_lists = list_vms(session, Vec::new()).await?;
-    let provider_and_vm = vm_lists.iter().find_map(|list| {
-        Some((&list.provider, list.vms.iter().find(|vm| vm.unknown && vm.name == name)?))
+    let provider_and_vm = vm_lists.iter().find_map(|vm_list| {
+        Some((&vm_list.provider, vm_list.vms.iter().find(|vm| vm.unknown && vm.name == name)?))
     });
     let Some((provider, vm)) = provider_and_vm else { return Ok(None) };
     if vm.foreign {
@@ -146,17 +149,17 @@ pub(super) async fn await_deleted(
     progress: &mut WaitProgress,
 ) -> Result<(), Failure> {
     let name = &vm.name;
-    let mut line = format!("{name}: waiting while it is deleting");
+    let mut status_line = format!("{name}: waiting while it is deleting");
     let mut last_cloud_poll_at = Instant::now();
     while is_reported(session, name).await? {
         if last_cloud_poll_at.elapsed() >= CLOUD_POLL_INTERVAL {
             let mut survey = Survey::default();
             let vm_lists = list_vms(session, vec![vm.provider.clone()]).await?;
             survey.add_listed(&vm_lists, |listed_vm| listed_vm.name == *name);
-            line = survey.findings().pop().map_or(line, |finding| finding.problem);
+            status_line = survey.findings().pop().map_or(status_line, |finding| finding.problem);
             last_cloud_poll_at = Instant::now();
         }
-        progress.print_and_sleep(line.clone()).await?;
+        progress.print_and_sleep(status_line.clone()).await?;
     }
     print_message(&format!("{name}: deleted"));
     Ok(())

@@ -25,8 +25,8 @@ const WRONG_STATE_CODE: &str = "Y2004";
 /// destination itself even if it exists, so that repeating the command resumes an interrupted
 /// upload. A trailing slash always means "into this directory".
 pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Failure> {
-    let place = Place::read_all(std::slice::from_ref(&args.to))?;
-    if place.is_whole_job() {
+    let remote_path = Place::read_all(std::slice::from_ref(&args.to))?;
+    if remote_path.is_whole_job() {
         let hint = format!("give one of the job's directories: {}scratch/", args.to);
         return Err(Failure::usage("cannot upload to the top level of a job", hint));
     }
@@ -36,11 +36,12 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     };
     let source = args.from.canonicalize().map_err(to_failure)?;
     let is_source_directory = source.metadata().map_err(to_failure)?.is_dir();
-    // Prefer the name as typed, so that a symlink keeps its name. `.` has none until it is
-    // resolved.
+    // Prefer the name as typed, so that a symlink keeps its name. A path such as `.` has a name
+    // only once it is resolved.
     let source_name = args.from.file_name().or(source.file_name()).unwrap_or_default();
     let source_name = source_name.to_string_lossy().into_owned();
-    let destination = place.find(session, &args.spot.scope()).await?;
+    let scope = args.spot.scope();
+    let destination = remote_path.find(session, &scope).await?;
     let has_trailing_slash = args.to.ends_with('/') || args.to.ends_with("/.");
     let (directory, name) = if has_trailing_slash
         || (!is_source_directory && is_directory(session, &destination).await?)
@@ -66,17 +67,18 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     Ok(0)
 }
 
-/// Whether a place is a top-level directory, which always exists: a volume, an output or `scratch`.
-fn is_top_level_directory(place: &v1::FilePlace) -> bool {
-    let path = place.path.trim_matches('/');
-    path.is_empty() || (place.root() == v1::FileRoot::Output && !path.contains('/'))
+/// Whether a remote path is a top-level directory, which always exists: a volume, an output or
+/// `scratch`.
+fn is_top_level_directory(remote_path: &v1::FilePlace) -> bool {
+    let path = remote_path.path.trim_matches('/');
+    path.is_empty() || (remote_path.root() == v1::FileRoot::Output && !path.contains('/'))
 }
 
-/// Splits a place into its parent directory and its file name.
-fn split_parent(place: v1::FilePlace) -> (v1::FilePlace, String) {
-    let path = place.path.trim_end_matches('/').to_string();
+/// Splits a remote path into its parent directory and its file name.
+fn split_parent(remote_path: v1::FilePlace) -> (v1::FilePlace, String) {
+    let path = remote_path.path.trim_end_matches('/').to_string();
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", &path));
-    (v1::FilePlace { path: parent.into(), ..place }, name.to_string())
+    (v1::FilePlace { path: parent.into(), ..remote_path }, name.to_string())
 }
 
 /// Uploads files, and counts them.
@@ -203,8 +205,8 @@ mod tests {
         ] {
             let root = root.into();
             let path = path.into();
-            let place = v1::FilePlace { root, path, ..v1::FilePlace::default() };
-            assert_eq!(is_top_level_directory(&place), expected, "{place:?}");
+            let remote_path = v1::FilePlace { root, path, ..v1::FilePlace::default() };
+            assert_eq!(is_top_level_directory(&remote_path), expected, "{remote_path:?}");
         }
     }
 }

@@ -10,7 +10,7 @@ use yard_client::Client;
 use yard_present::view::access;
 use yard_present::{text, view};
 use yard_proto::v1;
-use yard_proto::v1::limit_scope::What;
+use yard_proto::v1::limit_scope::What as QuotaScope;
 use yard_sdk::pages::Rows;
 
 /// Runs a subcommand of `yard user`.
@@ -19,7 +19,7 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
         UserCommand::Ls => ls(session).await?,
         UserCommand::Show { user } => show(session, user.as_deref()).await?,
         UserCommand::Add(args) => add(session, args).await?,
-        UserCommand::Set { user, limits } => set(session, user, limits).await?,
+        UserCommand::Set { user, limits: quota_args } => set(session, user, quota_args).await?,
         UserCommand::Disable { user } => set_disabled(session, user, /* disabled */ true).await?,
         UserCommand::Enable { user } => set_disabled(session, user, /* disabled */ false).await?,
         UserCommand::Credential(args) => credentials::create(session, args).await?,
@@ -97,8 +97,9 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
         Some(name) => get_user(session, name).await?,
         None => session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default(),
     };
-    let quotas = view::quota::details(user.limit.as_ref(), user.held.as_ref());
-    let details = view::sso::details(&user) + &quotas;
+    let usage = user.held.as_ref();
+    let quota_lines = view::quota::details(user.limit.as_ref(), usage);
+    let details = view::sso::details(&user) + &quota_lines;
     show_with_quotas(session, view::admin::users(std::slice::from_ref(&user)), &details)
 }
 
@@ -125,7 +126,7 @@ async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn set(session: &Session, args: &UserArgs, limits: &QuotaArgs) -> Result<(), Failure> {
+async fn set(session: &Session, args: &UserArgs, quota_args: &QuotaArgs) -> Result<(), Failure> {
     let name = &args.user;
     let scopes = role_scopes(args);
     if !args.workspace.is_empty() && args.role.is_none() {
@@ -133,22 +134,23 @@ async fn set(session: &Session, args: &UserArgs, limits: &QuotaArgs) -> Result<(
         return Err(Failure::usage("--workspace needs --role", fix));
     }
     let changes_access = args.unix.is_some() || args.role.is_some();
-    if !changes_access && !quotas::has_quota_flag(limits) {
+    if !changes_access && !quotas::has_quota_flag(quota_args) {
         let fix = "give --role, --unix, or a quota such as --jobs-max";
         return Err(Failure::usage("nothing to change", fix));
     }
-    let user_before = get_user(session, name).await?;
+    let old_user = get_user(session, name).await?;
     if args.role == Some(RoleName::None) {
-        check_role_removal(&user_before, &scopes)?;
+        check_role_removal(&old_user, &scopes)?;
     }
     // Operators may change quotas, but only admins may change roles and Unix accounts. So skip that
     // call if it is not needed.
     if changes_access {
-        set_access(session, args, &user_before).await?;
+        set_access(session, args, &old_user).await?;
     } else {
-        print_message(&access::roles_line(name, &user_before.grants));
+        print_message(&access::roles_line(name, &old_user.grants));
     }
-    quotas::update_quota(session, What::Owner(name.clone()), user_before.limit, limits).await?;
+    quotas::update_quota(session, QuotaScope::Owner(name.clone()), old_user.limit, quota_args)
+        .await?;
     print_message(&format!("user {name} updated"));
     Ok(())
 }
@@ -157,24 +159,24 @@ async fn set(session: &Session, args: &UserArgs, limits: &QuotaArgs) -> Result<(
 async fn set_access(
     session: &Session,
     args: &UserArgs,
-    user_before: &v1::User,
+    old_user: &v1::User,
 ) -> Result<(), Failure> {
     let name = &args.user;
     let scopes = role_scopes(args);
     let grants = match args.role {
-        Some(role) => grants_with_role(&user_before.grants, &scopes, role),
-        None => user_before.grants.clone(),
+        Some(role) => grants_with_role(&old_user.grants, &scopes, role),
+        None => old_user.grants.clone(),
     };
     let request = v1::SetUserRequest {
         user: name.clone(),
-        unix_login: args.unix.clone().unwrap_or_else(|| user_before.unix_login.clone()),
+        unix_login: args.unix.clone().unwrap_or_else(|| old_user.unix_login.clone()),
         grants: grants.clone(),
         ..v1::SetUserRequest::default()
     };
     session.client.set_user(request).await?;
     print_message(&access::roles_line(name, &grants));
     if args.role.is_some() {
-        for warning in access::warnings(name, &user_before.grants, &grants, &scopes) {
+        for warning in access::warnings(name, &old_user.grants, &grants, &scopes) {
             print_message(&format!("warning: {warning}"));
         }
         owned_jobs::hold_and_report(session, name, &grants).await?;
@@ -207,7 +209,7 @@ fn grants_with_role(
         |scope: &String| Some(v1::Grant { workspace: scope.clone(), role: role?.into() });
     let mut grants: Vec<v1::Grant> =
         other_grants.chain(scopes.iter().filter_map(new_grant)).collect();
-    grants.sort_by(|a, b| a.workspace.cmp(&b.workspace));
+    grants.sort_by(|first, second| first.workspace.cmp(&second.workspace));
     grants.dedup();
     grants
 }
@@ -248,7 +250,8 @@ async fn set_disabled(session: &Session, name: &str, disabled: bool) -> Result<(
     session.client.disable_user(request).await?;
     if disabled {
         print_message(&format!("user {name} disabled"));
-        return owned_jobs::hold_and_report(session, name, &[]).await;
+        let no_grants = &[];
+        return owned_jobs::hold_and_report(session, name, no_grants).await;
     }
     print_message(&format!(
         "user {name} enabled; create a login token with `yard user invite {name}`"

@@ -55,10 +55,10 @@ async fn wait_for_jobs(
     wait_for_any: bool,
     timeout: Option<Duration>,
 ) -> Result<Option<Vec<v1::Job>>, Failure> {
-    let waiting = yard_sdk::wait::until_ended(session, job_ids, wait_for_any);
+    let wait_future = yard_sdk::wait::until_ended(session, job_ids, wait_for_any);
     let result = match timeout {
-        None => Some(waiting.await),
-        Some(timeout) => tokio::time::timeout(timeout, waiting).await.ok(),
+        None => Some(wait_future.await),
+        Some(timeout) => tokio::time::timeout(timeout, wait_future).await.ok(),
     };
     Ok(result.transpose()?)
 }

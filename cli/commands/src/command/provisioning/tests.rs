@@ -32,43 +32,43 @@ fn new_pool_has_default_settings() {
 
 #[test]
 fn only_settings_with_a_flag_change() {
-    let old =
+    let old_pool =
         new_pool("--shape a,b --zone x --spot --price a=1,b=2 --create-accounts --vm-image i");
-    let with_flags = |flags: &str| apply_flags(Some(&old), flags).unwrap().unwrap();
-    assert_eq!(with_flags("--reset-backoff"), old);
-    assert_eq!(with_flags("--idle 1m"), v1::Provisioning { idle_ms: 60_000, ..old.clone() });
+    let with_flags = |flags: &str| apply_flags(Some(&old_pool), flags).unwrap().unwrap();
+    assert_eq!(with_flags("--reset-backoff"), old_pool);
+    assert_eq!(with_flags("--idle 1m"), v1::Provisioning { idle_ms: 60_000, ..old_pool.clone() });
     assert_eq!(
-        changes_for_new_machines(&old, &with_flags("--idle 1m --max 9")),
+        changes_for_new_machines(&old_pool, &with_flags("--idle 1m --max 9")),
         Vec::<&str>::new()
     );
 
     let updated = with_flags("--shape c,b --zone= --dedicated --no-create-accounts");
     let prices: Vec<_> = updated.shapes.iter().map(|shape| shape.price_micros).collect();
     assert_eq!(prices, [None, Some(2_000_000)]);
-    let warnings = unpriced_shape_warnings("gpu", &old, &updated);
+    let warnings = unpriced_shape_warnings("gpu", &old_pool, &updated);
     assert!(
         matches!(&warnings[..], [warning] if warning.contains("shape c has no price")),
         "{warnings:?}"
     );
     assert_eq!(
-        unpriced_shape_warnings("gpu", &old, &with_flags("--shape c --price 3")),
+        unpriced_shape_warnings("gpu", &old_pool, &with_flags("--shape c --price 3")),
         Vec::<String>::new()
     );
     assert!(updated.zones.is_empty());
     assert_eq!(
-        changes_for_new_machines(&old, &updated),
+        changes_for_new_machines(&old_pool, &updated),
         ["shape", "zone", "capacity", "account creation"]
     );
-    assert_eq!(changes_for_new_machines(&old, &with_flags("--price a=none")), ["price"]);
+    assert_eq!(changes_for_new_machines(&old_pool, &with_flags("--price a=none")), ["price"]);
 }
 
 #[test]
 fn a_lower_maximum_does_not_inherit_terminate() {
-    let old = new_pool("--shape a --max 8 --running terminate");
-    let running_policy_with =
-        |flags: &str| apply_flags(Some(&old), flags).unwrap().unwrap().running();
-    assert_eq!(running_policy_with("--idle 1m"), v1::RunningJobs::Terminate);
-    assert_eq!(running_policy_with("--max 2"), v1::RunningJobs::Requeue);
+    let old_pool = new_pool("--shape a --max 8 --running terminate");
+    let running_jobs_action_with =
+        |flags: &str| apply_flags(Some(&old_pool), flags).unwrap().unwrap().running();
+    assert_eq!(running_jobs_action_with("--idle 1m"), v1::RunningJobs::Terminate);
+    assert_eq!(running_jobs_action_with("--max 2"), v1::RunningJobs::Requeue);
 }
 
 #[test]
@@ -104,22 +104,22 @@ fn resources_belong_to_the_named_shape() {
 
 #[test]
 fn errors_name_the_flag_the_value_and_the_fix() {
-    let old = new_pool("--shape a,b --min 2 --max 4");
+    let old_pool = new_pool("--shape a,b --min 2 --max 4");
     for (current, flags, message, fix) in [
         (None, "--max 3", "--max applies only to managed pools", "add --provider"),
         (None, "--provider p", "needs a machine type", "add --shape"),
-        (Some(&old), "--min 5 --max 2", "--min 5 exceeds --max 2", "give --max 5"),
-        (Some(&old), "--min 5", "exceeds the pool's maximum of 4", "give --max 5"),
-        (Some(&old), "--max 1", "--max 1 is below the pool's minimum of 2", "add --min 1"),
-        (Some(&old), "--initial 5", "--initial 5 exceeds", "give --max 5"),
-        (Some(&old), "--boot-timeout 2d", "--boot-timeout 2d is out of range", "1s to 24h"),
-        (Some(&old), "--zone x,x", "--zone lists \"x\" twice", "remove one"),
-        (Some(&old), "--price c=1", "--price names the shape \"c\"", "a, b"),
-        (Some(&old), "--price 1,2", "--price \"1,2\"", "SHAPE=PRICE"),
-        (Some(&old), "--resources cpus=1,memory=1G", "names no shape", "a:cpus=1,memory=1G"),
-        (Some(&old), "--resources a:cpu=1", "unknown key \"cpu\"", "did you mean cpus"),
-        (Some(&old), "--resources a:cpus=1,memory=4", "the unit is missing", "memory=1TiB"),
-        (Some(&old), "--resources a:cpus=1", "lacks memory", "memory=1TiB"),
+        (Some(&old_pool), "--min 5 --max 2", "--min 5 exceeds --max 2", "give --max 5"),
+        (Some(&old_pool), "--min 5", "exceeds the pool's maximum of 4", "give --max 5"),
+        (Some(&old_pool), "--max 1", "--max 1 is below the pool's minimum of 2", "add --min 1"),
+        (Some(&old_pool), "--initial 5", "--initial 5 exceeds", "give --max 5"),
+        (Some(&old_pool), "--boot-timeout 2d", "--boot-timeout 2d is out of range", "1s to 24h"),
+        (Some(&old_pool), "--zone x,x", "--zone lists \"x\" twice", "remove one"),
+        (Some(&old_pool), "--price c=1", "--price names the shape \"c\"", "a, b"),
+        (Some(&old_pool), "--price 1,2", "--price \"1,2\"", "SHAPE=PRICE"),
+        (Some(&old_pool), "--resources cpus=1,memory=1G", "names no shape", "a:cpus=1,memory=1G"),
+        (Some(&old_pool), "--resources a:cpu=1", "unknown key \"cpu\"", "did you mean cpus"),
+        (Some(&old_pool), "--resources a:cpus=1,memory=4", "the unit is missing", "memory=1TiB"),
+        (Some(&old_pool), "--resources a:cpus=1", "lacks memory", "memory=1TiB"),
     ] {
         let failure = apply_flags(current, flags).unwrap_err();
         assert!(failure.message.contains(message) && failure.hint.contains(fix), "{failure:?}");
