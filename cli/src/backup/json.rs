@@ -70,7 +70,7 @@ struct AbsentData {
 
 impl Backup {
     pub(super) fn new(head: &BackupHead, report: &Report) -> Backup {
-        let members = head.members.iter().cloned();
+        let coordinators = head.members.iter().cloned();
         Backup {
             cluster_id: head.cluster.to_string(),
             incarnation: head.incarnation.0,
@@ -80,7 +80,7 @@ impl Backup {
             jobs_live: head.unfinished_job_count,
             nodes: head.node_count,
             has_secret_keys: head.has_sealing_keys,
-            members: members.map(|(id, address)| Coordinator { id: id.0, address }).collect(),
+            members: coordinators.map(|(id, address)| Coordinator { id: id.0, address }).collect(),
             version: head.version.clone(),
             feature_level: head.feature_level.0,
             format: report.format,
@@ -96,10 +96,10 @@ impl Backup {
 }
 
 fn absent_data_list(losses: &Losses) -> Vec<AbsentData> {
-    let to_absent_data = |Loss { kind: data, cause: why, jobs }: Loss<'_>| AbsentData {
-        data: data.json_name(),
+    let to_absent_data = |Loss { kind, cause, jobs }: Loss<'_>| AbsentData {
+        data: kind.json_name(),
         job_ids: jobs.iter().map(|job| job.0).collect(),
-        why: why.into(),
+        why: cause.into(),
     };
     losses.iter().map(to_absent_data).collect()
 }

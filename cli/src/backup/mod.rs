@@ -33,14 +33,15 @@ pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Resul
     }
 }
 
-/// Verifies a backup, and prints its description. Then fails if it is damaged or incomplete.
+/// Verifies a backup, and prints its description. Afterwards, fails if the backup is damaged or
+/// incomplete.
 async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
     let open_failure =
         |error| unusable_backup_failure(&BackupError::Io(path.into(), "open", error));
     let file = File::open(path).map_err(open_failure)?;
     let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
     let mut progress = Progress::start();
-    let mut on_read = |bytes| progress.show_bytes_read("verifying", bytes, size_bytes);
+    let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
     let result = backup::verify((file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
     drop(progress);
     let (head, report) = result.map_err(|error| unusable_backup_failure(&error))?;

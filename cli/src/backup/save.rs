@@ -26,8 +26,8 @@ use yard_runtime::passphrase::KdfParams;
 use yard_runtime::shutdown::{Signal, Signals};
 
 const RETRY_HINT: &str = "no backup was saved; run the command again";
-const INCOMPLETE_HINT: &str = "no backup was saved. Start any coordinator that is down, submit lost \
-                          code again, `yard rm` jobs with lost outputs, or pass --allow-incomplete";
+const INCOMPLETE_HINT: &str = "no backup was saved. Start any coordinator that is down, submit \
+    lost code again, `yard rm` jobs with lost outputs, or pass --allow-incomplete";
 
 /// Saves a backup, and reports any data that is missing from it.
 pub(super) async fn save(
@@ -94,7 +94,8 @@ pub(super) async fn save(
     Ok(0)
 }
 
-/// Builds the request. It contains a key derived from the passphrase, never the passphrase itself.
+/// Builds the request. To encrypt the sealing keys in the backup, it contains a key derived from
+/// the passphrase and the parameters of that derivation, never the passphrase itself.
 fn build_request(
     args: &SnapshotSaveArgs,
     passphrase: Option<&[u8]>,
@@ -108,8 +109,12 @@ fn build_request(
     let Some(passphrase) = passphrase else { return Ok(request) };
     let kdf_params = KdfParams::generate();
     let key = kdf_params.derive_key(passphrase).map_err(|error| Failure::local(&error, ""))?;
-    let seal_keys_with = Some(v1::Secret::from(key.to_text().to_string()));
-    Ok(v1::SaveBackupRequest { seal_keys_with, seal_recipe: kdf_params.to_string(), ..request })
+    let wrapping_key = Some(v1::Secret::from(key.to_text().to_string()));
+    Ok(v1::SaveBackupRequest {
+        seal_keys_with: wrapping_key,
+        seal_recipe: kdf_params.to_string(),
+        ..request
+    })
 }
 
 /// Waits for a signal that would kill the process, and returns the failure to report for it.
@@ -151,7 +156,7 @@ async fn download_and_verify(
     file.sync_all().and_then(|()| file.rewind()).map_err(write_failure)?;
     // Drop the cached pages, so that the verification reads from the disk.
     let _ = fadvise(&*file, 0, None, Advice::DontNeed);
-    let mut on_read = |bytes| progress.show_bytes_read("verifying", bytes, size_bytes);
+    let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
     let result =
         backup::verify((&*file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
     let (head, report) = result.map_err(|error| Failure::local(&error, RETRY_HINT))?;

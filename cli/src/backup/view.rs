@@ -72,8 +72,8 @@ pub(crate) fn stored_item_counts(report: &Report) -> String {
 
 /// A warning for each kind of data that was left out on purpose.
 pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
-    let source = if report.format.is_some() { "backup" } else { "data directory" };
-    report.omitted.iter().map(|loss| format!("warning: not in the {source}: {loss}")).collect()
+    let source_kind = if report.format.is_some() { "backup" } else { "data directory" };
+    report.omitted.iter().map(|loss| format!("warning: not in the {source_kind}: {loss}")).collect()
 }
 
 /// The [`omission_warnings`], and a warning if the backup has secrets without their keys.

@@ -25,7 +25,7 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
     let result =
         yard_coordinator::readdress(&options.data_dir, &new_addresses, Arc::new(SystemEnv), build)
             .await;
-    let addresses = result.map_err(|error| {
+    let address_table = result.map_err(|error| {
         let hint = match &error {
             OfflineError::Running => {
                 "stop the coordinator first; while there is a leader, `yard cluster status` \
@@ -36,16 +36,16 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         };
         Failure::new(exit::REFUSED, chain(&error), hint)
     })?;
-    for (id, address) in &addresses.logged_addresses {
-        let marker = if *id == addresses.own_id { " (this one)" } else { "" };
-        match addresses.overrides.get(id) {
+    for (id, address) in &address_table.logged_addresses {
+        let marker = if *id == address_table.own_id { " (this one)" } else { "" };
+        match address_table.overrides.get(id) {
             Some(new_address) => print_message(&format!(
                 "coordinator {id}{marker} moved from {address} to {new_address}"
             )),
             None => print_message(&format!("coordinator {id}{marker} is at {address}")),
         }
     }
-    if let Some(own_address) = addresses.overrides.get(&addresses.own_id)
+    if let Some(own_address) = address_table.overrides.get(&address_table.own_id)
         && is_listening_on_other_ip(options.listen, own_address)
     {
         print_message(&format!(

@@ -15,7 +15,7 @@ use yard_sdk::error::chain;
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/agent.toml";
 
-/// The path of this executable, which also runs as shims and daemons.
+/// The path of this executable, which is also the program of shims and daemons.
 pub(crate) fn current_executable() -> Result<PathBuf, Failure> {
     std::env::current_exe().map_err(|error| Failure::local(&error, ""))
 }

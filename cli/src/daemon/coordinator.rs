@@ -32,8 +32,9 @@ pub(super) const UNIT: &str = "yard-coordinator";
 /// Loads the coordinator's configuration, and applies the flag that overrides its data directory.
 pub(super) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failure> {
     let options = match find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH) {
-        Some(file) => Options::read(&file)
-            .map_err(|error| Failure::new(exit::USAGE, yard_sdk::error::chain(&error), ""))?,
+        Some(file) => {
+            Options::read(&file).map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?
+        }
         None => Options::new(PathBuf::from(Options::DEFAULT_DATA_DIR), Options::DEFAULT_LISTEN),
     };
     match &args.folder {
@@ -65,8 +66,8 @@ pub(crate) fn load_options_or_defaults(config_path: &Path) -> Result<Options, Fa
 pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
     let options = load_options(&args.settings)?;
-    let contexts_dir = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&contexts_dir)?;
+    let config_dir = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&config_dir)?;
     if contexts.contexts.contains_key(&args.name) {
         let message = format!("context {:?} already exists", args.name);
         let hint = "give the cluster another name: --name NAME";
@@ -78,7 +79,7 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
         &args.address,
         &args.admin,
         args.unix.clone(),
-        &mut |cluster| save_admin_context(&mut contexts, &contexts_dir, &args.name, cluster),
+        &mut |cluster| save_admin_context(&mut contexts, &config_dir, &args.name, cluster),
     )
     .await?;
     chown_directory(&options.data_dir, owner)?;
@@ -139,10 +140,10 @@ pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8,
     )
     .await?;
     chown_directory(&options.data_dir, owner)?;
-    let member = outcome.member;
+    let coordinator_id = outcome.member;
     let cluster = outcome.cluster;
     print_message(&format!(
-        "this machine is coordinator {member} of cluster {cluster}, at {address}"
+        "this machine is coordinator {coordinator_id} of cluster {cluster}, at {address}"
     ));
     let start_command = super::command_to_start(UNIT, "yard coordinator run");
     print_message(&format!(
@@ -211,7 +212,9 @@ pub(crate) fn reset(args: &CoordinatorResetArgs) -> Result<u8, Failure> {
     let to_failure = |error: yard_coordinator::ResetError| Failure::local(&error, "");
     let summary = yard_coordinator::inspect_data_dir(data_dir).map_err(to_failure)?;
     let description = match (summary.member, summary.cluster) {
-        (Some(member), Some(cluster)) => format!("coordinator {member} of cluster {cluster}"),
+        (Some(coordinator_id), Some(cluster)) => {
+            format!("coordinator {coordinator_id} of cluster {cluster}")
+        }
         _ => "a coordinator whose certificate cannot be read".into(),
     };
     print_message(&format!(
@@ -236,10 +239,10 @@ pub(crate) fn reset(args: &CoordinatorResetArgs) -> Result<u8, Failure> {
         );
     }
     print_message("if you plan to restore a backup here, copy the secret encryption keys first");
-    if let Some(member) = summary.member {
+    if let Some(coordinator_id) = summary.member {
         print_message(&format!(
             "unless you are deleting the cluster, remove this coordinator first, while it is \
-             running: yard cluster remove {member}"
+             running: yard cluster remove {coordinator_id}"
         ));
     }
     confirm("Delete this data?", args.yes)?;
@@ -279,13 +282,15 @@ pub(super) fn chown_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), 
     account::chown_files(keys_dir, account).map_err(|error| Failure::local(&error, hint))
 }
 
-/// Refuses to run as any account but the configured one, because the service could not read the
-/// files that another account writes.
+/// Refuses to run under any account except the configured one, because the service could not read
+/// the files that another account writes.
 fn check_account(user: Option<&str>) -> Result<(), Failure> {
     let Some(name) = user else { return Ok(()) };
     let own_uid = rustix::process::geteuid().as_raw();
     match account::find(name) {
-        Ok(configured) if configured.is_none_or(|account| account.uid != own_uid) => {
+        Ok(configured_account)
+            if configured_account.is_none_or(|account| account.uid != own_uid) =>
+        {
             let message = format!("the coordinator is configured to run as {name}");
             let hint = format!("systemctl start {UNIT}; or sudo -u {name} yard coordinator run");
             Err(Failure::new(exit::REFUSED, message, hint))
@@ -309,13 +314,13 @@ pub(super) fn create_parent_directory(directory: &Path) -> Result<(), Failure> {
 /// Saves a context for a new cluster, with its administrator's identity.
 pub(crate) fn save_admin_context(
     contexts: &mut Contexts,
-    contexts_dir: &Path,
+    config_dir: &Path,
     name: &str,
     cluster: &yard_coordinator::NewCluster,
 ) -> Result<(), Failure> {
-    let identity_path = contexts.add(contexts_dir, name, vec![cluster.address.clone()]);
+    let identity_path = contexts.add(config_dir, name, vec![cluster.address.clone()]);
     cluster.admin.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
-    Ok(contexts.save(contexts_dir)?)
+    Ok(contexts.save(config_dir)?)
 }
 
 /// Runs the coordinator until a stop signal or a fatal error.
@@ -337,7 +342,7 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
     let handle = service.handle();
     let service_exit = service.wait();
     tokio::pin!(service_exit);
-    // Ready means listening. Whether there is a leader also depends on other machines.
+    // The listener is open, so report readiness. An election would depend on other machines.
     service_manager.notify_ready();
     let mut watchdog = service_manager.watchdog_timer();
     loop {
@@ -388,7 +393,7 @@ fn serve_failure(error: &ServeError) -> Failure {
         }
         _ => "",
     };
-    let mut failure = Failure::new(exit_code, yard_sdk::error::chain(error), hint);
+    let mut failure = Failure::new(exit_code, chain(error), hint);
     failure.code = error.code().map(|code| code.to_string());
     failure
 }

@@ -19,16 +19,16 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
     }
     let stored_files = yard_coordinator::stored_files(&args.directory);
     let stored_jobs = stored_files.jobs();
-    let absent_jobs = args.job.iter().copied().map(JobId).filter(|job| !stored_jobs.contains(job));
-    let absent_jobs: std::collections::BTreeSet<JobId> = absent_jobs.collect();
-    if !absent_jobs.is_empty() || (stored_jobs.is_empty() && stored_files.unreadable.is_empty()) {
+    let missing_jobs = args.job.iter().copied().map(JobId).filter(|job| !stored_jobs.contains(job));
+    let missing_jobs: std::collections::BTreeSet<JobId> = missing_jobs.collect();
+    if !missing_jobs.is_empty() || (stored_jobs.is_empty() && stored_files.unreadable.is_empty()) {
         stored_files
             .unreadable
             .iter()
             .for_each(|reason| print_message(&format!("warning: {reason}")));
-        let jobs =
-            if absent_jobs.is_empty() { "any job".into() } else { format_job_list(&absent_jobs) };
-        let message = format!("{source} has no output copies or logs of {jobs}");
+        let jobs_text =
+            if missing_jobs.is_empty() { "any job".into() } else { format_job_list(&missing_jobs) };
+        let message = format!("{source} has no output copies or logs of {jobs_text}");
         let hint = "each coordinator has only some of the copies: try the other directories";
         return Err(Failure::new(exit::NOT_FOUND, message, hint));
     }
@@ -38,18 +38,19 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
         Failure::new(exit::REFUSED, format!("cannot create {destination}: {error}"), hint)
     })?;
     let is_selected = |job: JobId| args.job.is_empty() || args.job.contains(&job.0);
-    let ExtractionReport { jobs, mut missing } = stored_files.extract(&args.to, is_selected);
-    stored_files.unreadable.iter().for_each(|reason| missing.add(DataKind::Unknown, reason, []));
-    if !jobs.is_empty() {
+    let ExtractionReport { jobs: extracted_jobs, missing: mut losses } =
+        stored_files.extract(&args.to, is_selected);
+    stored_files.unreadable.iter().for_each(|reason| losses.add(DataKind::Unknown, reason, []));
+    if !extracted_jobs.is_empty() {
         print_message(&format!(
             "extracted the files of {} to {destination}",
-            format_job_list(&jobs)
+            format_job_list(&extracted_jobs)
         ));
     }
-    if missing.is_empty() {
+    if losses.is_empty() {
         return Ok(0);
     }
-    let list: String = missing.iter().map(|loss| format!("\n  {loss}")).collect();
-    let message = format!("cannot extract all files. These are missing:{list}");
+    let loss_list: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
+    let message = format!("cannot extract all files. These are missing:{loss_list}");
     Err(Failure::new(exit::INCOMPLETE, message, "try the directories of the other coordinators"))
 }

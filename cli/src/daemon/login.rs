@@ -20,7 +20,7 @@ use yard_sdk::error::chain;
 
 /// How many user ids are tried. Administrators are usually among the first users.
 const USER_IDS_TRIED_MAX: u32 = 256;
-/// A `from_wall_ms` that leaves a certificate dated at the current time.
+/// The `valid_from_wall_ms` for a certificate that is valid from the current time.
 const NO_EARLIEST_TIME: u64 = 0;
 
 /// Logs in as an administrator, with a certificate signed by the CA key of the local coordinator.
@@ -28,8 +28,8 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
     let options = load_options(&args.settings)?;
     let address = args.address.clone().unwrap_or_else(|| local_address(options.listen).to_string());
-    let contexts_dir = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&contexts_dir)?;
+    let config_dir = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&config_dir)?;
     let (identity, user) =
         match find_administrator(&options.data_dir, &address, args.user.as_deref()).await? {
             Some((identity, user)) => (identity, Some(user)),
@@ -41,9 +41,9 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
             // Without a leader, roles cannot be looked up. Use user 0, who created the cluster.
             None => (issue_identity(&options.data_dir, PrincipalId(0), NO_EARLIEST_TIME)?, None),
         };
-    let identity_path = contexts.add(&contexts_dir, &args.name, vec![address.clone()]);
+    let identity_path = contexts.add(&config_dir, &args.name, vec![address.clone()]);
     identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
-    contexts.save(&contexts_dir)?;
+    contexts.save(&config_dir)?;
     match user {
         Some(user) => print_message(&format!(
             "logged in as the administrator {user} at {address}; the context is {}",
@@ -60,15 +60,15 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
 }
 
 /// Issues a user certificate with the CA key in `data_dir`. It is valid from now, or from
-/// `from_wall_ms` if that is later.
+/// `valid_from_wall_ms` if that is later.
 fn issue_identity(
     data_dir: &Path,
     user: PrincipalId,
-    from_wall_ms: u64,
+    valid_from_wall_ms: u64,
 ) -> Result<Identity, Failure> {
     let hint = "run this command as root, on a machine whose coordinator has created or joined the \
          cluster";
-    yard_coordinator::user_identity(data_dir, user, from_wall_ms, &SystemEnv)
+    yard_coordinator::user_identity(data_dir, user, valid_from_wall_ms, &SystemEnv)
         .map_err(|error| Failure::new(exit::DENIED, chain(&error), hint))
 }
 
@@ -82,12 +82,12 @@ async fn find_administrator(
     for user_id in (0..USER_IDS_TRIED_MAX).map(PrincipalId) {
         let mut identity = issue_identity(data_dir, user_id, NO_EARLIEST_TIME)?;
         let mut result = call_who_am_i(address, &identity).await;
-        // If the user's certificates were revoked while a clock was ahead, new ones are rejected
-        // too. Issue one that is dated after that revocation.
+        // If the user's certificates were revoked while a clock was ahead, the revocation is dated
+        // in the future, and covers new ones too. Issue one that is dated after it.
         if matches!(result, Err(ClientError::Denied(_)))
-            && let Some(from_wall_ms) = fetch_valid_from_wall_ms(address, &identity).await
+            && let Some(valid_from_wall_ms) = fetch_valid_from_wall_ms(address, &identity).await
         {
-            identity = issue_identity(data_dir, user_id, from_wall_ms)?;
+            identity = issue_identity(data_dir, user_id, valid_from_wall_ms)?;
             result = call_who_am_i(address, &identity).await;
         }
         let user = match result {
@@ -120,8 +120,8 @@ async fn call_who_am_i(
     Client::connect(&options)?.who_am_i(v1::WhoAmIRequest {}).await
 }
 
-/// The earliest issue time that the cluster accepts for this user's certificates, if that is why it
-/// rejects `identity`.
+/// Fetches the earliest issue time that the cluster accepts for this user's certificates. Returns
+/// `None` unless the cluster rejects `identity` for being older than that.
 async fn fetch_valid_from_wall_ms(address: &str, identity: &Identity) -> Option<u64> {
     let tls = ClientTls::new(identity).ok()?;
     let channel = channel(address, &tls, ExpectedServer::Any(PrincipalKind::Member)).ok()?;

@@ -54,27 +54,28 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
         should_check_boot: !args.no_boot_check,
         step_timeout: std::time::Duration::from_millis(args.timeout.ms()),
     };
-    let to_failure = |message: &str| Failure::new(exit::REFUSED, message, "");
+    let refused_failure = |message: &str| Failure::new(exit::REFUSED, message, "");
     yard_runtime::files::ensure_private_directory(&config.directory)
-        .map_err(|error| to_failure(&chain(&error)))?;
+        .map_err(|error| refused_failure(&chain(&error)))?;
     let test = conformance::ConformanceTest::new(
         &config,
         &driver_context(&config.directory)?,
         options,
         print_message,
     );
-    let test = test.map_err(|error| to_failure(&error.message))?;
-    test.run_preflight().await.map_err(|error| to_failure(&error.message))?;
-    let mut signals = Signals::install().map_err(|error| to_failure(&chain(&error)))?;
+    let test = test.map_err(|error| refused_failure(&error.message))?;
+    test.run_preflight().await.map_err(|error| refused_failure(&error.message))?;
+    let mut signals = Signals::install().map_err(|error| refused_failure(&chain(&error)))?;
     let result = run_until_signal(&mut signals, test.run()).await;
     if let Err(error) = &result {
         print_message(&format!("error: {}\ncleaning up", error.message));
     }
-    if let Err(error) = run_until_signal(&mut signals, test.delete_vm(result.is_err())).await {
+    let has_test_failed = result.is_err();
+    if let Err(error) = run_until_signal(&mut signals, test.delete_vm(has_test_failed)).await {
         let fix = format!("the VM {} may still exist; delete it by hand", test.vm_name());
         return Err(Failure::new(exit::REFUSED, &*error.message, fix));
     }
-    result.map(|()| 0).map_err(|_| to_failure("the test failed; no VM is left"))
+    result.map(|()| 0).map_err(|_| refused_failure("the test failed; no VM is left"))
 }
 
 /// Runs `steps`, and aborts them with an error if a signal arrives.

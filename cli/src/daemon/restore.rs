@@ -41,7 +41,7 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     let cluster = backup.head.cluster.to_string();
     confirm_by_typing("Restore this cluster from the backup?", &cluster, args.yes)?;
     let sealing_keys = decrypt_sealing_keys(&backup, args)?;
-    let unreadable_names = unreadable_secrets(&backup, &sealing_keys, &keys_dir);
+    let unreadable_secret_names = unreadable_secrets(&backup, &sealing_keys, &keys_dir);
     create_parent_directory(&data_dir)?;
     let options = RestoreOptions {
         data_dir: data_dir.clone(),
@@ -52,9 +52,10 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     };
     let size_bytes = args.file.metadata().map_or(0, |metadata| metadata.len());
     let mut progress = Progress::start();
-    let mut on_read = |bytes| progress.show_bytes_read("restoring", bytes, size_bytes);
-    let restoring = yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
-    let restored = restoring.await.map_err(|error| restore_failure(&error))?;
+    let mut on_read = |read_bytes| progress.show_bytes_read("restoring", read_bytes, size_bytes);
+    let restore_future =
+        yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
+    let restored = restore_future.await.map_err(|error| restore_failure(&error))?;
     drop(progress);
     if !sealing_keys.is_empty() {
         let hint = "the cluster is restored; restore the secret encryption keys manually: \
@@ -65,12 +66,12 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     }
     chown_directory(&data_dir, owner)?;
     chown_keys(&keys_dir, owner)?;
-    if !unreadable_names.is_empty() {
+    if !unreadable_secret_names.is_empty() {
         print_message(&format!(
             "warning: jobs cannot use these secrets until you copy their keys to {} or set them \
              again: {}",
             keys_dir.display(),
-            unreadable_names.join(", ")
+            unreadable_secret_names.join(", ")
         ));
     }
     report_outcome(&restored, &data_dir, &address)
@@ -78,7 +79,7 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
 
 /// Reports the outcome. If data is missing, the cluster is usable, but the command fails.
 fn report_outcome(restored: &Restored, data_dir: &Path, address: &str) -> Result<u8, Failure> {
-    let Restored { member, incarnation, report, newer_jobs, .. } = restored;
+    let Restored { member: coordinator_id, incarnation, report, newer_jobs, .. } = restored;
     let directory = data_dir.display();
     view::omission_warnings(report).iter().for_each(|line| print_message(line));
     if !newer_jobs.is_empty() {
@@ -88,8 +89,9 @@ fn report_outcome(restored: &Restored, data_dir: &Path, address: &str) -> Result
             format_job_list(newer_jobs)
         ));
     }
-    let description =
-        format!("{directory}: incarnation {incarnation}, coordinator {member}, at {address}");
+    let description = format!(
+        "{directory}: incarnation {incarnation}, coordinator {coordinator_id}, at {address}"
+    );
     let start_command = super::command_to_start("yard-coordinator", "yard coordinator run");
     if report.missing.is_empty() {
         if let Some(offset) = report.first_damage_offset {
@@ -134,8 +136,8 @@ fn report_missing_keys(backup: &RestoreContents, keys_dir: &Path) {
     });
 }
 
-/// Decrypts the sealing keys in a backup with its passphrase. Returns none if it has none, or with
-/// `--no-keys`.
+/// Decrypts the sealing keys in a backup with its passphrase. The result is empty if the backup has
+/// no keys, or with `--no-keys`.
 fn decrypt_sealing_keys(
     backup: &RestoreContents,
     args: &CoordinatorRestoreArgs,
@@ -187,9 +189,9 @@ fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, a
     ));
     print_message("running jobs will be stopped, and unfinished tasks will run again");
     print_message("the previous coordinators must not run again: stop and reset them");
-    // Each item is stored on two coordinators, so all directories but one are needed to have every
-    // item.
-    if args.file.is_dir() && head.members.len() > args.copies_from.len() + 2 {
+    // Each item is stored on two coordinators, so one missing data directory loses nothing.
+    let given_directory_count = 1 + args.copies_from.len();
+    if args.file.is_dir() && head.members.len() > given_directory_count + 1 {
         print_message(
             "warning: each coordinator has only some of the code, output copies and logs. If \
              other data directories have survived, add --copies-from DIR for each",

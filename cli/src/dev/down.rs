@@ -22,7 +22,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let noun = if machine_count == 1 { "machine" } else { "machines" };
         print_message(&format!("stopped {machine_count} {noun} of managed pools"));
     }
-    let mut killed_count = 0;
+    let mut killed_attempt_count = 0;
     let nodes = layout.nodes();
     // Stop the agents while the coordinators still run, because an agent contacts them on shutdown.
     let agents = nodes.iter().filter_map(|node| process::find(&layout.pid_file(node)));
@@ -33,15 +33,15 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let kill_jobs = move || yard_agent::kill_all(&directory, &node_cgroups);
         let join_result = tokio::task::spawn_blocking(kill_jobs).await;
         let kill_result = join_result.map_err(|error| Failure::local(&error, ""))?;
-        killed_count += kill_result.map_err(|error| Failure::local(&error, ""))?;
+        killed_attempt_count += kill_result.map_err(|error| Failure::local(&error, ""))?;
     }
-    // Stop the coordinators concurrently, since none remains to take over the leadership.
+    // Stop the coordinators concurrently. None remains, so no leadership transfer is needed.
     let components = layout.coordinators();
     let coordinators =
         components.iter().filter_map(|component| process::find(&layout.pid_file(component)));
     try_join_all(coordinators.map(|daemon| async move { daemon.stop(STOP_TIMEOUT).await })).await?;
-    if killed_count > 0 {
-        let attempts = yard_present::text::count(killed_count as u64, "running attempt");
+    if killed_attempt_count > 0 {
+        let attempts = yard_present::text::count(killed_attempt_count as u64, "running attempt");
         print_message(&format!("stopped {attempts}; interrupted jobs remain queued"));
     }
     print_message("the development cluster is stopped");
@@ -63,11 +63,11 @@ pub(super) fn remove(layout: &Layout, lock: DirectoryLock) -> Result<(), Failure
     drop(lock);
     let result = yard_agent_base::tree::remove_data_directory(layout.root());
     result.map_err(|error| Failure::local(&error, hint))?;
-    let contexts_dir = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&contexts_dir)?;
+    let config_dir = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&config_dir)?;
     if let Some(context) = contexts.remove(CONTEXT_NAME) {
-        contexts.save(&contexts_dir)?;
-        let identity_dir = context.identity.parent().filter(|path| path.starts_with(&contexts_dir));
+        contexts.save(&config_dir)?;
+        let identity_dir = context.identity.parent().filter(|path| path.starts_with(&config_dir));
         if let Some(identity_dir) = identity_dir {
             // Ignore errors: leftover credentials are harmless once their cluster is removed.
             let _ = std::fs::remove_dir_all(identity_dir);

@@ -30,7 +30,9 @@ pub(super) fn coordinator_name(number: u16) -> String {
 
 /// The paths of a development cluster, below its root directory.
 #[derive(Clone, Debug)]
-pub(super) struct Layout(PathBuf);
+pub(super) struct Layout {
+    root: PathBuf,
+}
 
 impl Layout {
     /// The layout of the current user's cluster.
@@ -40,39 +42,39 @@ impl Layout {
         let hint = "set HOME, or XDG_DATA_HOME";
         let data_home =
             data_home.ok_or_else(|| Failure::usage("cannot determine the home directory", hint))?;
-        Ok(Layout(data_home.join("yard/dev")))
+        Ok(Layout { root: data_home.join("yard/dev") })
     }
 
     pub(super) fn root(&self) -> &Path {
-        &self.0
+        &self.root
     }
 
     /// A hash of the root directory, which distinguishes this cluster from others on this machine.
     pub(super) fn root_hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        self.0.hash(&mut hasher);
+        self.root.hash(&mut hasher);
         hasher.finish()
     }
 
     /// The data directory of a component.
     pub(super) fn data_dir(&self, component: &str) -> PathBuf {
-        self.0.join(component)
+        self.root.join(component)
     }
 
     pub(super) fn config_file(&self, component: &str) -> PathBuf {
-        self.0.join(format!("{component}.toml"))
+        self.root.join(format!("{component}.toml"))
     }
 
     pub(super) fn log_file(&self, component: &str) -> PathBuf {
-        self.0.join(format!("{component}.log"))
+        self.root.join(format!("{component}.log"))
     }
 
     pub(super) fn pid_file(&self, component: &str) -> PathBuf {
-        self.0.join(format!("{component}.pid"))
+        self.root.join(format!("{component}.pid"))
     }
 
     pub(super) fn gang_dir(&self) -> PathBuf {
-        self.0.join("gang")
+        self.root.join("gang")
     }
 
     /// Whether the cluster has been created.
@@ -119,13 +121,13 @@ impl Layout {
         self.coordinators().iter().map(|component| self.address(component)).collect()
     }
 
-    /// The last `count` lines of a component's log, indented.
-    pub(super) fn log_tail(&self, component: &str, count: usize) -> String {
+    /// The last `line_count` lines of a component's log, indented.
+    pub(super) fn log_tail(&self, component: &str, line_count: usize) -> String {
         let bytes = std::fs::read(self.log_file(component)).unwrap_or_default();
-        let start = bytes.len().saturating_sub(CONFIG_FILE_BYTES_MAX);
-        let text = String::from_utf8_lossy(&bytes[start..]).into_owned();
+        let start_offset = bytes.len().saturating_sub(CONFIG_FILE_BYTES_MAX);
+        let text = String::from_utf8_lossy(&bytes[start_offset..]).into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        let tail = &lines[lines.len().saturating_sub(count)..];
+        let tail = &lines[lines.len().saturating_sub(line_count)..];
         tail.iter().map(|line| format!("    {line}\n")).collect()
     }
 }

@@ -99,7 +99,7 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
 fn report_exited_daemons(layout: &Layout, reported_exits: &mut Vec<String>) {
     for (component, daemon) in list_components(layout) {
         match daemon {
-            Some(_) => reported_exits.retain(|reported| *reported != component),
+            Some(_) => reported_exits.retain(|reported_component| *reported_component != component),
             None if reported_exits.contains(&component) => {}
             None => {
                 let log_path = layout.log_file(&component);
@@ -146,24 +146,23 @@ fn status(layout: &Layout, global: &GlobalArgs) -> Result<u8, Failure> {
     let rows = components.iter().map(|(name, daemon)| {
         let state = if daemon.is_some() { "running" } else { "stopped" };
         let pid = daemon.as_ref().map(|daemon| daemon.pid);
-        let log = layout.log_file(name).display().to_string();
-        // Only coordinators have an address. List the process even if its configuration is
-        // unreadable.
+        let log_path = layout.log_file(name).display().to_string();
+        // Only coordinators have an address. An unreadable configuration must not hide the process.
         let address = if name.starts_with(FIRST_COORDINATOR) {
             layout.address(name).unwrap_or_default()
         } else {
             String::new()
         };
-        let value = to_value(DevProcess {
+        let json = to_value(DevProcess {
             name: name.clone(),
             state,
             pid,
-            log: log.clone(),
+            log: log_path.clone(),
             address: address.clone(),
         });
         let pid = pid.map_or(String::new(), |pid| pid.to_string());
-        let cells = vec![name.clone(), state.into(), pid, address, log];
-        Row { value, name: name.clone(), cells, ..Row::default() }
+        let cells = vec![name.clone(), state.into(), pid, address, log_path];
+        Row { value: json, name: name.clone(), cells, ..Row::default() }
     });
     let columns = vec![
         column("NAME"),

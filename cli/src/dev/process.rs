@@ -18,7 +18,7 @@ use yard_runtime::files;
 
 /// The size limit of a PID file.
 const PID_FILE_BYTES_MAX: usize = 256;
-/// A larger log is truncated when its daemon starts.
+/// A log that is larger than this is truncated when its daemon starts.
 const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The time between two checks of whether a process has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -92,7 +92,8 @@ impl DaemonProcess {
             .is_some_and(|stat| !stat.is_zombie || stat.thread_count > 1)
     }
 
-    /// Whether the process has received `SIGKILL`, which stays pending until it is reaped.
+    /// Whether the process has received `SIGKILL`. The signal stays pending until the process is
+    /// reaped.
     pub(super) fn is_killed(&self) -> bool {
         let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", self.pid)) else {
             return false;

@@ -59,12 +59,12 @@ pub(crate) async fn start_for_pool(global: &GlobalArgs, name: &str) -> Result<()
     let context = global.context.as_deref();
     let address = global.address.as_deref();
     let selected = contexts.choose(context, address, &environment)?;
-    let is_targeted = |dev_addresses: Vec<String>| {
+    let is_dev_cluster_selected = |dev_addresses: Vec<String>| {
         selected.context.addresses.iter().any(|address| dev_addresses.contains(address))
     };
     if selected.name != CONTEXT_NAME
         || !layout.exists()
-        || !layout.addresses().is_ok_and(is_targeted)
+        || !layout.addresses().is_ok_and(is_dev_cluster_selected)
     {
         return Ok(());
     }
@@ -106,9 +106,9 @@ pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Fa
         if let Some(daemon) = process::find(&layout.pid_file(&component_name(name))) {
             daemon.stop(timeout).await?;
         }
-        let Some((vms, keys)) = open_vms(layout, name)? else { continue };
+        let Some((vm_store, keys)) = open_vms(layout, name)? else { continue };
         for key in keys {
-            let vm = vms.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
+            let vm = vm_store.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
             stopped_count += usize::from(vm.state() == Ok(VmState::Running));
             vm.kill().await.map_err(|error| provider_failure(&error.message))?;
             clean_up_local_agent(vm.directory(), provider::kill_jobs)?;
@@ -119,9 +119,9 @@ pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Fa
 
 /// Removes the cgroups of stopped machines, which are outside the cluster's directory.
 pub(super) async fn remove_machine_cgroups(layout: &Layout) -> Result<(), Failure> {
-    let Some((vms, keys)) = open_vms(layout, "local")? else { return Ok(()) };
+    let Some((vm_store, keys)) = open_vms(layout, "local")? else { return Ok(()) };
     for key in keys {
-        let vm = vms.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
+        let vm = vm_store.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
         clean_up_local_agent(vm.directory(), provider::remove_agent)?;
     }
     Ok(())
@@ -171,7 +171,7 @@ async fn start(
             write_token(client, name, &directory).await?;
         }
         // Reboot stopped machines before the provider starts. Otherwise it would report them as
-        // stopped, and they would be deleted with their outputs.
+        // stopped, and the cluster would delete them with their outputs.
         for key in open_vms(layout, name)?.into_iter().flat_map(|(_, keys)| keys) {
             if matches!(driver.get(&key).await, Ok(VmState::Stopped { .. }))
                 && let Err(error) = driver.reboot(&key).await
@@ -217,7 +217,9 @@ async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<()
 /// Opens the VM store of a provider, and lists its keys; `None` if the provider was never used.
 fn open_vms(layout: &Layout, name: &str) -> Result<Option<(VmStore, Vec<VmKey>)>, Failure> {
     let directory = layout.data_dir(&component_name(name));
-    let open = || VmStore::open(&directory).and_then(|vms| vms.keys().map(|keys| (vms, keys)));
+    let open = || {
+        VmStore::open(&directory).and_then(|vm_store| vm_store.keys().map(|keys| (vm_store, keys)))
+    };
     directory.exists().then(open).transpose().map_err(|error| provider_failure(&error.message))
 }
 

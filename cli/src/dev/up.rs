@@ -2,7 +2,7 @@
 
 use super::layout::{FIRST_COORDINATOR, Layout, coordinator_name, write_config};
 use super::{CONTEXT_NAME, process, providers};
-use crate::daemon::{agent, coordinator as daemon};
+use crate::daemon::{agent, coordinator};
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ struct CoordinatorConfig {
     longest_lease_ms: Option<u64>,
 }
 
-/// The configuration file of a node's agent.
+/// The configuration file of a node's agent. The field names are its keys.
 #[derive(Serialize)]
 struct AgentConfig {
     directory: PathBuf,
@@ -55,31 +55,35 @@ struct AgentConfig {
     address: String,
     gang_dir: PathBuf,
     cgroup: String,
+    /// The number of fake GPUs.
     gpus_fake: u16,
+    /// Whether the node offers GPUs.
     gpus: bool,
+    /// Whether jobs run under the agent's own Unix account.
     jobs_as_agent: bool,
+    /// Whether jobs are pinned to their CPUs.
     cpus_bound: bool,
 }
 
 /// Starts the cluster, and waits until its nodes are up.
 pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Result<(), Failure> {
     let environment = Environment::of_process();
-    let contexts_dir = environment.folder()?;
+    let config_dir = environment.folder()?;
     if !layout.exists() {
-        create_cluster(layout, &contexts_dir).await?;
+        create_cluster(layout, &config_dir).await?;
     }
     // A process can take a while to exit after `kill -9`, and must not be mistaken for running.
     let daemons = super::list_components(layout).into_iter().filter_map(|(_, daemon)| daemon);
-    for killed in daemons.filter(process::DaemonProcess::is_killed) {
-        killed.stop(START_TIMEOUT).await?;
+    for killed_daemon in daemons.filter(process::DaemonProcess::is_killed) {
+        killed_daemon.stop(START_TIMEOUT).await?;
     }
     for component in layout.coordinators() {
         ensure_running(layout, &component, &["coordinator", "run"])?;
     }
-    let mut contexts = Contexts::load(&contexts_dir)?;
+    let mut contexts = Contexts::load(&config_dir)?;
     if contexts.current.as_deref() != Some(CONTEXT_NAME) {
         contexts.switch(CONTEXT_NAME)?;
-        contexts.save(&contexts_dir)?;
+        contexts.save(&config_dir)?;
     }
     let context = contexts.contexts[CONTEXT_NAME].clone();
     let addresses_only = false;
@@ -92,7 +96,7 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
         if let Some(stored_context) = contexts.contexts.get_mut(CONTEXT_NAME) {
             stored_context.addresses.clone_from(&addresses);
         }
-        contexts.save(&contexts_dir)?;
+        contexts.save(&config_dir)?;
     }
     let existing_nodes = layout.nodes();
     let node_count =
@@ -144,17 +148,18 @@ async fn add_coordinators(
     client: &Client,
     build: Build,
 ) -> Result<(), Failure> {
-    let existing = layout.coordinators();
-    for component in
-        (1..=count).map(coordinator_name).filter(|component| !existing.contains(component))
+    let existing_coordinators = layout.coordinators();
+    for component in (1..=count)
+        .map(coordinator_name)
+        .filter(|component| !existing_coordinators.contains(component))
     {
-        let listen = if layout.config_file(&component).exists() {
+        let listen_address = if layout.config_file(&component).exists() {
             // An earlier start was interrupted after it wrote the configuration.
             layout.address(&component)?
         } else {
             reserve_free_port(layout.root_hash(), &layout.addresses()?)?.to_string()
         };
-        remove_incomplete_joins(client, &listen).await?;
+        remove_incomplete_joins(client, &listen_address).await?;
         let request =
             v1::CreateMemberTokenRequest { life_ms: TOKEN_LIFETIME_MS, ..Default::default() };
         let token = client.member_token(request).await?.token.unwrap_or_default().text;
@@ -163,14 +168,21 @@ async fn add_coordinators(
         let longest_lease_ms = (lease_ms != LEASE_MS_DEFAULT).then_some(lease_ms);
         let config = CoordinatorConfig {
             data_dir: data_dir.clone(),
-            listen: listen.clone(),
+            listen: listen_address.clone(),
             longest_lease_ms,
         };
         if !layout.config_file(&component).exists() {
             write_config(&layout.config_file(&component), &config)?;
         }
-        daemon::join_cluster(&data_dir, &token, layout.addresses()?, &listen, START_TIMEOUT, build)
-            .await?;
+        coordinator::join_cluster(
+            &data_dir,
+            &token,
+            layout.addresses()?,
+            &listen_address,
+            START_TIMEOUT,
+            build,
+        )
+        .await?;
         ensure_running(layout, &component, &["coordinator", "run"])?;
     }
     let deadline = Instant::now() + START_TIMEOUT;
@@ -184,12 +196,14 @@ async fn add_coordinators(
     Ok(())
 }
 
-/// Removes the coordinators at `address`. One remains if the cluster accepted an earlier join whose
-/// response was lost. It has no data directory, so it can never run.
+/// Removes the coordinators at `address`. Such a record remains if the cluster accepted an earlier
+/// join whose response was lost. That coordinator has no data directory, so it can never run.
 async fn remove_incomplete_joins(client: &Client, address: &str) -> Result<(), Failure> {
     let status = client.status(v1::StatusRequest { brief: true }).await?;
-    for stale_member in status.members.iter().filter(|member| member.address == address) {
-        let request = v1::RemoveMemberRequest { member_id: stale_member.id };
+    for stale_coordinator in
+        status.members.iter().filter(|coordinator| coordinator.address == address)
+    {
+        let request = v1::RemoveMemberRequest { member_id: stale_coordinator.id };
         client.remove_member(request).await?;
     }
     Ok(())
@@ -198,29 +212,30 @@ async fn remove_incomplete_joins(client: &Client, address: &str) -> Result<(), F
 /// Whether the coordinator at this address is a voter.
 async fn is_voter(client: &Client, address: &str) -> Result<bool, Failure> {
     let status = client.status(v1::StatusRequest { brief: true }).await?;
-    let coordinator_status = status.members.iter().find(|member| member.address == address);
+    let coordinator_status =
+        status.members.iter().find(|coordinator| coordinator.address == address);
     let role = coordinator_status.map(v1::Member::role);
     Ok(matches!(role, Some(v1::MemberRole::Leader | v1::MemberRole::Follower)))
 }
 
 /// Creates the cluster, its administrator, and the client context.
-async fn create_cluster(layout: &Layout, contexts_dir: &Path) -> Result<(), Failure> {
-    let listen = reserve_free_port(layout.root_hash(), &[])?.to_string();
+async fn create_cluster(layout: &Layout, config_dir: &Path) -> Result<(), Failure> {
+    let listen_address = reserve_free_port(layout.root_hash(), &[])?.to_string();
     let admin = yard_agent_base::account::own_login().filter(|login| is_user_name(login));
     let admin = admin.unwrap_or_else(|| "admin".into());
     let config = CoordinatorConfig {
         data_dir: layout.data_dir(FIRST_COORDINATOR),
-        listen: listen.clone(),
+        listen: listen_address.clone(),
         longest_lease_ms: None,
     };
     write_config(&layout.config_file(FIRST_COORDINATOR), &config)?;
-    let mut contexts = Contexts::load(contexts_dir)?;
+    let mut contexts = Contexts::load(config_dir)?;
     let mut save_context = |cluster: &_| {
-        daemon::save_admin_context(&mut contexts, contexts_dir, CONTEXT_NAME, cluster)
+        coordinator::save_admin_context(&mut contexts, config_dir, CONTEXT_NAME, cluster)
     };
-    daemon::create_cluster(
+    coordinator::create_cluster(
         &layout.data_dir(FIRST_COORDINATOR),
-        &listen,
+        &listen_address,
         &admin,
         None,
         &mut save_context,
@@ -236,15 +251,15 @@ fn ensure_running(layout: &Layout, component: &str, arguments: &[&str]) -> Resul
     Ok(())
 }
 
-/// Writes the configuration of a node. An existing one is kept unless `gpus_fake` is given.
+/// Writes the configuration of a node. An existing one is kept unless `fake_gpu_count` is given.
 fn write_node_config(
     layout: &Layout,
     node: &str,
     addresses: &[String],
-    gpus_fake: Option<u16>,
+    fake_gpu_count: Option<u16>,
 ) -> Result<(), Failure> {
     let config_path = layout.config_file(node);
-    if gpus_fake.is_none() && config_path.exists() {
+    if fake_gpu_count.is_none() && config_path.exists() {
         return Ok(());
     }
     // Cgroup names are global, and other development clusters may run on this machine.
@@ -257,11 +272,10 @@ fn write_node_config(
             address: "127.0.0.1".into(),
             gang_dir: layout.gang_dir(),
             cgroup: format!("yard-dev-{cluster_hash:016x}-{node}"),
-            gpus_fake: gpus_fake.unwrap_or(0),
+            gpus_fake: fake_gpu_count.unwrap_or(0),
             // All nodes share this machine, so only one of them may offer its real GPUs.
-            gpus: node == GPU_NODE || gpus_fake.is_some_and(|count| count > 0),
-            // The cluster has one user, and without root the agent could not switch accounts
-            // anyway.
+            gpus: node == GPU_NODE || fake_gpu_count.is_some_and(|count| count > 0),
+            // The cluster has one user, and an agent without root cannot switch accounts anyway.
             jobs_as_agent: true,
             // Do not pin jobs to CPUs: every node offers all CPUs of this machine.
             cpus_bound: false,
@@ -274,8 +288,8 @@ async fn ensure_joined(layout: &Layout, node: &str, client: &Client) -> Result<(
     let program = agent::current_executable()?;
     let options = yard_agent::service::Options::read(&layout.config_file(node), program);
     let options = options.map_err(|error| Failure::local(&error, ""))?;
-    let joined = yard_agent::join::read_joined_node(&options.data_dir);
-    if joined.map_err(|error| Failure::local(&error, ""))?.is_some() {
+    let joined_node = yard_agent::join::read_joined_node(&options.data_dir);
+    if joined_node.map_err(|error| Failure::local(&error, ""))?.is_some() {
         return Ok(());
     }
     let request = v1::CreateJoinTokenRequest {
@@ -315,9 +329,9 @@ async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Resu
                 .silent_ms
                 .is_some_and(|heartbeat_age_ms| heartbeat_age_ms < HEARTBEAT_AGE_MAX_MS);
             let is_up = node.state() == v1::NodeState::Up && has_recent_heartbeat;
-            let has_waited_enough = is_up
+            let is_capabilities_wait_over = is_up
                 && first_up_at.get_or_insert_with(Instant::now).elapsed() > CAPABILITIES_TIMEOUT;
-            if is_up && (has_waited_enough || !node.capabilities.is_empty()) {
+            if is_up && (is_capabilities_wait_over || !node.capabilities.is_empty()) {
                 let gpus = match node.gpus.first() {
                     None => String::new(),
                     Some(gpu) => format!(", {} GPUs ({})", node.gpus.len(), gpu.model),
@@ -373,7 +387,8 @@ fn reserve_free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketA
         .filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?.local_addr().ok())
         // The coordinator that has a reserved address may not be listening yet.
         .filter(|address| !reserved_addresses.contains(&address.to_string()))
-        // The UDP port is a lock against a concurrent `yard dev`, held until this process exits.
+        // Binding the same UDP port locks it against a concurrent `yard dev`, until this process
+        // exits.
         .find(|address| UdpSocket::bind(address).map(std::mem::forget).is_ok());
     free_address
         .ok_or_else(|| Failure::new(exit::REFUSED, "cannot find a free port on 127.0.0.1", ""))

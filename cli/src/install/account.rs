@@ -103,6 +103,8 @@ pub(crate) fn chown_private_directory(directory: &Path, owner: Account) -> io::R
 /// Makes `owner` the owner of the files that root has put into a directory of that account.
 ///
 /// The account can change the directory concurrently. So each file is checked and changed through
+/// its open descriptor. A file with a second hard link is skipped: it could be any file that root
+/// owns.
 /// its open descriptor. A file with a second hard link is skipped: it could be any file of root.
 pub(crate) fn chown_files(directory: &Path, owner: Account) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
@@ -173,18 +175,18 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
         let path_of = |name: &str| directory.path().join(name);
-        for name in ["key", "elsewhere"] {
+        for name in ["key", "outside"] {
             std::fs::write(path_of(name), "").unwrap();
         }
         let keys_dir = path_of("keys");
         std::fs::create_dir(&keys_dir).unwrap();
         std::fs::rename(path_of("key"), keys_dir.join("key")).unwrap();
-        std::fs::hard_link(path_of("elsewhere"), keys_dir.join("name")).unwrap();
-        std::os::unix::fs::symlink(path_of("elsewhere"), keys_dir.join("link")).unwrap();
+        std::fs::hard_link(path_of("outside"), keys_dir.join("hard-link")).unwrap();
+        std::os::unix::fs::symlink(path_of("outside"), keys_dir.join("symlink")).unwrap();
         chown_files(&keys_dir, Account { uid: 1, gid: 1 }).unwrap();
         let owner_uid = |path: &Path| std::fs::metadata(path).unwrap().uid();
         assert_eq!(owner_uid(&keys_dir.join("key")), 1);
-        assert_eq!(owner_uid(&path_of("elsewhere")), 0);
+        assert_eq!(owner_uid(&path_of("outside")), 0);
     }
 
     #[test]

@@ -12,12 +12,13 @@ use yard_cli::args::InstallArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
 
-/// Printed by an installation without the rule.
-pub(super) const UNRESTRICTED_WARNING: &str = "warning: every account on this host can use the provider's cloud \
-    identity to create and delete VMs; to prevent that, add --restrict-metadata";
-/// Printed by `yard provider uninstall`, which does not remove the rule.
-pub(super) const RULE_KEPT_NOTE: &str = "yard-metadata.service is kept, because this VM still has its cloud \
-    identity; to remove it, see \"Protect the provider's identity\" in the manual";
+/// The warning that an installation without the rule prints.
+pub(super) const UNRESTRICTED_WARNING: &str = "warning: every account on this host can use \
+    the provider's cloud identity to create and delete VMs; to prevent that, add \
+    --restrict-metadata";
+/// The note of `yard provider uninstall`, which does not remove the rule.
+pub(super) const RULE_KEPT_NOTE: &str = "yard-metadata.service is kept, because this VM still \
+    has its cloud identity; to remove it, see \"Protect the provider's identity\" in the manual";
 
 const UNIT_NAME: &str = "yard-metadata.service";
 const RULES_PATH: &str = "/etc/yard/metadata.nft";
@@ -31,11 +32,11 @@ pub(super) fn is_installed(root: &Path) -> bool {
     root.join(UNITS_DIR.trim_start_matches('/')).join(UNIT_NAME).exists()
 }
 
-/// The steps that install the rule. `host` is the host of the configured metadata endpoint, and
-/// `user` is the provider's account.
+/// The steps that install the rule. `endpoint_host` is the host of the configured metadata
+/// endpoint, and `user` is the provider's account.
 pub(super) fn steps(
     args: &InstallArgs,
-    host: Option<&str>,
+    endpoint_host: Option<&str>,
     user: &str,
 ) -> Result<Vec<Step>, Failure> {
     if changes_this_machine(args) && !Path::new(NFT_PATH).exists() {
@@ -44,7 +45,11 @@ pub(super) fn steps(
     }
     let unit_path = Path::new(UNITS_DIR).join(UNIT_NAME);
     Ok(vec![
-        Step::File { path: RULES_PATH.into(), text: rules_text(host, user), keep_existing: false },
+        Step::File {
+            path: RULES_PATH.into(),
+            text: rules_text(endpoint_host, user),
+            keep_existing: false,
+        },
         Step::File { path: unit_path.clone(), text: unit_text(), keep_existing: false },
         Step::Link {
             path: Path::new(UNITS_DIR).join(WANTS_DIR_NAME).join(UNIT_NAME),
@@ -68,10 +73,11 @@ fn changes_this_machine(args: &InstallArgs) -> bool {
 }
 
 /// The text of the nftables rule file.
-fn rules_text(host: Option<&str>, user: &str) -> String {
+fn rules_text(endpoint_host: Option<&str>, user: &str) -> String {
     // Skip a configured host name, which resolves to one of the standard addresses, and a loopback
     // address, which belongs to a mock or a proxy.
-    let addresses = METADATA_ADDRESSES.into_iter().chain(host).filter_map(|text| text.parse().ok());
+    let addresses =
+        METADATA_ADDRESSES.into_iter().chain(endpoint_host).filter_map(|text| text.parse().ok());
     let addresses: BTreeSet<IpAddr> =
         addresses.filter(|address: &IpAddr| !address.is_loopback()).collect();
     let reject_rule = |address: &IpAddr| {

@@ -85,7 +85,8 @@ impl Daemon {
     }
 }
 
-/// The two paths of a file that is installed below a root directory. They differ for an image.
+/// The two paths of a file that is installed below a root directory. They differ if the root is
+/// that of a machine image.
 struct InstallPaths {
     /// The path on the machine that will run the daemon.
     target: PathBuf,
@@ -127,10 +128,10 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
     };
     let header = "Agent configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-agent";
-    let text = template(header, &yard_agent::service::Options::settings(), &[]);
+    let config_text = template(header, &yard_agent::service::Options::settings(), &[]);
     let steps = vec![
         Step::Program(program.into()),
-        Step::File { path: config_path.clone(), text, keep_existing: true },
+        Step::File { path: config_path.clone(), text: config_text, keep_existing: true },
         Step::Directory { path: options.data_dir.clone(), mode: 0o711 },
         Step::File {
             path: LOGIND_CONFIG_PATH.into(),
@@ -170,23 +171,23 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
     account::check_name(&user)?;
     let program = Path::new(PROGRAM_PATH);
     let directory = &options.data_dir;
-    let keys = Some(options.keys_dir.as_path());
-    let paths = UnitPaths { program, config_path: &config_path, directory, keys_dir: keys };
+    let keys_dir = Some(options.keys_dir.as_path());
+    let paths = UnitPaths { program, config_path: &config_path, directory, keys_dir };
     let header = "Coordinator configuration. Each setting is shown with its default. To change \
                   one, uncomment it and run: systemctl restart yard-coordinator";
     let overrides = [("user", user.as_str())];
-    let text = template(header, &yard_coordinator::Options::settings(), &overrides);
+    let config_text = template(header, &yard_coordinator::Options::settings(), &overrides);
     let parent_dir = options.data_dir.parent().unwrap_or(Path::new("/")).to_path_buf();
-    let unit = unit::coordinator(paths, &user, options.listen.port());
+    let unit_text = unit::coordinator(paths, &user, options.listen.port());
     let steps = vec![
         Step::Account { name: user.clone(), home: options.data_dir.clone() },
         Step::Program(program.into()),
-        Step::File { path: config_path.clone(), text, keep_existing: true },
+        Step::File { path: config_path.clone(), text: config_text, keep_existing: true },
         Step::Directory { path: parent_dir, mode: 0o755 },
         Step::Owner { path: options.data_dir.clone(), name: user.clone() },
         Step::Directory { path: options.keys_dir.clone(), mode: 0o700 },
         Step::Owner { path: options.keys_dir.clone(), name: user.clone() },
-        Step::File { path: Daemon::Coordinator.unit_file(), text: unit, keep_existing: false },
+        Step::File { path: Daemon::Coordinator.unit_file(), text: unit_text, keep_existing: false },
         enable_step(Daemon::Coordinator),
     ];
     let has_joined = options.data_dir.join("data").exists();
@@ -243,25 +244,28 @@ fn install(
     has_joined: bool,
 ) -> Result<u8, Failure> {
     let Some(has_changed) = apply_steps(args, paths, steps)? else { return Ok(0) };
-    let unit = daemon.unit_name();
+    let unit_name = daemon.unit_name();
     if !has_joined {
-        print_message(&format!("next: {}; then systemctl start {unit}", daemon.join_command()));
+        print_message(&format!(
+            "next: {}; then systemctl start {unit_name}",
+            daemon.join_command()
+        ));
         return Ok(0);
     }
-    let is_running = systemd::is_active(unit);
+    let is_running = systemd::is_active(unit_name);
     match (args.start, is_running) {
-        (true, true) if !has_changed => print_message(&format!("{unit} is running")),
+        (true, true) if !has_changed => print_message(&format!("{unit_name} is running")),
         (true, _) => {
-            systemd::systemctl(&["restart", unit])?;
+            systemd::systemctl(&["restart", unit_name])?;
             print_message(&format!(
-                "{unit} is {}",
+                "{unit_name} is {}",
                 if is_running { "restarted" } else { "started" }
             ));
         }
         (false, true) => {
-            print_message(&format!("next: systemctl restart {unit}, to apply any changes"))
+            print_message(&format!("next: systemctl restart {unit_name}, to apply any changes"))
         }
-        (false, false) => print_message(&format!("next: systemctl start {unit}")),
+        (false, false) => print_message(&format!("next: systemctl start {unit_name}")),
     }
     Ok(0)
 }

@@ -234,7 +234,9 @@ fn ensure_file(path: &Path, text: &str, keep_existing: bool) -> Result<StepOutco
         fs::create_dir_all(parent).map_err(|error| io_failure("create", parent, &error))?;
     }
     match fs::read(path) {
-        Ok(existing) if existing == text.as_bytes() => return Ok(StepOutcome::Unchanged),
+        Ok(existing_bytes) if existing_bytes == text.as_bytes() => {
+            return Ok(StepOutcome::Unchanged);
+        }
         Ok(_) if keep_existing => return Ok(StepOutcome::Kept),
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
