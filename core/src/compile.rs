@@ -6,7 +6,7 @@ use crate::job::{
     Array, CheckpointPolicy, CompiledJob, Dependencies, Group, Isolation, IsolationClass,
     NodeSelector, RequestedAmount, RequiredPaths, Sizing, SuccessRule, TaskShape,
 };
-use crate::launch::{self, DataSources, find_launcher, needs_shared};
+use crate::launch::{self, DataSources, find_launcher, is_needed};
 use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
 use crate::retry::{RetryPolicy, RetryRule};
 use yard_common::Bytes;
@@ -32,7 +32,8 @@ pub struct CompileContext<'a> {
     pub sources: DataSources<'a>,
     /// The account that owns the job's private cache entries on nodes. Only its jobs share them.
     pub cache_account: &'a str,
-    /// The hash of the job's package list; `None` if it has none, or the hash is unknown here.
+    /// The hash of the file that lists the job's Python packages; `None` if there is none, or the
+    /// caller does not know the hash.
     pub packages_sha256: Option<[u8; 32]>,
     /// The feature level of the cluster, which determines the capabilities that it can enforce.
     pub level: FeatureLevel,
@@ -90,7 +91,7 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         array: compile_array(spec, context.array_rows),
         other_shapes: spec.any_of.iter().map(alternative_shape).collect(),
         shape_index: None,
-        stall_timeout_ms: spec.stall.kill.map(|kill| kill.ms()),
+        stall_timeout_ms: spec.stall.kill.map(|timeout| timeout.ms()),
         required_paths: required_paths(spec),
         code: context.sources.code.cloned().map(Box::new),
         locality: launch::locality_keys(
@@ -150,6 +151,7 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
         },
         None => None,
     };
+    // A relative path can be checked only if the working directory is known.
     let program = program.and_then(|program| {
         let is_relative_path = !program.starts_with('/') && program.contains('/');
         if !is_relative_path {
@@ -163,6 +165,8 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
     let program = program.filter(|program| {
         is_checkable(program) && (program.starts_with('/') || !sets_path_variable)
     });
+    // An input that is optional or cannot be checked gets an empty path, so that the others keep
+    // their indices.
     let inputs = spec.inputs.values().map(|input| {
         let path = Some(input.path.as_str()).filter(|_| !input.optional);
         path.filter(|path| path.starts_with('/') && is_checkable(path)).unwrap_or_default().into()
@@ -185,12 +189,18 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
 /// The groups of the gang: one per role, or a single one from the top-level fields of the spec.
 fn compile_groups(spec: &JobSpec) -> Vec<Group> {
     if spec.roles.is_empty() {
-        let ranks = spec.ranks_per_node;
-        return vec![compile_group("main", spec.nodes, ranks, &spec.resources, spec.launch)];
+        let ranks_per_node = spec.ranks_per_node;
+        return vec![compile_group(
+            "main",
+            spec.nodes,
+            ranks_per_node,
+            &spec.resources,
+            spec.launch,
+        )];
     }
     let group_of_role = |role: &gang::Role| {
-        let ranks = role.ranks_per_node;
-        compile_group(role.name.as_str(), role.nodes, ranks, &role.resources, spec.launch)
+        let ranks_per_node = role.ranks_per_node;
+        compile_group(role.name.as_str(), role.nodes, ranks_per_node, &role.resources, spec.launch)
     };
     spec.roles.iter().map(group_of_role).collect()
 }
@@ -213,7 +223,7 @@ fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
 fn compile_group(
     name: &str,
     nodes: Nodes,
-    ranks: RanksPerNode,
+    ranks_per_node: RanksPerNode,
     resources: &Resources,
     launch: Launch,
 ) -> Group {
@@ -221,7 +231,7 @@ fn compile_group(
         name: name.into(),
         nodes_min: nodes.min(),
         nodes_max: nodes.max(),
-        ranks_per_node: gang::ranks_per_node(ranks, resources, launch),
+        ranks_per_node: gang::ranks_per_node(ranks_per_node, resources, launch),
         cpus: requested_amount(resources.cpus, |cpus| cpus.0.into()),
         memory: requested_amount(resources.memory, |memory| memory.0),
         disk: resources.disk.unwrap_or(Bytes(0)),
@@ -275,6 +285,7 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         && spec.spot.is_none()
         && spec.any_of.is_empty();
     let for_launch_spec: &[&str] = if has_only_old_fields { &[] } else { &[capability::LAUNCH] };
+    // An agent that has any capability of a launcher also understands launch specs.
     let for_launcher = find_launcher(spec.launch)
         .map(|launcher| launcher.required_capabilities)
         .filter(|names| !names.is_empty())
@@ -284,7 +295,7 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         Some(MpiKind::Mpich | MpiKind::Intel) => Some(capability::PMI),
         Some(MpiKind::Openmpi) | None => None,
     };
-    let for_shared_directory = needs_shared(spec).then_some(capability::SHARED);
+    let for_shared_directory = is_needed(spec).then_some(capability::SHARED);
     let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
     let fixed_names = for_launcher
         .iter()
@@ -318,7 +329,8 @@ fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
         },
         backoff_min_ms: retry.backoff.min.ms(),
         backoff_max_ms: retry.backoff.max.ms(),
-        // The default is stored as `None`, which every feature level accepts.
+        // The job file calls this `retry.healthy`. The default is stored as `None`, which every
+        // feature level accepts.
         reset_runtime_ms: Some(retry.healthy.ms())
             .filter(|healthy_ms| *healthy_ms != RETRY_RESET_RUNTIME_MS),
         rules: retry.on.rules().iter().map(compile_rule).collect(),
@@ -410,8 +422,8 @@ mod tests {
         assert_eq!(paths_of(r#""command":["/${YARD_RANK}/train"]"#), "/share/a");
         let optional = r#"{"path":"/y","optional":true}"#;
         let inputs = format!(r#"{{"b":"/x","a":"sets","c":{optional}}}"#);
-        let inputs = format!(r#""command":["a"],"code":".","inputs":{inputs}"#);
-        assert_eq!(paths_of(&inputs), "/share/a a /x");
+        let fields_with_inputs = format!(r#""command":["a"],"code":".","inputs":{inputs}"#);
+        assert_eq!(paths_of(&fields_with_inputs), "/share/a a /x");
         assert_eq!(
             paths_of(r##""command":"#!/env/bin/python -u\nf()""##),
             "/share/a /env/bin/python"
@@ -427,7 +439,7 @@ mod tests {
                 r#"{{"image":{{"ref":"debian"{image_options}}},{other_fields}}}"#
             ))
         };
-        let paths = |image_options: &str| {
+        let paths_of = |image_options: &str| {
             job_with_image(image_options)
                 .required_paths
                 .unwrap()
@@ -435,9 +447,9 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
-        assert_eq!(paths(""), "/share/a /x");
-        assert_eq!(paths(r#","use_workdir":true"#), "/x");
-        assert_eq!(paths(r#","use_workdir":true,"home":true"#), "/share/a /x");
+        assert_eq!(paths_of(""), "/share/a /x");
+        assert_eq!(paths_of(r#","use_workdir":true"#), "/x");
+        assert_eq!(paths_of(r#","use_workdir":true,"home":true"#), "/share/a /x");
         assert!(
             job_with_image("")
                 .restricted_to_level(crate::feature::OPERATIONS)

@@ -26,7 +26,9 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     let is_squashfs =
         matches!(reference, Some(Reference::File(file)) if file.format == Format::Squashfs);
     let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
-    let candidates = [
+    let outputs = &spec.outputs.0;
+    // Each rule has a condition, and the capability that it requires.
+    let rules = [
         (image.is_some(), capability::IMAGE),
         // The files of a squashfs image all belong to the user, so running as root in it needs no
         // subordinate user ids.
@@ -51,17 +53,17 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (has_task_directories(spec), capability::CHECKPOINT_TASKS),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (volumes.iter().any(MountSpec::has_tuning_options), capability::BUCKET_OPTIONS),
-        (writes_to_server || !spec.outputs.0.is_empty(), capability::SAVE),
-        (spec.outputs.0.values().any(is_workdir_output), capability::PATH_OUTPUTS),
+        (writes_to_server || !outputs.is_empty(), capability::SAVE),
+        (outputs.values().any(is_workdir_output), capability::PATH_OUTPUTS),
     ];
     let required =
-        candidates.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
+        rules.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
     required.chain(volumes.iter().map(|volume| capability::for_mount_kind(&volume.kind))).collect()
 }
 
-/// Whether each task of an array gets its own directory below `checkpoint.dir`, in simple mode.
-/// That is the default, unless the command builds a per-task path itself: such a job must keep
-/// finding its existing checkpoints.
+/// Whether each task of an array gets its own directory below `checkpoint.dir`, with
+/// `checkpoint.mode: simple`. That is the default, unless the command builds a per-task path
+/// itself: such a job must keep finding its existing checkpoints.
 fn has_task_directories(spec: &JobSpec) -> bool {
     let is_array = spec.is_array();
     let contains_task_path = |text: &str| {
@@ -70,7 +72,9 @@ fn has_task_directories(spec: &JobSpec) -> bool {
     };
     let command_builds_task_path = || match &spec.command {
         Some(Command::Shell(line)) => contains_task_path(line.as_str()),
-        Some(Command::Exec(words)) => words.iter().any(|word| contains_task_path(word.as_str())),
+        Some(Command::Exec(arguments)) => {
+            arguments.iter().any(|argument| contains_task_path(argument.as_str()))
+        }
         None => false,
     };
     let simple_checkpoint =

@@ -54,7 +54,7 @@ pub fn compile(
     let role_command = spec.roles.get(usize::from(node.group_index)).map(|role| &role.command);
     let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group)?;
     let Wiring {
-        starts,
+        starts: start_mode,
         has_rendezvous_port,
         mut variables,
         wrappers,
@@ -62,21 +62,21 @@ pub fn compile(
         replacement_program,
     } = (launcher.build_wiring)(spec, gang);
     variables.extend(shared_temp::variables(spec, gang));
-    let program_of_rank = replacement_program.unwrap_or_else(|| {
-        let Program { arguments: words, script } = rank_program(spec, command);
-        Program { arguments: command_prefix.into_iter().chain(words).collect(), script }
+    let program_of_ranks = replacement_program.unwrap_or_else(|| {
+        let Program { arguments: command_arguments, script } = rank_program(spec, command);
+        Program { arguments: command_prefix.into_iter().chain(command_arguments).collect(), script }
     });
     let fixed_port = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
     // `args` apply only to the ranks, and not to `prepare`.
     let prepare = spec.prepare.as_ref().map(|command| compile_command(spec, command, &[]));
-    let gpus = &gang.resources(spec).gpus;
+    let gpu_settings = &gang.resources(spec).gpus;
     // A command that starts the ranks of other nodes needs the devices of the whole gang.
     let network_for_command =
-        gang.network.filter(|_| starts == StartMode::FirstRank && gang.nodes.len() > 1);
+        gang.network.filter(|_| start_mode == StartMode::FirstRank && gang.nodes.len() > 1);
     let stall_threshold = spec.stall.warn.or(spec.stall.kill);
     Ok(LaunchSpec {
-        start_mode: starts,
-        program: program_of_rank,
+        start_mode,
+        program: program_of_ranks,
         prepare: prepare
             .map(|program| PrepareCommand { program, timeout_ms: spec.prepare_timeout.ms() }),
         launcher_variables: variables,
@@ -88,8 +88,8 @@ pub fn compile(
         checkpoint: spec.checkpoint.as_ref().map(compile_checkpoint),
         logs: compile_log_settings(spec),
         gpu_view: GpuView {
-            by_rank: gpus.visible == Visible::Rank,
-            by_index: gpus.ids == GpuIds::Index,
+            by_rank: gpu_settings.visible == Visible::Rank,
+            by_index: gpu_settings.ids == GpuIds::Index,
         },
         port: has_rendezvous_port.then_some(RankPort { fixed: fixed_port }),
         expected_exits: expected_exits(spec),
@@ -190,7 +190,7 @@ fn compile_checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
         dir: checkpoint.dir.as_str().into(),
         signal: checkpoint.signal.map(signal_number),
         notice_ms: checkpoint.notice_ms(),
-        every_ms: checkpoint.every.map(|every| every.ms()),
+        every_ms: checkpoint.every.map(|interval| interval.ms()),
         published: checkpoint.mode == policy::CheckpointMode::Published,
         format: checkpoint.format.as_ref().map(|format| format.to_string().into()),
         resume_flag: checkpoint.resume_flag.as_ref().map(|flag| flag.as_str().into()),
@@ -240,7 +240,7 @@ mod tests {
 
     fn compile_yaml(yaml: &str, node_index: usize) -> Result<LaunchSpec, CompileError> {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let node = |group| GangNode { group_index: group, address: "a", rank_count: 1 };
+        let node = |group_index| GangNode { group_index, address: "a", rank_count: 1 };
         compile(
             &spec,
             &Gang::new(&[node(0), node(1)], node_index, Amounts::ZERO),
@@ -251,11 +251,11 @@ mod tests {
     #[test]
     fn each_group_runs_its_own_command() {
         let yaml = "args: [x]\nroles: [{name: ps, command: [a]}, {name: worker, command: [b]}]";
-        let first_word =
+        let first_argument =
             |node_index| compile_yaml(yaml, node_index).unwrap().program.arguments[0].clone();
         assert_eq!(
-            [first_word(0), first_word(1)],
-            ["a", "b"].map(|word| super::super::Argument::Text(word.into()))
+            [first_argument(0), first_argument(1)],
+            ["a", "b"].map(|text| super::super::Argument::Text(text.into()))
         );
         let no_group = CompileError::NoSuchGroup { node_index: 2, node_count: 2 };
         assert_eq!(compile_yaml(yaml, 2), Err(no_group));

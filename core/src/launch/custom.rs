@@ -1,7 +1,7 @@
 //! `custom`: the job's program runs once, as the first rank, and starts the others itself.
 //!
-//! Environment variables give the `mpirun` or `mpiexec` of any MPI implementation the list of
-//! hosts, and the command that reaches those hosts instead of `ssh`, as with the `mpi` launcher.
+//! Environment variables configure the `mpirun` or `mpiexec` of any MPI implementation. As with the
+//! `mpi` launcher, they name the list of hosts and the command that replaces `ssh`.
 
 use super::mpi::open_mpi_variables;
 use super::{Launcher, StartMode, SuccessRule, Wiring};

@@ -9,7 +9,8 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::run::SecretAs;
 use yard_common::spec::storage::{Mount, Output};
 
-/// One volume of a job. Kind and options are strings, so a new kind changes no type here.
+/// One volume of a job, and how it is mounted. Kind and options are strings, so a new kind changes
+/// no type here.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MountSpec {
     /// The kind of volume, such as `nfs`.
@@ -33,11 +34,11 @@ pub struct MountSpec {
     /// Whether the volume is mounted read-only.
     #[n(6)]
     pub read_only: bool,
-    /// The name of the capability that stands for reaching the volume's server. Jobs require it,
-    /// and nodes report when they lack it. `None` if the volume has no server.
+    /// The name of the capability that means "can reach the volume's server". Jobs require it, and
+    /// nodes report when they lack it. `None` if the volume has no server.
     #[n(7)]
     pub reachability_capability: Option<Box<str>>,
-    /// Whether world-readable files are cached once for all accounts of a node.
+    /// Whether world-readable files are cached once for all Unix accounts of a node.
     #[n(8)]
     #[cbor(default)]
     pub is_public: bool,
@@ -154,8 +155,8 @@ pub(super) fn compile_mounts(
 
 fn compile_mount(mount: &Mount, sources: &DataSources<'_>) -> Result<MountSpec, CompileError> {
     let name = mount.name.as_ref().map_or("", |name| name.as_str());
-    let resolved = inline_volume(mount).or_else(|| (sources.find_volume)(name));
-    let volume = resolved.ok_or_else(|| CompileError::VolumeRemoved(name.into()))?;
+    let resolved_volume = inline_volume(mount).or_else(|| (sources.find_volume)(name));
+    let volume = resolved_volume.ok_or_else(|| CompileError::VolumeRemoved(name.into()))?;
     Ok(MountSpec {
         target: mount.path.as_str().into(),
         subdirectory: mount.sub.as_ref().map(|subdirectory| subdirectory.as_str().into()),

@@ -13,7 +13,7 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_wiring: wire,
+    build_wiring,
 };
 
 /// The script that wraps `deepspeed`. [`super::Wrapper::new`] defines `$next` as the real program,

@@ -49,17 +49,19 @@ pub fn is_served_by_node(definition: &str) -> bool {
 #[must_use]
 pub fn exports_by_node(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
     let mut by_node: BTreeMap<NodeId, Vec<Export>> = BTreeMap::new();
-    let served_volumes =
-        state.mounts.iter().filter(|(_, mount)| is_served_by_node(&mount.definition));
-    for (id, mount) in served_volumes {
-        let Ok(volume) = Volume::read(&mount.definition) else { continue };
+    let served_volumes = state
+        .mounts
+        .iter()
+        .filter(|(_, volume_record)| is_served_by_node(&volume_record.definition));
+    for (id, volume_record) in served_volumes {
+        let Ok(volume) = Volume::read(&volume_record.definition) else { continue };
         let Some((server_name, directory)) = volume.server() else { continue };
         let Some(node) = state.nodes.find(server_name) else { continue };
         let number = u16::try_from(id.0 % u32::from(u16::MAX)).unwrap_or(0) + 1;
         let node_exports = by_node.entry(node).or_default();
         // Export numbers wrap around. In a collision, the older volume keeps its number.
         if node_exports.iter().all(|export| export.number != number) {
-            let name = export_name(&mount.name, id);
+            let name = export_name(&volume_record.name, id);
             let directory = directory.into();
             node_exports.push(Export { number, name, directory, read_only: volume.read_only });
         }
@@ -101,6 +103,7 @@ pub fn resolve_mount_on_node(state: &State, volume: MountSpec, node: NodeId) -> 
         .zip(server_node)
         .map_or_else(|| server_name.into(), |(client, server)| server_address(client, server));
     let serve_capability = server_node.and_then(|server| server.inventory.capability(SERVE));
+    // The server reports its NFS port as the details of that capability.
     let port = serve_capability.map_or("", |capability| &capability.details);
     let port = if port.is_empty() { DEFAULT_PORT } else { port };
     MountSpec {
@@ -114,6 +117,7 @@ pub fn resolve_mount_on_node(state: &State, volume: MountSpec, node: NodeId) -> 
 /// The address at which `client` reaches `server`, in the syntax of an NFS source.
 fn server_address(client: &Node, server: &Node) -> Box<str> {
     let network = Network::choose(&[endpoint(client), endpoint(server)], None);
+    // The routes are in the order of the endpoints, so the server's is the second.
     let server_route = network.routes.into_iter().nth(1);
     let address = server_route.map(|route| route.address);
     let address = address.unwrap_or_else(|| server.inventory.address.as_str().into());
@@ -135,9 +139,9 @@ pub fn client_networks(state: &State) -> Vec<String> {
     let mut addresses: BTreeSet<IpAddr> = BTreeSet::new();
     for (_, node) in state.nodes.iter() {
         addresses.extend(node.inventory.address.parse::<IpAddr>());
-        let reported = node.inventory.capabilities.iter().flatten();
+        let capabilities = node.inventory.capabilities.iter().flatten();
         addresses.extend(
-            reported.filter_map(Interface::from_capability).map(|interface| interface.address),
+            capabilities.filter_map(Interface::from_capability).map(|interface| interface.address),
         );
         let extra_addresses =
             node.inventory.capability(EXTRA_ADDRESSES).map_or("", |capability| &capability.details);

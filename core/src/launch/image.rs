@@ -71,13 +71,13 @@ pub enum PullPolicy {
 
 impl From<&Image> for ImageSpec {
     fn from(image: &Image) -> ImageSpec {
-        let secret_login =
+        let secret_source =
             image.login.as_ref().map(|name| ImageLogin::Secret(name.as_str().into()));
         ImageSpec {
             reference: image.reference.as_str().into(),
             digest: None,
             previous_digest: None,
-            login: secret_login.or(image.docker_config.then_some(ImageLogin::DockerConfig)),
+            login: secret_source.or(image.docker_config.then_some(ImageLogin::DockerConfig)),
             pull_policy: match image.pull {
                 run::Pull::Missing => PullPolicy::Missing,
                 run::Pull::Always => PullPolicy::Always,

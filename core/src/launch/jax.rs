@@ -14,7 +14,7 @@ pub(super) const JAX: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_wiring: wire,
+    build_wiring,
 };
 
 fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {

@@ -70,9 +70,9 @@ mod tests {
     }
 
     /// The keys of a job file, in a workspace in which a volume of every name exists.
-    fn keys_for(yaml: &str, account: &str, volumes: Volumes) -> LocalityKeys {
+    fn keys_for(yaml: &str, account: &str, visibility: Volumes) -> LocalityKeys {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let is_public = volumes == Volumes::Public;
+        let is_public = visibility == Volumes::Public;
         let find_volume = |name: &str| {
             let nfs_job = JobSpec::from_yaml("command: a\nmounts: [{nfs: 'nas:/x', path: /x}]");
             let template = compile_mounts(&nfs_job.unwrap(), &DataSources::NONE).unwrap().remove(0);

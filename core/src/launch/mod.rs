@@ -58,7 +58,7 @@ pub(crate) use served::paths_overlap;
 pub(crate) use served::reachability_capabilities;
 pub use served::{is_disjoint_from, pool_volumes, with_pool_volumes};
 pub use shared_temp::SHARED_TEMP;
-pub(crate) use shared_temp::is_needed as needs_shared;
+pub(crate) use shared_temp::is_needed;
 pub use spec::{
     Argument, Checkpoint, CpuGroup, GpuView, InterpreterKind, LaunchSpec, LimitValue, Limits, Mpi,
     MpiKind, Output, PrepareCommand, Program, RANK_PIPES_DIR, RankPort, Script, StartMode,
@@ -203,9 +203,9 @@ struct Wiring {
 }
 
 impl Wiring {
-    fn new(starts: StartMode) -> Wiring {
+    fn new(start_mode: StartMode) -> Wiring {
         Wiring {
-            starts,
+            starts: start_mode,
             has_rendezvous_port: false,
             variables: Vec::new(),
             wrappers: Vec::new(),
@@ -245,10 +245,10 @@ impl Wiring {
             spec.launch_options.interface.as_ref().map(text::Interface::as_str);
         let gang_interface = gang.interface();
         // Without `=`, NCCL treats the name as a prefix.
-        let exact_match = gang_interface.map(|name| format!("={name}"));
+        let nccl_exact_name = gang_interface.map(|name| format!("={name}"));
         self.with_optional_variable(
             "NCCL_SOCKET_IFNAME",
-            requested_interface.or(exact_match.as_deref()),
+            requested_interface.or(nccl_exact_name.as_deref()),
         )
         .with_optional_variable("GLOO_SOCKET_IFNAME", requested_interface.or(gang_interface))
     }

@@ -1,6 +1,6 @@
-//! `mpi`: the nodes detect the MPI implementation ([`super::Mpi`]) and start the ranks directly. If
-//! a node lacks something that Open MPI needs for a direct start, `mpirun` on the first node starts
-//! all ranks instead.
+//! `mpi`: the nodes detect the MPI implementation ([`super::MpiKind`]) and start the ranks
+//! directly. If a node lacks something that Open MPI needs for a direct start, `mpirun` on the
+//! first node starts all ranks instead.
 //!
 //! `mpirun` starts its daemon on each other node through a command that replaces `ssh`. So every
 //! process of the gang runs in its own node's assignment, and no key or `sshd` is needed. Known to
@@ -21,17 +21,17 @@ pub(super) const MPI: Launcher = Launcher {
     required_capabilities: &[],
     starter_program: Some(MPIRUN),
     build_wiring: |spec, gang| {
-        let words = mpirun_arguments(spec);
+        let arguments = mpirun_arguments(spec);
         let mpi = Some(mpi_options(spec));
         let variables = [open_mpi_variables(spec, gang), fabric_variables(spec, gang)].concat();
-        Wiring::new(StartMode::Program(StarterProgram { arguments: words, variables, mpi }))
+        Wiring::new(StartMode::Program(StarterProgram { arguments, variables, mpi }))
     },
 };
 
 const MPIRUN: &str = "mpirun";
 
-/// Wraps each rank: sets its rank variables, redirects its logs ([`super::RANK_PIPES_DIR`]), and runs
-/// the command unchanged. If the command fails, the script reports its exit code. It does not
+/// Wraps each rank: sets its rank variables, redirects its logs ([`super::RANK_PIPES_DIR`]), and
+/// runs the command unchanged. If the command fails, the script reports its exit code. It does not
 /// report 143 (SIGTERM), with which the remaining ranks exit when `mpirun` terminates them after a
 /// failure. The script need not forward signals, since `mpirun` sends them to both the script and
 /// the command.
@@ -65,13 +65,13 @@ fn mpirun_arguments(spec: &JobSpec) -> Vec<Argument> {
         Some(Bind::Socket) => "socket",
         Some(Bind::Numa) => "numa",
     };
-    let text = |word: &str| Argument::Text(word.into());
-    let template = |word: &str| Argument::Template(word.into());
-    let mut words = vec![text(MPIRUN), text("--hostfile"), template("${YARD_HOSTFILE}")];
-    words.extend([text("-np"), template("${YARD_WORLD_SIZE}")]);
-    words.extend(["--map-by", "slot", "--bind-to", bind, "--oversubscribe"].map(text));
-    words.extend(["/bin/sh", "-c", RANK_SCRIPT].map(text));
-    words
+    let text = |argument: &str| Argument::Text(argument.into());
+    let template = |argument: &str| Argument::Template(argument.into());
+    let mut arguments = vec![text(MPIRUN), text("--hostfile"), template("${YARD_HOSTFILE}")];
+    arguments.extend([text("-np"), template("${YARD_WORLD_SIZE}")]);
+    arguments.extend(["--map-by", "slot", "--bind-to", bind, "--oversubscribe"].map(text));
+    arguments.extend(["/bin/sh", "-c", RANK_SCRIPT].map(text));
+    arguments
 }
 
 /// The commands with which Open MPI may reach other nodes; it uses the first that exists. Its
@@ -87,7 +87,7 @@ pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variabl
         Variable::new("OMPI_ALLOW_RUN_AS_ROOT_CONFIRM", "1"),
         Variable::new("OMPI_MCA_plm_rsh_agent", REMOTE_SHELLS),
         Variable::new("OMPI_MCA_plm_rsh_no_tree_spawn", "1"),
-        // The same settings for Open MPI 5. Without a remote shell, it looks for `ssh` even if all
+        // The same settings for Open MPI 5. Without a remote shell, it needs `ssh` even if all
         // ranks are on one node.
         Variable::new("PRTE_ALLOW_RUN_AS_ROOT", "1"),
         Variable::new("PRTE_ALLOW_RUN_AS_ROOT_CONFIRM", "1"),
@@ -140,8 +140,9 @@ fn fabric_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     let interface = interface.as_str();
     let route = gang.network.and_then(|network| network.routes.get(gang.node_index));
     let route = route.filter(|route| route.interface.as_deref() == Some(interface));
-    let rdma = route.and_then(|route| route.rdma_device.as_deref());
-    let devices = rdma.map_or_else(|| interface.into(), |rdma| format!("{rdma}:1,{interface}"));
+    let rdma_device = route.and_then(|route| route.rdma_device.as_deref());
+    let devices = rdma_device
+        .map_or_else(|| interface.into(), |rdma_device| format!("{rdma_device}:1,{interface}"));
     vec![
         Variable::new("UCX_NET_DEVICES", devices),
         Variable::new("FI_TCP_IFACE", interface),
@@ -194,9 +195,9 @@ mod tests {
         let devices = |gang: &Gang<'_>| fabric_variables(&spec, gang)[0].value.to_string();
         let gang = Gang::new(&nodes, 0, Amounts::ZERO);
         assert_eq!(devices(&gang), "ib0");
-        let rdma = Some("mlx5_0".into());
+        let rdma_device = Some("mlx5_0".into());
         let route =
-            Route { address: "10.1.0.1".into(), interface: Some("ib0".into()), rdma_device: rdma };
+            Route { address: "10.1.0.1".into(), interface: Some("ib0".into()), rdma_device };
         let network = Network { subnet: None, routes: vec![route] };
         assert_eq!(devices(&Gang { network: Some(&network), ..gang }), "mlx5_0:1,ib0");
     }

@@ -58,9 +58,9 @@ impl Interface {
 
     /// The inverse of [`Interface::to_capability`]; `None` for any other capability.
     #[must_use]
-    pub fn from_capability(reported: &Capability) -> Option<Interface> {
-        let (_, prefix_len) = reported.name.strip_prefix(SUBNET_PREFIX)?.rsplit_once('/')?;
-        let mut words = reported.details.split(' ');
+    pub fn from_capability(capability: &Capability) -> Option<Interface> {
+        let (_, prefix_len) = capability.name.strip_prefix(SUBNET_PREFIX)?.rsplit_once('/')?;
+        let mut words = capability.details.split(' ');
         Some(Interface {
             address: words.next()?.parse().ok()?,
             name: words.next()?.into(),
@@ -96,17 +96,20 @@ pub struct Endpoint<'a> {
 }
 
 impl Endpoint<'_> {
-    /// The node's preferred interface in a subnet: the one that it reports in the subnet's
-    /// capability. `subnet` is the name of that capability.
-    fn preferred_interface(&self, subnet: &str) -> Option<Interface> {
-        let index =
-            self.capabilities.binary_search_by(|capability| (*capability.name).cmp(subnet)).ok()?;
+    /// The node's preferred interface in the subnet with this capability name: the interface that
+    /// the node reports in that capability.
+    fn preferred_interface(&self, capability_name: &str) -> Option<Interface> {
+        let index = self
+            .capabilities
+            .binary_search_by(|capability| (*capability.name).cmp(capability_name))
+            .ok()?;
         Interface::from_capability(&self.capabilities[index])
     }
 
-    /// The interface called `name` in a subnet. It need not be the subnet's preferred one.
-    fn named_interface(&self, subnet: &str, name: &str) -> Option<Interface> {
-        let preferred = self.preferred_interface(subnet)?;
+    /// The interface called `name` in the subnet with this capability name. It need not be the
+    /// node's preferred interface there.
+    fn named_interface(&self, capability_name: &str, name: &str) -> Option<Interface> {
+        let preferred = self.preferred_interface(capability_name)?;
         if *preferred.name == *name {
             return Some(preferred);
         }
@@ -173,9 +176,11 @@ impl Network {
             return agent_network();
         }
         let capability_names = first_node.capabilities.iter().map(|capability| &*capability.name);
-        let subnets = capability_names.filter(|name| name.starts_with(SUBNET_PREFIX));
-        let shared_subnets =
-            subnets.filter_map(|subnet| SharedSubnet::find(subnet, nodes, requested_interface));
+        let subnet_capability_names =
+            capability_names.filter(|name| name.starts_with(SUBNET_PREFIX));
+        let shared_subnets = subnet_capability_names.filter_map(|capability_name| {
+            SharedSubnet::find(capability_name, nodes, requested_interface)
+        });
         let mut shared_subnets: Vec<SharedSubnet<'_>> = shared_subnets.collect();
         shared_subnets.sort_by_cached_key(SharedSubnet::sort_key);
         // If no speeds are known, a VPN is indistinguishable from a physical link. So if another
@@ -236,8 +241,8 @@ impl<'a> SharedSubnet<'a> {
             interfaces.iter().map(|interface| interface.address).zip(agent_addresses).collect();
         addresses.sort_unstable();
         let has_conflict = addresses.iter().zip(addresses.iter().skip(1)).any(
-            |((address, agent), (next_address, next_agent))| {
-                address == next_address && agent != next_agent
+            |((address, agent_address), (next_address, next_agent_address))| {
+                address == next_address && agent_address != next_agent_address
             },
         );
         if has_conflict {
@@ -260,11 +265,11 @@ impl<'a> SharedSubnet<'a> {
 
     /// Whether two subnets on different interfaces are equally good, apart from their addresses.
     fn ties_with(&self, other: &SharedSubnet<'_>) -> bool {
-        let interface_names = |shared: &SharedSubnet<'_>| -> Vec<Box<str>> {
-            shared.interfaces.iter().map(|interface| interface.name.clone()).collect()
+        let interface_names = |subnet: &SharedSubnet<'_>| -> Vec<Box<str>> {
+            subnet.interfaces.iter().map(|interface| interface.name.clone()).collect()
         };
-        let quality = |shared: &SharedSubnet<'_>| {
-            let (has_rdma, speed_mbit, has_agent_addresses, _) = shared.sort_key();
+        let quality = |subnet: &SharedSubnet<'_>| {
+            let (has_rdma, speed_mbit, has_agent_addresses, _) = subnet.sort_key();
             (has_rdma, speed_mbit, has_agent_addresses)
         };
         quality(self) == quality(other) && interface_names(self) != interface_names(other)
@@ -468,13 +473,14 @@ mod tests {
 
     #[test]
     fn a_job_can_name_the_second_interface_of_a_subnet() {
-        let reported = [1, 2].map(|host| {
+        let capabilities_by_node = [1, 2].map(|host| {
             let details = format!("eth00=10.0.0.9 eth0=10.7.0.{host} eth0=10.0.0.1{host}").into();
             let extra_interfaces =
                 Capability { name: EXTRA_INTERFACES.into(), details, unavailable_reason: None };
             [extra_interfaces, parse_interface(&format!("eth1 10.0.0.{host}/24")).to_capability()]
         });
-        let nodes = [("10.0.0.1", &reported[0]), ("10.0.0.2", &reported[1])];
+        let nodes =
+            [("10.0.0.1", &capabilities_by_node[0]), ("10.0.0.2", &capabilities_by_node[1])];
         let nodes = nodes.map(|(address, capabilities)| Endpoint { address, capabilities });
         let network = Network::choose(&nodes, Some("eth0"));
         assert_eq!(network.to_string(), "10.0.0.0/24 (eth0)");

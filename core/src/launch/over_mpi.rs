@@ -15,10 +15,10 @@ pub(super) const CAFFE: Launcher = mpi_alias(Launch::Caffe);
 const fn mpi_alias(launch: Launch) -> Launcher {
     // Unlike `mpi`, these launchers need an agent that understands launch specs. Any capability
     // that `mpi` itself requires would imply that.
-    let needs: &[&str] = if MPI.required_capabilities.is_empty() {
+    let required_capabilities: &[&str] = if MPI.required_capabilities.is_empty() {
         &[capability::LAUNCH]
     } else {
         MPI.required_capabilities
     };
-    Launcher { launch, required_capabilities: needs, ..MPI }
+    Launcher { launch, required_capabilities, ..MPI }
 }

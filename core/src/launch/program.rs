@@ -18,8 +18,9 @@ const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
 pub(super) fn compile_command(spec: &JobSpec, command: &Command, args: &[Text]) -> Program {
     let args = args.iter().map(|arg| arg.as_str());
     match command {
-        Command::Exec(list) => {
-            let arguments: Vec<&str> = list.iter().map(Text::as_str).chain(args).collect();
+        Command::Exec(command_arguments) => {
+            let arguments: Vec<&str> =
+                command_arguments.iter().map(Text::as_str).chain(args).collect();
             Program { arguments: compile_argument_list(&arguments), script: None }
         }
         Command::Shell(text) => {
@@ -32,7 +33,9 @@ pub(super) fn compile_command(spec: &JobSpec, command: &Command, args: &[Text]) 
 /// as that of `bash -c`, so that a value never becomes code.
 fn compile_argument_list(arguments: &[&str]) -> Vec<Argument> {
     let code_arguments = interpreter::code(arguments);
-    let is_code = |index: usize| code_arguments.iter().any(|code| code.at == index);
+    let is_code = |index: usize| {
+        code_arguments.iter().any(|&interpreter::Code { at: code_index, .. }| code_index == index)
+    };
     let compile_argument = |(index, argument): (usize, &&str)| {
         if argument.contains("${") && !is_code(index) {
             Argument::Template((*argument).into())
@@ -85,23 +88,23 @@ fn script_runner(
     if let Some(runner) = shebang_runner(text).filter(|_| shell_command == DEFAULT_SHELL) {
         return Some(runner);
     }
-    let (language, runner_for_file) = interpreter::with_file(shell_command)?;
+    let (interpreter, file_runner) = interpreter::with_file(shell_command)?;
     let is_too_long = text.len() >= ARGUMENT_BYTES_MAX;
     let is_multiline = || text.trim_end().contains('\n');
-    let is_script = match language.name() {
+    let prefers_file = match interpreter.name() {
         // Inline code in these languages loads relative paths from the working directory. In a
         // file, they would be relative to that file.
         "perl" | "ruby" | "node" | "nodejs" | "julia" => false,
-        _ => text.starts_with("#!") || !language.is_shell() && is_multiline(),
+        _ => text.starts_with("#!") || !interpreter.is_shell() && is_multiline(),
     };
-    (is_script || is_too_long)
-        .then(|| (runner_for_file, language.extension(), interpreter_kind_of(language)))
+    (prefers_file || is_too_long)
+        .then(|| (file_runner, interpreter.extension(), interpreter_kind_of(interpreter)))
 }
 
-fn interpreter_kind_of(language: &Interpreter) -> InterpreterKind {
-    if language.is_shell() {
+fn interpreter_kind_of(interpreter: &Interpreter) -> InterpreterKind {
+    if interpreter.is_shell() {
         InterpreterKind::Shell
-    } else if language.is_python() {
+    } else if interpreter.is_python() {
         InterpreterKind::Python
     } else {
         InterpreterKind::Other
@@ -116,13 +119,13 @@ fn shebang_runner(text: &str) -> Option<(Vec<String>, &'static str, InterpreterK
     let is_option = |argument: &&String| argument.starts_with('-') || argument.contains('=');
     let mut program_paths = runner.iter().filter(|argument| !is_option(argument));
     let interpreter_path = program_paths.find(|path| path.rsplit('/').next() != Some("env"))?;
-    let language = Interpreter::of(interpreter_path);
+    let interpreter = Interpreter::of(interpreter_path);
     // Bash runs scripts for all of these shells.
-    let is_bash_compatible =
-        language.is_some_and(|language| matches!(language.name(), "bash" | "sh" | "dash" | "ash"));
-    let extension = language.map_or("", Interpreter::extension);
+    let is_bash_compatible = interpreter
+        .is_some_and(|interpreter| matches!(interpreter.name(), "bash" | "sh" | "dash" | "ash"));
+    let extension = interpreter.map_or("", Interpreter::extension);
     (!is_bash_compatible).then(|| {
-        (runner.clone(), extension, language.map_or(InterpreterKind::Other, interpreter_kind_of))
+        (runner.clone(), extension, interpreter.map_or(InterpreterKind::Other, interpreter_kind_of))
     })
 }
 

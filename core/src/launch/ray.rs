@@ -17,13 +17,13 @@ pub(super) const RAY: Launcher = Launcher {
 /// Flags for every node. By default, Ray claims the whole machine and sends usage statistics.
 const COMMON_FLAGS: &str = "--num-gpus \"$YARD_NUM_GPUS\" --disable-usage-stats";
 /// Flags for the head node, followed by shell code that runs the command once the head is up.
-const HEAD_FLAGS: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" --port \"$YARD_MASTER_PORT\" \
-    --include-dashboard=false && exec \"$0\" \"$@\"";
+const HEAD_FLAGS: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" \
+    --port \"$YARD_MASTER_PORT\" --include-dashboard=false && exec \"$0\" \"$@\"";
 /// Flags for the worker nodes.
 const WORKER_FLAGS: &str = "--address \"$RAY_ADDRESS\" --block";
 
-/// The default size of Ray's object store, as a part of the memory. This and the following limits
-/// are Ray's own, from its `ray_constants.py`.
+/// The default size of Ray's object store, in thousandths of the memory. This and the following
+/// limits are Ray's own, from its `ray_constants.py`.
 const STORE_MEMORY_PERMILLE: u64 = 300;
 const STORE_BYTES_MIN: u64 = 75 << 20;
 const STORE_BYTES_MAX: u64 = 200_000_000_000;
@@ -100,9 +100,8 @@ mod tests {
         let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }; 2];
         [0, 1].map(|node_index| {
             let gang = Gang::new(&nodes, node_index, Amounts { memory_bytes, ..Amounts::ZERO });
-            let Wiring { command_prefix, replacement_program: replacement, .. } =
-                wire(&spec, &gang);
-            let arguments = replacement.map_or(command_prefix, |program| program.arguments);
+            let Wiring { command_prefix, replacement_program, .. } = wire(&spec, &gang);
+            let arguments = replacement_program.map_or(command_prefix, |program| program.arguments);
             // The script follows `/bin/sh -c`.
             arguments[2].expand("", |_| None)
         })

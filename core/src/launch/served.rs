@@ -1,4 +1,4 @@
-//! Volumes that have a server, and the volumes that a pool mounts for all of its jobs.
+//! Remote volumes, which have a server, and the volumes that a pool mounts for all of its jobs.
 //!
 //! A job requires a *reachability capability* for each volume with a server. A node that has the
 //! volume mounted reports that capability as unavailable while the server is unreachable. So no job

@@ -95,7 +95,7 @@ pub struct LaunchSpec {
     #[n(24)]
     #[cbor(default)]
     pub outputs: Vec<OutputSpec>,
-    /// The job's secrets, by name.
+    /// References to the job's secrets, without their values.
     #[n(25)]
     #[cbor(default)]
     pub secrets: Vec<SecretSpec>,
@@ -404,10 +404,11 @@ pub struct Checkpoint {
     #[n(5)]
     #[cbor(default)]
     pub reports: bool,
-    /// The location and step of the task's last checkpoint, if it has reported one.
+    /// The location and step of the task's last checkpoint, from which it resumes; `None` if it has
+    /// reported none.
     #[n(6)]
     pub resume: Option<(Box<str>, u64)>,
-    /// The location and step of the checkpoint before `resume`.
+    /// The location and step of the checkpoint before `last_checkpoint`.
     #[n(7)]
     pub previous: Option<(Box<str>, u64)>,
     /// The name of the node that reported the last checkpoint.
@@ -424,19 +425,19 @@ pub struct Checkpoint {
     #[n(11)]
     #[cbor(default)]
     pub per_task: bool,
-    /// Whether the attempt has several nodes, all of which can check that they share `dir`.
+    /// Whether the nodes check that they all see the same `dir`. It is set if the attempt has
+    /// several nodes, and all of them support the check.
     #[n(12)]
     #[cbor(default)]
     pub checks_sharing: bool,
     /// Whether the cluster was restored from a backup, and the task has published no checkpoint
-    /// since. `dir` may then hold a newer checkpoint than `resume`.
+    /// since. `dir` may then hold a newer checkpoint than `last_checkpoint`.
     #[n(13)]
     #[cbor(default)]
     pub restored: bool,
 }
 
-/// How the ranks' logs, their stdout and stderr, are stored. Not to be confused with the job's
-/// declared outputs, [`OutputSpec`].
+/// How the ranks' logs, their stdout and stderr, are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Output {
     /// The size limit of the logs of one rank.

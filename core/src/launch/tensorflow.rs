@@ -1,7 +1,7 @@
 //! `tensorflow`: each node starts its ranks, which read the addresses of all ranks and their own
 //! identity from `TF_CONFIG`.
 //!
-//! The groups of a gang are TensorFlow's task types. Without groups, all ranks are workers.
+//! The roles of a job are TensorFlow's task types. Without roles, all ranks are workers.
 
 use super::port::default_port;
 use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
@@ -40,7 +40,7 @@ struct TensorflowTask<'a> {
 /// All ranks of the gang, in order.
 fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTask<'a>> {
     let fixed_port = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
-    let mut ranks_at_address: BTreeMap<&str, u16> = BTreeMap::new();
+    let mut rank_count_by_address: BTreeMap<&str, u16> = BTreeMap::new();
     let mut tasks = Vec::new();
     for (node_index, node) in gang.nodes.iter().enumerate() {
         let role = spec.roles.get(usize::from(node.group_index));
@@ -51,19 +51,21 @@ fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTas
             node.address.to_string()
         };
         for _ in 0..node.rank_count {
-            let earlier_ranks = ranks_at_address.entry(node.address).or_default();
-            let port = match (*earlier_ranks, fixed_port) {
+            let earlier_rank_count = rank_count_by_address.entry(node.address).or_default();
+            let port = match (*earlier_rank_count, fixed_port) {
                 // The first rank at an address, usually the only one, uses the port that is known
                 // to be free.
                 (0, _) => "${YARD_MASTER_PORT}".to_string(),
-                (earlier_ranks, Some(port)) => port.saturating_add(earlier_ranks).to_string(),
-                (earlier_ranks, None) => {
-                    let offset = PORT_STRIDE * u64::from(earlier_ranks);
+                (earlier_rank_count, Some(port)) => {
+                    port.saturating_add(earlier_rank_count).to_string()
+                }
+                (earlier_rank_count, None) => {
+                    let offset = PORT_STRIDE * u64::from(earlier_rank_count);
                     let shifted_allocation = AllocationId(gang.allocation.0.wrapping_add(offset));
                     default_port(shifted_allocation).to_string()
                 }
             };
-            *earlier_ranks = earlier_ranks.saturating_add(1);
+            *earlier_rank_count = earlier_rank_count.saturating_add(1);
             tasks.push(TensorflowTask { task_type, address: format!("{host}:{port}"), node_index });
         }
     }
@@ -73,13 +75,13 @@ fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTas
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let tasks = tensorflow_tasks(spec, gang);
     let is_local = |task: &&TensorflowTask<'_>| task.node_index == gang.node_index;
-    let local_type = tasks.iter().find(is_local).map_or("worker", |task| task.task_type);
+    let local_task_type = tasks.iter().find(is_local).map_or("worker", |task| task.task_type);
     let host_list = |task_types: &[&str]| {
         let matching_tasks = tasks.iter().filter(|task| task_types.contains(&task.task_type));
         matching_tasks.map(|task| task.address.as_str()).collect::<Vec<_>>().join(",")
     };
     // A single rank needs no config, and some distribution strategies reject a cluster of one.
-    let config = (tasks.len() > 1).then(|| tf_config_json(&tasks, local_type));
+    let config = (tasks.len() > 1).then(|| tf_config_json(&tasks, local_task_type));
     Wiring::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_optional_variable("TF_CONFIG", config.as_deref())
@@ -88,7 +90,7 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         .with_variable("AZ_BATCHAI_WORKER_HOSTS", &host_list(&TRAINING_TYPES))
         .with_variable(
             "AZ_BATCHAI_TASK_INDEX",
-            &batch_ai_task_index(&tasks, local_type, gang.node_index),
+            &batch_ai_task_index(&tasks, local_task_type, gang.node_index),
         )
         .with_network_variables(spec, gang)
 }
@@ -96,11 +98,11 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
 /// The index of this node's rank in its Batch AI host list, assuming one rank per node.
 fn batch_ai_task_index(
     tasks: &[TensorflowTask<'_>],
-    local_type: &str,
+    local_task_type: &str,
     local_node_index: usize,
 ) -> String {
-    let follows_chief =
-        local_type == "worker" && tasks.iter().any(|task| CHIEF_TYPES.contains(&task.task_type));
+    let follows_chief = local_task_type == "worker"
+        && tasks.iter().any(|task| CHIEF_TYPES.contains(&task.task_type));
     if !follows_chief {
         return "${YARD_ROLE_RANK}".into();
     }
@@ -109,7 +111,7 @@ fn batch_ai_task_index(
 }
 
 /// The text of `TF_CONFIG`. TensorFlow does not count an evaluator as part of the cluster.
-fn tf_config_json(tasks: &[TensorflowTask<'_>], local_type: &str) -> String {
+fn tf_config_json(tasks: &[TensorflowTask<'_>], local_task_type: &str) -> String {
     let mut task_types: Vec<&str> = Vec::new();
     for task in tasks.iter().filter(|task| task.task_type != "evaluator") {
         if !task_types.contains(&task.task_type) {
@@ -123,6 +125,6 @@ fn tf_config_json(tasks: &[TensorflowTask<'_>], local_type: &str) -> String {
     };
     let cluster_entries: Vec<String> = task_types.iter().map(cluster_entry).collect();
     let cluster = cluster_entries.join(", ");
-    let task_json = format!("{{\"type\": {local_type:?}, \"index\": ${{YARD_ROLE_RANK}}}}");
+    let task_json = format!("{{\"type\": {local_task_type:?}, \"index\": ${{YARD_ROLE_RANK}}}}");
     format!("{{\"cluster\": {{{cluster}}}, \"task\": {task_json}}}")
 }

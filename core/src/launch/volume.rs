@@ -8,8 +8,8 @@ use yard_common::id::WorkspaceId;
 use yard_common::spec::volume::{PROGRAM, Volume, VolumeKind};
 
 /// Looks up a workspace volume by name. `None` if it does not exist, or if only a later version can
-/// parse its definition. The result has no mount point, since the job sets that. [`super::on_node`]
-/// adapts it to a node.
+/// parse its definition. The result has no mount point, since the job sets that.
+/// [`super::resolve_mount_on_node`] adapts it to a node.
 #[must_use]
 pub fn workspace_volume(state: &State, workspace: WorkspaceId, name: &str) -> Option<MountSpec> {
     let volume_id = *state.mount_names.get(&(workspace, name.into()))?;
@@ -35,7 +35,10 @@ fn to_mount_spec(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
     // The mount program becomes part of the kind, so that only nodes that have it mount the volume.
     let program_index = options.iter().position(|(name, _)| **name == *PROGRAM);
     let kind = match program_index.filter(|_| volume.kind == VolumeKind::Custom) {
-        Some(index) => format!("{CUSTOM_VOLUME_KIND}.{}", options.remove(index).1).into(),
+        Some(index) => {
+            let (_, mount_program) = options.remove(index);
+            format!("{CUSTOM_VOLUME_KIND}.{mount_program}").into()
+        }
         None => volume.kind.as_str().into(),
     };
     let mount_spec = MountSpec {
