@@ -33,7 +33,7 @@ use yard_common::id::{Incarnation, LeaseId, NodeId};
 pub type NodeLease = (NodeId, LeaseId);
 
 /// The arbiter and fencing settings that the leader sends to a node; unrelated to Raft's terms. The
-/// node persists them before anything that it receives later.
+/// node persists them before it persists any message that it receives later.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ArbiterTerms {
     /// The arbiter set from which the node's arbiters were chosen.
@@ -102,15 +102,13 @@ impl State {
             let port = inventory.and_then(|inventory| inventory.peer_port()).unwrap_or(0);
             ArbiterAddress { node: arbiter, host, port }
         };
-        let fence_ms_by_membership =
-            [false, true].map(|has_single_voter| self.fence_ms(pool, has_single_voter));
-        let [fence_ms, single_voter_fence_ms] = fence_ms_by_membership;
+        let fence_ms = self.fence_ms(pool, /* has_single_voter */ false);
+        let single_voter_fence_ms = self.fence_ms(pool, /* has_single_voter */ true);
+        let arbiter_sets = &self.rolls;
+        let arbiters = choose_arbiters(&arbiter_sets.current, node_id);
         Some(ArbiterTerms {
             arbiter_set: self.arbiter_set_id(),
-            arbiters: choose_arbiters(&self.rolls.current, node_id)
-                .into_iter()
-                .map(address_of)
-                .collect(),
+            arbiters: arbiters.into_iter().map(address_of).collect(),
             fence_ms,
             single_voter_fence_ms,
             promises,
@@ -125,6 +123,7 @@ impl ArbiterTerms {
     /// A message that describes the first exceeded limit.
     pub fn check_limits(&self) -> Result<(), String> {
         let has_long_host = |address: &ArbiterAddress| address.host.len() > LABEL_BYTES_MAX;
+        // The limit counts the node itself too, which is not in the list.
         if self.arbiters.len() >= ARBITERS_MAX || self.arbiters.iter().any(has_long_host) {
             return Err(format!("more than {ARBITERS_MAX} arbiters, or too long an address"));
         }
@@ -137,10 +136,11 @@ impl ArbiterTerms {
     #[must_use]
     pub fn merged_with(&self, stored: Option<&ArbiterTerms>) -> ArbiterTerms {
         let Some(stored) = stored else { return self.clone() };
-        let newer = if self.arbiter_set >= stored.arbiter_set { self } else { stored };
+        let newer_terms = if self.arbiter_set >= stored.arbiter_set { self } else { stored };
         // Node and lease ids of another incarnation have no meaning in this one.
-        let is_same_incarnation =
-            |terms: &&ArbiterTerms| terms.arbiter_set.incarnation == newer.arbiter_set.incarnation;
+        let is_same_incarnation = |terms: &&ArbiterTerms| {
+            terms.arbiter_set.incarnation == newer_terms.arbiter_set.incarnation
+        };
         let all_promises = [stored, self]
             .into_iter()
             .filter(is_same_incarnation)
@@ -153,7 +153,7 @@ impl ArbiterTerms {
             }
         }
         promises.drain(..promises.len().saturating_sub(ARBITER_PROMISES_MAX));
-        ArbiterTerms { promises, ..newer.clone() }
+        ArbiterTerms { promises, ..newer_terms.clone() }
     }
 
     /// The acknowledgment of these terms. Send it only once `stored`, the result of

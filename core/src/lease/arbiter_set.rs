@@ -226,6 +226,7 @@ mod tests {
                 current: arbiter_set(other_count as u32 + 1).into(),
                 ..ArbiterSets::default()
             };
+            // The first `refusal_count` arbiters refuse. Their ids are 3, 6 and so on.
             sets.is_outvoted(NodeId(0), |arbiter| arbiter.0 as usize <= 3 * refusal_count)
         };
         assert_eq!(fewest_needed(is_outvoted), [0, 1, 2, 2, 3, 3].map(Some));

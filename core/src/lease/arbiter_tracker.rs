@@ -50,8 +50,8 @@ impl ArbiterTracker {
         }
     }
 
-    /// Whether enough arbiters have promised that the lease's node can win no further poll under
-    /// this lease, whichever arbiter set it uses.
+    /// Whether the lease's node can win no further poll under this lease, whichever arbiter set it
+    /// uses, because enough of its arbiters have promised.
     pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
         let (node, _) = lease;
         state.rolls.is_outvoted(node, |arbiter| {
@@ -59,8 +59,8 @@ impl ArbiterTracker {
         })
     }
 
-    /// The command that starts the next arbiter set, if one is due. An old set is out of use only
-    /// after two new ones, since the previous set counts too.
+    /// The command that starts the next arbiter set, if one is due. A change takes two such
+    /// commands, since the replaced set stays in use as the previous one.
     pub(crate) fn propose_next_set(
         &mut self,
         state: &State,
@@ -70,8 +70,10 @@ impl ArbiterTracker {
             return None;
         }
         self.next_set_at_ms = now_ms + SET_INTERVAL_MS_PER_NODE * state.nodes.len() as u64;
-        let sets = &state.rolls;
-        if sets.previous == sets.current && *sets.current == state.next_arbiter_set() {
+        let arbiter_sets = &state.rolls;
+        if arbiter_sets.previous == arbiter_sets.current
+            && *arbiter_sets.current == state.next_arbiter_set()
+        {
             return None;
         }
         let has_current_set =
@@ -82,6 +84,6 @@ impl ArbiterTracker {
         let is_persisted_everywhere =
             active_nodes.all(|(id, node)| !node.supports_arbiters() || has_current_set(id));
         (is_persisted_everywhere || mutant!("roll_not_awaited"))
-            .then_some(ClusterCommand::RotateArbiters { persisted_set_number: sets.number })
+            .then_some(ClusterCommand::RotateArbiters { persisted_set_number: arbiter_sets.number })
     }
 }

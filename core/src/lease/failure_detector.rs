@@ -112,7 +112,7 @@ impl FailureDetector {
 
     /// The leases that a coordinator is asked to promise not to renew: those of nodes that are
     /// suspect to a majority. Without that condition, a coordinator with a broken link to a healthy
-    /// node would promise for the node's lease, and again for each lease that replaced it.
+    /// node would make a promise for the node's lease, and another for each lease that replaced it.
     ///
     /// A coordinator is also always asked about the nodes whose heartbeats it receives. It makes no
     /// new promise then, but repeats any promise to an earlier leader, which would otherwise go
@@ -182,8 +182,8 @@ impl FailureDetector {
         let unresponsive_voters = self.update_unresponsive_voters(&state.membership, now_ms);
         for (id, node) in monitored_nodes(state) {
             let lease = node.lease;
-            let holds_lease = reported_lease(id).is_some_and(|(reported, at_ms)| {
-                reported == lease && now_ms <= at_ms + LEASE_REPORT_VALIDITY_MS
+            let holds_lease = reported_lease(id).is_some_and(|(reported_lease_id, at_ms)| {
+                reported_lease_id == lease && now_ms <= at_ms + LEASE_REPORT_VALIDITY_MS
             });
             let heartbeat_ages_ms = self.heartbeat_ages_ms.entry(id).or_default();
             let is_unreachable = state.membership.is_majority(|member| {
@@ -193,6 +193,7 @@ impl FailureDetector {
                 is_overdue || !holds_lease && unresponsive_voters.contains(&member)
             });
             if is_unreachable {
+                // The heartbeat age that a majority of the voters has reached.
                 let majority_age_ms = state
                     .membership
                     .majority_reached_at_ms(|member| heartbeat_ages_ms.get(&member).copied());
@@ -225,8 +226,8 @@ impl FailureDetector {
             let vote = self.votes.get(&id).filter(|_| node.state != NodeState::Lost);
             match vote.map_or(VoteOutcome::Undecided, |(_, _, vote)| vote.outcome()) {
                 VoteOutcome::Undecided => {}
-                VoteOutcome::Lift(lift) if !is_unreachable => {
-                    commands.push(NodeCommand::LiftLeasePromises(lift))
+                VoteOutcome::Lift(lift_promises) if !is_unreachable => {
+                    commands.push(NodeCommand::LiftLeasePromises(lift_promises))
                 }
                 // Only a minority can reach the node, so it could not hold a new lease either.
                 VoteOutcome::Lift(_) => {}
@@ -240,8 +241,8 @@ impl FailureDetector {
                 VoteOutcome::Lost(_)
                     if node.maintenance_until_ms > state.now_ms()
                         || monitored_for_ms <= state.lease_ms(node.pool) => {}
-                VoteOutcome::Lost(lost) => {
-                    self.try_mark_lost(state, node, lost, now_ms, &mut verdict)
+                VoteOutcome::Lost(mark_lost) => {
+                    self.try_mark_lost(state, node, mark_lost, now_ms, &mut verdict)
                 }
             }
         }
@@ -254,11 +255,11 @@ impl FailureDetector {
         &mut self,
         state: &State,
         node: &Node,
-        lost: MarkLost,
+        mark_lost: MarkLost,
         now_ms: u64,
         verdict: &mut DetectorVerdict,
     ) {
-        let MarkLost { node: id, lease, .. } = lost;
+        let MarkLost { node: id, lease, .. } = mark_lost;
         let newly_expired =
             ExpiredLease { detected_at_ms: now_ms, arbiters_unreachable_at_ms: None };
         let expired_lease = self.expired_leases.entry((id, lease)).or_insert(newly_expired);
@@ -267,18 +268,22 @@ impl FailureDetector {
             // arbiters nor the eviction limit apply.
             let have_job_leases_expired = now_ms.saturating_sub(expired_lease.detected_at_ms)
                 >= state.job_lease_excess_ms(node);
-            return verdict
-                .commands
-                .extend(have_job_leases_expired.then_some(NodeCommand::Lost(lost)));
+            if have_job_leases_expired {
+                verdict.commands.push(NodeCommand::Lost(mark_lost));
+            }
+            return;
         }
         let needs_arbiters =
             state.has_ranks_that_outlive_lease(node) && !mutant!("arbiters_not_asked");
         let is_reachable = |arbiter| {
             state.nodes.get(arbiter).is_some() && !self.unreachable_since_ms.contains_key(&arbiter)
         };
+        // Only reachable arbiters can promise. If they are too few, the others may keep the ranks
+        // running.
         if needs_arbiters && !state.rolls.is_outvoted(id, is_reachable) {
             expired_lease.arbiters_unreachable_at_ms = Some(now_ms);
-            return verdict.awaiting_arbiters.push(id);
+            verdict.awaiting_arbiters.push(id);
+            return;
         }
         let is_in_reconnect_grace = expired_lease
             .arbiters_unreachable_at_ms
@@ -306,7 +311,7 @@ impl FailureDetector {
         if is_rate_limited && !self.try_admit_eviction(state, id, now_ms) {
             verdict.deferred_by_eviction_limit.push(id);
         } else {
-            verdict.commands.push(NodeCommand::Lost(lost));
+            verdict.commands.push(NodeCommand::Lost(mark_lost));
         }
     }
 
@@ -351,17 +356,17 @@ impl FailureDetector {
     /// Whether the eviction limit allows marking an unreachable node `Lost` now. If the limit
     /// applies and allows it, the eviction is recorded.
     fn try_admit_eviction(&mut self, state: &State, id: NodeId, now_ms: u64) -> bool {
-        let since_ms = self.unreachable_since_ms.get(&id).copied().unwrap_or(now_ms);
+        let unreachable_since_ms = self.unreachable_since_ms.get(&id).copied().unwrap_or(now_ms);
         let is_unexpected =
             |id: NodeId| !state.nodes.get(id).is_some_and(|node| state.is_leaving(node));
         let unexpected_failures =
             self.unreachable_since_ms.iter().filter(|(id, _)| is_unexpected(**id));
         let mut failure_times_ms: Vec<u64> =
-            unexpected_failures.map(|(_, since_ms)| *since_ms).collect();
+            unexpected_failures.map(|(_, unreachable_since_ms)| *unreachable_since_ms).collect();
         failure_times_ms.sort_unstable();
         let node_count = state.nodes.len() as u64;
         match EvictionLimitRule::default().evaluate(
-            since_ms,
+            unreachable_since_ms,
             &failure_times_ms,
             node_count,
             self.last_eviction_at_ms,

@@ -15,10 +15,10 @@ pub const STALL_THRESHOLD_MS: u64 = 1_000;
 
 /// One coordinator's view of the leases of all nodes. All times are from its own boot clock.
 ///
-/// Invariants: a lease is never acknowledged from the instant at which a promise for it is created.
-/// Only a node's committed lease is acknowledged, and only while the latest membership in this
-/// coordinator's log is applied. An acknowledgment under a membership therefore reflects every loss
-/// that was committed before that membership.
+/// Invariants: from the instant at which a promise for a lease is created, that lease is never
+/// acknowledged again. Only a node's committed lease is acknowledged, and only while the latest
+/// membership in this coordinator's log is applied. An acknowledgment under a membership therefore
+/// reflects every loss that was committed before that membership.
 #[derive(Clone, Debug)]
 pub struct LeaseGrantor {
     member: MemberId,
@@ -28,9 +28,10 @@ pub struct LeaseGrantor {
     started_at_ms: u64,
     /// The time of the last call of `record_liveness`. `None` if there was none.
     last_alive_at_ms: Option<u64>,
-    /// When the last stall ended, or the process started. Earlier messages are unread or lost.
+    /// When the last stall ended, or the process started. Renewals that were sent before then may
+    /// be unread or lost.
     resumed_at_ms: u64,
-    /// The membership as applied.
+    /// The membership that was applied last.
     membership: Membership,
     /// When this process applied the membership, or started if that is later.
     membership_applied_at_ms: u64,
@@ -115,7 +116,8 @@ impl LeaseGrantor {
     /// have forgotten has expired.
     ///
     /// `longest_times` is the longest lease of any pool, and is the same on all coordinators. It
-    /// may be shortened only when no node has had a longer lease for that long.
+    /// may be shortened only after a period of its old length in which no node had a lease longer
+    /// than the new value.
     #[must_use]
     pub fn new(
         member: MemberId,
@@ -202,9 +204,9 @@ impl LeaseGrantor {
     /// Records the committed lease of a node, from a snapshot or from an applied command.
     pub fn on_lease_applied(&mut self, node: NodeId, lease: LeaseId) {
         // A node that has just joined needs time for its first heartbeat.
-        let new_record_at = |now_ms| NodeRecord {
-            monitored_since_ms: now_ms,
-            no_promise_until_ms: now_ms + self.longest_times.lease_ms(),
+        let new_record_at = |joined_at_ms| NodeRecord {
+            monitored_since_ms: joined_at_ms,
+            no_promise_until_ms: joined_at_ms + self.longest_times.lease_ms(),
             ..NodeRecord::default()
         };
         let record = self
@@ -219,9 +221,9 @@ impl LeaseGrantor {
         record.committed_lease = Some(lease);
     }
 
-    /// Forgets a removed node, whose id is never used again. Its record may be erased from disk
-    /// only once a durable snapshot covers the removal: a restart from an older snapshot brings the
-    /// node back for a while, and then needs its promise.
+    /// Forgets a removed node, whose id is never used again. Its [`PromiseRecord`] may be erased
+    /// from disk only once a durable snapshot covers the removal: a restart from an older snapshot
+    /// brings the node back for a while, and the promise is then needed.
     pub fn forget_node(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
@@ -376,9 +378,10 @@ impl LeaseGrantor {
         self.appended_membership == self.membership.id
     }
 
-    /// The time after which this coordinator may promise. The node then relies on none of its
-    /// acknowledgments: neither a recorded one, nor one from before its start, nor one under a
-    /// replaced membership. The node has also had time to renew after the last stall.
+    /// The time after which this coordinator may promise. By then, the node relies on no
+    /// acknowledgment of this coordinator: neither a recorded one, nor one from before the
+    /// coordinator's start, nor one under a replaced membership. The node has also had time to
+    /// renew after the coordinator's last stall.
     fn promise_wait_ends_at_ms(&self, node: NodeId) -> u64 {
         let record = self.nodes.get(&node);
         let relied_on_until_ms = record.and_then(|record| record.relied_on_until_ms);

@@ -37,6 +37,7 @@ pub enum LeaseState {
 pub struct LeaseHolder {
     node: NodeId,
     lease: LeaseId,
+    /// The lease times with the default fence times. `fence_times_ms` overrides those.
     times: LeaseTimes,
     /// When the renewals of this lease were sent, within the last lease duration.
     send_times_ms: VecDeque<u64>,
@@ -134,8 +135,8 @@ impl LeaseHolder {
     ///
     /// A `fenced` or `tolerant` deadline comes from the latest membership under which a majority
     /// acknowledged, even if that makes it earlier: a node that renews under several coordinators
-    /// loses the hour that a single one granted. Such a deadline is never before the expiry of the
-    /// lease.
+    /// loses the longer fence time, an hour by default, that a single coordinator granted. Such a
+    /// deadline is never before the expiry of the lease.
     #[must_use]
     pub fn deadline_ms(&self, kind: DeadlineKind) -> Option<u64> {
         let inherited_deadline_ms = self.inherited_deadlines_ms[kind as usize];
@@ -224,8 +225,8 @@ impl LeaseHolder {
 
     /// Changes the duration of the current lease. Acknowledgments of earlier renewals stop
     /// counting, since coordinators granted those for the old duration. An acknowledgment
-    /// identifies its renewal only by the send time, so this call does nothing in the millisecond
-    /// of a renewal.
+    /// identifies its renewal only by the send time, so this call does nothing if a renewal was
+    /// sent in the same millisecond.
     pub fn set_times(&mut self, times: LeaseTimes, now_ms: u64) {
         if times != self.times && !self.send_times_ms.contains(&now_ms) {
             self.restart_tallies(times);

@@ -136,8 +136,9 @@ mod tests {
         assert!(vote.on_promise(&promise(1)), "a repeated promise counts once");
         assert_eq!(vote.outcome(), VoteOutcome::Undecided);
         assert!(vote.on_promise(&promise(3)));
-        let lost = MarkLost { node: NODE, lease: LEASE, membership: MembershipId(LogIndex(9)) };
-        assert_eq!(vote.outcome(), VoteOutcome::Lost(lost));
+        let mark_lost =
+            MarkLost { node: NODE, lease: LEASE, membership: MembershipId(LogIndex(9)) };
+        assert_eq!(vote.outcome(), VoteOutcome::Lost(mark_lost));
     }
 
     #[test]

@@ -46,30 +46,28 @@ impl State {
         let now_ms = self.now_ms();
         let is_up = |node: &Node| node.state == NodeState::Up && !node.is_in_maintenance(now_ms);
         let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up);
-        let rule = EvictionLimitRule::default();
+        let eviction_rule = EvictionLimitRule::default();
         let node_count = self.nodes.len() as u64;
         let job_lease_ms =
             self.isolations_on(node).filter_map(|isolation| isolation.lease_ms).max();
         let unexpectedly_unreachable =
             self.unreachable_nodes().filter(|(_, node)| !self.is_leaving(node));
-        Some(
-            if self.has_ranks_that_outlive_lease(node)
-                && !self.rolls.is_outvoted(node_id, is_reachable)
-            {
-                LossWait::PowerOffConfirmation
-            } else if node.maintenance_until_ms > now_ms {
-                LossWait::Maintenance { until_ms: node.maintenance_until_ms }
-            } else if job_lease_ms.is_none()
-                && self.is_subject_to_eviction_limit(node)
-                && rule.exceeds_threshold(unexpectedly_unreachable.count() as u64, node_count)
-            {
-                LossWait::EvictionLimit { interval_ms: rule.interval_ms }
-            } else {
-                LossWait::Lease {
-                    lease_ms: job_lease_ms.unwrap_or(0).max(self.lease_ms(node.pool)),
-                }
-            },
-        )
+        let arbiter_sets = &self.rolls;
+        let may_still_run_jobs = self.has_ranks_that_outlive_lease(node)
+            && !arbiter_sets.is_outvoted(node_id, is_reachable);
+        let wait = if may_still_run_jobs {
+            LossWait::PowerOffConfirmation
+        } else if node.maintenance_until_ms > now_ms {
+            LossWait::Maintenance { until_ms: node.maintenance_until_ms }
+        } else if job_lease_ms.is_none()
+            && self.is_subject_to_eviction_limit(node)
+            && eviction_rule.exceeds_threshold(unexpectedly_unreachable.count() as u64, node_count)
+        {
+            LossWait::EvictionLimit { interval_ms: eviction_rule.interval_ms }
+        } else {
+            LossWait::Lease { lease_ms: job_lease_ms.unwrap_or(0).max(self.lease_ms(node.pool)) }
+        };
+        Some(wait)
     }
 
     /// The nodes that are not `Up`, whether or not they are marked `Lost`.

@@ -81,6 +81,7 @@ impl Membership {
             }
             let times_ms = &mut times_ms[..len];
             times_ms.sort_unstable_by(|left, right| right.cmp(left));
+            // In this descending order, the voter in the middle completes a majority.
             reached_at_ms = reached_at_ms.min(*times_ms.get(half.len() / 2)?);
         }
         Some(reached_at_ms)

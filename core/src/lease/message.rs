@@ -102,7 +102,7 @@ pub struct Promise {
     pub membership: MembershipId,
 }
 
-/// The command that marks a node `MarkLost`, after a majority has promised not to renew its lease.
+/// The command that marks a node `Lost`, after a majority has promised not to renew its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MarkLost {
     /// The node.

@@ -29,7 +29,7 @@
 //! Renewals do not involve the leader, so neither a leader change nor the failure of a minority of
 //! coordinators affects a lease. A deposed leader can neither extend nor end a lease.
 //!
-//! # Why the `strict` ranks of a `MarkLost` node are dead
+//! # Why the `strict` ranks of a `Lost` node are dead
 //!
 //! *One membership.* Let a majority P promise not to renew a lease, and let A be a majority whose
 //! acknowledgments the holder counts. Some coordinator m is in both. The holder counts L from when

@@ -108,16 +108,16 @@ fn acks_that_match_no_recent_renewal_do_not_count() {
 #[test]
 fn majorities_do_not_mix_memberships() {
     let old_membership = membership(1, &[1, 2, 3]);
-    let transition = joint_membership(2, &[1, 2, 3], &[3, 4, 5]);
+    let joint = joint_membership(2, &[1, 2, 3], &[3, 4, 5]);
     let new_membership = membership(3, &[3, 4, 5]);
     let mut holder = holder_with_renewals(&[1_000, 1_500]);
     holder.on_ack(&ack(1, 1_000, &old_membership), 1_500);
-    holder.on_ack(&ack(2, 1_000, &transition), 1_500);
+    holder.on_ack(&ack(2, 1_000, &joint), 1_500);
     holder.on_ack(&ack(4, 1_000, &new_membership), 1_500);
     assert!(!holder.may_start(1_500));
-    holder.on_ack(&ack(3, 1_500, &transition), 1_500);
+    holder.on_ack(&ack(3, 1_500, &joint), 1_500);
     assert!(!holder.may_start(1_500), "two of the old half, one of the new");
-    holder.on_ack(&ack(5, 1_500, &transition), 1_500);
+    holder.on_ack(&ack(5, 1_500, &joint), 1_500);
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000));
 }
 
@@ -199,16 +199,16 @@ fn a_committed_lease_lifts_a_promise() {
     let pending_promise = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, 10_000));
     let _ = grantor.confirm_durable(pending_promise);
     let next_lease_renewal = Renewal { lease: LeaseId(3), ..renewal(1) };
-    let not_yet_applied = RenewalRefusal::OtherLease { current: LEASE };
+    let not_applied_refusal = RenewalRefusal::OtherLease { current: LEASE };
     assert_eq!(
         grantor.on_renewal(&next_lease_renewal, 10_001),
-        Err(not_yet_applied),
+        Err(not_applied_refusal),
         "not committed here yet"
     );
     grantor.on_lease_applied(NODE, LeaseId(3));
     assert!(grantor.on_renewal(&next_lease_renewal, 10_002).is_ok());
-    let superseded = RenewalRefusal::OtherLease { current: LeaseId(3) };
-    assert_eq!(grantor.on_renewal(&renewal(1), 10_003), Err(superseded));
+    let superseded_refusal = RenewalRefusal::OtherLease { current: LeaseId(3) };
+    assert_eq!(grantor.on_renewal(&renewal(1), 10_003), Err(superseded_refusal));
     let response_for_old_lease = grantor.on_promise_request(NODE, LEASE, 20_000);
     assert_eq!(response_for_old_lease, PromiseResponse::OtherLease { current: Some(LeaseId(3)) });
 }

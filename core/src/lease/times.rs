@@ -89,7 +89,7 @@ pub enum LeaseTimesError {
         /// The longest valid time.
         max_ms: u64,
     },
-    /// A self-kill time is too long, or shorter than a time that it must not precede.
+    /// A self-kill time is too long, or below its minimum, which is the lease or the fence time.
     #[error(
         "{field} is {}: lease, fenced, and fenced alone or tolerant must not shrink in this order",
         out_of_range(*.value_ms, *.min_ms, DURATION_MS_MAX)
@@ -140,9 +140,9 @@ impl LeaseTimes {
             return Err(LeaseTimesError::Renew { renew_ms: renew_interval_ms, min_ms, max_ms });
         }
         // lease (1 + 3e) + kill >= (1 + e) (lease / (1 - e) + kill), solved for kill.
-        let max_ms = lease_ms * (MILLION - 3 * DRIFT_PPM) / (MILLION - DRIFT_PPM);
-        if kill_duration_ms == 0 || kill_duration_ms > max_ms {
-            return Err(LeaseTimesError::Kill { kill_ms: kill_duration_ms, max_ms });
+        let kill_ms_max = lease_ms * (MILLION - 3 * DRIFT_PPM) / (MILLION - DRIFT_PPM);
+        if kill_duration_ms == 0 || kill_duration_ms > kill_ms_max {
+            return Err(LeaseTimesError::Kill { kill_ms: kill_duration_ms, max_ms: kill_ms_max });
         }
         Ok(LeaseTimes {
             lease_ms,
@@ -160,19 +160,19 @@ impl LeaseTimes {
     /// restart would otherwise kill all `fenced` ranks.
     ///
     /// # Errors
-    /// Unless `lease_ms <= fence_ms <= single_voter_fence_ms` and `fence_ms <= tolerance_ms`, all
-    /// within [`DURATION_MS_MAX`].
+    /// Unless `lease_ms <= fence_ms <= single_voter_fence_ms` and `fence_ms <=
+    /// tolerant_self_kill_ms`, all within [`DURATION_MS_MAX`].
     pub const fn with_self_kill(
         self,
         fence_ms: u64,
         single_voter_fence_ms: u64,
-        tolerance_ms: u64,
+        tolerant_self_kill_ms: u64,
     ) -> Result<Self, LeaseTimesError> {
         // Each check has a field's name, its value and its minimum.
         let checks = [
             ("fenced_ms", fence_ms, self.lease_ms),
             ("fenced_alone_ms", single_voter_fence_ms, fence_ms),
-            ("tolerant_ms", tolerance_ms, fence_ms),
+            ("tolerant_ms", tolerant_self_kill_ms, fence_ms),
         ];
         let mut index = 0;
         while index < checks.len() {
@@ -182,7 +182,12 @@ impl LeaseTimes {
             }
             index += 1;
         }
-        Ok(LeaseTimes { fence_ms, single_voter_fence_ms, tolerance_ms, ..self })
+        Ok(LeaseTimes {
+            fence_ms,
+            single_voter_fence_ms,
+            tolerance_ms: tolerant_self_kill_ms,
+            ..self
+        })
     }
 
     /// The same lease with the fence times that the leader has sent. If either is invalid, both
@@ -205,10 +210,11 @@ impl LeaseTimes {
         self.fence_ms.min(FENCE_MS_DEFAULT) / 12
     }
 
-    /// The time from a won poll to this deadline. `None` if polls do not extend the deadline.
+    /// The time from a won poll to the deadline of this kind. `None` if polls do not extend that
+    /// deadline.
     #[must_use]
-    pub fn timeout_after_poll_ms(&self, deadline: DeadlineKind) -> Option<u64> {
-        match deadline {
+    pub fn timeout_after_poll_ms(&self, kind: DeadlineKind) -> Option<u64> {
+        match kind {
             DeadlineKind::Strict => None,
             DeadlineKind::Fenced => Some(self.fence_ms),
             DeadlineKind::Tolerant => Some(self.tolerance_ms),
@@ -242,10 +248,10 @@ impl LeaseTimes {
         lease_ms.saturating_add(slack_ms).saturating_add(self.kill_duration_ms)
     }
 
-    /// The time from sending a renewal to this deadline, under this membership.
+    /// The time from sending a renewal to the deadline of this kind, under this membership.
     #[must_use]
-    pub fn timeout_after_renewal_ms(&self, deadline: DeadlineKind, membership: &Membership) -> u64 {
-        match deadline {
+    pub fn timeout_after_renewal_ms(&self, kind: DeadlineKind, membership: &Membership) -> u64 {
+        match kind {
             DeadlineKind::Strict => self.lease_ms,
             DeadlineKind::Fenced if membership.has_single_voter() => self.single_voter_fence_ms,
             DeadlineKind::Fenced => self.fence_ms,
@@ -257,7 +263,7 @@ impl LeaseTimes {
 /// The time allowed for a kill after a maintenance deadline, with a margin, in milliseconds.
 const MAINTENANCE_KILL_MS: u64 = 500;
 
-/// The time until which ranks may rely on a maintenance lease, by their node's boot clock. The
+/// The time until which ranks may rely on a maintenance window, by their node's boot clock. The
 /// result leaves a margin, since the coordinators' clocks may run faster and a kill takes time.
 #[must_use]
 pub fn maintenance_until_ms(requested_at_ms: u64, granted_duration_ms: u64) -> u64 {

@@ -112,13 +112,14 @@ fn a_node_is_lost_only_once_a_majority_has_promised() {
     assert_eq!(derive_commands(&mut detector, &cluster), []);
     // One coordinator has a recent heartbeat, so the node is alive and gets the next lease.
     send_no_promise(&mut detector, 3, 100);
-    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
-    assert_eq!(derive_commands(&mut detector, &cluster), [lift]);
+    let lift_promises =
+        NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), [lift_promises]);
     cluster.send_promise(&mut detector, 2, 4_000);
     let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
     let membership = cluster.state.membership.id;
-    let lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
-    assert_eq!(derive_commands(&mut detector, &cluster), [suspect, lost]);
+    let mark_lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
+    assert_eq!(derive_commands(&mut detector, &cluster), [suspect, mark_lost]);
 }
 
 #[test]
@@ -147,9 +148,10 @@ fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
     for member in [1, 2] {
         detector.record_reply(MemberId(member), &[(NODE, 0)], &[], NOW_MS);
     }
-    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
-    assert_eq!(derive_commands(&mut detector, &cluster), std::slice::from_ref(&lift));
-    cluster.commit(Actor::Leader, Command::Node(lift));
+    let lift_promises =
+        NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), std::slice::from_ref(&lift_promises));
+    cluster.commit(Actor::Leader, Command::Node(lift_promises));
     detector.sync_with_state(&cluster.state);
     assert_eq!(derive_commands(&mut detector, &cluster), []);
     // The agent returns, and the node becomes unreachable again. It is marked `Suspect`, but not
@@ -192,8 +194,9 @@ fn promises_made_during_maintenance_do_not_mark_a_reachable_node_lost() {
     for member in [1, 2, 3] {
         detector.record_reply(MemberId(member), &[(NODE, 200)], &[], NOW_MS);
     }
-    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
-    assert_eq!(derive_commands(&mut detector, &cluster), [lift]);
+    let lift_promises =
+        NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), [lift_promises]);
 }
 
 #[test]
@@ -209,8 +212,8 @@ fn heartbeats_missed_during_maintenance_do_not_count_afterwards() {
     let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
     assert_eq!(commands_at(&mut detector, 12_500), std::slice::from_ref(&suspect));
     let membership = cluster.state.membership.id;
-    let lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
-    assert_eq!(commands_at(&mut detector, 14_500), [suspect, lost]);
+    let mark_lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
+    assert_eq!(commands_at(&mut detector, 14_500), [suspect, mark_lost]);
 }
 
 #[test]
@@ -222,16 +225,17 @@ fn a_node_that_is_reachable_again_before_its_eviction_gets_a_new_lease() {
         cluster.send_promise(&mut detector, member, 4_000);
         detector.record_reply(MemberId(member), &[(NODE, 100)], &[], NOW_MS);
     }
-    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
-    assert_eq!(derive_commands(&mut detector, &cluster), [lift]);
+    let lift_promises =
+        NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), [lift_promises]);
 }
 
 #[test]
 fn a_lost_node_returns_when_its_agent_reports_the_current_lease() {
     let mut cluster = TestCluster::new();
     let membership = cluster.state.membership.id;
-    let lost = MarkLost { node: NODE, lease: FIRST_LEASE, membership };
-    cluster.commit(Actor::Leader, Command::Node(NodeCommand::Lost(lost)));
+    let mark_lost = MarkLost { node: NODE, lease: FIRST_LEASE, membership };
+    cluster.commit(Actor::Leader, Command::Node(NodeCommand::Lost(mark_lost)));
     let next_lease = cluster.state.nodes[NODE].lease;
     let mut detector = FailureDetector::default();
     detector.sync_with_state(&cluster.state);
@@ -243,8 +247,8 @@ fn a_lost_node_returns_when_its_agent_reports_the_current_lease() {
     let stale_report = |_| Some((next_lease, now_ms - LEASE_REPORT_VALIDITY_MS - 1));
     assert_eq!(detector.evaluate(&cluster.state, stale_report, now_ms).commands, []);
     let fresh_report = |_| Some((next_lease, now_ms - 100));
-    let returned = NodeCommand::ReachableAgain { node: NODE, lease: next_lease };
-    assert_eq!(detector.evaluate(&cluster.state, fresh_report, now_ms).commands, [returned]);
+    let reachable_again = NodeCommand::ReachableAgain { node: NODE, lease: next_lease };
+    assert_eq!(detector.evaluate(&cluster.state, fresh_report, now_ms).commands, [reachable_again]);
 }
 
 #[test]
@@ -292,7 +296,7 @@ impl Network {
         };
         let grantors = [1, 2, 3].map(new_grantor).into();
         let holder = LeaseHolder::new(NODE, FIRST_LEASE, LeaseTimes::DEFAULT);
-        let mut network = Network {
+        let mut simulation = Network {
             cluster,
             detector: FailureDetector::default(),
             grantors,
@@ -301,8 +305,8 @@ impl Network {
             is_running: [true; 3],
             now_ms: 0,
         };
-        assert_eq!(network.run_for(10_000), []);
-        network
+        assert_eq!(simulation.run_for(10_000), []);
+        simulation
     }
 
     /// Advances time, and returns the commands that the leader committed meanwhile.
@@ -369,51 +373,56 @@ impl Network {
 #[test]
 fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
     for link_mask in 0..8u8 {
-        let mut network = Network::new();
-        network.is_link_up = [0, 1, 2].map(|bit| link_mask >> bit & 1 == 1);
-        let committed_commands = network.run_for(600_000);
-        let state = network.cluster.state.nodes[NODE].state;
+        let mut simulation = Network::new();
+        simulation.is_link_up = [0, 1, 2].map(|bit| link_mask >> bit & 1 == 1);
+        let committed_commands = simulation.run_for(600_000);
+        let node_state = simulation.cluster.state.nodes[NODE].state;
         if link_mask.count_ones() >= 2 {
             assert_eq!(
-                (state, committed_commands),
+                (node_state, committed_commands),
                 (NodeState::Up, vec![]),
                 "{:?}",
-                network.is_link_up
+                simulation.is_link_up
             );
-            assert!(network.holder.may_start(network.now_ms));
+            assert!(simulation.holder.may_start(simulation.now_ms));
         } else {
+            // The two commands mark the node `Suspect`, and then lost.
             assert_eq!(
-                (state, committed_commands.len()),
+                (node_state, committed_commands.len()),
                 (NodeState::Lost, 2),
                 "{committed_commands:?}"
             );
         }
-        network.is_link_up = [true; 3];
-        network.run_for(10_000);
-        assert_eq!(network.cluster.state.nodes[NODE].state, NodeState::Up, "after {link_mask:03b}");
-        assert!(network.holder.may_start(network.now_ms));
-        assert_eq!(network.run_for(10_000), []);
+        simulation.is_link_up = [true; 3];
+        simulation.run_for(10_000);
+        assert_eq!(
+            simulation.cluster.state.nodes[NODE].state,
+            NodeState::Up,
+            "after {link_mask:03b}"
+        );
+        assert!(simulation.holder.may_start(simulation.now_ms));
+        assert_eq!(simulation.run_for(10_000), []);
     }
 }
 
 #[test]
 fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
-    let mut network = Network::new();
-    network.is_link_up = [false; 3];
-    network.now_ms += 9_000;
-    for grantor in &mut network.grantors[..2] {
-        grantor.record_liveness(network.now_ms);
+    let mut simulation = Network::new();
+    simulation.is_link_up = [false; 3];
+    simulation.now_ms += 9_000;
+    for grantor in &mut simulation.grantors[..2] {
+        grantor.record_liveness(simulation.now_ms);
         let PromiseResponse::Waiting { remaining_wait_ms, .. } =
-            grantor.on_promise_request(NODE, FIRST_LEASE, network.now_ms)
+            grantor.on_promise_request(NODE, FIRST_LEASE, simulation.now_ms)
         else {
             panic!("a stalled coordinator must wait");
         };
         for _ in 0..=remaining_wait_ms / 500 {
-            network.now_ms += 500;
-            grantor.record_liveness(network.now_ms);
+            simulation.now_ms += 500;
+            grantor.record_liveness(simulation.now_ms);
         }
         let PromiseResponse::MustPersist(intent) =
-            grantor.on_promise_request(NODE, FIRST_LEASE, network.now_ms)
+            grantor.on_promise_request(NODE, FIRST_LEASE, simulation.now_ms)
         else {
             panic!("the coordinator's wait is over");
         };
@@ -421,32 +430,34 @@ fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
     }
     // The leader that requested the promises has died, and the node is reachable again. Only the
     // third coordinator still renews its lease.
-    network.detector = FailureDetector::default();
-    network.is_link_up = [true; 3];
-    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
-    assert_eq!(network.run_for(5_000), [lift]);
-    assert!(network.holder.may_start(network.now_ms));
+    simulation.detector = FailureDetector::default();
+    simulation.is_link_up = [true; 3];
+    let lift_promises =
+        NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(simulation.run_for(5_000), [lift_promises]);
+    assert!(simulation.holder.may_start(simulation.now_ms));
 }
 
 #[test]
 fn the_last_report_of_a_dead_coordinator_does_not_keep_a_node_up() {
     // The coordinator dies after or before the election of this leader.
     for is_new_leader in [false, true] {
-        let mut network = Network::new();
-        network.is_link_up = [true, false, true];
-        assert_eq!(network.run_for(10_000), []);
-        network.is_running[2] = false;
+        let mut simulation = Network::new();
+        simulation.is_link_up = [true, false, true];
+        assert_eq!(simulation.run_for(10_000), []);
+        simulation.is_running[2] = false;
         if is_new_leader {
-            network.detector = FailureDetector::default();
+            simulation.detector = FailureDetector::default();
         }
-        // Only the leader receives the node's renewals, so its lease expires and it turns suspect.
+        // Only the leader receives the node's renewals, so the node's lease expires and the node
+        // becomes suspect.
         let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
-        assert_eq!(network.run_for(12_000), [suspect]);
-        assert!(!network.holder.may_start(network.now_ms));
-        network.is_running[2] = true;
-        let returned = NodeCommand::ReachableAgain { node: NODE, lease: FIRST_LEASE };
-        assert_eq!(network.run_for(10_000), [returned], "the lease is unchanged");
-        assert!(network.holder.may_start(network.now_ms));
+        assert_eq!(simulation.run_for(12_000), [suspect]);
+        assert!(!simulation.holder.may_start(simulation.now_ms));
+        simulation.is_running[2] = true;
+        let reachable_again = NodeCommand::ReachableAgain { node: NODE, lease: FIRST_LEASE };
+        assert_eq!(simulation.run_for(10_000), [reachable_again], "the lease is unchanged");
+        assert!(simulation.holder.may_start(simulation.now_ms));
     }
 }
 
