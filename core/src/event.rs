@@ -52,10 +52,10 @@ pub enum Event {
         /// The allocation.
         #[n(0)]
         allocation: AllocationId,
-        /// Their job.
+        /// The job of the attempts.
         #[n(1)]
         job: JobId,
-        /// The tasks.
+        /// The tasks of the attempts.
         #[n(2)]
         tasks: TaskRange,
         /// The number of each of these attempts.
@@ -65,10 +65,10 @@ pub enum Event {
     /// Attempts have ended. The history keeps a record of them.
     #[n(4)]
     AttemptEnded {
-        /// Their job.
+        /// The job of the attempts.
         #[n(0)]
         job: JobId,
-        /// The tasks.
+        /// The tasks of the attempts.
         #[n(1)]
         tasks: TaskRange,
         /// The number of each of these attempts.
@@ -156,7 +156,7 @@ pub enum Event {
         /// The allocation.
         #[n(0)]
         allocation: AllocationId,
-        /// The index of their group in the job's shape.
+        /// The index of the spares' group in the job's shape.
         #[n(1)]
         group_index: u8,
         /// The nodes.

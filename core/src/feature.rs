@@ -77,9 +77,10 @@ mod tests {
     #[test]
     fn every_new_level_has_its_own_version() {
         // Versions before 0.3.0 covered several levels each.
-        for pair in LEVELS[IMAGES.0 as usize..].windows(2) {
-            let is_newer = major_and_minor(pair[0].version) < major_and_minor(pair[1].version);
-            assert!(is_newer, "level {} needs a new minor version", pair[1].name);
+        let later_levels = &LEVELS[IMAGES.0 as usize..];
+        for (previous_level, level) in later_levels.iter().zip(&later_levels[1..]) {
+            let is_newer = major_and_minor(previous_level.version) < major_and_minor(level.version);
+            assert!(is_newer, "level {} needs a new minor version", level.name);
         }
         let newest_level = LEVELS.last().unwrap();
         let current_version = env!("CARGO_PKG_VERSION");

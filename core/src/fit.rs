@@ -155,7 +155,8 @@ pub fn check_spot(shape: &TaskShape, purchase_option: Capacity) -> Result<(), Un
 }
 
 /// Checks that the node's pool, name, labels and capabilities suit the job, and that the node can
-/// reach the job's volumes. Only the last of these can change at any moment.
+/// reach the job's volumes. Unlike the other properties, that reachability can change at any
+/// moment.
 ///
 /// # Errors
 /// The reason why the job may not use the node.
@@ -369,7 +370,7 @@ impl FreeResources {
     }
 }
 
-/// Checks that the GPUs are of the requested number and kind, and all of one model.
+/// Checks that the granted GPUs are of the requested number and kind, and all of one model.
 fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(), Unfit> {
     let device_at = |device_index: usize| node.inventory.devices.get(device_index);
     let is_acceptable = |device_index: usize| {
@@ -404,7 +405,7 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
     Ok(())
 }
 
-/// The GPU model of a grant; `None` without GPUs.
+/// The model of the GPUs in `grant`; `None` if it has no GPUs.
 #[must_use]
 pub fn model_of<'a>(node: &'a Node, grant: &GpuGrant) -> Option<&'a str> {
     let device_index = grant.devices.positions().next()?;

@@ -57,7 +57,7 @@ pub const JOB_RECORD_BYTES: u64 = 1_024;
 
 /// The number of pools, of queues and of workspaces, counted separately.
 pub const QUOTA_SCOPES_MAX: usize = 10_000;
-/// Nodes that a job remembers, and avoids, because its attempts failed there.
+/// Nodes that one job avoids because its attempts failed there.
 pub const FAILED_NODES_MAX: usize = 8;
 /// A job avoids a node after this many of its tasks fail there in a row, while others succeed
 /// elsewhere.
@@ -132,7 +132,8 @@ pub const PARTLY_MISSING_PATH_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 pub const MISSING_PATH_CHECK_NODES: usize = 2;
 /// The timeout for the answers of those nodes. The path then counts as missing everywhere.
 pub const MISSING_PATH_CHECK_TIMEOUT_MS: u64 = 1_500;
-/// Tasks that continue as soon as a path check is answered. Further tasks wait for the timeout.
+/// Tasks that are retried or failed as soon as a path check is answered. Further tasks wait for the
+/// timeout.
 pub const MISSING_PATH_WAITERS_MAX: usize = 1_024;
 /// How many times a task moves to another node because of a missing path, before it fails.
 pub const RELOCATIONS_MAX: u16 = 2;
@@ -294,8 +295,8 @@ pub const BREAKER_FAILURES: u32 = 3;
 pub const BREAKER_PAUSE_MS: u64 = 5 * 60_000;
 /// How long the circuit breaker stays open at most: an hour.
 pub const BREAKER_PAUSE_MS_MAX: u64 = 3_600_000;
-/// Pauses of a pool, or of one gang's orders, with no machine doing work in between. The last one
-/// lasts until an operator resets the pool.
+/// Consecutive pauses of a pool's orders, or of one gang's, with no machine doing work in between.
+/// The last pause lasts until an operator resets the pool.
 pub const BREAKER_PAUSES_MAX: u32 = 6;
 /// How long a new machine must run jobs to count as having done work. The loss of a machine within
 /// this time after it became ready is an early loss.

@@ -66,6 +66,7 @@ impl CompiledJob {
             .locality
             .iter()
             .flat_map(|keys| keys.inputs.iter().chain(&keys.packages).chain(&keys.image).copied());
+        // The same key as `LocalityKey::of_code` derives from the hexadecimal hash.
         let hash_prefix =
             |code: &CodeRef| code.manifest_sha256.first_chunk().copied().map(u64::from_be_bytes);
         let code_key = self.code.as_deref().and_then(hash_prefix).map(LocalityKey);
@@ -156,18 +157,13 @@ mod tests {
 
     #[test]
     fn coordinators_and_agents_derive_the_same_code_key() {
-        let manifest_hash = std::array::from_fn(|index| index as u8 + 0xa0);
-        let code = CodeRef {
-            manifest_sha256: manifest_hash,
-            total_bytes: 9,
-            file_count: 1,
-            revision: None,
-        };
+        let manifest_sha256 = std::array::from_fn(|index| index as u8 + 0xa0);
+        let code = CodeRef { manifest_sha256, total_bytes: 9, file_count: 1, revision: None };
         let spec = yard_common::spec::JobSpec::from_yaml("command: a").unwrap();
         let compiled = crate::compile::compile(&spec, &crate::compile::CompileContext::EMPTY);
         let compiled = CompiledJob { code: Some(Box::new(code)), ..compiled };
         let manifest_hash_hex: String =
-            manifest_hash.iter().map(|byte| format!("{byte:02x}")).collect();
+            manifest_sha256.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
             compiled.locality_keys(),
             [LocalityKey::of_code(&manifest_hash_hex).unwrap()].into()

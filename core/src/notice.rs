@@ -1,8 +1,8 @@
-//! Cloud notices: what a node does when its provider announces that the machine will be paused,
+//! Cloud notices: what a node does when its cloud announces that the machine will be paused,
 //! restarted or reclaimed (docs/adr/0049).
 //!
-//! An agent converts the provider's announcements into [`PlannedEvent`]s, and [`respond`] derives
-//! one response from all of them. The most urgent event is reported to the cluster as a
+//! An agent converts the cloud's announcements into [`PlannedEvent`]s, and [`derive_response`]
+//! derives one response from all of them. The most urgent event is reported to the cluster as a
 //! [`NoticeReport`].
 //!
 //! **Invariant:** the response depends only on the current events and the time. So an agent
@@ -17,21 +17,22 @@ mod tests;
 /// The longest freeze for which ranks keep running. During a longer one, their peers would time
 /// out.
 pub const FREEZE_MS_MAX: u64 = 60_000;
-/// The assumed duration of a freeze if the provider gives none.
+/// The assumed duration of a freeze if the cloud gives none.
 const FREEZE_DEFAULT_DURATION_MS: u64 = 30_000;
 /// How long before a freeze the lease is extended.
 const FREEZE_LEAD_MS: u64 = 30_000;
-/// How long an event stays in effect after its start time, if the provider cannot be polled.
+/// How long an event stays in effect after its start time, if the cloud cannot be polled.
 const UNCONFIRMED_TIMEOUT_MS: u64 = 10 * 60_000;
 /// The interval at which an unchanged notice is reported again.
 const REPORT_INTERVAL_MS: u64 = 10 * 60_000;
-/// How long the cluster keeps a notice that is due if the agent does not repeat it. That happens if
-/// the agent has stopped, or no longer polls the provider.
+/// How long the cluster keeps a due notice that the agent does not repeat. That happens if the
+/// agent has stopped, or no longer polls the cloud.
 pub const NOTICE_RETENTION_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// How far an event's time may shift without counting as a change, since clock readings lag.
 const JITTER_TOLERANCE_MS: u64 = 5_000;
 
-/// The effect that an event will have on a machine.
+/// The effect that an event will have on a machine. The variants have the names of the released
+/// protobuf enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum NoticeKind {
     /// The machine is powered off or deleted at the announced time.
@@ -56,16 +57,16 @@ impl NoticeKind {
     }
 }
 
-/// An event that the provider announces for this machine.
+/// An event that the cloud announces for this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedEvent {
     /// The effect on the machine.
     pub kind: NoticeKind,
-    /// The provider's name for the event, for display.
+    /// The cloud's name for the event, for display.
     pub name: String,
     /// The earliest start, by the boot clock. A time in the past means at any moment.
     pub starts_at_ms: u64,
-    /// The duration of a freeze; `None` if the provider gives none.
+    /// The duration of a freeze; `None` if the cloud gives none.
     pub duration_ms: Option<u64>,
     /// The id with which the event can be approved to start early; `None` if it cannot be.
     pub approval_id: Option<String>,
@@ -79,7 +80,7 @@ pub struct NoticeReport {
     /// The effect on the machine.
     #[n(0)]
     pub kind: NoticeKind,
-    /// The provider's name for the event, for display.
+    /// The cloud's name for the event, for display.
     #[n(1)]
     pub name: String,
     /// The time from the report's command to the earliest start; 0 means at any moment.
@@ -122,8 +123,8 @@ pub struct NoticeResponse {
     pub approval_ids: Vec<String>,
 }
 
-/// The response to the events that the provider listed at `polled_at_ms`. `drain_lead_ms` is how
-/// long before an event the node is drained. Times are on the boot clock.
+/// The response to the events that the cloud listed at `polled_at_ms`. `drain_lead_ms` is how long
+/// before an event the node is drained. Times are on the boot clock.
 pub fn respond(
     events: &[PlannedEvent],
     polled_at_ms: u64,
@@ -142,10 +143,11 @@ pub fn respond(
     };
     let notice = reports.iter().map(|(_, report)| report).min_by_key(urgency_key).cloned();
     if notice.as_ref().is_some_and(NoticeReport::stops_jobs_now) {
-        let approvable = reports
+        let approvable_events = reports
             .iter()
             .filter(|(event, report)| report.stops_jobs_now() && !event.affects_other_machines);
-        let approval_ids = approvable.filter_map(|(event, _)| event.approval_id.clone()).collect();
+        let approval_ids =
+            approvable_events.filter_map(|(event, _)| event.approval_id.clone()).collect();
         // Do not extend the lease for ranks that are stopping: it would only delay loss detection.
         return NoticeResponse { notice, freeze_duration_ms: None, approval_ids };
     }
@@ -173,19 +175,23 @@ fn report_for(event: &PlannedEvent, drain_lead_ms: u64, now_ms: u64) -> NoticeRe
     }
 }
 
-/// Whether the `current` notice must be reported, given the `last_report` and its age.
+/// Whether `current_notice` must be reported, given the `last_report` and its age.
 #[must_use]
 pub fn needs_report(
     last_report: Option<&NoticeReport>,
     report_age_ms: u64,
-    current: Option<&NoticeReport>,
+    current_notice: Option<&NoticeReport>,
 ) -> bool {
-    let (Some(last_report), Some(current)) = (last_report, current) else {
-        return last_report.is_some() != current.is_some();
+    let (Some(last_report), Some(current_notice)) = (last_report, current_notice) else {
+        return last_report.is_some() != current_notice.is_some();
     };
-    (last_report.kind, &last_report.name) != (current.kind, &current.name)
-        || last_report.starts_in_ms.saturating_sub(report_age_ms).abs_diff(current.starts_in_ms) > JITTER_TOLERANCE_MS
-        // Cluster time stops while there is no leader, but the provider's time does not.
-        || last_report.stops_jobs_now() != current.stops_jobs_now()
-        || report_age_ms >= REPORT_INTERVAL_MS
+    let is_other_event =
+        (last_report.kind, &last_report.name) != (current_notice.kind, &current_notice.name);
+    let expected_starts_in_ms = last_report.starts_in_ms.saturating_sub(report_age_ms);
+    let has_moved =
+        expected_starts_in_ms.abs_diff(current_notice.starts_in_ms) > JITTER_TOLERANCE_MS;
+    // The cluster may not notice this change itself: cluster time stops while there is no leader,
+    // but the cloud's time does not.
+    let has_urgency_changed = last_report.stops_jobs_now() != current_notice.stops_jobs_now();
+    is_other_event || has_moved || has_urgency_changed || report_age_ms >= REPORT_INTERVAL_MS
 }

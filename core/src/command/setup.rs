@@ -73,6 +73,7 @@ impl SetupId {
     #[must_use]
     pub fn next(self, setup: Option<&Setup>) -> SetupId {
         let revision = self.revision.saturating_add(1);
+        // The hash 0 is reserved for the absence of a setup.
         let hash = setup.map_or(0, |setup| chained_hash(u64::from(revision), setup).max(1));
         SetupId { revision, hash }
     }

@@ -1,6 +1,6 @@
 //! Keys must stay byte for byte what released coordinators hash. All expected values here come from
-//! the source of commit dfbd0ab. Do not update them: a difference stops a coordinator with Y3005
-//! during a rolling upgrade.
+//! the source of commit dfbd0ab. Do not update them: during a rolling upgrade, a difference fails
+//! the consistency check, which stops a coordinator with error Y3005.
 
 use super::catalog::KEYS;
 use super::*;
@@ -114,10 +114,10 @@ fn apply_hashes_a_rejection_as_released() {
         request_id: None,
     };
     let cluster = ClusterId::from_u128(1);
-    let admin = "admin".into();
+    let admin_name = "admin".into();
     for command in [
         ClusterCommand::LeaderStarted,
-        ClusterCommand::Initialize { cluster, admin_name: admin, unix_login: None },
+        ClusterCommand::Initialize { cluster, admin_name, unix_login: None },
     ] {
         let applied =
             state.apply(LogIndex(1), &envelope(Actor::Leader), &Command::Cluster(command));

@@ -1,4 +1,4 @@
-//! Resolves `auto` CPUs and memory to a fraction of the nodes that could run the job.
+//! Resolves `auto` CPUs and memory to a fraction of a node that could run the job.
 
 use super::{Group, RequestedAmount};
 use minicbor::{Decode, Encode};
@@ -9,7 +9,7 @@ use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice};
 /// job would keep a job that needs all GPUs off an eight-GPU node.
 const HEADROOM_DIVISOR: u64 = 16;
 
-/// A class of similar nodes in a pool. `auto` amounts are a fraction of such a node.
+/// The size of a class of similar nodes in a pool. `auto` amounts are a fraction of such a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeSize {
     /// The number of GPUs per node, healthy or not.
@@ -39,7 +39,7 @@ impl NodeSize {
         (self.gpu_count, self.amounts.cpu_milli, &self.first_gpu)
     }
 
-    /// Adds a node to the sorted sizes of its pool.
+    /// Adds a node to the sorted sizes of its pool: to its class, or as a new one.
     pub fn add_node(sizes: &mut Vec<NodeSize>, amounts: &Amounts, devices: &[GpuDevice]) {
         let new_size = NodeSize::of_node(amounts, devices);
         match sizes.binary_search_by(|size| size.class_key().cmp(&new_size.class_key())) {

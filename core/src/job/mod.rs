@@ -202,14 +202,15 @@ impl CompiledJob {
         self.shape.nodes_min() > 1
     }
 
-    /// Whether a task's results are saved before its exit is reported.
+    /// Whether a task's outputs, and its writes to remote volumes, are saved before its exit is
+    /// reported.
     #[must_use]
     pub fn saves_results(&self) -> bool {
         let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
         capabilities.any(|name| **name == *capability::SAVE)
     }
 
-    /// Whether its tasks are trials or batch workers.
+    /// Whether its tasks report progress to the leader: they are trials or batch workers.
     #[must_use]
     pub fn reports_progress(&self) -> bool {
         self.search.is_some() || self.batch_size.is_some()
@@ -257,19 +258,15 @@ impl CompiledJob {
     /// - they have metric sources, whose reader serves only one task.
     #[must_use]
     pub fn can_chain(&self) -> bool {
+        let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        let has_metric_sources = capabilities.any(|name| **name == *capability::METRICS);
         self.shape.is_single_node()
             && self.isolation.class != IsolationClass::Strict
             && !self.saves_results()
             && self.checkpoint.is_none()
             && !self.has_image()
             && !self.reports_progress()
-            && !self
-                .shape
-                .selector
-                .required_capabilities
-                .iter()
-                .flatten()
-                .any(|name| **name == *capability::METRICS)
+            && !has_metric_sources
     }
 }
 

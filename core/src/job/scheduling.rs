@@ -60,7 +60,8 @@ impl CompiledJob {
     /// for a job without a time limit.
     #[must_use]
     pub fn occupancy_ms(&self) -> Option<u64> {
-        let staging_ms = if self.locality.is_some() { TRANSFER_ALLOWANCE_MS } else { 0 };
+        let has_data_to_stage = self.locality.is_some();
+        let staging_ms = if has_data_to_stage { TRANSFER_ALLOWANCE_MS } else { 0 };
         Some(self.time_limit_ms?.saturating_add(staging_ms).saturating_add(self.stop_duration_ms()))
     }
 }

@@ -117,8 +117,8 @@ fn changes_are_reported_and_an_unchanged_notice_is_repeated_periodically() {
         drain_lead_ms: 50,
     };
     let last_report = notice("a", DAY_MS);
-    let is_report_due = |report_age_ms, current: NoticeReport| {
-        needs_report(Some(&last_report), report_age_ms, Some(&current))
+    let is_report_due = |report_age_ms, current_notice: NoticeReport| {
+        needs_report(Some(&last_report), report_age_ms, Some(&current_notice))
     };
     assert!(!needs_report(None, DAY_MS, None));
     assert!(needs_report(None, 0, Some(&last_report)) && needs_report(Some(&last_report), 0, None));

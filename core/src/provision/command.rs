@@ -51,7 +51,7 @@ pub enum ProvisionCommand {
     #[n(4)]
     Order(#[n(0)] Box<Order>),
     /// The leader or an operator starts to drain a machine that has joined. With
-    /// `MachineReason::Idle`, the command is rejected if the node is busy. Repeating the command
+    /// `PhaseReason::Idle`, the command is rejected if the node is busy. Repeating the command
     /// changes the drain policy.
     #[n(5)]
     Drain {

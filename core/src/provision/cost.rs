@@ -112,7 +112,8 @@ pub struct Costs {
 }
 
 impl Meter {
-    /// Adds time of the current activity at an hourly price, and returns the increase.
+    /// Adds `duration_ms` to the machine's current activity, and its cost at this hourly price.
+    /// Returns the increase.
     pub(crate) fn advance(
         &mut self,
         hourly_price_micros: Option<u64>,
@@ -144,7 +145,7 @@ impl Meter {
         if self.payers.is_empty() {
             return vec![(None, time)];
         }
-        let mut remaining = time;
+        let mut remaining_time = time;
         let mut remaining_weight: u64 = self.payers.iter().map(|payer| payer.weight).sum();
         let mut parts = Vec::new();
         for payer in &self.payers {
@@ -156,11 +157,11 @@ impl Meter {
                 part
             };
             let part = MachineTime {
-                total_ms: take_part(&mut remaining.total_ms),
-                busy_ms: take_part(&mut remaining.busy_ms),
-                boot_ms: take_part(&mut remaining.boot_ms),
-                unpriced_ms: take_part(&mut remaining.unpriced_ms),
-                cost_micros: take_part(&mut remaining.cost_micros),
+                total_ms: take_part(&mut remaining_time.total_ms),
+                busy_ms: take_part(&mut remaining_time.busy_ms),
+                boot_ms: take_part(&mut remaining_time.boot_ms),
+                unpriced_ms: take_part(&mut remaining_time.unpriced_ms),
+                cost_micros: take_part(&mut remaining_time.cost_micros),
             };
             parts.push((Some(payer.workspace), part));
             remaining_weight -= payer.weight;

@@ -89,7 +89,8 @@ pub struct Machine {
     /// machine and each restore of the cluster.
     #[n(24)]
     pub evacuation_number: u32,
-    /// The data of which it holds the only copy, if that cancelled its last drain.
+    /// The data of which it holds the only copy, if its last drain was cancelled because of that
+    /// data.
     #[n(25)]
     pub unsaved: Option<UnsavedData>,
     /// The last error of a provider call that is still being retried.
@@ -134,11 +135,11 @@ impl Machine {
     /// Whether its VM may be running, and so costs money and quota.
     #[must_use]
     pub fn counts_toward_max(&self) -> bool {
-        let is_down = matches!(
+        let is_vm_down = matches!(
             self.reason,
             Some(PhaseReason::CreateFailed(_) | PhaseReason::Reclaimed | PhaseReason::Stopped)
         );
-        let is_exempt = is_down || mutant!("deleting_not_counted");
+        let is_exempt = is_vm_down || mutant!("deleting_not_counted");
         self.is_live() && !(self.phase == MachinePhase::Deleting && is_exempt)
     }
 

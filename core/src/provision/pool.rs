@@ -58,8 +58,8 @@ impl ManagedPool {
     /// The resources of a shape: as measured, else as the operator or the provider describes them.
     #[must_use]
     pub fn resources(&self, shape: &str) -> Option<&MachineResources> {
-        let measured = self.shape_infos.get(self.shape_index(shape)?)?.measured.as_ref();
-        measured.or_else(|| self.estimated_resources(shape))
+        let measured_resources = self.shape_infos.get(self.shape_index(shape)?)?.measured.as_ref();
+        measured_resources.or_else(|| self.estimated_resources(shape))
     }
 
     /// The resources of a shape as the operator, or else the provider, describes them.
@@ -97,15 +97,16 @@ impl ProvisioningSettings {
     pub fn offerings(&self) -> impl Iterator<Item = Offering> {
         // `None` stands for the pool's primary capacity type.
         let capacity_types = std::iter::once(None).chain(self.fallback_capacity_type.map(Some));
-        let shapes = capacity_types
-            .flat_map(|fallback| self.shapes.iter().map(move |choice| (choice, fallback)));
-        shapes.flat_map(|(choice, fallback)| {
+        let shapes = capacity_types.flat_map(|fallback_capacity_type| {
+            self.shapes.iter().map(move |choice| (choice, fallback_capacity_type))
+        });
+        shapes.flat_map(|(choice, fallback_capacity_type)| {
             let default_zone = self.zones.is_empty().then_some(None);
             let zones = self.zones.iter().cloned().map(Some).chain(default_zone);
             zones.map(move |zone| Offering {
                 shape: choice.name.clone(),
                 zone,
-                fallback_capacity_type: fallback,
+                fallback_capacity_type,
             })
         })
     }
@@ -199,11 +200,12 @@ pub struct ShapeInfo {
     /// all estimates.
     #[n(1)]
     pub measured: Option<MachineResources>,
-    /// Present while `measured` has fewer GPUs than expected, and no second machine has confirmed
-    /// it. Holds the measured machine, and the cluster time at which the measurement is discarded.
+    /// Present while `measured_resources` has fewer GPUs than expected, and no second machine has
+    /// confirmed that. Holds the measured machine, and the cluster time at which the measurement is
+    /// discarded.
     #[n(2)]
     pub unconfirmed: Option<(MachineId, u64)>,
-    /// The machine from which `measured` comes; `None` below feature level 18.
+    /// The machine on which `measured_resources` was measured; `None` below feature level 18.
     #[n(3)]
     pub source: Option<MeasurementSource>,
 }
@@ -223,7 +225,7 @@ pub struct MeasurementSource {
     /// The number of its GPUs and MIG instances.
     #[n(3)]
     pub device_count: u16,
-    /// The capabilities that it lacked, each with its agent's advice.
+    /// The capabilities that it lacked, each with the explanation that its agent gave.
     #[n(4)]
     pub missing_capabilities: Vec<(Box<str>, Box<str>)>,
 }
@@ -268,9 +270,9 @@ impl MachineResources {
     pub fn from_inventory(inventory: &Inventory) -> MachineResources {
         let gpus = || inventory.devices.iter().filter(|device| device.mig.is_none());
         let capabilities = inventory.capabilities.as_ref().map(|capabilities| {
-            let available =
+            let available_capabilities =
                 capabilities.iter().filter(|capability| capability.unavailable_reason.is_none());
-            available.map(|capability| capability.name.clone()).collect()
+            available_capabilities.map(|capability| capability.name.clone()).collect()
         });
         MachineResources {
             amounts: inventory.amounts,
