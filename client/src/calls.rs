@@ -27,7 +27,8 @@ impl Client {
         Ok(unary::decode(response)?)
     }
 
-    /// Returns a boxed future, since an unboxed one is compiled again in each crate that awaits it.
+    /// Calls a unary RPC with an encoded request. The future is boxed, since an unboxed one is
+    /// compiled again in each crate that awaits it.
     fn call_encoded(
         &self,
         path: &'static str,
@@ -47,7 +48,7 @@ impl Client {
     }
 }
 
-/// Declares methods that are shorthands for [`Client::make_random_call`].
+/// Declares methods that are shorthands for [`Client::call`].
 macro_rules! shorthands {
     ($($(#[$doc:meta])* $name:ident($request:ident);)+) => {
         impl Client {
@@ -67,7 +68,7 @@ macro_rules! shorthands {
     };
 }
 
-// These names are released. A new RPC needs no entry: use `Client::make_random_call`.
+// These names are released. A new RPC needs no entry: use `Client::call`.
 shorthands! {
     // JobService
     /// Submits a job or, in a dry run, only validates it.

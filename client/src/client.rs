@@ -22,7 +22,8 @@ use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 /// Delays between rounds over all coordinators.
 const BACKOFF: Backoff = Backoff::new(50, 1_000);
-/// A call gives up if less than this would remain of its retry timeout for the next try.
+/// A call fails instead of retrying if less than this would remain of its retry timeout for the
+/// next try.
 const TRY_DURATION_MIN: Duration = Duration::from_millis(100);
 /// How long a call is retried before `on_wait` is called.
 const WAIT_REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -198,7 +199,7 @@ impl Client {
             let (address, channel, coordinator_count) = self.current_coordinator()?;
             let status = match timeout(self.shared.try_timeout, call(channel.clone())).await {
                 Ok(Ok(response)) => match self.observe_incarnation(response.metadata()) {
-                    Some(incarnation) => stale_incarnation_status(incarnation),
+                    Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
                     None => {
                         if self.has_newer_roster(&response) {
                             self.refresh_roster(channel).await;
@@ -207,7 +208,7 @@ impl Client {
                     }
                 },
                 Ok(Err(status)) => match self.observe_incarnation(status.metadata()) {
-                    Some(incarnation) => stale_incarnation_status(incarnation),
+                    Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
                     None => status,
                 },
                 Err(_) => Status::unavailable("no response"),
@@ -254,9 +255,9 @@ impl Client {
         }
     }
 
-    /// Records the incarnation of the responding coordinator if it is current. Returns it instead
-    /// if a later one is known: that coordinator is left over from before a restore, and its
-    /// response must be ignored.
+    /// Records the incarnation of the responding coordinator, and returns `None`, if it is current.
+    /// If a later incarnation is known, returns the coordinator's instead: that coordinator is left
+    /// over from before a restore, and its response must be ignored.
     fn observe_incarnation(&self, metadata: &MetadataMap) -> Option<u32> {
         // The header is absent if no coordinator responded.
         let incarnation = metadata.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
@@ -301,15 +302,15 @@ impl Client {
     fn current_coordinator(&self) -> Result<(String, Channel, usize), ClientError> {
         let mut coordinators = self.lock_coordinators();
         let address = coordinators.route.current().ok_or(ClientError::NoAddress)?.to_string();
-        let count = coordinators.route.len();
+        let coordinator_count = coordinators.route.len();
         if let Some(channel) = coordinators.channels.get(&address) {
-            return Ok((address, channel.clone(), count));
+            return Ok((address, channel.clone(), coordinator_count));
         }
         let expected_peer = ExpectedServer::Any(PrincipalKind::Member);
         let channel = tls::channel(&address, &self.shared.tls, expected_peer);
         let channel = channel.map_err(ClientError::Address)?;
         coordinators.channels.insert(address.clone(), channel.clone());
-        Ok((address, channel, count))
+        Ok((address, channel, coordinator_count))
     }
 
     /// Sends the next tries to `leader`. An invalid address is the server's fault, and is ignored.

@@ -18,7 +18,7 @@ const QUEUE_LEN_MAX: usize = 8;
 /// contents it lacks.
 #[derive(Debug)]
 pub struct Upload {
-    /// The positions of the file contents that must be sent, in order.
+    /// The contents that must be sent, in order, as indices into the manifest's distinct contents.
     pub missing: Vec<u32>,
     inputs: UploadInputs,
     responses: Streaming<UploadResponse>,

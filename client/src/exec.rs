@@ -25,7 +25,8 @@ pub struct Visit<In, Out> {
     outputs: Streaming<Out>,
 }
 
-/// The sending side of a stream. The stream closes when it and all of these handles are dropped.
+/// The sending side of a stream. The stream closes once the [`Visit`] and all of these handles are
+/// dropped.
 ///
 /// Flow control is credit-based: a write waits until the node grants enough bytes. Grants arrive on
 /// the receiving side, so the caller must keep calling [`Visit::next`] while it writes.

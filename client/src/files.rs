@@ -94,10 +94,10 @@ impl FileBytes {
     }
 
     async fn open(&self) -> Result<Streaming<ReadFileResponse>, ClientError> {
-        let open = |channel| {
+        let open_stream = |channel| {
             let request = self.request.clone();
             async move { JobServiceClient::new(channel).read_file(request).await }
         };
-        self.client.call_with_retries(open).await
+        self.client.call_with_retries(open_stream).await
     }
 }

@@ -136,7 +136,8 @@ impl ResumePoint {
         request
     }
 
-    /// Advances the position past a message, and returns its part that is new, if any.
+    /// Advances the position past a message. Returns the part of the message that was not returned
+    /// before, if any.
     fn advance(&mut self, payload: What) -> Option<LogItem> {
         match payload {
             What::Head(head) => {
@@ -225,7 +226,8 @@ mod tests {
         let gap = LogGap { rank: 1, stream: 1, offset: 0, len: 90, reason: "rotated".into() };
         assert!(resume_point.advance(What::Gap(gap.clone())).is_some());
         assert!(resume_point.advance(What::Gap(gap.clone())).is_none());
-        let gap_of_unknown_length = LogGap { len: 0, reason: "the node is away".into(), ..gap };
+        let gap_of_unknown_length =
+            LogGap { len: 0, reason: "the node is unreachable".into(), ..gap };
         assert!(
             resume_point.advance(What::Gap(gap_of_unknown_length)).is_some(),
             "the gap explains the missing data"

@@ -45,17 +45,19 @@ impl Route {
     /// other known addresses follow, since a user may reach a coordinator only through an address
     /// that the cluster does not list.
     pub(crate) fn update_coordinators(&mut self, coordinators: &[String]) {
-        let current = self.current().map(str::to_string);
-        let previous = std::mem::take(&mut self.addresses);
-        let mut merged: Vec<String> = Vec::new();
-        for address in coordinators.iter().cloned().chain(previous) {
-            if merged.len() < ADDRESSES_MAX && !merged.contains(&address) {
-                merged.push(address);
+        let current_address = self.current().map(str::to_string);
+        let previous_addresses = std::mem::take(&mut self.addresses);
+        let mut merged_addresses: Vec<String> = Vec::new();
+        for address in coordinators.iter().cloned().chain(previous_addresses) {
+            if merged_addresses.len() < ADDRESSES_MAX && !merged_addresses.contains(&address) {
+                merged_addresses.push(address);
             }
         }
-        self.current_index =
-            merged.iter().position(|address| Some(address) == current.as_ref()).unwrap_or(0);
-        self.addresses = merged;
+        self.current_index = merged_addresses
+            .iter()
+            .position(|address| Some(address) == current_address.as_ref())
+            .unwrap_or(0);
+        self.addresses = merged_addresses;
     }
 
     /// Makes the leader's `address` the current one. An unknown address is added, unless the route
@@ -118,7 +120,7 @@ impl RetryState {
         self.start_next_try(self.failures_since_backoff >= coordinator_count)
     }
 
-    /// Resets the counters if a backoff is due.
+    /// Returns when to make the next try, and resets the counters if a backoff is due.
     fn start_next_try(&mut self, should_back_off: bool) -> NextTry {
         if should_back_off {
             self.hints_since_backoff = 0;

@@ -8,7 +8,7 @@ use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::watch_response::What;
 use yard_proto::v1::{Event, EventsRequest, WatchJobsRequest, WatchResponse};
 
-/// What a watch yields.
+/// One item of a watch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchItem {
     /// An event of the cluster.

@@ -143,7 +143,8 @@ impl FileWriter {
         }
     }
 
-    /// Makes one try. Sets `resume_offset` to the number of bytes that the node already has.
+    /// Makes one try to send a file or directory. Sets `resume_offset` to the number of bytes that
+    /// the node already has.
     async fn try_put(
         &mut self,
         begin: &FileBegin,

@@ -63,7 +63,7 @@ struct FakeCoordinator {
 type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
 /// Stubs for the RPCs that these tests do not call, in the form that `async_trait` would generate.
-macro_rules! unused {
+macro_rules! unimplemented_rpcs {
     ($($name:ident($request:ident) -> $response:ident;)+) => {$(
         fn $name<'a, 'b>(&'a self, _: Request<$request>) -> ResponseFuture<'b, $response>
         where
@@ -85,7 +85,7 @@ impl UserService for FakeCoordinator {
         script.who_am_i_calls += 1;
         if let Some(leader) = &script.leader_hint {
             let code = ErrorCode::StaleLeader;
-            let refused = Refused::new(Code::Unavailable, code, "this member does not lead");
+            let refused = Refused::new(Code::Unavailable, code, "not the leader");
             return Err(refused.with("leader", leader).into());
         }
         let caller: &Caller = request.extensions().get().unwrap();
@@ -122,7 +122,7 @@ impl UserService for FakeCoordinator {
         }))
     }
 
-    unused! {
+    unimplemented_rpcs! {
         create_session_token(CreateSessionTokenRequest) -> SessionToken;
         sign_in(SignInRequest) -> SessionToken;
         set_sso(SetSsoRequest) -> Changed;
@@ -200,10 +200,15 @@ async fn mutating_call_is_retried_with_the_same_request_id() {
     let request = AddUserRequest { user: "ben".into(), ..AddUserRequest::default() };
     assert_eq!(client.add_user(request.clone()).await.unwrap().applied_index, 7);
     client.add_user(request).await.unwrap();
-    let ids = script.lock().unwrap().add_request_ids.clone();
-    assert_eq!(ids.len(), 4);
-    assert!(ids[0].len() == 16 && ids[0] == ids[1] && ids[1] == ids[2], "{ids:?}");
-    assert_ne!(ids[2], ids[3], "another request has another id");
+    let request_ids = script.lock().unwrap().add_request_ids.clone();
+    assert_eq!(request_ids.len(), 4);
+    assert!(
+        request_ids[0].len() == 16
+            && request_ids[0] == request_ids[1]
+            && request_ids[1] == request_ids[2],
+        "{request_ids:?}"
+    );
+    assert_ne!(request_ids[2], request_ids[3], "another request has another id");
 }
 
 #[tokio::test]
@@ -232,9 +237,11 @@ async fn refusal_from_an_earlier_incarnation_is_ignored() {
         status.metadata_mut().insert(yard_proto::INCARNATION, incarnation.into());
         Script { add_errors: vec![status], ..Script::default() }
     };
-    let (stale, stale_script) = start_coordinator(&mut tasks, &authority, revoking_script(1)).await;
-    let (current, _) = start_coordinator(&mut tasks, &authority, Script::default()).await;
-    let addresses = [stale, current].iter().map(ToString::to_string).collect();
+    let stale_incarnation = 1;
+    let (stale_address, stale_script) =
+        start_coordinator(&mut tasks, &authority, revoking_script(stale_incarnation)).await;
+    let (current_address, _) = start_coordinator(&mut tasks, &authority, Script::default()).await;
+    let addresses = [stale_address, current_address].iter().map(ToString::to_string).collect();
     let options = Options {
         life: known_incarnation,
         ..Options::new(addresses, issue_identity(&authority, USER))
@@ -247,14 +254,14 @@ async fn refusal_from_an_earlier_incarnation_is_ignored() {
         "the stale coordinator is tried first"
     );
     // A refusal from the known incarnation, or from a later one, is final.
-    let (newer, _) =
+    let (newer_address, _) =
         start_coordinator(&mut tasks, &authority, revoking_script(known_incarnation + 1)).await;
     let options = Options {
         life: known_incarnation,
-        ..Options::new(vec![newer.to_string()], options.identity)
+        ..Options::new(vec![newer_address.to_string()], options.identity)
     };
-    let error = Client::connect(&options).unwrap().add_user(AddUserRequest::default()).await;
-    assert!(matches!(error, Err(ClientError::Denied(_))), "{error:?}");
+    let result = Client::connect(&options).unwrap().add_user(AddUserRequest::default()).await;
+    assert!(matches!(result, Err(ClientError::Denied(_))), "{result:?}");
 }
 
 #[tokio::test]
@@ -262,10 +269,10 @@ async fn unreachable_coordinator_is_skipped_or_named_in_the_error() {
     let authority = new_authority();
     let mut tasks = new_tokio_tasks();
     // The socket stays bound without listening, so that no other process gets the port.
-    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
-    reserved.set_reuseaddr(true).unwrap();
-    reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let dead_address = reserved.local_addr().unwrap();
+    let reserved_socket = tokio::net::TcpSocket::new_v4().unwrap();
+    reserved_socket.set_reuseaddr(true).unwrap();
+    reserved_socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let dead_address = reserved_socket.local_addr().unwrap();
     let (address, _) = start_coordinator(&mut tasks, &authority, Script::default()).await;
     let client_with_fallback = new_client(&authority, &[dead_address, address], LONG_RETRY_TIMEOUT);
     assert!(client_with_fallback.who_am_i(WhoAmIRequest {}).await.is_ok());

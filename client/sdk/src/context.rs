@@ -85,6 +85,7 @@ impl Context {
     /// context's addresses, or not at all if `addresses_only` is set. For `on_wait`, see
     /// [`Options::on_wait`].
     pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
+        // The roster is the cached list of the cluster's coordinators.
         let roster = self.identity.parent().and_then(crate::members::load);
         // The cached incarnation applies even with `addresses_only`: a given address may lead to a
         // coordinator from before a restore.

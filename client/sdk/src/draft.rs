@@ -420,7 +420,8 @@ impl UncheckedJob {
         let extra_variables =
             |has_image| self.extra_variables(&spec, code_root.as_deref(), &inherited, has_image);
         // The job may get its pool's image, so also find the variables that an image would exclude.
-        let variables_with_image = extra_variables(true);
+        let has_image = true;
+        let variables_with_image = extra_variables(has_image);
         let variables = extra_variables(spec.container().is_some());
         let env_of_machine = variables
             .iter()
@@ -437,12 +438,12 @@ impl UncheckedJob {
             }
             spec = self.validate_draft(&draft, features)?;
         }
-        let advice = advice::command_warnings(&spec, self.is_script)?;
+        let command_warnings = advice::command_warnings(&spec, self.is_script)?;
         self.check_indices_have_rows(&spec)?;
         let draft_warnings = draft
             .warnings_with(&|path| self.read_referenced_script(&spec, code_root.as_deref(), path));
-        let terminal_command = self.swap_in_keepalive_command(&mut draft, &spec)?;
-        if !terminal_command.is_empty() {
+        let original_command = self.swap_in_keepalive_command(&mut draft, &spec)?;
+        if !original_command.is_empty() {
             spec = self.validate_draft(&draft, features)?;
         }
         let warnings = draft_warnings.iter().map(ToString::to_string);
@@ -456,22 +457,23 @@ impl UncheckedJob {
             submit_dir: self.submit_dir.clone(),
             code: code_root,
             generated: self.extra_files.files.clone(),
-            on_terminal: terminal_command,
+            on_terminal: original_command,
             env_of_machine,
-            warnings: warnings.chain(inherited.warning).chain(advice).collect(),
+            warnings: warnings.chain(inherited.warning).chain(command_warnings).collect(),
             unchecked: self.clone(),
             has_explicit_isolation: draft.names_isolation(),
         })
     }
 
-    /// See [`Draft::jobs_before`].
+    /// The selectors of the jobs that this job depends on, for the caller to resolve in place. See
+    /// [`Draft::jobs_before`].
     pub(crate) fn jobs_before(&mut self) -> Vec<&mut String> {
         self.draft.jobs_before()
     }
 
     /// Notes on how the files were interpreted.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
-        // With groups, no task has a parameter.
+        // With `--rows-per-task`, no task has a parameter, so notes about parameters do not apply.
         let applies =
             |note: &&String| self.extra_files.row_file_count == 0 || !note.contains(PARAM_PREFIX);
         self.draft.notes().iter().filter(applies).chain(&self.extra_files.note)

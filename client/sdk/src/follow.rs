@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use yard_client::{LogItem, Logs, Watch, WatchItem};
 use yard_proto::v1;
 
-/// How long to wait for a job silently, before a note explains the wait.
+/// How long a wait for a job may last before a note explains it.
 pub const QUIET: Duration = Duration::from_secs(1);
 
 /// The note for a job whose ranks have exited, but which has not finished yet.
@@ -36,8 +36,8 @@ pub async fn next_attempt(
             v1::TaskState::Succeeded | v1::TaskState::Failed | v1::TaskState::Cancelled => {
                 return Ok(None);
             }
-            // The caller passes an attempt only after its logs have ended, so the ranks have
-            // exited.
+            // The caller passes `after_attempt` only once that attempt's logs have ended. So its
+            // ranks have exited, and the task can only be saving its outputs.
             v1::TaskState::Running | v1::TaskState::Stopping => {
                 is_saving_outputs = after_attempt > 0
             }

@@ -43,8 +43,9 @@ struct FailedJob<'a> {
     error_lines: Vec<&'a str>,
 }
 
-/// Adds a hint to the response's failure report, if one applies. For a job that waits or runs,
-/// returns a line that explains which version of its files it uses.
+/// Adds a hint to the response's failure report, if one applies. The return value is unrelated to
+/// that hint: for a waiting or running job, it is a line that explains which version of its files
+/// the job uses.
 pub async fn add(cluster: &Cluster, response: &mut v1::ExplainResponse) -> Option<String> {
     let explanation = response.explanation.as_mut()?;
     let job_id = response.job.as_ref()?.id;
@@ -200,13 +201,19 @@ impl<'a> FailedJob<'a> {
     }
 }
 
-/// Converts a path from a job's output to a normalized path relative to the root of its code.
-/// Returns `None` for the root itself, and for an absolute path outside the code.
+/// Converts a path from a job's error message to a normalized path relative to the root of its
+/// code. Returns `None` for the root itself, and for an absolute path outside the code.
 fn path_in_code(path: &str) -> Option<PathBuf> {
-    let relative = if path.starts_with('/') { path.split_once("/code/")?.1 } else { path };
+    let relative_path = if path.starts_with('/') {
+        let (_, path_below_code) = path.split_once("/code/")?;
+        path_below_code
+    } else {
+        path
+    };
     let mut normalized = PathBuf::new();
-    for part in relative.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        if part != ".." || normalized.ends_with("..") || !normalized.pop() {
+    for part in relative_path.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        let has_removed_parent = part == ".." && !normalized.ends_with("..") && normalized.pop();
+        if !has_removed_parent {
             normalized.push(part);
         }
     }

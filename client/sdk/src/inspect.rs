@@ -228,7 +228,8 @@ pub async fn side(cluster: &Cluster, selector: &str) -> Result<Side, Error> {
     Ok(side)
 }
 
-/// The first `count_max` tasks of a job, with their parameters.
+/// The first `count_max` tasks of a job with their parameters, each as a [`Run`] (an experiment's
+/// run). A job that is not an array is a single run.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
@@ -246,13 +247,13 @@ pub async fn runs_of<'a>(
     if spec.is_none() {
         cluster.note(format!("cannot read the parameters of job {}; upgrade this client", job.id));
     }
-    for task_group in task_runs(cluster, job.id, &[]).await? {
-        let range = task_group.tasks.unwrap_or_default();
+    for task_run in task_runs(cluster, job.id, &[]).await? {
+        let range = task_run.tasks.unwrap_or_default();
         for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
         {
             let parameters = view::results::parameters(&details, spec.as_ref(), task_index);
-            runs.push(Run { job, task: Some((task_index, task_group.state)), parameters });
+            runs.push(Run { job, task: Some((task_index, task_run.state)), parameters });
         }
     }
     let omitted_count = (job.task_count as usize).saturating_sub(runs.len());
@@ -263,8 +264,9 @@ pub async fn runs_of<'a>(
 }
 
 /// The outputs of a job's last attempt, and the undeclared files of all attempts. For an array,
-/// only the outputs that have a warning. An error is returned as an output without a name. If the
-/// job has finished and nodes are still collecting its files, waits for them for up to `timeout`.
+/// only the outputs that have a warning. An error is returned as the `problem` of an output without
+/// a name. If the job has finished and nodes are still collecting its files, waits for them for up
+/// to `timeout`.
 pub async fn outputs(
     cluster: &Cluster,
     job: &v1::Job,

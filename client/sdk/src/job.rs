@@ -40,12 +40,12 @@ impl Cluster {
     /// # Errors
     /// If the selector is invalid, or no job has that name. The existence of an id is not checked.
     pub async fn job(&self, selector: &str) -> Result<Job, Error> {
-        let selected = resolve_one(self, selector).await?;
-        if !selected.tasks.is_empty() {
-            let message = format!("{selected} selects tasks, not a job");
-            return Err(Error::invalid(message, format!("name {}", selected.job)));
+        let selected_job = resolve_one(self, selector).await?;
+        if !selected_job.tasks.is_empty() {
+            let message = format!("{selected_job} selects tasks, not a job");
+            return Err(Error::invalid(message, format!("name {}", selected_job.job)));
         }
-        Ok(Job { cluster: self.clone(), id: selected.job })
+        Ok(Job { cluster: self.clone(), id: selected_job.job })
     }
 }
 
@@ -99,8 +99,9 @@ impl Job {
     pub async fn why(&self) -> Result<String, Error> {
         let request = v1::ExplainRequest { job_id: self.id, task_index: None };
         let mut response = self.cluster.client.explain(request).await?;
-        let files_note = hints::add(&self.cluster, &mut response).await.map(|line| line + "\n");
-        Ok(view::explain::render(&response) + &files_note.unwrap_or_default())
+        let file_version_note =
+            hints::add(&self.cluster, &mut response).await.map(|line| line + "\n");
+        Ok(view::explain::render(&response) + &file_version_note.unwrap_or_default())
     }
 
     /// Cancels the job, without waiting until it has stopped.

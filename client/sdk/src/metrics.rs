@@ -25,6 +25,7 @@ pub struct MetricReader {
     pub warnings: BTreeSet<String>,
 }
 
+/// Identifies one series of a job.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SeriesId {
     task: u32,
@@ -41,10 +42,11 @@ impl MetricReader {
         job: SelectedJob,
         filter: v1::ReadMetricsRequest,
     ) -> MetricReader {
-        let first_task = job.tasks.iter().map(|range| range.first).min();
-        let end_task = job.tasks.iter().map(|range| range.end()).max();
-        let tasks =
-            first_task.zip(end_task).map(|(first, end)| v1::TaskRange { first, len: end - first });
+        let first_task_index = job.tasks.iter().map(|range| range.first).min();
+        let end_task_index = job.tasks.iter().map(|range| range.end()).max();
+        let tasks = first_task_index
+            .zip(end_task_index)
+            .map(|(first, end)| v1::TaskRange { first, len: end - first });
         let request = v1::ReadMetricsRequest { job_id: job.job, tasks, page: None, ..filter };
         MetricReader {
             cluster: cluster.clone(),
@@ -134,7 +136,11 @@ pub async fn latest_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskM
     response.tasks
 }
 
-fn following_page(info: Option<v1::PageInfo>) -> Option<v1::Page> {
-    let info = info.filter(|info| !info.next_key.is_empty())?;
-    Some(v1::Page { after_key: info.next_key, applied_index: info.applied_index, size: 0 })
+fn following_page(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
+    let page_info = page_info.filter(|page_info| !page_info.next_key.is_empty())?;
+    Some(v1::Page {
+        after_key: page_info.next_key,
+        applied_index: page_info.applied_index,
+        size: 0,
+    })
 }

@@ -33,18 +33,18 @@ where
     let mut rows = Vec::new();
     let mut next_page = v1::Page { size: PAGE_SIZE, ..v1::Page::default() };
     loop {
-        let (page_rows, info) = fetch_page(next_page.clone()).await?;
+        let (page_rows, page_info) = fetch_page(next_page.clone()).await?;
         rows.extend(page_rows);
-        let info = info.unwrap_or_default();
-        let now = info.now.unwrap_or_default();
-        if info.next_key.is_empty() {
+        let page_info = page_info.unwrap_or_default();
+        let now = page_info.now.unwrap_or_default();
+        if page_info.next_key.is_empty() {
             return Ok(Rows { rows, now });
         }
         if rows.len() >= ROWS_MAX {
             notify(Notice::Note(format!("only the first {} rows are shown", rows.len())));
             return Ok(Rows { rows, now });
         }
-        next_page.after_key = info.next_key;
-        next_page.applied_index = info.applied_index;
+        next_page.after_key = page_info.next_key;
+        next_page.applied_index = page_info.applied_index;
     }
 }

@@ -53,37 +53,27 @@ pub struct Retried {
 /// If the job has not finished, or the cluster refuses a new one.
 pub async fn retry(
     cluster: &Cluster,
-    args: &Retry,
+    options: &Retry,
     mut on_submitted: impl FnMut(Retried),
 ) -> Result<(), Error> {
-    let selected_job = resolve_one(cluster, &args.job).await?;
+    let selected_job = resolve_one(cluster, &options.job).await?;
     let job_id = selected_job.job;
     let response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
     let job = response.job.unwrap_or_default();
-    if !has_ended(&job) {
-        let message = format!(
-            "cannot retry job {job_id}: it is {}, and has not finished",
-            text::job_state(job.state)
-        );
-        let mut fix = format!("yard wait {job_id}; or cancel it: yard cancel {job_id}");
-        if args.code.is_some() && job.state() == v1::JobState::Running {
-            fix.push_str(&format!("; or edit its code in place: {}", edit_command(job_id)));
-        }
-        return Err(Error::new(ErrorKind::Refused, message, fix));
-    }
+    check_has_finished(&job, job_id, options)?;
     check_no_hidden_values(&response.spec, &job)?;
-    let dependency_ids = resolve_dependencies(cluster, args, &job).await?;
-    let tasks = if args.failed && job.is_array {
+    let dependency_ids = resolve_dependencies(cluster, options, &job).await?;
+    let tasks = if options.failed && job.is_array {
         failed_tasks(cluster, job_id, &selected_job.tasks).await?
     } else {
         selected_job.tasks
     };
-    let nothing_failed = if job.is_array {
+    let has_no_failures = if job.is_array {
         tasks.is_empty()
     } else {
         v1::JobState::try_from(job.state) == Ok(v1::JobState::Succeeded)
     };
-    if args.failed && nothing_failed {
+    if options.failed && has_no_failures {
         let fix = format!("omit --failed to run the whole job again: yard retry {job_id}");
         return Err(Error::new(
             ErrorKind::Refused,
@@ -96,18 +86,15 @@ pub async fn retry(
     if task_batches.is_empty() {
         task_batches.push(&[]);
     }
-    // `fenced` is the default isolation class, which the spec omits. State it explicitly, in case
-    // the pool's default has changed since.
-    let spec = JobSpec::from_json(&response.spec).ok();
-    let spec = spec.filter(|_| job.isolation() == v1::IsolationClass::Fenced);
-    let spec = spec.map_or(response.spec.clone(), |spec| spec.to_json_with_class());
-    let spec =
-        args.trials.map_or(Ok(spec.clone()), |count| extended_search_spec(&spec, job_id, count))?;
+    let spec = with_explicit_isolation(&response.spec, &job);
+    let spec = options
+        .trials
+        .map_or(Ok(spec.clone()), |count| extended_search_spec(&spec, job_id, count))?;
     let specs: Result<Vec<String>, Error> = task_batches
         .iter()
         .map(|task_batch| retry_spec(&spec, task_batch, &dependency_ids))
         .collect();
-    let new_bundle = args
+    let new_bundle = options
         .code
         .as_deref()
         .map(|root| scan_replacement_code(cluster, &spec, root, &tasks))
@@ -141,16 +128,42 @@ pub async fn retry(
     Ok(())
 }
 
+/// Fails if the job has not finished yet.
+fn check_has_finished(job: &v1::Job, job_id: u64, options: &Retry) -> Result<(), Error> {
+    if has_ended(job) {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot retry job {job_id}: it is {}, and has not finished",
+        text::job_state(job.state)
+    );
+    let mut fix = format!("yard wait {job_id}; or cancel it: yard cancel {job_id}");
+    if options.code.is_some() && job.state() == v1::JobState::Running {
+        fix.push_str(&format!("; or edit its code in place: {}", edit_command(job_id)));
+    }
+    Err(Error::new(ErrorKind::Refused, message, fix))
+}
+
+/// The job's spec, with its isolation class stated. The stored spec omits the default class,
+/// `fenced`, but the pool's default may have changed since the job was submitted.
+fn with_explicit_isolation(spec: &str, job: &v1::Job) -> String {
+    let is_fenced = job.isolation() == v1::IsolationClass::Fenced;
+    match JobSpec::from_json(spec) {
+        Ok(parsed_spec) if is_fenced => parsed_spec.to_json_with_class(),
+        _ => spec.to_string(),
+    }
+}
+
 /// The ids of the `--after` jobs. Fails if there are none and the old job never ran because of a
 /// failed dependency.
 async fn resolve_dependencies(
     cluster: &Cluster,
-    args: &Retry,
+    options: &Retry,
     job: &v1::Job,
 ) -> Result<Vec<u64>, Error> {
     let job_id = job.id;
     let mut dependency_ids = Vec::new();
-    for selected_job in resolve(cluster, &args.after).await? {
+    for selected_job in resolve(cluster, &options.after).await? {
         dependency_ids.push(selected_job.whole("retry --after")?);
     }
     let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
@@ -193,7 +206,7 @@ fn scan_replacement_code(
     Ok(Arc::new(bundle))
 }
 
-/// Fails if the spec has values that are hidden from this user, since the job belongs to another.
+/// Fails if the spec has values that are hidden from this user because another user owns the job.
 /// The new job would run with the placeholder instead of the real values.
 fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
     let Ok(spec) = JobSpec::from_json(spec) else { return Ok(()) };
@@ -294,7 +307,8 @@ fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result
         return Err(Error::invalid(format!("cannot retry single tasks of a {field} job"), *fix));
     }
     if !tasks.is_empty() {
-        // A sweep cannot omit tasks. An array of its combinations has the same tasks, and can.
+        // A sweep cannot omit tasks, but an array can. So convert the sweep to an array of the same
+        // parameter combinations.
         if fields.remove("sweep").is_some() {
             fields.insert("array".into(), json!({ "each": parameter_rows(spec) }));
         }
@@ -323,11 +337,11 @@ fn extended_search_spec(spec: &str, job_id: u64, trial_count: u32) -> Result<Str
 /// The parameters of every task.
 fn parameter_rows(spec: &str) -> Vec<Map<String, Value>> {
     let Ok(spec) = JobSpec::from_json(spec) else { return Vec::new() };
-    let row = |task: u32| {
+    let row_of_task = |task: u32| {
         let parameters = spec.parameters(task).into_iter();
         parameters.map(|(name, value)| (name.to_string(), value.into())).collect()
     };
-    (0..spec.task_count().unwrap_or(0)).map(row).collect()
+    (0..spec.task_count().unwrap_or(0)).map(row_of_task).collect()
 }
 
 #[cfg(test)]

@@ -143,22 +143,24 @@ fn parse_ranges(text: &str) -> Option<Vec<TaskRange>> {
     task_ranges.filter(|_| text.split(',').count() <= SPEC_ENTRIES_MAX)
 }
 
-/// Parses lists of selectors; `-` stands for the list that `job_list` returns.
+/// Parses lists of selectors. `-` stands for the list that `read_job_list` returns, which the CLI
+/// reads from standard input.
 ///
 /// # Errors
-/// If a selector is invalid, there are too many, or `job_list` fails.
+/// If a selector is invalid, there are too many, or `read_job_list` fails.
 pub fn parse_all(
     texts: &[String],
-    job_list: impl FnOnce() -> Result<String, Error>,
+    read_job_list: impl FnOnce() -> Result<String, Error>,
 ) -> Result<Vec<Selector>, Error> {
-    let dash_list = if texts.iter().any(|text| text == "-") { job_list()? } else { String::new() };
+    let list_for_dash =
+        if texts.iter().any(|text| text == "-") { read_job_list()? } else { String::new() };
     let mut selectors = Vec::new();
     for text in texts {
         if text.trim().is_empty() {
             // A blank argument is an error, not an empty list.
             parse(text)?;
         }
-        for selector_text in split_selectors(if text == "-" { &dash_list } else { text }) {
+        for selector_text in split_selectors(if text == "-" { &list_for_dash } else { text }) {
             selectors.push(parse(selector_text)?);
         }
     }
@@ -189,15 +191,15 @@ pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<Selected
     let selectors = parse_all(texts, cluster.options.job_list)?;
     let mut selected_jobs = Vec::new();
     for selector in selectors {
-        let job = match &selector.job {
+        let job_id = match &selector.job {
             JobRef::Id(id) => *id,
             JobRef::Recent(position) => recent_job_id(cluster, *position).await?,
             JobRef::Name(name) => newest_job_id_by_name(cluster, name).await?,
         };
         selected_jobs.push(if selector.is_best {
-            best_trial(cluster, job).await?
+            best_trial(cluster, job_id).await?
         } else {
-            SelectedJob { job, tasks: selector.tasks }
+            SelectedJob { job: job_id, tasks: selector.tasks }
         });
     }
     Ok(selected_jobs)
@@ -336,7 +338,7 @@ mod tests {
         assert_eq!(selectors[2].tasks.len(), 2);
         assert_eq!(parse_all(&["8,9".to_string()], || Ok(String::new())).unwrap().len(), 2);
         assert!(parse_all(&[String::new()], || Ok(String::new())).is_err());
-        let panicking_reader = || panic!("nobody asked for standard input");
+        let panicking_reader = || panic!("standard input must not be read");
         assert_eq!(parse_all(&texts[..1], panicking_reader).unwrap().len(), 1);
     }
 

@@ -57,12 +57,12 @@ where
 /// Replaces each selector by the id of its job.
 async fn resolve_dependencies(cluster: &Cluster, selectors: Vec<&mut String>) -> Result<(), Error> {
     for selector in selectors {
-        let selected = resolve_one(cluster, selector).await?;
-        if !selected.tasks.is_empty() {
-            let message = format!("a job can depend only on whole jobs, not on {selected}");
-            return Err(Error::invalid(message, format!("name {}", selected.job)));
+        let selected_job = resolve_one(cluster, selector).await?;
+        if !selected_job.tasks.is_empty() {
+            let message = format!("a job can depend only on whole jobs, not on {selected_job}");
+            return Err(Error::invalid(message, format!("name {}", selected_job.job)));
         }
-        *selector = selected.job.to_string();
+        *selector = selected_job.job.to_string();
     }
     Ok(())
 }
@@ -76,7 +76,8 @@ async fn fetch_features(cluster: &Cluster) -> Option<Features> {
     (!names.is_empty()).then(|| known_features.fold(Features::NONE, Features::with))
 }
 
-/// Uploads the code of a job and submits it. Warnings become notices; with `strict`, errors.
+/// Uploads the code of a job and submits it. Warnings are sent as notices; with `strict`, they are
+/// errors.
 ///
 /// # Errors
 /// If the job is invalid, its code cannot be uploaded, or the cluster refuses it.
@@ -85,25 +86,25 @@ pub async fn send(
     prepared: &PreparedJob,
     strict: bool,
 ) -> Result<v1::SubmitResponse, Error> {
-    let code = scan(prepared)?;
+    let bundle = scan(prepared)?;
     let notify = |notice| cluster.notify(notice);
     if strict {
         // The coordinator's warnings are errors too, so get them from a dry run. Check the code
         // first: the dry run must not upload a file that looks like credentials.
-        if code.iter().any(|code| !code.warnings.is_empty()) {
-            report_warnings(notify, prepared, code.as_deref(), &[], strict)?;
+        if bundle.iter().any(|bundle| !bundle.warnings.is_empty()) {
+            report_warnings(notify, prepared, bundle.as_deref(), &[], strict)?;
         }
         let dry_run = true;
-        let dry_run_response = send_request(cluster, prepared, code.as_ref(), dry_run).await?;
-        report_warnings(notify, prepared, code.as_deref(), &dry_run_response.warnings, strict)?;
+        let dry_run_response = send_request(cluster, prepared, bundle.as_ref(), dry_run).await?;
+        report_warnings(notify, prepared, bundle.as_deref(), &dry_run_response.warnings, strict)?;
     }
     let dry_run = false;
-    let response = send_request(cluster, prepared, code.as_ref(), dry_run).await?;
-    code.iter().filter_map(|code| code.summary()).for_each(|line| cluster.note(line));
+    let response = send_request(cluster, prepared, bundle.as_ref(), dry_run).await?;
+    bundle.iter().filter_map(|bundle| bundle.summary()).for_each(|line| cluster.note(line));
     report_prices(notify, &response);
     // The job has been submitted, so warnings can no longer be errors.
     let warnings_are_errors = false;
-    report_warnings(notify, prepared, code.as_deref(), &response.warnings, warnings_are_errors)?;
+    report_warnings(notify, prepared, bundle.as_deref(), &response.warnings, warnings_are_errors)?;
     Ok(response)
 }
 
@@ -118,18 +119,18 @@ pub fn report_prices(notify: impl Fn(Notice), response: &v1::SubmitResponse) {
 /// # Errors
 /// If the code cannot be scanned, or lacks the package list of the job.
 pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
-    let mut code = match &prepared.code {
+    let mut bundle = match &prepared.code {
         Some(root) => code::scan(root, &prepared.generated)?,
         None if prepared.generated.is_empty() => return Ok(None),
         None => code::build_bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
     };
-    check_python(&prepared.spec, &code)?;
-    code.warnings.extend(stale_output_warnings(&prepared.spec, &code));
-    Ok(Some(Arc::new(code)))
+    check_python(&prepared.spec, &bundle)?;
+    bundle.warnings.extend(stale_output_warnings(&prepared.spec, &bundle));
+    Ok(Some(Arc::new(bundle)))
 }
 
 /// Warnings about uploaded files at the path of an output, usually the download of an earlier run.
-fn stale_output_warnings(spec: &JobSpec, code: &CodeBundle) -> Vec<String> {
+fn stale_output_warnings(spec: &JobSpec, bundle: &CodeBundle) -> Vec<String> {
     let workdir = Path::new(spec.workdir.as_ref().map_or("", |path| path.as_str()));
     let warnings = spec.outputs.0.iter().filter_map(|(name, output)| {
         let Output::Workdir(path) = output else { return None };
@@ -143,7 +144,7 @@ fn stale_output_warnings(spec: &JobSpec, code: &CodeBundle) -> Vec<String> {
                 && !uploaded_path.ends_with(".gitkeep")
                 && !uploaded_path.ends_with(".gitignore")
         };
-        code.manifest.entries().iter().find(is_stale).map(|_| {
+        bundle.manifest.entries().iter().find(is_stale).map(|_| {
             format!(
                 "outputs.{name}: files in {0} are uploaded with the code, so the job starts with \
                  them and they become part of its output; move them away, or add /{0} to \
@@ -162,10 +163,10 @@ fn stale_output_warnings(spec: &JobSpec, code: &CodeBundle) -> Vec<String> {
 pub async fn send_request(
     cluster: &Cluster,
     prepared: &PreparedJob,
-    code: Option<&Arc<CodeBundle>>,
+    bundle: Option<&Arc<CodeBundle>>,
     dry_run: bool,
 ) -> Result<v1::SubmitResponse, Error> {
-    let error = match code::submit(cluster, build_request(prepared, dry_run), code).await {
+    let error = match code::submit(cluster, build_request(prepared, dry_run), bundle).await {
         Ok(response) => return Ok(response),
         Err(error) => error,
     };
@@ -184,17 +185,17 @@ pub async fn send_request(
 ///
 /// # Errors
 /// If the package list is not in the upload.
-pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
+pub fn check_python(spec: &JobSpec, bundle: &CodeBundle) -> Result<(), Error> {
     let Some(file) = spec.python.as_ref().map(|python| &python.file) else { return Ok(()) };
     let file = file.as_str().trim_start_matches("./");
-    let entries = code.manifest.entries().iter();
+    let entries = bundle.manifest.entries().iter();
     let uploaded_paths: Vec<&str> =
         entries.filter_map(|entry| std::str::from_utf8(&entry.path).ok()).collect();
     if uploaded_paths.contains(&file) {
         return Ok(());
     }
     let fix = match nearest(file, uploaded_paths.into_iter()) {
-        _ if code.root.join(file).exists() => {
+        _ if bundle.root.join(file).exists() => {
             format!("an ignore file excludes it: add the line !/{file} to .yardignore")
         }
         _ if file.starts_with(|c: char| c.is_ascii_digit()) => {
@@ -203,7 +204,7 @@ pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
                 .into()
         }
         Some(similar_path) => format!("did you mean {similar_path}?"),
-        None => format!("the file must be below {}", code.root.display()),
+        None => format!("the file must be below {}", bundle.root.display()),
     };
     Err(Error::invalid(format!("python: {file} is not among the uploaded files"), fix))
 }
@@ -232,12 +233,12 @@ fn build_request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
 pub fn report_warnings(
     notify: impl Fn(Notice),
     prepared: &PreparedJob,
-    code: Option<&CodeBundle>,
+    bundle: Option<&CodeBundle>,
     coordinator_warnings: &[v1::Warning],
     strict: bool,
 ) -> Result<(), Error> {
     let local_warnings =
-        prepared.warnings.iter().chain(code.into_iter().flat_map(|code| &code.warnings));
+        prepared.warnings.iter().chain(bundle.into_iter().flat_map(|bundle| &bundle.warnings));
     let all_warnings =
         local_warnings.cloned().chain(coordinator_warnings.iter().map(view::submission::warning));
     let warnings: Vec<String> = all_warnings.collect();

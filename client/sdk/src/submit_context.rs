@@ -134,10 +134,14 @@ mod tests {
 
     #[test]
     fn conda_environment_that_precedes_a_venv_in_path_replaces_it() {
-        let both = || vec![("VIRTUAL_ENV", "/v".to_string()), ("CONDA_PREFIX", "/c".to_string())];
-        assert_eq!(effective_environments(both(), "/v/bin:/c/bin:/bin"), both());
-        assert_eq!(effective_environments(both(), "/bin"), both());
+        let both_environments =
+            || vec![("VIRTUAL_ENV", "/v".to_string()), ("CONDA_PREFIX", "/c".to_string())];
+        assert_eq!(
+            effective_environments(both_environments(), "/v/bin:/c/bin:/bin"),
+            both_environments()
+        );
+        assert_eq!(effective_environments(both_environments(), "/bin"), both_environments());
         let only_conda = [("CONDA_PREFIX", "/c".to_string())];
-        assert_eq!(effective_environments(both(), "/c/bin:/v/bin:/bin"), only_conda);
+        assert_eq!(effective_environments(both_environments(), "/c/bin:/v/bin:/bin"), only_conda);
     }
 }

@@ -18,14 +18,17 @@ pub async fn until_ended(
     job_ids: &[u64],
     return_on_any: bool,
 ) -> Result<Vec<v1::Job>, Error> {
-    let mut finished: BTreeMap<u64, v1::Job> = BTreeMap::new();
+    let mut finished_jobs: BTreeMap<u64, v1::Job> = BTreeMap::new();
     loop {
-        let from_index = collect_finished(cluster, job_ids, &mut finished).await?;
-        if is_done(job_ids, &finished, return_on_any) {
-            return Ok(job_ids.iter().filter_map(|job_id| finished.get(job_id).cloned()).collect());
+        let from_index = collect_finished(cluster, job_ids, &mut finished_jobs).await?;
+        if is_done(job_ids, &finished_jobs, return_on_any) {
+            return Ok(job_ids
+                .iter()
+                .filter_map(|job_id| finished_jobs.get(job_id).cloned())
+                .collect());
         }
         let unfinished_ids: Vec<u64> =
-            job_ids.iter().filter(|job_id| !finished.contains_key(job_id)).copied().collect();
+            job_ids.iter().filter(|job_id| !finished_jobs.contains_key(job_id)).copied().collect();
         let request = v1::WatchJobsRequest {
             from_index,
             job_ids: unfinished_ids,
@@ -56,16 +59,16 @@ fn may_have_finished(item: &WatchItem) -> bool {
     }
 }
 
-/// Reads the jobs that are not in `finished` yet, and adds those that have finished. Returns the
-/// Raft log index to watch from.
+/// Reads the jobs that are not in `finished_jobs` yet, and adds those that have finished. Returns
+/// the Raft log index to watch from.
 async fn collect_finished(
     cluster: &Cluster,
     job_ids: &[u64],
-    finished: &mut BTreeMap<u64, v1::Job>,
+    finished_jobs: &mut BTreeMap<u64, v1::Job>,
 ) -> Result<u64, Error> {
     let mut from_index = u64::MAX;
     for job_id in job_ids {
-        if finished.contains_key(job_id) {
+        if finished_jobs.contains_key(job_id) {
             continue;
         }
         let response = cluster.client.job(v1::GetJobRequest { job_id: *job_id }).await?;
@@ -73,14 +76,14 @@ async fn collect_finished(
         from_index = from_index.min(response.applied_index + 1);
         let job = response.job.unwrap_or_default();
         if has_ended(&job) {
-            finished.insert(*job_id, job);
+            finished_jobs.insert(*job_id, job);
         }
     }
     Ok(from_index)
 }
 
-fn is_done(job_ids: &[u64], finished: &BTreeMap<u64, v1::Job>, return_on_any: bool) -> bool {
-    let is_finished = |job_id: &u64| finished.contains_key(job_id);
+fn is_done(job_ids: &[u64], finished_jobs: &BTreeMap<u64, v1::Job>, return_on_any: bool) -> bool {
+    let is_finished = |job_id: &u64| finished_jobs.contains_key(job_id);
     if return_on_any { job_ids.iter().any(is_finished) } else { job_ids.iter().all(is_finished) }
 }
 
@@ -90,9 +93,15 @@ mod tests {
 
     #[test]
     fn waiting_ends_with_all_jobs_or_with_any() {
-        let finished = BTreeMap::from([1, 3].map(|id| (id, v1::Job::default())));
-        let are_all_finished = |job_ids: &[u64]| is_done(job_ids, &finished, false);
-        let is_any_finished = |job_ids: &[u64]| is_done(job_ids, &finished, true);
+        let finished_jobs = BTreeMap::from([1, 3].map(|id| (id, v1::Job::default())));
+        let are_all_finished = |job_ids: &[u64]| {
+            let return_on_any = false;
+            is_done(job_ids, &finished_jobs, return_on_any)
+        };
+        let is_any_finished = |job_ids: &[u64]| {
+            let return_on_any = true;
+            is_done(job_ids, &finished_jobs, return_on_any)
+        };
         assert!(are_all_finished(&[3, 1]));
         assert!(!are_all_finished(&[3, 4]));
         assert!(is_any_finished(&[4, 1]));

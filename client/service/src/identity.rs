@@ -21,8 +21,8 @@ pub(super) const NEW_TOKEN_FIX: &str = "create a token with `yard service token 
 const REDEEMED_TOKEN_ID_FILE: &str = "token-id";
 const TOKEN_BYTES_MAX: usize = 1_024;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(35);
-/// How often the wall clock is checked while waiting for a renewal, since it may be changed during
-/// a sleep.
+/// While waiting for a renewal, the wall clock is checked at this interval, because the clock may
+/// be set during a sleep.
 const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 
 /// Returns the stored identity, or redeems a token for a new one if the token is unused. The
@@ -32,11 +32,11 @@ pub(super) async fn load_or_redeem(
     identity_directory: &Path,
     roster: &RefCell<Roster>,
 ) -> Result<Identity, ServiceError> {
-    let refused = ServiceError::Refused;
+    let refused_error = ServiceError::Refused;
     let stored_identity =
         has_identity(&options.directory).then(|| Identity::load(identity_directory));
     let stored_identity =
-        stored_identity.transpose().map_err(|error| refused(format_error_chain(&error)))?;
+        stored_identity.transpose().map_err(|error| refused_error(format_error_chain(&error)))?;
     let default_token_file = options.directory.join(TOKEN_FILE);
     let configured_token_file =
         options.token_file.as_ref().filter(|_| !default_token_file.exists());
@@ -44,15 +44,16 @@ pub(super) async fn load_or_redeem(
     if !token_file.exists() {
         let message =
             format!("the service has no certificate, and {} is missing", token_file.display());
-        return stored_identity.ok_or_else(|| refused(format!("{message}; {NEW_TOKEN_FIX}")));
+        return stored_identity.ok_or_else(|| refused_error(format!("{message}; {NEW_TOKEN_FIX}")));
     }
-    let unusable_token =
-        |reason| refused(format!("cannot use the token in {}: {reason}", token_file.display()));
-    let text = files::read_private(token_file, TOKEN_BYTES_MAX)
-        .map_err(|error| unusable_token(format_error_chain(&error)))?;
-    let text = Zeroizing::new(text);
-    let token = Token::parse_for(TokenKind::Login, text.trim());
-    let token = token.map_err(|error| unusable_token(format_error_chain(&error)))?;
+    let unusable_token_error = |reason| {
+        refused_error(format!("cannot use the token in {}: {reason}", token_file.display()))
+    };
+    let token_text = files::read_private(token_file, TOKEN_BYTES_MAX)
+        .map_err(|error| unusable_token_error(format_error_chain(&error)))?;
+    let token_text = Zeroizing::new(token_text);
+    let token = Token::parse_for(TokenKind::Login, token_text.trim());
+    let token = token.map_err(|error| unusable_token_error(format_error_chain(&error)))?;
     let token_id = token.id.to_string();
     let token_id_file = identity_directory.join(REDEEMED_TOKEN_ID_FILE);
     let is_redeemed =
@@ -61,13 +62,13 @@ pub(super) async fn load_or_redeem(
         Some(stored_identity) if stored_identity.trust().fingerprint() != token.fingerprint => {
             let directory = options.directory.display();
             let cluster = stored_identity.trust().cluster();
-            return Err(unusable_token(format!(
+            return Err(unusable_token_error(format!(
                 "it is for another cluster than {directory}, which belongs to cluster {cluster}; \
                  set another `directory`"
             )));
         }
         Some(stored_identity) if is_redeemed => stored_identity,
-        stored_identity => match (log_in(text.trim(), roster).await, stored_identity) {
+        stored_identity => match (log_in(token_text.trim(), roster).await, stored_identity) {
             (Ok(identity), _) => {
                 save(&identity, identity_directory)?;
                 roster.borrow_mut().save()?;
@@ -80,7 +81,7 @@ pub(super) async fn load_or_redeem(
             }
             (Err(reason), None) => {
                 remove_used_token(&default_token_file);
-                return Err(unusable_token(format!("{reason}; {NEW_TOKEN_FIX}")));
+                return Err(unusable_token_error(format!("{reason}; {NEW_TOKEN_FIX}")));
             }
         },
     };
@@ -166,14 +167,14 @@ async fn renew(options: &yard_client::Options) -> Result<Identity, ClientError> 
     Ok(key.complete(leaf, options.identity.trust().clone())?)
 }
 
-/// Whether `new` may replace `old`. A certificate that is already due for renewal may not, since it
-/// would be renewed in a tight loop.
-fn is_valid_successor(new: &Identity, old: &Identity) -> bool {
+/// Whether `renewed` may replace `current`. A certificate that is already due for renewal may not,
+/// since it would be renewed in a tight loop.
+fn is_valid_successor(renewed: &Identity, current: &Identity) -> bool {
     let now_wall_ms = current_wall_ms();
     // Without jitter, the renewal time is the earliest possible one.
     let no_jitter = 0;
-    new.peer().may_replace(old.peer(), now_wall_ms)
-        && !new.peer().should_request_renewal(now_wall_ms, no_jitter)
+    renewed.peer().may_replace(current.peer(), now_wall_ms)
+        && !renewed.peer().should_request_renewal(now_wall_ms, no_jitter)
 }
 
 fn save(identity: &Identity, directory: &Path) -> Result<(), ServiceError> {

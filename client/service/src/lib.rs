@@ -43,8 +43,9 @@ pub const TOKEN_FILE: &str = "token";
 const IDENTITY_DIRECTORY: &str = "identity";
 /// Delays between rounds over all coordinators.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(50, 2_000);
-/// How long the certificate must be rejected before the service exits. A single rejection may come
-/// from a coordinator that lags behind, or that is left over from before a restore.
+/// How long coordinators must keep rejecting the certificate before the service exits. A single
+/// rejection may come from a coordinator that lags behind, or that is left over from before a
+/// restore.
 const DENIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a lasting connection problem is logged.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -177,22 +178,22 @@ impl Service {
         self.queries.subscribe()
     }
 
-    /// Runs until SIGTERM or SIGINT, and publishes the leader's work in `active`. `hello` describes
-    /// this instance to the leader.
+    /// Runs until SIGTERM or SIGINT, and publishes the leader's work on `active_work_tx`. `hello`
+    /// describes this instance to the leader.
     ///
     /// # Errors
     /// If the cluster refuses this instance, or its files cannot be written.
     pub async fn run(
         &self,
         hello: Bytes,
-        active: &watch::Sender<Option<ActiveWork>>,
+        active_work_tx: &watch::Sender<Option<ActiveWork>>,
     ) -> Result<(), ServiceError> {
         let mut signals = Signals::install().map_err(|error| {
             ServiceError::Failed(format!("cannot install signal handlers: {error}"))
         })?;
         let systemd = ServiceManager::from_environment();
         let mut watchdog = systemd.watchdog_timer();
-        let mut serving = std::pin::pin!(self.serve(hello, active, &systemd));
+        let mut serving = std::pin::pin!(self.serve(hello, active_work_tx, &systemd));
         loop {
             tokio::select! {
                 result = &mut serving => return result,
@@ -208,7 +209,7 @@ impl Service {
     async fn serve(
         &self,
         hello: Bytes,
-        active: &watch::Sender<Option<ActiveWork>>,
+        active_work_tx: &watch::Sender<Option<ActiveWork>>,
         systemd: &ServiceManager,
     ) -> Result<(), ServiceError> {
         let directory = self.options.directory.join(IDENTITY_DIRECTORY);
@@ -227,15 +228,16 @@ impl Service {
                 tls,
                 hello: hello.clone(),
                 roster: &roster,
-                active,
+                active: active_work_tx,
                 queries: &self.queries,
             };
             identity = tokio::select! {
                 error = follow_leader(&session) => return Err(error),
                 renewed = identity::renew_when_due(&identity, &directory, &roster) => renewed?,
             };
-            // The open stream used the old certificate.
-            active.send_replace(None);
+            // The dropped stream used the old certificate. Withdraw its work until a new stream is
+            // open.
+            active_work_tx.send_replace(None);
         }
     }
 }
@@ -253,12 +255,12 @@ async fn follow_leader(session: &Session<'_>) -> ServiceError {
     let mut leader_hint = None;
     let mut first_denied_at: Option<Instant> = None;
     let mut last_warned_at: Option<Instant> = None;
-    let mut next_index = 0;
+    let mut next_address_index = 0;
     loop {
         let addresses = session.roster.borrow().addresses();
         let address = leader_hint.take().unwrap_or_else(|| {
-            let address = addresses[next_index % addresses.len()].clone();
-            next_index += 1;
+            let address = addresses[next_address_index % addresses.len()].clone();
+            next_address_index += 1;
             address
         });
         let try_started_at = Instant::now();

@@ -28,6 +28,7 @@ struct RosterState {
     #[serde(rename = "index")]
     members_index: u64,
     /// The coordinator addresses that the cluster has reported.
+    #[serde(rename = "members")]
     members: Vec<String>,
     /// The addresses that the operator configured last. They may be the only ones that are
     /// reachable from this host.
@@ -64,13 +65,14 @@ impl Roster {
     /// The addresses to try: first those that the cluster has reported, then the configured ones.
     pub(super) fn addresses(&self) -> Vec<String> {
         let RosterState { members, configured_addresses, .. } = &self.current;
-        let additional = configured_addresses.iter().filter(|address| !members.contains(address));
-        members.iter().chain(additional).cloned().collect()
+        let unlisted_addresses =
+            configured_addresses.iter().filter(|address| !members.contains(address));
+        members.iter().chain(unlisted_addresses).cloned().collect()
     }
 
     pub(super) fn client_options(&self, identity: Identity) -> Options {
-        // A service may not call `Status`. The maximum index keeps the client from doing so to
-        // refresh its coordinator list.
+        // A service is not permitted to call `Status`, which the client uses to fetch a newer
+        // coordinator list. With the maximum index, no list ever appears newer.
         Options {
             members_index: u64::MAX,
             life: self.incarnation(),
@@ -86,7 +88,7 @@ impl Roster {
     pub(super) fn update(
         &mut self,
         incarnation: u32,
-        list: Option<Members>,
+        member_list: Option<Members>,
     ) -> Result<(), ServiceError> {
         let state = &mut self.current;
         if incarnation > state.incarnation {
@@ -94,14 +96,14 @@ impl Roster {
             state.incarnation = incarnation;
             state.members_index = 0;
         }
-        let is_up_to_date = |list: &Members| {
+        let is_up_to_date = |member_list: &Members| {
             incarnation == state.incarnation
-                && list.index >= state.members_index
-                && !list.members.is_empty()
+                && member_list.index >= state.members_index
+                && !member_list.members.is_empty()
         };
-        if let Some(list) = list.filter(is_up_to_date) {
-            let addresses = list.members.into_iter().map(|member| member.address);
-            state.members_index = list.index;
+        if let Some(member_list) = member_list.filter(is_up_to_date) {
+            let addresses = member_list.members.into_iter().map(|member| member.address);
+            state.members_index = member_list.index;
             state.members = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()

@@ -112,8 +112,8 @@ impl Session<'_> {
                         .map_err(CloseReason::Fatal)?;
                 }
                 Some(What::Work(work)) if *was_accepted => {
-                    let active = ActiveWork { work, sender: sender.clone() };
-                    if self.active.send_replace(Some(active)).is_none() {
+                    let active_work = ActiveWork { work, sender: sender.clone() };
+                    if self.active.send_replace(Some(active_work)).is_none() {
                         tracing::info!("this instance is active");
                     }
                 }

@@ -16,7 +16,7 @@ const CANDIDATES_MAX: usize = 200;
 /// The most files that the warning names.
 const LISTED_FILES_MAX: usize = 5;
 
-/// Configuration files of tools that store logins.
+/// The names of the configuration files in which tools store credentials.
 const CREDENTIAL_FILE_NAMES: [&str; 16] = [
     ".envrc",
     ".netrc",
@@ -47,7 +47,7 @@ const DATA_EXTENSIONS: [&str; 9] = ["", "json", "yaml", "yml", "toml", "ini", "c
 const TEMPLATE_NAME_PARTS: [&str; 4] = ["example", "sample", "template", ".dist"];
 /// The prefixes of the tokens of well-known services.
 const TOKEN_PREFIXES: [&str; 7] = ["hf_", "ghp_", "github_pat_", "glpat-", "sk-", "AKIA", "xoxb-"];
-/// A shorter string is not taken for a generated token or key.
+/// The shortest string that counts as a generated token or key.
 const TOKEN_LEN_MIN: usize = 20;
 
 /// A warning that names the files which appear to contain credentials. Files that `.yardignore`
@@ -64,14 +64,14 @@ pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String>
     let names: Vec<String> =
         candidates.filter(contains_secret).map(|entry| entry.path.display().to_string()).collect();
     let first_name = names.first()?;
-    let mut list = names[..names.len().min(LISTED_FILES_MAX)].join(", ");
+    let mut listed_names = names[..names.len().min(LISTED_FILES_MAX)].join(", ");
     if names.len() > LISTED_FILES_MAX {
-        list.push_str(&format!(" and {} more", names.len() - LISTED_FILES_MAX));
+        listed_names.push_str(&format!(" and {} more", names.len() - LISTED_FILES_MAX));
     }
     Some(format!(
         "code: files that appear to contain credentials are uploaded, and stored unencrypted: \
-         {list}\n  fix: add them to {YARDIGNORE} and use --secret; to upload one on purpose, add \
-         !/{first_name} instead"
+         {listed_names}\n  fix: add them to {YARDIGNORE} and use --secret; to upload one on \
+         purpose, add !/{first_name} instead"
     ))
 }
 
@@ -109,11 +109,14 @@ fn has_secret(text: &str) -> bool {
 /// Whether a line has a URL with a password, or is a `.netrc` entry with one.
 fn has_login(line: &str) -> bool {
     let authority = line.split_once("://").and_then(|(_, rest)| rest.split('/').next());
-    let login = authority.and_then(|authority| authority.rsplit_once('@')?.0.split_once(':'));
+    let user_and_password = authority.and_then(|authority| {
+        let (user_info, _host) = authority.rsplit_once('@')?;
+        user_info.split_once(':')
+    });
     let mut words_after_password =
         line.split_whitespace().skip_while(|word| *word != "password").skip(1);
     let is_netrc = ["machine ", "password "].iter().any(|word| line.trim_start().starts_with(word));
-    login.is_some_and(|(_, password)| is_real_value(password))
+    user_and_password.is_some_and(|(_, password)| is_real_value(password))
         || is_netrc
             && words_after_password.next().is_some_and(|word| word != "=" && is_real_value(word))
 }

@@ -59,8 +59,8 @@ impl Repository {
             global_excludes.map(to_path).or_else(ignore::gitignore::gitconfig_excludes_path);
         let local_excludes =
             local_excludes.map_or_else(|| work_tree.join(".git/info/exclude"), to_path);
-        let tracked = tracked.map(|list| {
-            let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+        let tracked = tracked.map(|stdout| {
+            let names = stdout.split(|byte| *byte == 0).filter(|name| !name.is_empty());
             TrackedPaths(names.map(|name| directory.join(OsStr::from_bytes(name))).collect())
         });
         Repository {

@@ -64,10 +64,10 @@ impl HashCache {
         let stored: StoredCache = minicbor::decode(&bytes).unwrap_or_default();
         let loaded_entries =
             stored.entries.into_iter().map(|entry| (entry.path.clone(), entry)).collect();
-        let now_s = SystemTime::now()
+        let now_wall_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since_epoch| since_epoch.as_secs());
-        let cutoff_wall_s = i64::try_from(now_s).unwrap_or(i64::MAX) - UNCHANGED_MIN_S;
+        let cutoff_wall_s = i64::try_from(now_wall_s).unwrap_or(i64::MAX) - UNCHANGED_MIN_S;
         HashCache { cache_path, loaded_entries, new_entries: Vec::new(), cutoff_wall_s }
     }
 
@@ -102,9 +102,9 @@ impl HashCache {
 /// Replaces a file in the cache directory atomically. On an error, the file is left unchanged.
 pub(super) fn replace_file(path: &Path, bytes: &[u8]) {
     let temporary_path = path.with_extension(format!("{}", std::process::id()));
-    let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-    let written = created.and_then(|()| std::fs::write(&temporary_path, bytes));
-    if written.and_then(|()| std::fs::rename(&temporary_path, path)).is_err() {
+    let create_result = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let write_result = create_result.and_then(|()| std::fs::write(&temporary_path, bytes));
+    if write_result.and_then(|()| std::fs::rename(&temporary_path, path)).is_err() {
         let _ = std::fs::remove_file(&temporary_path);
     }
 }

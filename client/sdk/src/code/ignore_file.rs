@@ -88,8 +88,8 @@ impl IgnoreFile {
             if !is_yardignore {
                 continue;
             }
-            // Errors can be ignored below: the patterns are this accepted pattern or prefixes of
-            // it.
+            // Errors can be ignored below: each pattern that is added there is the one that was
+            // just accepted, or a prefix of it.
             let included_path =
                 pattern.strip_prefix('!').map(|path| path.trim_end_matches([' ', '/']));
             if included_path.is_none_or(|path| path.contains('/')) {
@@ -170,8 +170,9 @@ fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
     Ok(text)
 }
 
-/// The problem and the fix, if a line cannot match what its author evidently meant. Only the check
-/// for trailing comments applies to git's own files, whose other mistakes `git status` reveals.
+/// The problem and the fix, if a line cannot match the paths that its author evidently meant. Git's
+/// own ignore files are checked only for trailing comments, since `git status` reveals their other
+/// mistakes.
 fn find_mistake(line: &str, is_yardignore: bool) -> Option<(&'static str, &'static str)> {
     let pattern = line.strip_prefix('!').unwrap_or(line);
     let mut after_backslashes = pattern.split('\\').skip(1);

@@ -30,7 +30,7 @@ use yard_proto::v1;
 use yard_runtime::archive::{self, ArchiveError};
 use yard_runtime::digest::Hash;
 
-/// How often an upload is tried before its error is returned.
+/// How many times an upload is tried before its error is returned.
 const UPLOAD_TRIES_MAX: u32 = 3;
 /// The most bytes in one upload message. Coordinators refuse much larger messages.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
@@ -54,21 +54,21 @@ pub async fn submit(
         }
         match cluster.client.submit(request.clone()).await {
             Err(error) if is_bundle_missing(&error) => upload_with_retries(cluster, bundle).await?,
-            answer => return Ok(answer?),
+            result => return Ok(result?),
         }
     }
     Ok(cluster.client.submit(request).await?)
 }
 
 async fn upload_with_retries(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
-    let mut tries = 1;
+    let mut try_count = 1;
     loop {
         match try_upload(cluster, bundle).await {
             Err(error)
                 if !matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid)
-                    && tries < UPLOAD_TRIES_MAX =>
+                    && try_count < UPLOAD_TRIES_MAX =>
             {
-                tries += 1;
+                try_count += 1;
                 tokio::time::sleep(UPLOAD_RETRY_DELAY).await;
             }
             outcome => return outcome,
@@ -80,9 +80,9 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
     let upload = cluster.client.upload(bundle.manifest_bytes.clone()).await?;
     let contents = bundle.manifest.contents();
     let missing_contents = upload.missing.iter().filter_map(|index| contents.get(*index as usize));
-    let bytes =
+    let missing_bytes =
         missing_contents.clone().fold(0, |sum: u64, content| sum.saturating_add(content.len));
-    cluster.notify(Notice::Uploading { bytes, root: bundle.root.clone() });
+    cluster.notify(Notice::Uploading { bytes: missing_bytes, root: bundle.root.clone() });
     let missing_hashes: HashSet<Hash> = missing_contents.map(|content| content.sha256).collect();
     let sender = upload.inputs();
     let bundle = Arc::clone(bundle);

@@ -33,30 +33,31 @@ impl Excluded {
     }
 
     fn describe(&self) -> String {
-        let part = if self.partial { "part of " } else { "" };
-        let tracked = if self.tracked { ", tracked by git" } else { "" };
-        format!("{part}{} ({}{tracked})", self.path, self.reason)
+        let partial_prefix = if self.partial { "part of " } else { "" };
+        let tracked_suffix = if self.tracked { ", tracked by git" } else { "" };
+        format!("{partial_prefix}{} ({}{tracked_suffix})", self.path, self.reason)
     }
 }
 
 impl CodeBundle {
     /// One line about the exclusions, if there are any.
     pub fn summary(&self) -> Option<String> {
-        let mut notable: Vec<&Excluded> =
+        let mut exclusions: Vec<&Excluded> =
             self.excluded.iter().filter(|exclusion| exclusion.is_notable()).collect();
-        // The exclusions that a job is most likely to need come first.
-        notable.sort_by_key(|exclusion| {
+        // The excluded files that a job is most likely to need come first.
+        exclusions.sort_by_key(|exclusion| {
             let is_hidden = exclusion.path.starts_with('.');
             let is_nested = exclusion.path.trim_end_matches('/').contains('/');
             (!exclusion.tracked, is_hidden, is_nested)
         });
-        let lines: Vec<String> =
-            notable.iter().take(SUMMARIZED_MAX).map(|exclusion| exclusion.describe()).collect();
-        let more = match notable.len() - lines.len() {
+        let descriptions: Vec<String> =
+            exclusions.iter().take(SUMMARIZED_MAX).map(|exclusion| exclusion.describe()).collect();
+        let suffix = match exclusions.len() - descriptions.len() {
             0 => String::new(),
-            more => format!(" and {more} more; --dry-run lists them"),
+            unlisted_count => format!(" and {unlisted_count} more; --dry-run lists them"),
         };
-        (!lines.is_empty()).then(|| format!("left out of the code: {}{more}", lines.join(", ")))
+        (!descriptions.is_empty())
+            .then(|| format!("left out of the code: {}{suffix}", descriptions.join(", ")))
     }
 
     /// Every uploaded file and every exclusion, as YAML comments.
@@ -78,8 +79,9 @@ impl CodeBundle {
         lines.push(if self.excluded.is_empty() { "left out: nothing" } else { "left out:" }.into());
         lines.extend(self.excluded.iter().map(|exclusion| format!("  {}", exclusion.describe())));
         // A line break in a file name must not end the comment.
-        let comment = |line: &String| format!("# {}\n", text::harmless(line).replace('\n', "\\n"));
-        lines.iter().map(comment).collect()
+        let to_comment =
+            |line: &String| format!("# {}\n", text::harmless(line).replace('\n', "\\n"));
+        lines.iter().map(to_comment).collect()
     }
 
     /// Every uploaded file and every exclusion, as JSON.

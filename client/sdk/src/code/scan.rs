@@ -64,9 +64,9 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     }
     check_limits(&root, &selection.selected)?;
     let entries = build_entries(&root, &selection.selected)?;
-    let symlink_warnings = link_warnings(&entries, &selection);
+    let link_target_warnings = link_warnings(&entries, &selection);
     let Selection { selected, excluded, mut warnings } = selection;
-    warnings.extend(symlink_warnings.into_iter().chain(credentials::warning(&root, &selected)));
+    warnings.extend(link_target_warnings.into_iter().chain(credentials::warning(&root, &selected)));
     let mut bundle = CodeBundle { excluded, warnings, ..build_bundle(root, entries, generated)? };
     let omits_tracked = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
     let finish_query =
@@ -81,15 +81,15 @@ pub(crate) fn build_bundle(
     mut entries: Vec<Entry>,
     generated: &GeneratedFiles,
 ) -> Result<CodeBundle, Error> {
-    let entry = |path: &Path, kind| Entry { path: path.as_os_str().as_bytes().to_vec(), kind };
+    let new_entry = |path: &Path, kind| Entry { path: path.as_os_str().as_bytes().to_vec(), kind };
     let mut directories: Vec<&Path> = generated.keys().filter_map(|path| path.parent()).collect();
     directories.dedup();
-    entries.extend(directories.into_iter().map(|path| entry(path, Kind::Directory)));
+    entries.extend(directories.into_iter().map(|path| new_entry(path, Kind::Directory)));
     for (path, bytes) in generated {
         let mut hasher = Sha256::default();
         hasher.update(bytes);
         let content = Content { sha256: hasher.finish(), len: bytes.len() as u64 };
-        entries.push(entry(path, Kind::File { content, executable: false }));
+        entries.push(new_entry(path, Kind::File { content, executable: false }));
     }
     let manifest = Manifest::new(entries).map_err(|error| Error::local(&error, ""))?;
     let manifest_bytes = manifest.to_bytes();
@@ -145,7 +145,7 @@ fn build_entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, 
 
 /// Warnings about symlinks whose target is not uploaded.
 fn link_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
-    let warning = |(entry, SelectedEntry { path, .. }): (&Entry, &SelectedEntry)| {
+    let warning_for = |(entry, SelectedEntry { path, .. }): (&Entry, &SelectedEntry)| {
         let Kind::Link(link_text) = &entry.kind else { return None };
         let link_text = Path::new(std::ffi::OsStr::from_bytes(link_text));
         let is_excluded = |target: PathBuf| {
@@ -162,18 +162,18 @@ fn link_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
             )
         })
     };
-    entries.iter().zip(&selection.selected).filter_map(warning).collect()
+    entries.iter().zip(&selection.selected).filter_map(warning_for).collect()
 }
 
 /// Enforces the limits on the number and total size of files, before any file is read.
 fn check_limits(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
     let file_len =
         |entry: &SelectedEntry| if entry.metadata.is_file() { entry.metadata.len() } else { 0 };
-    let bytes = selected.iter().map(file_len).fold(0, u64::saturating_add);
-    if selected.len() <= CODE_FILES_MAX && bytes <= CODE_BYTES_MAX {
+    let total_bytes = selected.iter().map(file_len).fold(0, u64::saturating_add);
+    if selected.len() <= CODE_FILES_MAX && total_bytes <= CODE_BYTES_MAX {
         return Ok(());
     }
-    let exceeds_byte_limit = bytes > CODE_BYTES_MAX;
+    let exceeds_byte_limit = total_bytes > CODE_BYTES_MAX;
     // Sum the bytes or the files, whichever limit is exceeded, by the first two path components.
     let mut weights: BTreeMap<PathBuf, u64> = BTreeMap::new();
     for entry in selected {
@@ -182,20 +182,20 @@ fn check_limits(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
     }
     let mut weights: Vec<(PathBuf, u64)> = weights.into_iter().collect();
     weights.sort_by_key(|(_, weight)| std::cmp::Reverse(*weight));
-    let line = |(path, weight): &(PathBuf, u64)| {
+    let format_line = |(path, weight): &(PathBuf, u64)| {
         if exceeds_byte_limit {
             format!("\n  {} {}", text::bytes(*weight), path.display())
         } else {
             format!("\n  {weight} files {}", path.display())
         }
     };
-    let largest: String = weights.iter().take(LARGEST_PATHS_SHOWN).map(line).collect();
+    let largest_paths: String = weights.iter().take(LARGEST_PATHS_SHOWN).map(format_line).collect();
     let message = format!(
         "code: {} has {} files with {}; the limit is {CODE_FILES_MAX} files with {}. \
-         The largest parts:{largest}",
+         The largest parts:{largest_paths}",
         root.display(),
         selected.len(),
-        text::bytes(bytes),
+        text::bytes(total_bytes),
         text::bytes(CODE_BYTES_MAX),
     );
     let fix = format!("exclude files that the job does not need in {YARDIGNORE}");

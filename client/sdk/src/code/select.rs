@@ -16,8 +16,8 @@ use std::rc::Rc;
 
 /// The exclusion reason for `.git` and `__pycache__`.
 pub(super) const ALWAYS_EXCLUDED: &str = "always excluded";
-/// The most entries of excluded directories that are searched for the target of an ineffective `!`
-/// line.
+/// The most entries of excluded directories that are examined to find `!` lines that have no
+/// effect. See `Walk::warn_of_ineffective_includes`.
 const SEARCHED_ENTRIES_MAX: usize = 2_000;
 
 /// A file, directory or symlink that is uploaded.
@@ -51,7 +51,8 @@ pub(super) struct Selection {
     pub(super) warnings: Vec<String>,
 }
 
-/// The rules that apply to the entries of one directory. Later files take precedence.
+/// The rules that apply to the entries of one directory. In each list of ignore files, later files
+/// take precedence.
 #[derive(Clone, Default)]
 struct Scope {
     yardignore_files: Vec<Rc<IgnoreFile>>,
@@ -78,8 +79,8 @@ struct Walk<'a> {
     selection: Selection,
     /// The work trees of repositories whose tracked files git could not list.
     unlisted_repositories: Vec<PathBuf>,
-    /// The sources (`FILE:LINE`) of the `!` lines that need no warning, because they included an
-    /// entry or already have one.
+    /// The sources (`FILE:LINE`) of the `!` lines that need no further warning: each has either
+    /// included an entry, or been warned about already.
     handled_includes: BTreeSet<String>,
     /// Excluded directories that a `!` line without a `/` might be meant for, each with the
     /// `.yardignore` files that apply to it.
@@ -145,23 +146,28 @@ impl Scope {
 
     /// Why a path is excluded, given the `.yardignore` rule that matches it; `None` if it is
     /// uploaded.
-    fn exclusion(&self, path: &Path, is_dir: bool, rule: Option<&Rule>) -> Option<Exclusion> {
-        let unless_tracked = |reason: String| Exclusion { reason, overrides_git: false };
+    fn exclusion(
+        &self,
+        path: &Path,
+        is_dir: bool,
+        yardignore_rule: Option<&Rule>,
+    ) -> Option<Exclusion> {
+        let exclude_unless_tracked = |reason: String| Exclusion { reason, overrides_git: false };
         let inherited = self.inherited_exclusion.as_ref();
-        let exclusion = match rule {
+        let exclusion = match yardignore_rule {
             _ if path.ends_with("__pycache__") => {
-                inherited.cloned().or(Some(unless_tracked(ALWAYS_EXCLUDED.into())))
+                inherited.cloned().or(Some(exclude_unless_tracked(ALWAYS_EXCLUDED.into())))
             }
             Some(Rule { is_include: true, .. }) => None,
             Some(rule) => Some(Exclusion { reason: rule.source.clone(), overrides_git: true }),
             None => inherited.cloned().or_else(|| {
                 let is_inside_excluded = false;
-                let rule = self
+                let gitignore_rule = self
                     .gitignore_files
                     .iter()
                     .rev()
                     .find_map(|file| file.matching_rule(path, is_dir, is_inside_excluded))?;
-                (!rule.is_include).then(|| unless_tracked(rule.source))
+                (!gitignore_rule.is_include).then(|| exclude_unless_tracked(gitignore_rule.source))
             }),
         };
         exclusion.filter(|exclusion| exclusion.overrides_git || !self.tracked.contains(path))
@@ -308,10 +314,11 @@ impl Walk<'_> {
             self.select_entry(entry, is_explicitly_included)?;
         }
         let overrides_tracked = has_tracked_files && exclusion.overrides_git;
-        // The record of an excluded ancestor covers this entry, unless only this entry's exclusion
-        // overrides git.
-        let is_covered = |outer: &Exclusion| outer.overrides_git || !overrides_tracked;
-        if scope.inherited_exclusion.as_ref().is_some_and(is_covered) {
+        // An excluded ancestor is already reported, and that covers this entry. The exception is an
+        // entry whose exclusion overrides git while the ancestor's does not.
+        let covers_entry =
+            |ancestor_exclusion: &Exclusion| ancestor_exclusion.overrides_git || !overrides_tracked;
+        if scope.inherited_exclusion.as_ref().is_some_and(covers_entry) {
             return Ok(());
         }
         if is_dir
@@ -387,7 +394,7 @@ impl Walk<'_> {
     /// Warns about `!NAME` lines that match only inside excluded directories.
     fn warn_of_ineffective_includes(&mut self) {
         let mut remaining_entries = SEARCHED_ENTRIES_MAX;
-        while let Some((directory, files)) = self.directories_to_search.pop_front() {
+        while let Some((directory, yardignore_files)) = self.directories_to_search.pop_front() {
             let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
             for entry in entries.take(remaining_entries) {
                 remaining_entries -= 1;
@@ -395,7 +402,7 @@ impl Walk<'_> {
                 let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
                 // Find the rule that would apply if the directory were not excluded.
                 let is_inside_excluded = false;
-                let rule = files
+                let rule = yardignore_files
                     .iter()
                     .rev()
                     .find_map(|file| file.matching_rule(&path, is_dir, is_inside_excluded));
@@ -408,7 +415,9 @@ impl Walk<'_> {
                         ));
                         self.handled_includes.insert(source);
                     }
-                    _ if is_dir => self.directories_to_search.push_back((path, files.clone())),
+                    _ if is_dir => {
+                        self.directories_to_search.push_back((path, yardignore_files.clone()));
+                    }
                     _ => {}
                 }
             }

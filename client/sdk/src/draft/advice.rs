@@ -58,14 +58,15 @@ fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
 /// replaced in inline code, so only a shell would expand them, from its environment.
 fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
     let code_arguments = interpreter::code(words);
-    let mut with_placeholder =
+    // `code.at` is the index of the argument, and `code.by` the interpreter that runs it.
+    let mut code_with_placeholder =
         code_arguments.iter().filter(|code| words[code.at].contains("${YARD_"));
     // These programs pass the code to a shell on the same node.
     let starts_local_shell = |program: &Interpreter| {
         matches!(program.name(), "env" | "su" | "runuser" | "script" | "flock")
     };
     let program =
-        with_placeholder.find(|code| !code.by.is_shell() && !starts_local_shell(code.by))?.by;
+        code_with_placeholder.find(|code| !code.by.is_shell() && !starts_local_shell(code.by))?.by;
     let name = program.name();
     Some(if program.has_environment() {
         format!(
@@ -87,7 +88,7 @@ fn ignores_arguments(interpreter: Option<&Interpreter>, text: &str) -> bool {
     let is_shell = interpreter.is_some_and(Interpreter::is_shell);
     let is_positional_parameter = |(dollar_index, _): (usize, &str)| {
         let rest = text[dollar_index + 1..].trim_start_matches('{');
-        rest.starts_with(|letter: char| ('1'..='9').contains(&letter))
+        rest.starts_with(|character: char| ('1'..='9').contains(&character))
     };
     let reads_arguments = ARGUMENT_REFERENCES.iter().any(|name| text.contains(name))
         || text.match_indices('$').any(is_positional_parameter)

@@ -15,12 +15,9 @@ impl UncheckedJob {
     pub(super) fn attach(mut self, files: &[PathBuf]) -> Result<UncheckedJob, Error> {
         for file in files {
             let path = Path::new(ATTACHMENT_DIRECTORY).join(file.file_name().unwrap_or_default());
-            if self
-                .extra_files
-                .files
-                .insert(path, input::read(file, ATTACHMENT_BYTES_MAX)?)
-                .is_some()
-            {
+            let content = input::read(file, ATTACHMENT_BYTES_MAX)?;
+            let is_duplicate = self.extra_files.files.insert(path, content).is_some();
+            if is_duplicate {
                 let message = format!("--attach: {} has the name of another file", file.display());
                 return Err(Error::invalid(message, "rename one"));
             }

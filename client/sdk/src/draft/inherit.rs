@@ -69,8 +69,9 @@ pub(super) fn select_variables(
         if patterns.contains(&name.as_str()) {
             variables.push(variable.clone());
         } else if is_matched && is_inheritable(name, value) {
-            let list = if may_be_secret(name, value) { &mut secrets } else { &mut variables };
-            list.push(variable.clone());
+            let destination =
+                if may_be_secret(name, value) { &mut secrets } else { &mut variables };
+            destination.push(variable.clone());
         }
     }
     InheritedVariables { variables, warning: omitted_secrets_warning(&secrets) }

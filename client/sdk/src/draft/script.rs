@@ -46,10 +46,10 @@ pub(super) fn is_script(name: Option<&str>, bytes: &[u8]) -> bool {
     match file_extension(name) {
         Some("yaml" | "yml" | "json") => false,
         Some("sh" | "bash") => true,
-        Some(other)
+        Some(extension)
             if INTERPRETERS_BY_EXTENSION
                 .iter()
-                .any(|(known_extension, _)| *known_extension == other) =>
+                .any(|(known_extension, _)| *known_extension == extension) =>
         {
             true
         }

@@ -15,8 +15,8 @@ const WRITE_SCRIPT_FILE: &str =
     "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
 
 impl UncheckedJob {
-    /// Makes the job run `keepalive_command`, which only keeps it running. The job's original
-    /// command moves to [`super::PreparedJob::on_terminal`].
+    /// Replaces the job's command with `keepalive_command`, whose only purpose is to keep the job
+    /// running. The original command moves to [`super::PreparedJob::on_terminal`].
     pub fn hold_terminal(&mut self, keepalive_command: &[&str]) {
         self.keepalive_command =
             Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
@@ -97,20 +97,21 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
     let is_shell = shell.iter().filter_map(|word| Interpreter::of(word)).any(Interpreter::is_shell);
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
-    let file_runner = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
+    let interpreter_words = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
         Some(line) => Some(("", line.split_whitespace().map(String::from).collect())),
         None => interpreter::with_file(&shell).map(|(program, words)| (program.extension(), words)),
     };
-    let Some((extension, file_runner)) = file_runner else {
+    let Some((extension, interpreter_words)) = interpreter_words else {
         return shell.into_iter().chain([text]).map(String::from).collect();
     };
-    let file_runner: Vec<String> = file_runner.iter().map(|word| quoted(word)).collect();
+    let interpreter_words: Vec<String> =
+        interpreter_words.iter().map(|word| quoted(word)).collect();
     // Python finds modules next to a script file, but not in the working directory, so add that.
     let python_path_prefix =
         if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };
     let line = format!(
         "{WRITE_SCRIPT_FILE}{python_path_prefix}exec {} \"$f\" \"$@\"",
-        file_runner.join(" ")
+        interpreter_words.join(" ")
     );
     let file_name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
     let text = if is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {

@@ -14,7 +14,7 @@ fn job_source(file: Option<&str>, words: &[&str]) -> JobSource {
 
 /// The loader of the parameter file, for jobs that must not have one.
 fn reject_parameter_file(path: &Path) -> Result<Vec<u8>, Error> {
-    panic!("{} is asked for", path.display())
+    panic!("unexpected read of {}", path.display())
 }
 
 fn try_prepare(source: &JobSource, content: Option<&[u8]>) -> Result<PreparedJob, Error> {
@@ -360,7 +360,7 @@ fn flags_add_outputs_packages_and_secrets_to_the_file() {
         assert_eq!(prepared.warnings, [""; 0]);
     }
     let script = "#YARD --secret A=hub\n#YARD --outputs a\n#YARD --outputs b=/b\nx";
-    let text = spec_json(&prepare_job(&self::job_source(Some("a.sh"), &[]), script));
+    let text = spec_json(&prepare_job(&job_source(Some("a.sh"), &[]), script));
     assert!(text.contains(r#""as":"env""#) && text.contains(r#""a":{},"b":{"path""#), "{text}");
 
     source.fields.secret = vec!["X".into()];

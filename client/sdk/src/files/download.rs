@@ -36,14 +36,14 @@ impl Summary {
 /// How a download is laid out on the local disk.
 #[derive(Clone, Copy, Debug, Default)]
 struct Layout {
-    /// One directory for each node that has files, instead of a merged tree.
+    /// Whether to create one directory for each node that has files, instead of a merged tree.
     per_node: bool,
     /// Whether to create no directory for an empty output.
     skip_empty: bool,
 }
 
-/// Downloads a file, a directory, or all outputs of a job, by default into the current directory.
-/// With `per_node`, each node that has files gets a directory of its own.
+/// Downloads a file, a directory, or all outputs of a job to the local path `to`, by default into
+/// the current directory. With `per_node`, each node that has files gets a directory of its own.
 ///
 /// # Errors
 /// If nothing can be downloaded. Files that are missing are listed in the summary.
@@ -97,46 +97,51 @@ pub async fn outputs(
     Ok(total)
 }
 
-/// The local path of a download: either `to` itself, or `to/name`.
-fn destination(to: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
-    match to {
-        // Use `to` itself even if it exists, since it may hold an interrupted download to resume.
-        Some(to) if is_directory && !names_parent_directory(to) => to.into(),
-        Some(to) if to.is_dir() || is_directory => to.join(name),
-        Some(to) => to.into(),
+/// The local path of a download: either `requested_path` itself, or `name` inside it.
+fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
+    match requested_path {
+        // Use the path itself even if it exists, since it may hold an interrupted download to
+        // resume.
+        Some(requested_path) if is_directory && !names_parent_directory(requested_path) => {
+            requested_path.into()
+        }
+        Some(requested_path) if requested_path.is_dir() || is_directory => {
+            requested_path.join(name)
+        }
+        Some(requested_path) => requested_path.into(),
         None => name.into(),
     }
 }
 
-/// Whether `to` names the parent of the downloaded directory, as `copies/`, `.` and `..` do.
-fn names_parent_directory(to: &Path) -> bool {
-    let last_component = to.components().next_back();
-    to.to_string_lossy().ends_with('/')
+/// Whether `path` names the parent of the downloaded directory, as `copies/`, `.` and `..` do.
+fn names_parent_directory(path: &Path) -> bool {
+    let last_component = path.components().next_back();
+    path.to_string_lossy().ends_with('/')
         || matches!(last_component, Some(Component::CurDir | Component::ParentDir))
 }
 
-/// Downloads each of several tasks into `to/INDEX`, and a single one into `to`. A task that fails
-/// does not stop the others.
+/// Downloads each of several tasks into `target/INDEX`, and a single one into `target`. A task that
+/// fails does not stop the others.
 async fn download_tasks(
     cluster: &Cluster,
     tasks: &[TaskFiles<'_>],
     name: &str,
-    to: &Path,
+    target: &Path,
     layout: Layout,
 ) -> Result<Summary, Error> {
     let mut total = Summary::default();
     let mut incomplete_tasks = Vec::new();
     for TaskFiles { index, is_alone, files } in tasks {
-        let to = if *is_alone { to.into() } else { to.join(index.to_string()) };
+        let target = if *is_alone { target.into() } else { target.join(index.to_string()) };
         let task_download = async {
             let files = files.as_ref().map_err(Clone::clone)?;
             let located = files.locate().await?;
             if located.kind == Kind::Directory {
-                return download_path(cluster, files, &located, &to, layout).await;
+                return download_path(cluster, files, &located, &target, layout).await;
             }
-            let fix = format!("check that {} is writable", to.display());
-            std::fs::create_dir_all(&to).map_err(|error| Error::local(&error, fix))?;
-            download_path(cluster, files, &located, &to.join(name), layout).await
+            let fix = format!("check that {} is writable", target.display());
+            std::fs::create_dir_all(&target).map_err(|error| Error::local(&error, fix))?;
+            download_path(cluster, files, &located, &target.join(name), layout).await
         };
         let summary = match task_download.await {
             Ok(summary) => summary,
@@ -144,7 +149,7 @@ async fn download_tasks(
                 return Err(error);
             }
             Err(error) => {
-                let missing = format!("{}: {}", to.display(), error.message);
+                let missing = format!("{}: {}", target.display(), error.message);
                 cluster.notify(Notice::Missing(missing.clone()));
                 Summary { missing: vec![missing], ..Summary::default() }
             }
@@ -155,7 +160,7 @@ async fn download_tasks(
         total.add(summary);
     }
     if tasks.len() > 1 && !incomplete_tasks.is_empty() {
-        let path = to.into();
+        let path = target.into();
         cluster.notify(Notice::TasksIncomplete {
             path,
             incomplete: incomplete_tasks,
@@ -170,27 +175,28 @@ async fn download_path(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
     located: &Located,
-    to: &Path,
+    target: &Path,
     layout: Layout,
 ) -> Result<Summary, Error> {
     if located.kind != Kind::Directory {
         files.note_other_versions(located);
         let (bytes, resumed_bytes) =
-            download_file(files, located, to, DownloadOptions::default()).await?;
+            download_file(files, located, target, DownloadOptions::default()).await?;
         if resumed_bytes > 0 {
             cluster.note(format!(
                 "resumed after {} that were already downloaded",
                 text::bytes(resumed_bytes)
             ));
         }
-        cluster.notify(Notice::FileDownloaded { path: to.into(), bytes });
+        cluster.notify(Notice::FileDownloaded { path: target.into(), bytes });
         return Ok(Summary { files: 1, bytes, missing: Vec::new() });
     }
     let mut nodes_with_files = located.nodes.clone();
     if layout.per_node || layout.skip_empty {
         nodes_with_files.clear();
         for node in &located.nodes {
-            let first_page = files.list(*node, &located.path, "", 1).await?;
+            let count_max = 1;
+            let first_page = files.list(*node, &located.path, "", count_max).await?;
             if first_page.has_more || !first_page.entries.is_empty() {
                 nodes_with_files.push(*node);
             }
@@ -199,15 +205,15 @@ async fn download_path(
     if nodes_with_files.is_empty() && layout.skip_empty {
         return Ok(notify_and_summarize(
             cluster,
-            to,
+            target,
             Report { missing: located.missing.clone(), ..Report::default() },
         ));
     }
     if !layout.per_node || nodes_with_files.len() < 2 {
         return Ok(notify_and_summarize(
             cluster,
-            to,
-            download(files, located, to, DownloadOptions::default()).await?,
+            target,
+            download(files, located, target, DownloadOptions::default()).await?,
         ));
     }
     let mut total = Summary::default();
@@ -216,23 +222,23 @@ async fn download_path(
     for node in nodes_with_files {
         let missing = std::mem::take(&mut missing);
         let on_single_node = Located { nodes: vec![node], missing, ..located.clone() };
-        let to = to.join(&files.node_names()[node]);
+        let target = target.join(&files.node_names()[node]);
         total.add(notify_and_summarize(
             cluster,
-            &to,
-            download(files, &on_single_node, &to, DownloadOptions::default()).await?,
+            &target,
+            download(files, &on_single_node, &target, DownloadOptions::default()).await?,
         ));
     }
     Ok(total)
 }
 
 /// Sends the notice for a downloaded directory, and returns its summary.
-fn notify_and_summarize(cluster: &Cluster, to: &Path, mut report: Report) -> Summary {
+fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: Report) -> Summary {
     if report.files == 0 && report.missing.is_empty() {
         report.notes.push("no files were downloaded: the directory is empty".into());
     }
     let summary =
         Summary { files: report.files, bytes: report.bytes, missing: report.missing.clone() };
-    cluster.notify(Notice::DirectoryDownloaded { path: to.into(), report });
+    cluster.notify(Notice::DirectoryDownloaded { path: target.into(), report });
     summary
 }

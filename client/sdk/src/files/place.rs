@@ -155,12 +155,12 @@ impl Place {
         scope: &FileScope,
         all_by_default: bool,
     ) -> Result<Vec<TaskFiles<'a>>, Error> {
-        let single_source = |place| {
+        let single_task_files = |place| {
             let files = Ok(RemoteFiles::new(cluster, place, Vec::new()));
             Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
         };
         let Place::Job { job, path } = self else {
-            return single_source(self.find(cluster, scope).await?);
+            return single_task_files(self.find(cluster, scope).await?);
         };
         let (root, path) = split_root(path)?;
         let selected_job = resolve_one(cluster, job).await?;
@@ -169,6 +169,7 @@ impl Place {
         let root = root.into();
         let path = path.into();
         let place = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
+        // Only an output can be undeclared.
         let mut is_declared = true;
         if place.root() == v1::FileRoot::Output {
             let (name, relative_path) = place.path.split_once('/').unwrap_or((&place.path, ""));
@@ -176,7 +177,7 @@ impl Place {
             if name == CODE && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
-                return single_source(v1::FilePlace { root, path, ..place.clone() });
+                return single_task_files(v1::FilePlace { root, path, ..place.clone() });
             }
         }
         let task_files =
@@ -243,6 +244,7 @@ async fn selected_task_files<'a>(
         let nodes = nodes_by_attempt.remove(&(index, attempt)).filter(|_| place.node.is_empty());
         let place =
             v1::FilePlace { task_index: index, task: Some(index), attempt, ..place.clone() };
+        // An attempt number of 0 means that the task has not run.
         let files = match attempt {
             0 => Err(Error::new(
                 ErrorKind::Refused,
@@ -319,13 +321,13 @@ mod tests {
 
     #[test]
     fn job_and_volume_paths_are_parsed() {
-        let job = |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
+        let job_place = |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
         for (line, expected, remaining_count) in [
-            ("812:model/a home", job("812", "model/a"), 1),
-            ("812 model/a home", job("812", "model/a"), 1),
-            ("last", job("last", ""), 0),
-            ("8[3]:scratch/a:b", job("8[3]", "scratch/a:b"), 0),
-            ("mount model", job("mount", "model"), 0),
+            ("812:model/a home", job_place("812", "model/a"), 1),
+            ("812 model/a home", job_place("812", "model/a"), 1),
+            ("last", job_place("last", ""), 0),
+            ("8[3]:scratch/a:b", job_place("8[3]", "scratch/a:b"), 0),
+            ("mount model", job_place("mount", "model"), 0),
             ("mount:sets/a/b", Place::Volume { name: "sets".into(), path: "a/b".into() }, 0),
             ("mount:sets", Place::Volume { name: "sets".into(), path: String::new() }, 0),
         ] {
@@ -348,13 +350,13 @@ mod tests {
 
     #[test]
     fn local_copy_is_named_after_the_last_path_component() {
-        let name = |argument: &str| {
+        let local_name = |argument: &str| {
             let (place, _) = Place::read(&[argument.into()]).unwrap();
             place.name().to_string()
         };
-        assert_eq!(name("812:model/a/"), "a");
-        assert_eq!(name("mount:sets/"), "sets");
-        assert_eq!(name("mount:sets/imagenet"), "imagenet");
+        assert_eq!(local_name("812:model/a/"), "a");
+        assert_eq!(local_name("mount:sets/"), "sets");
+        assert_eq!(local_name("mount:sets/imagenet"), "imagenet");
     }
 
     #[test]

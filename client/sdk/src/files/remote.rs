@@ -40,14 +40,14 @@ pub struct RemoteFiles<'a> {
 impl<'a> RemoteFiles<'a> {
     /// The files at `place` on `nodes`. If `nodes` is empty, uses the node that `place` names.
     pub(crate) fn new(cluster: &'a Cluster, place: v1::FilePlace, nodes: Vec<String>) -> Self {
-        let (root, path) = match place.root() {
+        let (root_path, path) = match place.root() {
             v1::FileRoot::Output => place.path.split_once('/').unwrap_or((&place.path, "")),
             _ => ("", place.path.as_str()),
         };
-        let root = root.to_string();
+        let root_path = root_path.to_string();
         let path = path.trim_matches('/').to_string();
         let nodes = if nodes.is_empty() { vec![place.node.clone()] } else { nodes };
-        RemoteFiles { cluster, root: v1::FilePlace { path: root, ..place }, nodes, path }
+        RemoteFiles { cluster, root: v1::FilePlace { path: root_path, ..place }, nodes, path }
     }
 
     /// Removes the nodes on which the root does not exist: unlike declared outputs, undeclared
@@ -58,7 +58,8 @@ impl<'a> RemoteFiles<'a> {
         for (node_index, name) in self.nodes.iter().enumerate() {
             // "Not found" with an error code means that the node is lost. Such a node is kept,
             // so that the download reports it. The agent's own "not found" has no code.
-            let listing = self.list(node_index, "", "", 1).await;
+            let count_max = 1;
+            let listing = self.list(node_index, "", "", count_max).await;
             let lacks_root =
                 listing.is_err_and(|error| error.is_not_found() && error.code.is_none());
             if !lacks_root {
@@ -126,7 +127,7 @@ impl RemoteDirectory for RemoteFiles<'_> {
 
     async fn list(
         &self,
-        node: usize,
+        node_index: usize,
         path: &str,
         start_after: &str,
         count_max: u32,
@@ -136,10 +137,10 @@ impl RemoteDirectory for RemoteFiles<'_> {
             after_key: start_after.into(),
             ..v1::Page::default()
         });
-        let request = v1::ListFilesRequest { place: Some(self.place(node, path)), page };
+        let request = v1::ListFilesRequest { place: Some(self.place(node_index, path)), page };
         let mut response = self.cluster.client.list_files(request).await?;
         if self.root.root() == v1::FileRoot::Logs && path.is_empty() {
-            // Outputs are read by their own names.
+            // Hide the outputs here: users address them by their own names, not below `logs`.
             response.entries.retain(|entry| !OUTPUTS_IN_LOGS.contains(&entry.name.as_str()));
         }
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
@@ -151,14 +152,14 @@ impl RemoteDirectory for RemoteFiles<'_> {
 
     fn read(
         &self,
-        node: usize,
+        node_index: usize,
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, Error>> {
-        let place = Some(self.place(node, path));
+        let place = Some(self.place(node_index, path));
         let request = v1::ReadFileRequest { place, offset, ..v1::ReadFileRequest::default() };
         let next_chunk = |mut file: yard_client::FileBytes| async move {
-            Ok::<_, Error>(file.next().await?.map(|piece| (piece.data, file)))
+            Ok::<_, Error>(file.next().await?.map(|chunk| (chunk.data, file)))
         };
         stream::try_unfold(self.cluster.client.read_file(request), next_chunk).boxed_local()
     }

@@ -218,7 +218,7 @@ fn symlink_target_resolves_only_within_the_directory() {
 fn recently_modified_file_is_hashed_again() {
     let root = temp_dir_with(&[("a", "1")]);
     let path = root.path().join("a");
-    let cache_path = root.path().join("known");
+    let cache_path = root.path().join("cache");
     let hash = || hash_file(&path);
     let mut cache = HashCache::load(Some(cache_path.clone()));
     let metadata = path.metadata().unwrap();
