@@ -51,8 +51,8 @@ pub(crate) async fn cancel(
 ) -> Result<Outcome> {
     let response =
         viewer.client.cancel(v1::CancelRequest { job_id, reason, ..Default::default() }).await?;
-    let verdict = if response.tasks == 0 { "had no tasks left to cancel" } else { "canceled" };
-    Ok(success_outcome(&viewer, format!("job {job_id} {verdict}")))
+    let result_text = if response.tasks == 0 { "had no tasks left to cancel" } else { "canceled" };
+    Ok(success_outcome(&viewer, format!("job {job_id} {result_text}")))
 }
 
 pub(crate) async fn hold(

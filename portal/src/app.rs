@@ -26,7 +26,8 @@ pub(crate) struct App {
     pub(crate) site: Site,
     pub(crate) mode: Mode,
     pub(crate) sessions: Arc<Sessions>,
-    /// Lets the whole portal fetch only one explanation of a queued job at a time.
+    /// Held while the explanation of a queued job is fetched, so that the whole portal fetches only
+    /// one at a time.
     pub(crate) explain_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -101,8 +102,8 @@ impl SharedPortal {
     }
 }
 
-/// The authenticated user of a request, whatever their role, with a connection that uses their
-/// certificate.
+/// The authenticated user of a request, with a connection that uses their certificate. The name is
+/// unrelated to the `viewer` role: the user may have any role.
 pub(crate) struct Viewer {
     cluster: Cluster,
     pub(crate) app: Arc<App>,

@@ -16,6 +16,7 @@ use yard_runtime::files;
 /// The default data directory.
 pub const DEFAULT_DIRECTORY: &str = "/var/lib/yard/portal";
 const DEFAULT_PORT: u16 = 8443;
+/// The most entries of a list in the file.
 const LIST_LEN_MAX: usize = 256;
 const SECRET_BYTES_MAX: usize = 4_096;
 
@@ -42,6 +43,7 @@ pub struct Config {
     pub(crate) webhooks: Vec<WebhookConfig>,
 }
 
+/// The `[oidc]` section: single sign-on. `parse_oidc` describes each setting.
 #[derive(Debug)]
 pub(crate) struct OidcConfig {
     pub(crate) issuer: String,
@@ -64,6 +66,7 @@ pub(crate) struct OidcGroup {
     pub(crate) grants: Vec<Grant>,
 }
 
+/// One `[webhooks.NAME]` section.
 #[derive(Debug)]
 pub(crate) struct WebhookConfig {
     pub(crate) name: String,
@@ -85,7 +88,7 @@ impl Config {
         config::read(path, Config::build)
     }
 
-    /// Every setting, other than those of groups and webhooks.
+    /// The descriptions of all settings, except those of groups and webhooks.
     #[must_use]
     pub fn settings() -> Vec<Setting> {
         config::settings(Config::build)
@@ -156,17 +159,7 @@ impl Config {
             "session_life",
             "12h",
         );
-        let directory = root
-            .describe("Data directory, for the service's identity")
-            .path("directory", Path::new(DEFAULT_DIRECTORY));
-        if !directory.is_absolute() {
-            root.report_conflict(
-                "directory",
-                &directory.display().to_string(),
-                "the path is relative",
-                "write an absolute path",
-            );
-        }
+        let directory = parse_directory(root);
         root.describe("Coordinators to try; those learned from the cluster are remembered");
         let coordinators = root.list("coordinators", MEMBERS_MAX, "\"host:port\"");
         root.describe("File with a token from `yard service add`, for the first start");
@@ -188,6 +181,21 @@ impl Config {
             webhooks,
         })
     }
+}
+
+fn parse_directory(root: &mut Section<'_>) -> PathBuf {
+    let directory = root
+        .describe("Data directory, for the service's identity")
+        .path("directory", Path::new(DEFAULT_DIRECTORY));
+    if !directory.is_absolute() {
+        root.report_conflict(
+            "directory",
+            &directory.display().to_string(),
+            "the path is relative",
+            "write an absolute path",
+        );
+    }
+    directory
 }
 
 fn parse_certificate_paths(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {

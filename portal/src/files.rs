@@ -79,15 +79,17 @@ fn single_node_with_files(
     output_name: &str,
     node: &str,
 ) -> Result<String> {
-    let rows = || {
-        let all_rows = response.outputs.iter().chain(&response.undeclared);
-        all_rows.filter(|row| node.is_empty() || row.node == node)
+    let node_outputs = || {
+        let all_outputs = response.outputs.iter().chain(&response.undeclared);
+        all_outputs.filter(|output| node.is_empty() || output.node == node)
     };
-    // A row without a name stands for a node whose outputs are unknown.
-    let may_have_files = |row: &&v1::JobOutput| {
-        row.name.is_empty() || row.files > 0 && (output_name.is_empty() || row.name == output_name)
+    // An entry without a name stands for a node whose outputs are unknown.
+    let may_have_files = |output: &&v1::JobOutput| {
+        output.name.is_empty()
+            || output.files > 0 && (output_name.is_empty() || output.name == output_name)
     };
-    let nodes: BTreeSet<&str> = rows().filter(may_have_files).map(|row| &*row.node).collect();
+    let nodes: BTreeSet<&str> =
+        node_outputs().filter(may_have_files).map(|output| &*output.node).collect();
     if nodes.len() > 1 {
         let node_names = Vec::from_iter(nodes).join(", ");
         return Err(WebError::invalid(
@@ -96,10 +98,13 @@ fn single_node_with_files(
         ));
     }
     if output_name.is_empty() {
-        if let Some(row) = rows().find(|row| !row.problem.is_empty()) {
+        if let Some(output) = node_outputs().find(|output| !output.problem.is_empty()) {
             return Err(WebError::new(
                 StatusCode::CONFLICT,
-                format!("the outputs of node {} may be incomplete: {}", row.node, row.problem),
+                format!(
+                    "the outputs of node {} may be incomplete: {}",
+                    output.node, output.problem
+                ),
                 "request each output with path=NAME",
             ));
         }
@@ -161,7 +166,8 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
 /// Whether a symlink is the reason why a node refuses to open `place`.
 async fn crosses_symlink(client: &Client, place: &v1::FilePlace) -> bool {
     let mut path = place.path.as_str();
-    // The deepest directory that can be listed has the entry that cannot be opened.
+    // Walk up to the deepest directory that can be listed: its entry on the path is the one that
+    // cannot be opened.
     while let Some((parent, name)) = path.rsplit_once('/') {
         let directory = v1::FilePlace { path: parent.into(), ..place.clone() };
         if let Some(entry) = find_entry(client, directory, name).await {
@@ -248,7 +254,7 @@ async fn send_tar_archive(
 ) -> io::Result<()> {
     let place_of =
         |path: &str| v1::FilePlace { path: join_relative(&root.path, path), ..root.clone() };
-    // Each is a directory relative to `root`, and the key after which its listing continues.
+    // Each entry is a directory relative to `root`, and the key after which its listing continues.
     let mut pending_listings = vec![(String::new(), String::new())];
     while let Some((directory, after_key)) = pending_listings.pop() {
         let request = list_request(place_of(&directory), after_key);

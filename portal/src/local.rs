@@ -1,8 +1,8 @@
 //! `yard ui`: the portal on loopback, with one user's own certificate.
 //!
 //! Browsers send a cookie to every port of its host, and a job may serve one of those ports through
-//! `yard forward`. So signed-in pages are below a secret random path, to which the cookie is
-//! limited.
+//! `yard forward`. So signed-in pages are below a secret random path, and the cookie is limited to
+//! that path.
 //!
 //! **Invariant.** The secret path is revealed only to a request that has the token or already uses
 //! the path. The public site serves all other requests, and accepts no cookie.

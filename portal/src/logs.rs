@@ -18,7 +18,7 @@ use yard_present::text;
 use yard_proto::v1::{self, LogStream};
 
 pub(crate) const WINDOW_LINES_MAX: usize = 500;
-/// A longer line is split.
+/// The length at which a line is split.
 const LINE_BYTES_MAX: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 256 << 10;
 const SEARCH_BYTES_MAX: usize = 256;
@@ -142,7 +142,8 @@ pub(crate) struct Window {
     pub(crate) search: Option<AhoCorasick>,
     /// Whether the log continues after this window. Once it is set, no more lines are added.
     pub(crate) has_more: bool,
-    /// Whether a full window drops its oldest lines to accept new ones. Otherwise it ends.
+    /// Whether a full window drops its oldest lines to accept new ones. Otherwise a full window
+    /// accepts no more lines.
     drops_oldest_lines: bool,
     /// Lines that start at or after this offset are outside the window.
     end_offset: u64,
@@ -154,15 +155,15 @@ pub(crate) struct Window {
 impl Window {
     fn new(query: &LogQuery) -> Result<Window> {
         let build_matcher = || {
-            let too_long =
+            let too_long_error =
                 || WebError::invalid("the search text is too long", "use at most 256 bytes");
             if query.search_text.len() > SEARCH_BYTES_MAX {
-                return Err(too_long());
+                return Err(too_long_error());
             }
             AhoCorasick::builder()
                 .ascii_case_insensitive(true)
                 .build([&query.search_text])
-                .map_err(|_| too_long())
+                .map_err(|_| too_long_error())
         };
         Ok(Window {
             search: (!query.search_text.is_empty()).then(build_matcher).transpose()?,
@@ -202,16 +203,16 @@ impl Window {
                 consumed_len += skippable_len(search, &buffer.bytes[consumed_len..]);
             }
             let scan_end = buffer.bytes.len().min(consumed_len + LINE_BYTES_MAX);
-            let unread = &buffer.bytes[consumed_len..scan_end];
+            let unread_bytes = &buffer.bytes[consumed_len..scan_end];
             // A search treats each state of a progress bar as a line.
             let ends_line = |byte: &u8| *byte == b'\n' || *byte == b'\r' && self.search.is_some();
-            let line_len = match unread.iter().position(ends_line) {
+            let line_len = match unread_bytes.iter().position(ends_line) {
                 Some(index) => index + 1,
-                None if unread.len() == LINE_BYTES_MAX => unread.len(),
-                None if flush_partial_line && !unread.is_empty() => unread.len(),
+                None if unread_bytes.len() == LINE_BYTES_MAX => unread_bytes.len(),
+                None if flush_partial_line && !unread_bytes.is_empty() => unread_bytes.len(),
                 None => break,
             };
-            let line = &unread[..line_len];
+            let line = &unread_bytes[..line_len];
             let is_shown = self
                 .search
                 .as_ref()
@@ -235,7 +236,7 @@ impl Window {
     }
 
     /// Adds a stream's last partial line, because the stream ends or has a gap at `offset`.
-    fn flush_stream(&mut self, source: Source, offset: u64) {
+    fn flush_stream(&mut self, source: RankStream, offset: u64) {
         let flush_partial_line = true;
         self.feed(source, offset, &[], flush_partial_line);
     }

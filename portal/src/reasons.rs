@@ -13,7 +13,7 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const DETAIL_LINES_MAX: usize = 2;
-/// A cached reason that is older is fetched again, but is still shown in the meantime.
+/// A cached reason that is older than this is fetched again, but is still shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(3);
 /// A cached reason is dropped at this age.
 const EVICTION_AGE: Duration = Duration::from_secs(60);
@@ -28,8 +28,8 @@ pub(crate) struct WaitReason {
     /// Such as `Resources`.
     pub(crate) name: String,
     pub(crate) detail: String,
-    /// The job's `reason` code in the list of jobs when this was fetched. If that code changes,
-    /// this explanation is outdated.
+    /// The job's `reason` code in the list of jobs at the time of the fetch. If that code changes,
+    /// this cached reason is outdated.
     listed_reason_code: i32,
     fetched_at: Instant,
 }
@@ -96,7 +96,7 @@ async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let response =
         client.explain(v1::ExplainRequest { job_id: job.id, task_index: None }).await.ok()?;
     let explanation = response.explanation?;
-    let now_ms = response.now?.cluster_ms;
+    let now_cluster_ms = response.now?.cluster_ms;
     // If a job can never start, the cause may be in any line, so keep them all.
     let lines_max = if explanation.reason() == v1::PendingReason::Unsatisfiable {
         usize::MAX
@@ -106,7 +106,7 @@ async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let detail = explanation
         .constraints
         .first()
-        .map(|constraint| view::constraint::text(constraint, now_ms));
+        .map(|constraint| view::constraint::text(constraint, now_cluster_ms));
     let detail = detail.map(|text| text.lines().take(lines_max).collect::<Vec<_>>().join("; "));
     let name = match explanation.outlook() {
         v1::Outlook::Waits => text::reason(explanation.reason),

@@ -18,8 +18,9 @@ use yard_common::limits::JOB_FILE_BYTES_MAX;
 
 /// The time limit until a response begins, including the upload of the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-    connect-src 'self'; form-action 'self'; base-uri 'self'; frame-ancestors 'none'";
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'self'; \
+    frame-ancestors 'none'";
 /// Added to every response that does not set them itself.
 const DEFAULT_HEADERS: [(&str, &str); 6] = [
     ("content-security-policy", CONTENT_SECURITY_POLICY),
@@ -55,7 +56,8 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
     } else {
         ""
     };
-    // An error response is built again, and must keep the router's `Allow` header.
+    // An error response is replaced by a rendered one below, which must keep the router's `Allow`
+    // header.
     let mut allowed_methods = None;
     let result =
         check_and_route(&app, &relative_url, request, next).await.and_then(|mut response| {

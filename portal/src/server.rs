@@ -159,6 +159,7 @@ impl RequestGuard {
         }
         response.map(|body| {
             Body::from_stream(body.into_data_stream().inspect(move |_| {
+                // The closure owns the guard, so the guard is dropped with the body.
                 let _guard = &self;
             }))
         })
@@ -222,7 +223,7 @@ mod tests {
 
     const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
-    /// Sends an HTTP/2 `GET /`, and returns all that the server sends until it closes the
+    /// Sends an HTTP/2 `GET /`, and returns everything that the server sends until it closes the
     /// connection.
     async fn get_until_closed(router: Router) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 16);

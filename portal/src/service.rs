@@ -25,13 +25,13 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let issuer = config.oidc.as_ref().map(|oidc| oidc.issuer.clone()).unwrap_or_default();
     let Config {
         url,
-        listen_address: listen,
-        extra_hosts: hosts,
+        listen_address,
+        extra_hosts,
         limits,
         directory,
         coordinators,
         token_file,
-        session_lifetime_ms: session_ms,
+        session_lifetime_ms,
         ..
     } = config;
     let options = Options { directory, coordinators, token_file };
@@ -48,10 +48,10 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
         .transpose()
         .map_err(Refused)?;
     let notifier = notify::Notifier::new(config.webhooks, url.clone(), http).map_err(Refused)?;
-    let listener = TcpListener::bind(listen)
+    let listener = TcpListener::bind(listen_address)
         .await
-        .map_err(|error| Failed(format!("cannot listen on {listen}: {error}")))?;
-    tracing::info!(%url, %listen, "portal listening");
+        .map_err(|error| Failed(format!("cannot listen on {listen_address}: {error}")))?;
+    tracing::info!(%url, listen = %listen_address, "portal listening");
 
     let host = rustix::system::uname().nodename().to_string_lossy().into();
     let hello =
@@ -62,9 +62,9 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let shared = SharedPortal {
         service_options: Box::new(move || options.client_options().map_err(not_joined_error)),
         oidc,
-        session_lifetime_ms: session_ms,
+        session_lifetime_ms,
     };
-    let app = App::new(Site { url, extra_hosts: hosts }, Mode::Shared(Box::new(shared)));
+    let app = App::new(Site { url, extra_hosts }, Mode::Shared(Box::new(shared)));
     let (active_tx, active_rx) = watch::channel(None);
     tokio::select! {
         result = service.run(hello.encode_to_vec().into(), &active_tx) => result,

@@ -9,8 +9,8 @@ use yard_client::Client;
 use yard_present::output::Tone;
 use yard_runtime::digest::{Hash, Sha256};
 
-/// Each session has its own connection, and a coordinator accepts 1,000 connections from one
-/// address.
+/// The most sessions of all users. Each session has its own connection, so this must stay below the
+/// 1,000 connections that a coordinator accepts from one address.
 const SESSIONS_MAX: usize = 800;
 const SESSIONS_PER_USER_MAX: usize = 16;
 

@@ -116,7 +116,8 @@ async fn confirm_account_link(app: &App, token: &str) -> Result<Response> {
     Ok(([(SET_COOKIE, cookie)], page).into_response())
 }
 
-/// Exchanges a token for a browser session, and redirects to `next_url`, which shows `warnings`.
+/// Exchanges a token for a browser session, and redirects to `next_url`. That page shows
+/// `warnings`.
 pub(crate) async fn sign_in_with_token(
     app: &App,
     token: &str,

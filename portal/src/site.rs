@@ -119,8 +119,8 @@ impl Site {
         site
     }
 
-    /// Whether a `Host` header names this site or loopback, which prevents DNS rebinding. The port
-    /// is ignored, because an SSH tunnel can use any.
+    /// Whether a `Host` header names this site or loopback. Rejecting other hosts prevents DNS
+    /// rebinding. The port is ignored, because an SSH tunnel can use any port.
     pub(crate) fn accepts_host(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return false };
         let mut known_hosts =
@@ -141,7 +141,7 @@ impl Site {
         }
     }
 
-    /// The path and query of a request without the prefix, and without leading slashes.
+    /// The path and query of a request, without the site's path prefix and without leading slashes.
     pub(crate) fn relative_url<'a>(&self, target: &'a str) -> &'a str {
         let rest = target.strip_prefix(self.base_path().trim_end_matches('/'));
         rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
@@ -171,12 +171,15 @@ impl Site {
 
     /// The value of a `Set-Cookie` header. A lifetime of 0 deletes the cookie.
     pub(crate) fn set_cookie_header(&self, name: &str, value: &str, lifetime_ms: u64) -> String {
-        let secure = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
+        let secure_attribute = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
         let prefix = self.base_path().trim_end_matches('/');
         let path = if prefix.is_empty() { "/" } else { prefix };
         let name = self.cookie_name(name);
         let max_age_s = lifetime_ms / 1_000;
-        format!("{name}={value}; Path={path}; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{secure}")
+        format!(
+            "{name}={value}; Path={path}; Max-Age={max_age_s}; HttpOnly; \
+             SameSite=Lax{secure_attribute}"
+        )
     }
 
     /// The full name of a cookie. It includes the port, because browsers share cookies between the

@@ -12,7 +12,7 @@ use yard_sdk::error::chain;
 
 /// A TLS acceptor, and the files that it was built from.
 pub(crate) struct ReloadingTls {
-    /// The certificate chain and the key.
+    /// The paths of the certificate chain and of the key.
     paths: [PathBuf; 2],
     /// The modification times of `paths` when they were last read.
     modified_times: [Option<SystemTime>; 2],

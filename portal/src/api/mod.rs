@@ -127,7 +127,8 @@ impl Api {
     }
 
     /// Registers a POST of the REST API, and the same action for HTML forms, without the API's path
-    /// prefix. A form is redirected to the page of the action's object, or of a new job.
+    /// prefix. After a form is posted, the browser is redirected to the page of the action's
+    /// object, or of a new job.
     fn post_with_form<P: Input, B: Input, F>(
         &mut self,
         path: &str,

@@ -65,8 +65,9 @@ impl OpenApiBuilder {
         // No operation returns the webhook payloads, but their receivers need the schemas.
         self.response_schemas.subschema_for::<Payload<JobEvent>>();
         self.response_schemas.subschema_for::<Payload<BudgetEvent>>();
-        let mut schemas = self.response_schemas.take_definitions(true);
-        for (name, schema) in self.request_schemas.take_definitions(true) {
+        let apply_transforms = true;
+        let mut schemas = self.response_schemas.take_definitions(apply_transforms);
+        for (name, schema) in self.request_schemas.take_definitions(apply_transforms) {
             assert!(!schemas.contains_key(&name), "a request and a response are named {name}");
             schemas.insert(name, schema);
         }

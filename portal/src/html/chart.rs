@@ -19,7 +19,7 @@ pub(crate) struct Chart {
     /// Whether the curve is a step function: each value holds until the next point.
     pub(crate) is_stepped: bool,
     pub(crate) series: Vec<Series>,
-    /// Labels of vertical lines, by x.
+    /// The labels of vertical marker lines, by their x value.
     pub(crate) marks: BTreeMap<u64, String>,
 }
 
@@ -74,7 +74,10 @@ impl Chart {
                     .collect(),
             }
         };
-        task_series.chunk_by(|a, b| a.name == b.name).map(chart_for_metric).collect()
+        task_series
+            .chunk_by(|series, next_series| series.name == next_series.name)
+            .map(chart_for_metric)
+            .collect()
     }
 
     fn format_value(&self, value: Option<f64>) -> String {

@@ -172,18 +172,23 @@ pub(crate) fn input(label: &str, name: &str, value: &str, placeholder: &str) -> 
     html! { label { span { (label) } input name=(name) value=(value) placeholder=(placeholder); } }
 }
 
-/// A drop-down list. Each option is a value and its label. A `chosen` value that is not among them
-/// is added.
-pub(crate) fn select(label: &str, name: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
+/// A drop-down list. Each option is a value and its label. If `selected_value` is not among them,
+/// it is added.
+pub(crate) fn select(
+    label: &str,
+    name: &str,
+    selected_value: &str,
+    options: &[(&str, &str)],
+) -> Markup {
     html! {
         label {
             span { (label) }
             select name=(name) {
                 @for (value, text) in options {
-                    option value=(value) selected[*value == chosen] { (text) }
+                    option value=(value) selected[*value == selected_value] { (text) }
                 }
-                @if options.iter().all(|(value, _)| *value != chosen) {
-                    option selected { (chosen) }
+                @if options.iter().all(|(value, _)| *value != selected_value) {
+                    option selected { (selected_value) }
                 }
             }
         }

@@ -9,7 +9,7 @@ const TICKS_MAX: usize = 8;
 const LABEL_CHARS_MAX: usize = 16;
 /// The height in the plot's `viewBox` attribute.
 const VIEW_BOX_HEIGHT: f64 = 300.0;
-/// The most SVG elements over which the gray runs are spread.
+/// The most SVG elements that draw the gray runs: those outside the best few, which have colors.
 const GRAY_ELEMENTS_MAX: usize = 50;
 /// A plot with more runs gets the style sheet's class `dense`.
 const SPARSE_RUNS_MAX: usize = 200;

@@ -21,7 +21,7 @@ use yard_proto::internal::{
 };
 use yard_service::ActiveWork;
 
-/// The cluster refuses a longer description of a failed delivery.
+/// The longest description of a failed delivery that the cluster accepts.
 const FAILURE_BYTES_MAX: usize = 512;
 
 pub(crate) struct Notifier {
@@ -56,40 +56,45 @@ impl Notifier {
         &self,
         mut active_rx: watch::Receiver<Option<ActiveWork>>,
     ) -> Infallible {
-        let mut current_active = None::<ActiveWork>;
-        // The notification that each webhook is delivering, until it leaves the outbox.
-        let mut key_by_webhook = BTreeMap::new();
+        let mut current_work = None::<ActiveWork>;
+        // The key of the notification that each webhook is delivering. An entry stays until its
+        // notification leaves the outbox.
+        let mut in_flight_key_by_webhook = BTreeMap::new();
         let mut deliveries = JoinSet::new();
         while active_rx.changed().await.is_ok() {
-            let new_active = active_rx.borrow_and_update().clone();
-            let is_same_session = current_active
-                .zip(new_active.as_ref())
-                .is_some_and(|(old, new)| old.is_same_session(new));
+            let new_work = active_rx.borrow_and_update().clone();
+            let is_same_session = current_work
+                .zip(new_work.as_ref())
+                .is_some_and(|(old_work, new_work)| old_work.is_same_session(new_work));
             if !is_same_session {
                 // The stream to the leader has changed. Another instance may have taken over in
                 // between, and reports may have been lost, so start again from the outbox.
                 deliveries.shutdown().await;
-                key_by_webhook.clear();
-                if let Some(active) = &new_active {
-                    report_to_leader(active, What::Webhooks(self.webhook_list.clone()));
+                in_flight_key_by_webhook.clear();
+                if let Some(active_work) = &new_work {
+                    report_to_leader(active_work, What::Webhooks(self.webhook_list.clone()));
                 }
             }
-            current_active = new_active;
-            let Some(active) = &current_active else { continue };
-            let Ok(outbox) = PortalWork::decode(active.work.clone()) else {
+            current_work = new_work;
+            let Some(active_work) = &current_work else { continue };
+            let Ok(outbox) = PortalWork::decode(active_work.work.clone()) else {
                 tracing::error!("cannot read the notifications from the leader");
                 continue;
             };
             let notifications = [outbox.budget_alerts, outbox.notifications].concat();
             // Reap the finished deliveries.
             while deliveries.try_join_next().is_some() {}
-            key_by_webhook
+            in_flight_key_by_webhook
                 .retain(|_, key| notifications.iter().any(|notification| notification.key == *key));
             for notification in notifications {
-                if !key_by_webhook.contains_key(&notification.webhook) {
-                    key_by_webhook.insert(notification.webhook.clone(), notification.key);
+                if !in_flight_key_by_webhook.contains_key(&notification.webhook) {
+                    in_flight_key_by_webhook.insert(notification.webhook.clone(), notification.key);
                     let webhook = self.webhooks.get(&notification.webhook).cloned();
-                    deliveries.spawn(deliver_and_report(webhook, notification, active.clone()));
+                    deliveries.spawn(deliver_and_report(
+                        webhook,
+                        notification,
+                        active_work.clone(),
+                    ));
                 }
             }
         }
@@ -100,7 +105,7 @@ impl Notifier {
 async fn deliver_and_report(
     webhook: Option<Arc<Mutex<Webhook>>>,
     notification: Notification,
-    active: ActiveWork,
+    active_work: ActiveWork,
 ) {
     let result = match webhook {
         Some(webhook) => webhook.lock().await.deliver(&notification).await,
@@ -118,9 +123,9 @@ async fn deliver_and_report(
         text.truncate(text.floor_char_boundary(FAILURE_BYTES_MAX));
         text
     });
-    report_to_leader(&active, What::Delivery(Delivery { key, failure }));
+    report_to_leader(&active_work, What::Delivery(Delivery { key, failure }));
 }
 
-fn report_to_leader(active: &ActiveWork, content: What) {
-    active.report(PortalReport { what: Some(content) }.encode_to_vec().into());
+fn report_to_leader(active_work: &ActiveWork, content: What) {
+    active_work.report(PortalReport { what: Some(content) }.encode_to_vec().into());
 }

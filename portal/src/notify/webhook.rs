@@ -104,15 +104,16 @@ impl Webhook {
             None => format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.index, key.position),
         };
         let body = payload(notification, &self.portal_url, self.config.is_slack).to_string();
-        let now_s = now_wall_ms() / 1_000;
+        let now_wall_s = now_wall_ms() / 1_000;
         let mut request =
             self.http.post(self.url.clone()).header("content-type", "application/json");
         if let Some(signing_key) = &self.signing_key {
-            let tag = hmac::sign(signing_key, format!("{message_id}.{now_s}.{body}").as_bytes());
+            let tag =
+                hmac::sign(signing_key, format!("{message_id}.{now_wall_s}.{body}").as_bytes());
             request =
                 request.header("webhook-signature", format!("v1,{}", BASE64.encode(tag.as_ref())));
         }
-        request.header("webhook-id", message_id).header("webhook-timestamp", now_s).body(body)
+        request.header("webhook-id", message_id).header("webhook-timestamp", now_wall_s).body(body)
     }
 }
 

@@ -14,9 +14,9 @@ const EMAIL_VERIFIED: &str = "email_verified";
 const USER_EDITABLE_CLAIMS: [&str; 6] =
     ["preferred_username", "name", "nickname", "given_name", "family_name", EMAIL];
 
-pub(crate) const UNVERIFIED_EMAIL_MESSAGE: &str = "the identity provider has not confirmed that your email \
-    address is verified; if it never sends email_verified and users cannot choose their address, \
-    an operator can set oidc.require_verified_email = false";
+pub(crate) const UNVERIFIED_EMAIL_MESSAGE: &str = "the identity provider has not confirmed that \
+    your email address is verified; if it never sends email_verified and users cannot choose their \
+    address, an operator can set oidc.require_verified_email = false";
 
 /// Whether the sources have all configured claims, and any required verification of the email
 /// address. If not, the UserInfo endpoint may supply the rest.
@@ -25,8 +25,8 @@ pub(super) fn are_complete(config: &OidcConfig, sources: &[Value]) -> bool {
         && !lacks_email_verification(config, sources)
 }
 
-/// The settings that name a claim that users may be able to edit, and so choose their own Unix
-/// account or roles. Yields the key of each setting, and the claim.
+/// The settings that name a claim which users may be able to edit. By editing it, a user could
+/// choose their own Unix account or roles. Yields the key of each setting, and the claim.
 pub(super) fn settings_with_editable_claims(
     config: &OidcConfig,
 ) -> impl Iterator<Item = (&'static str, &str)> {

@@ -42,7 +42,7 @@ pub(super) fn verify(
             && key["use"] != "enc"
             && check_signature(&header["alg"], key, signing_input.as_bytes(), &signature).is_some()
     };
-    let now_s = expected.now_s as f64;
+    let now_wall_s = expected.now_s as f64;
     let client_id = expected.client_id;
     let audiences =
         claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
@@ -60,11 +60,15 @@ pub(super) fn verify(
             "is for another client",
         ),
         (
-            claims["exp"].as_f64().is_some_and(|expires_s| now_s < expires_s + LEEWAY_S),
+            claims["exp"]
+                .as_f64()
+                .is_some_and(|expires_wall_s| now_wall_s < expires_wall_s + LEEWAY_S),
             "has expired; check the clocks",
         ),
         (
-            claims["nbf"].as_f64().is_none_or(|not_before_s| not_before_s < now_s + LEEWAY_S),
+            claims["nbf"]
+                .as_f64()
+                .is_none_or(|not_before_wall_s| not_before_wall_s < now_wall_s + LEEWAY_S),
             "is not valid yet; check the clocks",
         ),
         (expected.nonce.is_none_or(|nonce| claims["nonce"] == nonce), "belongs to another sign-in"),

@@ -15,6 +15,7 @@ use yard_present::view::diff::{self, Side};
 use yard_proto::v1;
 use yard_sdk::inspect::side;
 
+/// The number of points to which each curve is downsampled.
 const POINTS_MAX: u32 = 1_000;
 const CHARTS_MAX: usize = 12;
 
@@ -60,15 +61,21 @@ async fn read_series(viewer: &Viewer, side: &Side) -> Result<Vec<v1::MetricSerie
     queries::metric_series(viewer, job.id, task, &[], POINTS_MAX).await
 }
 
-async fn render_comparison(viewer: &Viewer, first: &str, second: &str) -> Result<Markup> {
-    let sides: [Side; 2] = tokio::try_join!(side(viewer, first), side(viewer, second))?.into();
+async fn render_comparison(
+    viewer: &Viewer,
+    first_selector: &str,
+    second_selector: &str,
+) -> Result<Markup> {
+    let sides: [Side; 2] =
+        tokio::try_join!(side(viewer, first_selector), side(viewer, second_selector))?.into();
     let [first_side, second_side] = &sides;
     let series_by_side =
         [read_series(viewer, first_side).await?, read_series(viewer, second_side).await?];
-    let metrics: BTreeSet<&String> =
+    let metric_names: BTreeSet<&String> =
         series_by_side.iter().flatten().map(|series| &series.name).collect();
-    if metrics.len() > CHARTS_MAX {
-        viewer.add_warnings([format!("{CHARTS_MAX} of {} metrics have a chart", metrics.len())]);
+    if metric_names.len() > CHARTS_MAX {
+        viewer
+            .add_warnings([format!("{CHARTS_MAX} of {} metrics have a chart", metric_names.len())]);
     }
     let chart_for = |metric: &String| {
         let series = sides.iter().zip(&series_by_side).map(|(side, side_series)| {
@@ -91,7 +98,7 @@ async fn render_comparison(viewer: &Viewer, first: &str, second: &str) -> Result
     };
     Ok(html! {
         div #curves .charts {
-            @for metric in metrics.into_iter().take(CHARTS_MAX) { (chart_for(metric)) }
+            @for metric in metric_names.into_iter().take(CHARTS_MAX) { (chart_for(metric)) }
         }
         (card("Differences", table))
     })

@@ -17,6 +17,7 @@ use yard_present::view::report::Block;
 use yard_present::{output, text, view};
 use yard_proto::v1;
 
+/// The number of points to which each curve is downsampled.
 const POINTS_MAX: u32 = 1_000;
 const CHARTS_MAX: usize = 12;
 const ATTEMPTS_MAX: u32 = 12;

@@ -64,8 +64,8 @@ impl JobFrame {
         self.details.now.unwrap_or_default()
     }
 
-    /// The form fields that choose a task and an attempt, where there is a choice. An `attempt` of
-    /// 0 means the latest.
+    /// The form fields that choose a task and an attempt. Each is omitted if the job has only one.
+    /// An `attempt` of 0 means the latest.
     pub(super) fn task_and_attempt_fields(&self, attempt: u32) -> Markup {
         let task = self.task.map(|task| task.to_string()).unwrap_or_default();
         let attempt = if attempt == 0 { String::new() } else { attempt.to_string() };

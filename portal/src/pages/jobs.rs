@@ -30,7 +30,7 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Res
         queries::workspaces(&viewer),
         queries::queues(&viewer)
     )?;
-    // If the search text is a job id, that job leads the first page.
+    // If the search text is a job id, put that job at the top of the first page.
     if filter.after.is_empty()
         && let Ok(job_id) = filter.search_text.trim().trim_start_matches('#').parse()
         && let Ok(response) = viewer.client.job(v1::GetJobRequest { job_id }).await
@@ -116,7 +116,7 @@ pub(super) async fn job_table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp
 
 fn status_cell(
     job: &v1::Job,
-    reason: Option<&WaitReason>,
+    wait_reason: Option<&WaitReason>,
     metrics: Option<&v1::TaskMetrics>,
     now: &v1::Stamp,
 ) -> Markup {
@@ -128,9 +128,10 @@ fn status_cell(
         metrics.and_then(|metrics| Some(metrics.step as f64 / metrics.total_steps? as f64))
     };
     let state_reason = view::job::why(job, Some(now));
+    let is_stalled = job.silent_attempts > 0;
     html! {
-        @if let Some(reason) = reason { (reason.name) p.muted { (reason.detail) } }
-        @else if job.silent_attempts > 0 || job.state() == v1::JobState::Queued { (state_reason) }
+        @if let Some(reason) = wait_reason { (reason.name) p.muted { (reason.detail) } }
+        @else if is_stalled || job.state() == v1::JobState::Queued { (state_reason) }
         @else if job.is_array { (view::job::counts(job)) }
         @else if let Some(metrics) = metrics { (view::metrics::brief(metrics, METRICS_SHOWN_MAX)) }
         @else if job.ended.is_some() { (state_reason) }

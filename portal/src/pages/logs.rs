@@ -59,7 +59,7 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
     let tail_url = with_query(&viewer.relative_url, &[("q", ""), ("from", ""), ("before", "")]);
     // Positions are valid only within one attempt, so links with a position name the attempt.
     let attempt_url = with_query(&tail_url, &[("attempt", &attempt)]);
-    // Links to the line's own rank and stream, with one more query parameter.
+    // The URL of the log of a line's own rank and stream, with one more query parameter.
     let line_url = |line: &Line, key, value: String| {
         let stream = if query.stream == "prepare" { "prepare" } else { stream_name(line) };
         with_query(

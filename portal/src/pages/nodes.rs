@@ -141,6 +141,7 @@ pub(super) fn condition_reasons(node: &v1::Node) -> String {
     let drain_reason = node.drain.iter().map(|drain| &*drain.reason);
     let cordon_reason = node.cordon.iter().map(|cordon| &*cordon.reason);
     let health_reasons = node.health.iter().map(|condition| &*condition.why);
+    // A GPU that is `held_back` is drained.
     let gpu_drain_reasons = node.held_back.iter().map(|gpu| &*gpu.reason);
     let reasons = drain_reason.chain(cordon_reason).chain(health_reasons).chain(gpu_drain_reasons);
     reasons.filter(|reason| !reason.is_empty()).collect::<Vec<_>>().join("; ")
@@ -199,11 +200,11 @@ fn resource_summary(
 ) -> Markup {
     let used = node.used.unwrap_or_default();
     let capacity = node.amounts.unwrap_or_default();
-    let ratio = |used: u64, total: u64, format: fn(u64) -> String| {
+    let format_ratio = |used: u64, total: u64, format: fn(u64) -> String| {
         html! { (format(used)) " / " (format(total)) }
     };
-    let allocated_cpus = ratio(used.cpu_milli, capacity.cpu_milli, text::cpus);
-    let allocated_memory = ratio(used.memory_bytes, capacity.memory_bytes, text::bytes);
+    let allocated_cpus = format_ratio(used.cpu_milli, capacity.cpu_milli, text::cpus);
+    let allocated_memory = format_ratio(used.memory_bytes, capacity.memory_bytes, text::bytes);
     let rows = html! {
         @for (index, gpu) in node.gpus.iter().enumerate() {
             @let load = inventory

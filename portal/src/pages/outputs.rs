@@ -117,8 +117,9 @@ async fn render_outputs(
         .iter()
         .flat_map(|spec| spec.outputs.0.iter())
         .filter(|(_, output)| !output.is_stored());
-    let spans_several_nodes =
-        all_outputs().zip(all_outputs().skip(1)).any(|(a, b)| a.node != b.node);
+    let spans_several_nodes = all_outputs()
+        .zip(all_outputs().skip(1))
+        .any(|(output, next_output)| output.node != next_output.node);
     let body = html! {
         @if all_outputs().count() > 0 { (html::table("Outputs", &titles, rows)) }
         @else { (html::empty_state("No stored outputs. Declare them in the job field `outputs`.")) }

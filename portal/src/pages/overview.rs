@@ -13,7 +13,8 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const JOBS_SHOWN_MAX: usize = 6;
-/// The most running jobs, and the most queued jobs, that are fetched. A full count shows a `+`.
+/// The most running jobs, and the most queued jobs, that are fetched. A count that reaches this
+/// limit is shown with a `+`.
 const JOBS_COUNTED_MAX: u32 = 200;
 const FAILURES_SHOWN_MAX: u32 = 3;
 const PROBLEMS_SHOWN_MAX: usize = 8;
@@ -44,7 +45,7 @@ pub(super) async fn page(viewer: Viewer) -> Result<Response> {
         queries::jobs(&viewer, failed_request),
         async { Ok(viewer.client.status(v1::StatusRequest { brief: true }).await?) },
     )?;
-    // Only the nodes that get a tile are fetched with their assignments.
+    // Assignments (`shares` in the API) are fetched only for the nodes that get a tile.
     let page = Some(v1::Page { size: NODES_SHOWN_MAX, ..Default::default() });
     let request = v1::ListNodesRequest { page, shares: true, ..Default::default() };
     let shown_nodes = viewer.client.nodes(request).await?.nodes;
@@ -100,13 +101,13 @@ fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPag
     let schedulable_count = up_nodes().filter(|node| node.conditions.is_empty()).count();
     let busy_count =
         up_nodes().filter(|node| node.used.is_some_and(|used| used.cpu_milli > 0)).count() as u64;
-    let ratio = |part: f64, whole: f64| html! { (part) small { " / " (whole) } };
+    let render_ratio = |part: f64, whole: f64| html! { (part) small { " / " (whole) } };
     let busy_nodes = text::count(busy_count, "busy node");
     let longest_wait = longest_wait.unwrap_or("no waiting".into());
-    let schedulable_ratio = ratio(schedulable_count as f64, nodes.len() as f64);
+    let schedulable_ratio = render_ratio(schedulable_count as f64, nodes.len() as f64);
     html! {
         div.stats {
-            (stat_card(label, ratio(used, total), html::meter(used / total)))
+            (stat_card(label, render_ratio(used, total), html::meter(used / total)))
             (stat_card("Running jobs", job_count(running_jobs), busy_nodes))
             (stat_card("Queued jobs", job_count(queued_jobs), longest_wait))
             (stat_card("Nodes", schedulable_ratio, "accept new jobs"))

@@ -119,7 +119,7 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
     let hours = format!("{:.1} VM-hours{unpriced_note}", machine_time.total_ms as f64 / HOUR_MS);
     let pool_machines: Vec<_> =
         machines.rows.iter().filter(|machine| machine.pool == pool.name).collect();
-    let series = |label: &str, start_wall_ms_of| {
+    let size_series = |label: &str, start_wall_ms_of| {
         Series::new(
             label.into(),
             size_over_time(&pool_machines, start_wall_ms_of, machines.now.wall_ms),
@@ -130,8 +130,8 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
         is_time: true,
         is_stepped: true,
         series: vec![
-            series("ordered", |machine| Some(machine.ordered_wall_ms)),
-            series("ready", |machine| machine.ready_wall_ms),
+            size_series("ordered", |machine| Some(machine.ordered_wall_ms)),
+            size_series("ready", |machine| machine.ready_wall_ms),
         ],
         ..Default::default()
     };
@@ -152,9 +152,9 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
     }
 }
 
-/// The number of VMs at each time that it changed in the last day, by seconds since 1970. A VM
-/// counts from `start_wall_ms_of` until its deletion. The cluster keeps the record of a deleted VM
-/// for a day.
+/// The number of VMs after each change in the last day, keyed by the time of the change in seconds
+/// since 1970. A VM counts from the time that `start_wall_ms_of` returns until its deletion. The
+/// cluster keeps the record of a deleted VM for a day.
 fn size_over_time(
     machines: &[&v1::Machine],
     start_wall_ms_of: fn(&v1::Machine) -> Option<u64>,
@@ -162,7 +162,7 @@ fn size_over_time(
 ) -> BTreeMap<u64, f64> {
     let first_order_wall_ms =
         machines.iter().map(|machine| machine.ordered_wall_ms).min().unwrap_or(now_wall_ms);
-    // Events before the last day are moved to its start.
+    // A change that is older than a day is counted at the start of the chart.
     let to_second = |wall_ms: u64| wall_ms.max(now_wall_ms.saturating_sub(DAY_MS)) / 1_000;
     let mut change_by_second = BTreeMap::from([
         (to_second(first_order_wall_ms.saturating_sub(CHART_LEAD_MS)), 0.0),

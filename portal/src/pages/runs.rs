@@ -17,6 +17,7 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const RUNS_MAX: usize = 2_000;
+/// The number of points to which each curve is downsampled.
 const POINTS_MAX: u32 = 500;
 const METRICS_SHOWN_MAX: usize = 4;
 const AXES_MAX: usize = 8;
@@ -126,14 +127,15 @@ async fn load_latest_metrics(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
         viewer.add_warnings(
             response.warnings.into_iter().chain(view::metrics::warnings(&response.tasks)),
         );
-        for task in response.tasks {
-            match run_by_task.get_mut(&(task.job_id, task.task)) {
+        for task_metrics in response.tasks {
+            match run_by_task.get_mut(&(task_metrics.job_id, task_metrics.task)) {
                 Some(run) => {
-                    run.step = task.step;
-                    run.metric_values
-                        .extend(task.values.into_iter().map(|metric| (metric.name, metric.value)));
+                    run.step = task_metrics.step;
+                    run.metric_values.extend(
+                        task_metrics.values.into_iter().map(|metric| (metric.name, metric.value)),
+                    );
                 }
-                None => request.job_ids.retain(|id| *id != task.job_id),
+                None => request.job_ids.retain(|id| *id != task_metrics.job_id),
             }
         }
         let Some(page_info) = response.page.filter(|page| !page.next_key.is_empty()) else { break };
@@ -142,7 +144,8 @@ async fn load_latest_metrics(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
     Ok(())
 }
 
-/// The metric to rank by: the user's choice, the search's metric, a loss, or else the first one.
+/// The metric to rank by: the user's choice, the search's metric, a metric with `loss` in its name,
+/// or else the first metric.
 fn ranking_metric<'a>(
     query: &'a RunQuery,
     search: Option<&'a v1::SearchStatus>,
@@ -178,8 +181,8 @@ async fn render_runs(
     let metric_names: Vec<String> = metric_names.into_iter().cloned().collect();
     let states: BTreeSet<String> = runs.iter().map(|run| run.state.clone()).collect();
     let metric = ranking_metric(query, search, &metric_names);
-    // The trials of a search arrive in its own ranking, which also counts the rungs that they have
-    // passed. That order is kept, unless the user chooses another metric or a goal.
+    // The trials of a search arrive in the search's own ranking, which also counts the rungs that
+    // they have passed. That order is kept, unless the user chooses another metric or a goal.
     let ranking_search = search.filter(|search| search.metric == metric && query.goal.is_empty());
     let is_higher_better = if !query.goal.is_empty() {
         query.goal == "max"
@@ -243,9 +246,9 @@ async fn render_runs(
 async fn best_runs_chart(viewer: &Viewer, scored_runs: &[&Run], metric: &str) -> Result<Chart> {
     let best_runs = &scored_runs[..scored_runs.len().min(COLOR_COUNT)];
     let names = [metric];
-    let mut reads = Vec::new();
+    let mut series_requests = Vec::new();
     for run in best_runs {
-        reads.push(queries::metric_series(
+        series_requests.push(queries::metric_series(
             viewer,
             run.job_id,
             run.task.unwrap_or(0),
@@ -253,7 +256,7 @@ async fn best_runs_chart(viewer: &Viewer, scored_runs: &[&Run], metric: &str) ->
             POINTS_MAX,
         ));
     }
-    let attempts_by_run = try_join_all(reads).await?;
+    let attempts_by_run = try_join_all(series_requests).await?;
     let series = best_runs
         .iter()
         .zip(&attempts_by_run)

@@ -166,7 +166,8 @@ fn render_problem(Problem { field, message, fix, .. }: &Problem) -> Markup {
 }
 
 fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
-    // A problem of a job field that has no input is shown at the command.
+    // If a problem's job field has no input in the form, the problem is shown at the command's
+    // input.
     let input_index_of = |problem: &Problem| {
         FIELDS
             .iter()

@@ -17,17 +17,17 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
     let job_end_at_ms = cluster_ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
     let has_first_attempt = attempts.last().is_some_and(|oldest| oldest.attempt <= 1);
     // An attempt waits from the end of the previous one, or from the job's submission.
-    let mut waiting_since_at_ms = cluster_ms(frame.job.submitted).filter(|_| has_first_attempt);
+    let mut wait_started_at_ms = cluster_ms(frame.job.submitted).filter(|_| has_first_attempt);
     // For each attempt, oldest first: when each of the `PHASES` starts, and when the last one ends.
     let mut bounds_by_attempt: Vec<[u64; 4]> = Vec::new();
     for attempt in attempts.iter().rev() {
         let ended_at_ms = cluster_ms(attempt.ended).unwrap_or(job_end_at_ms);
         let granted_at_ms =
             cluster_ms(attempt.granted).or(attempt.granted_cluster_ms).unwrap_or(ended_at_ms);
-        let queued_at_ms = waiting_since_at_ms.unwrap_or(granted_at_ms);
+        let queued_at_ms = wait_started_at_ms.unwrap_or(granted_at_ms);
         let started_at_ms = cluster_ms(attempt.started).unwrap_or(ended_at_ms);
         bounds_by_attempt.push([queued_at_ms, granted_at_ms, started_at_ms, ended_at_ms]);
-        waiting_since_at_ms = Some(ended_at_ms);
+        wait_started_at_ms = Some(ended_at_ms);
     }
     let [axis_start_at_ms, ..] = bounds_by_attempt[0];
     let [.., axis_end_at_ms] = bounds_by_attempt[bounds_by_attempt.len() - 1];

@@ -18,19 +18,19 @@ const ROWS_SHOWN_MAX: usize = 200;
 
 pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> Result<Response> {
     let report = queries::usage(&viewer, &filter).await?;
-    let sum = |amount_of: fn(UsageAmounts) -> f64| {
+    let sum_rows = |amount_of: fn(UsageAmounts) -> f64| {
         report
             .rows
             .iter()
             .filter_map(|row| row.amounts)
             .map(amount_of)
-            .fold(0.0, |sum, amount| sum + amount)
+            .fold(0.0, |total, amount| total + amount)
     };
     let total_card =
-        |label, amount_of, detail| stat_card(label, format!("{:.2}", sum(amount_of)), detail);
+        |label, amount_of, detail| stat_card(label, format!("{:.2}", sum_rows(amount_of)), detail);
     // Each row's bar shows its fraction of the GPU-hours, or of the CPU-hours if there are none.
-    let (bar_key, total_hours) = match sum(|usage| usage.gpu_hours) {
-        0.0 => ("cpu_hours", sum(|usage| usage.cpu_hours)),
+    let (hours_key, total_hours) = match sum_rows(|usage| usage.gpu_hours) {
+        0.0 => ("cpu_hours", sum_rows(|usage| usage.cpu_hours)),
         gpu_hours => ("gpu_hours", gpu_hours),
     };
     let mut listing = history::usage(&filter.group_by, &report.rows, Format::Table);
@@ -40,7 +40,7 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
     listing.rows.truncate(ROWS_SHOWN_MAX);
     let table = html::listing_table(&listing, |row| {
         let group_name = &row.cells[0];
-        let hours = row.value[bar_key].as_f64().unwrap_or(0.0);
+        let hours = row.value[hours_key].as_f64().unwrap_or(0.0);
         html! { (group_name) (html::meter(hours / total_hours)) }
     });
     let body = html! {
