@@ -26,7 +26,7 @@ pub struct Options {
     #[arg(value_parser = value_parser!(u16).range(..=64))]
     gpus_per_node: u16,
     /// CSV file of nodes, with `cpus`, `mem_mib`, `gpus` and `gpu_model`.
-    #[arg(long, requires = "trace", conflicts_with = "cluster_nodes")]
+    #[arg(long, requires = "trace", conflicts_with = "nodes")]
     node_file: Option<PathBuf>,
     /// Queue policy.
     #[arg(long, requires = "trace", default_value = "easy")]
