@@ -1,6 +1,6 @@
 //! A fault: a machine's disk is rolled back to an earlier state, as by restoring a backup, a
-//! container's volume or a virtual disk's snapshot. All processes are killed for it, but the
-//! machine does not reboot.
+//! container's volume or a virtual disk's snapshot. All processes on the machine are killed first,
+//! but the machine does not reboot.
 
 use crate::machine::PowerState;
 use crate::machine_faults::MachineFaultKind;
@@ -57,8 +57,8 @@ impl World {
         let machine = &mut self.machines[machine_index];
         machine.state_reset_count += 1;
         machine.unflushed_changes.clear();
-        let boot = BootId::from_u128(u128::from(machine.boot_count));
-        machine.disk = PersistentState::new(boot, machine.disk.fence, last_committed_report);
+        let boot_id = BootId::from_u128(u128::from(machine.boot_count));
+        machine.disk = PersistentState::new(boot_id, machine.disk.fence, last_committed_report);
         self.start_agent(machine_index);
     }
 

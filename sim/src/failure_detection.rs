@@ -31,9 +31,9 @@ impl World {
         }
     }
 
-    /// Answers the leader's liveness query with the heartbeat age of every node, and a vote on each
-    /// lease that the leader wants promised away. A new promise is reported only by a later
-    /// response, once it is durable.
+    /// Answers the leader's liveness query with the heartbeat age of every node. For each lease in
+    /// `promise_requests`, the response also says whether this coordinator promises never to renew
+    /// it. A new promise is reported only by a later response, once it is durable.
     pub fn on_liveness_query(
         &mut self,
         member_index: usize,
@@ -55,10 +55,10 @@ impl World {
         let mut writes = Vec::new();
         for (node, lease) in promise_requests {
             match member.grantor.on_promise_request(*node, *lease, local_now_ms) {
-                PromiseResponse::MustPersist(intent) => {
-                    member.disk.promises.push(intent.record());
+                PromiseResponse::MustPersist(pending_promise) => {
+                    member.disk.promises.push(pending_promise.record());
                     let promise_count = member.disk.promises.len();
-                    writes.push(PendingWrite::Promise { promise_count, intent });
+                    writes.push(PendingWrite::Promise { promise_count, intent: pending_promise });
                 }
                 PromiseResponse::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
                 PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
@@ -103,17 +103,17 @@ impl World {
         let held_lease = |node| leadership.held_leases.get(&node).copied();
         let DetectorVerdict {
             commands,
-            deferred_by_eviction_limit: held_back,
-            awaiting_arbiters: undecided,
-            arbiter_requests: requested_promises,
+            deferred_by_eviction_limit,
+            awaiting_arbiters,
+            arbiter_requests,
             next_arbiter_set: arbiter_set_command,
             is_loss_imminent: _,
         } = leadership.detector.evaluate(&member.state, held_lease, local_now_ms);
-        leadership.requested_promises = requested_promises;
-        if !undecided.is_empty() {
+        leadership.requested_promises = arbiter_requests;
+        if !awaiting_arbiters.is_empty() {
             self.record_coverage("loss waited for arbiters");
         }
-        if !held_back.is_empty() {
+        if !deferred_by_eviction_limit.is_empty() {
             self.record_coverage("eviction limit held a node back");
         }
         for command in

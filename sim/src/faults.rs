@@ -10,7 +10,7 @@ use crate::net::NORMAL_DELAY_RANGE_US;
 use crate::scenario::VOTERS_MIN;
 use crate::world::{Phase, World};
 
-/// The longest partition that keeps two rival candidates apart.
+/// The longest duration of the partition between two rival candidates in an election.
 const RIVAL_PARTITION_MS_MAX: u64 = 800;
 
 /// A kind of fault.
@@ -61,7 +61,7 @@ pub enum FaultKind {
     ShimCrash,
     /// A coordinator's wall clock jumps.
     WallClockJump,
-    /// A spare coordinator replaces an existing one.
+    /// A new coordinator replaces an existing one.
     MemberReplacement,
     /// A coordinator writes a snapshot and compacts its log.
     LogCompaction,
@@ -144,8 +144,9 @@ impl World {
         self.fault_rng.log_uniform(min_ms, max_ms) * MS
     }
 
-    /// Lets the rival of a new leader campaign before the voters receive that leader's first entry.
-    /// Only then can both win the same term, and chance alone rarely hits that moment.
+    /// If `winner_index` has a pending rival, partitions the new leader and starts the rival's
+    /// election, before the voters receive the leader's first entry. Only then can both win the
+    /// same term, and random timing alone rarely produces that.
     pub fn start_rival_of(&mut self, winner_index: usize) {
         let Some((_, rival_index)) =
             self.rival_candidates.take_if(|(candidate_index, _)| *candidate_index == winner_index)
@@ -201,7 +202,7 @@ impl World {
     // One arm for each kind of fault.
     #[allow(clippy::too_many_lines)]
     fn inject_fault(&mut self, kind: FaultKind) {
-        let outage_ms = self.scenario.outage_max_ms;
+        let outage_max_ms = self.scenario.outage_max_ms;
         match kind {
             FaultKind::MemberCrash | FaultKind::MemberPowerLoss => {
                 let member_index = self.pick_member_index();
@@ -217,7 +218,7 @@ impl World {
                 } else {
                     StopCause::Crash
                 };
-                let wait_us = self.draw_duration_us(100, outage_ms);
+                let wait_us = self.draw_duration_us(100, outage_max_ms);
                 for member_index in 0..self.members.len() {
                     self.take_member_down_for(member_index, stop_cause, wait_us);
                 }
@@ -229,7 +230,7 @@ impl World {
                     .into_iter()
                     .filter(|party| *party != Party::Member(member_index));
                 let links = bidirectional_links(Party::Member(member_index), other_parties);
-                self.partition_temporarily(links, outage_ms);
+                self.partition_temporarily(links, outage_max_ms);
             }
             FaultKind::OneWayLinkDown => {
                 let member = Party::Member(self.pick_member_index());
@@ -240,7 +241,7 @@ impl World {
                 } else {
                     (peer, member)
                 };
-                self.partition_temporarily(vec![link], outage_ms);
+                self.partition_temporarily(vec![link], outage_max_ms);
             }
             FaultKind::LeaderLinkDown => {
                 let leader_index =
@@ -252,7 +253,7 @@ impl World {
                 let choices: [&[_]; 3] = [&[from_leader], &[to_leader], &[from_leader, to_leader]];
                 let links = self.fault_rng.pick(&choices).to_vec();
                 let partition_id = self.net.add_partition(links);
-                let wait_us = self.fault_rng.between(outage_ms / 2, outage_ms) * MS;
+                let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
                 self.schedule_after(wait_us, Event::Fault(FaultEvent::HealPartition(partition_id)));
             }
             FaultKind::SingleMemberReachable => {
@@ -265,7 +266,7 @@ impl World {
                     unreachable_members.map(Party::Member),
                 );
                 let partition_id = self.net.add_partition(links);
-                let wait_us = self.fault_rng.between(outage_ms / 2, outage_ms) * MS;
+                let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
                 self.schedule_after(wait_us, Event::Fault(FaultEvent::HealPartition(partition_id)));
             }
             FaultKind::NetworkSplit => {
@@ -282,7 +283,7 @@ impl World {
                     .into_iter()
                     .flat_map(|party| bidirectional_links(party, second_half.iter().copied()));
                 let links = links.collect();
-                self.partition_temporarily(links, outage_ms / 4);
+                self.partition_temporarily(links, outage_max_ms / 4);
             }
             FaultKind::MachinePartition => {
                 let machine_index = self.pick_machine_index();
@@ -297,13 +298,13 @@ impl World {
                 if self.scenario.should_grow {
                     // Long enough to exceed the fence time of a cluster with several coordinators.
                     let partition_id = self.net.add_partition(links);
-                    let wait_us = self.fault_rng.between(outage_ms / 2, outage_ms) * MS;
+                    let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
                     return self.schedule_after(
                         wait_us,
                         Event::Fault(FaultEvent::HealPartition(partition_id)),
                     );
                 }
-                self.partition_temporarily(links, outage_ms);
+                self.partition_temporarily(links, outage_max_ms);
             }
             FaultKind::MassPartition => {
                 let isolated_permille = self.fault_rng.between(300, 900);
@@ -318,7 +319,7 @@ impl World {
                 let links = isolated_machines
                     .into_iter()
                     .flat_map(|machine| bidirectional_links(machine, other_side.iter().copied()));
-                self.partition_temporarily(links.collect(), outage_ms);
+                self.partition_temporarily(links.collect(), outage_max_ms);
             }
             FaultKind::LossyNetwork => {
                 self.net.loss_permille = self.fault_rng.pick(&[0, 20, 150]);
@@ -374,15 +375,15 @@ impl World {
                 let machine_index = self.pick_machine_index();
                 let action_count = self.fault_rng.below(6);
                 self.truth.record_local_fault(machine_index, self.now_us);
-                if let Some(host) = &mut self.machines[machine_index].agent {
-                    host.actions_until_crash = Some(action_count);
+                if let Some(agent) = &mut self.machines[machine_index].agent {
+                    agent.actions_until_crash = Some(action_count);
                 }
             }
             FaultKind::AgentFlushFailure => {
                 let machine_index = self.pick_machine_index();
                 self.truth.record_local_fault(machine_index, self.now_us);
-                if let Some(host) = &mut self.machines[machine_index].agent {
-                    host.should_fail_flush = true;
+                if let Some(agent) = &mut self.machines[machine_index].agent {
+                    agent.should_fail_flush = true;
                 }
             }
             FaultKind::AgentMaintenance => {
@@ -395,7 +396,7 @@ impl World {
                 self.truth.record_local_fault(machine_index, self.now_us);
                 if self.machines[machine_index].power == PowerState::On {
                     self.cut_power(machine_index);
-                    let wait_us = self.draw_duration_us(1_500, outage_ms);
+                    let wait_us = self.draw_duration_us(1_500, outage_max_ms);
                     self.schedule_after(
                         wait_us,
                         Event::Fault(FaultEvent::BootMachine(machine_index)),
@@ -412,7 +413,7 @@ impl World {
                 if self.machines[machine_index].power == PowerState::On {
                     self.truth.record_local_fault(machine_index, self.now_us);
                     self.freeze_machine(machine_index);
-                    let wait_us = self.draw_duration_us(300, outage_ms);
+                    let wait_us = self.draw_duration_us(300, outage_max_ms);
                     self.schedule_after(
                         wait_us,
                         Event::Fault(FaultEvent::ThawMachine(machine_index)),
@@ -477,14 +478,14 @@ impl World {
         }
     }
 
-    /// Starts replacing a random coordinator with a spare one, unless a membership change is in
+    /// Starts replacing a random coordinator with an unused one, unless a membership change is in
     /// progress.
     fn replace_member(&mut self) {
-        let spare_index =
+        let unused_index =
             self.members.iter().position(|member| !member.is_enrolled && member.start_count == 0);
-        let (Some(new_index), None) = (spare_index, self.pending_replacement) else { return };
+        let (Some(new_index), None) = (unused_index, self.pending_replacement) else { return };
         let old_index = self.fault_rng.below(self.members.len() as u64) as usize;
-        // A cluster that is still growing needs all of its spare coordinators.
+        // A cluster that is still growing needs all of its unused coordinators.
         if !self.members[old_index].is_enrolled || self.enrolled_count() < VOTERS_MIN {
             return;
         }
@@ -495,9 +496,9 @@ impl World {
     /// membership change is in progress.
     pub fn grow_cluster(&mut self) {
         let is_due = self.now_us > self.scenario.grow_at_ms * MS;
-        let spare_index =
+        let unused_index =
             self.members.iter().position(|member| !member.is_enrolled && member.start_count == 0);
-        if let (Some(new_index), None) = (spare_index, self.pending_replacement)
+        if let (Some(new_index), None) = (unused_index, self.pending_replacement)
             && is_due
             && self.enrolled_count() < VOTERS_MIN
         {
@@ -509,7 +510,7 @@ impl World {
         self.members.iter().filter(|member| member.is_enrolled).count()
     }
 
-    /// Starts a spare coordinator. The leader makes it a voter once it has caught up.
+    /// Starts an unused coordinator. The leader makes it a voter once it has caught up.
     fn enroll_member(&mut self, new_index: usize, replaced_index: Option<usize>) {
         self.members[new_index].is_enrolled = true;
         self.start_member(new_index);
@@ -533,9 +534,9 @@ impl World {
             self.thaw_machine(machine_index);
             self.boot_machine(machine_index);
             self.start_agent(machine_index);
-            if let Some(host) = &mut self.machines[machine_index].agent {
-                host.actions_until_crash = None;
-                host.should_fail_flush = false;
+            if let Some(agent) = &mut self.machines[machine_index].agent {
+                agent.actions_until_crash = None;
+                agent.should_fail_flush = false;
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The ground truth: a record of the actual events on the machines, in true time, independent of
-//! any report.
+//! The ground truth: a record of the actual events on the machines, independent of any report. All
+//! times are "true time": the simulator's own clock, which does not drift.
 
 use crate::clock::{MS, Micros};
 use crate::machine_faults::MachineFault;
@@ -76,7 +76,8 @@ pub struct GroundTruth {
     pub processes: BTreeSet<(usize, AssignmentId)>,
     /// The GPUs that were ever granted, by allocation, group and machine index.
     pub gpu_grants: BTreeMap<(AllocationId, u8, usize), GpuGrant>,
-    /// Allocations with a shim that was created after its kill deadline, and was killed for that.
+    /// Allocations with a shim that was created after its kill deadline had passed, and so was
+    /// killed immediately.
     pub created_after_deadline: BTreeSet<AllocationId>,
     /// Allocations whose ranks exited early, because the cluster stopped one of their peers.
     pub exited_early: BTreeSet<AllocationId>,
@@ -94,11 +95,11 @@ pub struct GroundTruth {
     /// When an agent's route to a coordinator failed although another route works, by (machine,
     /// coordinator) index.
     pub route_failed_at_us: BTreeMap<(usize, usize), Micros>,
-    /// For each machine: the send time of the renewal that was acknowledged last, and the
-    /// coordinators that have acknowledged it.
+    /// For each machine: the send time of its most recently acknowledged renewal, and the
+    /// coordinators that have acknowledged that renewal.
     renewal_acks: BTreeMap<usize, (u64, BTreeSet<MemberId>)>,
-    /// When each machine first renewed its lease with a majority of a cluster of several
-    /// coordinators.
+    /// When each machine's lease was first renewed by a majority of a cluster that had more than
+    /// one voter.
     pub first_replicated_renewal_at_us: BTreeMap<usize, Micros>,
     /// The faults that may cost a task its attempt, by machine index.
     pub machine_faults: BTreeMap<usize, Vec<MachineFault>>,
@@ -168,8 +169,8 @@ impl GroundTruth {
         (run_ms * MS, cause)
     }
 
-    /// The prepare step at which an assignment fails, if any: `Limits` on a broken machine, or
-    /// `Mount` for storage that the job names.
+    /// The prepare step at which an assignment fails, if any: always `Limits` on a broken machine,
+    /// and otherwise `Mount` with the job's own failure probability.
     #[must_use]
     pub fn failing_prepare_step(
         &self,
@@ -223,14 +224,14 @@ impl GroundTruth {
         &mut self,
         machine_index: usize,
         id: AssignmentId,
-        ending: Option<ObservedExit>,
+        exit: Option<ObservedExit>,
     ) -> usize {
         let index = self
             .running_execution_indexes
             .remove(&(machine_index, id))
             .expect("only what runs can end");
         self.executions[index].ended_at_us = Some(self.now_us);
-        self.executions[index].ending = ending;
+        self.executions[index].ending = exit;
         index
     }
 

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use yard_common::condition::ConditionKind;
 use yard_core::command::Condition;
 
-/// The progress of a machine's health checks, which the cluster numbers.
+/// The progress of a machine's health checks. The cluster gives each requested check the next
+/// number.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HealthChecks {
     /// The number of the latest check that the cluster has requested.
@@ -46,8 +47,8 @@ impl World {
         health_checks.completed_number = health_checks.requested_number;
         health_checks.has_failed = is_broken;
         let inventory = Rc::new(machine.inventory());
-        if let Some(host) = &mut machine.agent {
-            host.inventory = inventory;
+        if let Some(agent) = &mut machine.agent {
+            agent.inventory = inventory;
         }
     }
 }

@@ -26,6 +26,7 @@ const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 /// A user and the workspace that they submit to.
 pub(crate) type Tenant = (WorkspaceId, PrincipalId);
 
+/// The replicated state, and a clock that the caller controls.
 pub(crate) struct InstantCluster {
     pub(crate) state: State,
     /// The cluster time with which commands are stamped. Callers advance it.
@@ -40,11 +41,11 @@ impl InstantCluster {
     }
 
     fn initialize(&mut self) {
-        let cluster = ClusterId::from_u128(1);
-        let admin = "admin".into();
-        let initialise = command::ClusterCommand::Initialize {
-            cluster,
-            admin_name: admin,
+        let cluster_id = ClusterId::from_u128(1);
+        let admin_name = "admin".into();
+        let initialize = command::ClusterCommand::Initialize {
+            cluster: cluster_id,
+            admin_name,
             unix_login: Some("ada".into()),
         };
         let raise_command = |level: &feature::Level| {
@@ -56,7 +57,7 @@ impl InstantCluster {
             };
             command::ClusterCommand::RaiseFeatureLevel(raise)
         };
-        let first_commands = [command::ClusterCommand::LeaderStarted, initialise].into_iter();
+        let first_commands = [command::ClusterCommand::LeaderStarted, initialize].into_iter();
         for command in first_commands.chain(feature::LEVELS[1..].iter().map(raise_command)) {
             self.apply(Actor::Leader, &Command::Cluster(command));
         }
@@ -70,9 +71,9 @@ impl InstantCluster {
         let index = LogIndex(self.state.applied.0 + 1);
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: EPOCH_WALL_MS + self.now_ms };
         let is_submission = matches!(command, Command::Job(JobCommand::Submit(_)));
-        let request = is_submission.then(|| RequestId::from_u128(index.0.into()));
+        let request_id = is_submission.then(|| RequestId::from_u128(index.0.into()));
         self.state
-            .apply(index, &Envelope { actor, leader: LEADER, stamp, request_id: request }, command)
+            .apply(index, &Envelope { actor, leader: LEADER, stamp, request_id }, command)
             .reply
     }
 
@@ -120,9 +121,9 @@ impl InstantCluster {
         compiled: CompiledJob,
     ) -> JobId {
         let id = self.state.jobs.next_id();
-        let submit =
+        let submission =
             JobSubmission { workspace, queue, experiment: None, compiled, spec: "{}".into() };
-        self.apply(Actor::User(user), &Command::Job(JobCommand::Submit(Box::new(submit))));
+        self.apply(Actor::User(user), &Command::Job(JobCommand::Submit(Box::new(submission))));
         id
     }
 
@@ -164,10 +165,10 @@ impl InstantCluster {
     /// Reports that an attempt has exited on all nodes: with the cause of its stop if it is being
     /// stopped, and otherwise successfully.
     pub(crate) fn report_exit(&mut self, id: AllocationId) {
-        let first_link = self.state.allocations[id].chain.0[0];
+        let first_chain_link = self.state.allocations[id].chain.0[0];
         let nodes = self.nodes_of(id);
         let cause = self.state.allocations[id].stop_cause.unwrap_or(ExitCause::Exited(0));
-        let exit = Exit { link: first_link, cause, overridden_status: None, rank: None };
+        let exit = Exit { link: first_chain_link, cause, overridden_status: None, rank: None };
         self.report_from_nodes(id, &nodes, &ReportKind::Exited(vec![exit]));
         self.report_from_nodes(id, &nodes, &ReportKind::Reaped);
     }

@@ -71,7 +71,7 @@ impl World {
         // Usually only one resource changes, so that new jobs that need only the others still fit.
         let unchanged_permille = rng.pick(&[700, 700, 0]);
         let factors_permille = [1_000, 600, 300, 50, 0, 2_000];
-        let amounts_permille = [0; 3].map(|_: u64| {
+        let amounts_permille = [(); 3].map(|()| {
             if rng.chance_permille(unchanged_permille) {
                 1_000
             } else {
@@ -88,7 +88,8 @@ impl World {
         );
     }
 
-    /// Replaces a machine's inventory change. A running agent reports it with its next hello.
+    /// Replaces a machine's inventory change. A running agent reports the new inventory with its
+    /// next heartbeat.
     pub fn set_inventory_change(&mut self, machine_index: usize, change: InventoryChange) {
         let machine = &mut self.machines[machine_index];
         if machine.inventory_change == change {
@@ -96,8 +97,8 @@ impl World {
         }
         machine.inventory_change = change;
         let inventory = Rc::new(machine.inventory());
-        if let Some(host) = &mut machine.agent {
-            host.inventory = inventory;
+        if let Some(agent) = &mut machine.agent {
+            agent.inventory = inventory;
         }
         self.write_trace(|_| format!("machine {machine_index} is {change:?}"));
     }

@@ -26,7 +26,8 @@ const BATCHES_IN_FLIGHT_MAX: usize = 4;
 const PLAN_DELAY_US: Micros = 100 * MS;
 /// The interval between rounds of failure detection.
 const LIVENESS_QUERY_INTERVAL_US: Micros = 500 * MS;
-/// Desired sets are not pushed to a session whose last hello is this old.
+/// Desired sets are not pushed to a session whose last hello (the agent's heartbeat) is at least
+/// this old.
 const PUSH_HELLO_AGE_US_MAX: Micros = 3 * SECOND;
 
 /// The state that a coordinator has only while it is the leader.
@@ -34,7 +35,8 @@ const PUSH_HELLO_AGE_US_MAX: Micros = 3 * SECOND;
 pub struct Leadership {
     /// The leader's term and member id.
     pub id: LeaderId,
-    /// The log index of the leader's first entry, `LeaderStarted`.
+    /// The log index of the leader's first entry, `LeaderStarted`. Once it is applied, so are all
+    /// entries of earlier leaders.
     pub barrier_index: u64,
     /// Whether that entry is applied. The leader proposes nothing else before then.
     pub has_started: bool,
@@ -55,9 +57,9 @@ pub struct Leadership {
     pub sessions: BTreeMap<usize, Session>,
     /// Decides which nodes to mark `Lost`.
     pub detector: FailureDetector,
-    /// The lease that each agent last reported as valid, and when, by the leader's boot clock. This
-    /// is the only way for a `Lost` node to return: its reports are rejected, and each closes its
-    /// stream.
+    /// The lease that each agent last reported as valid, and when, by the leader's boot clock. A
+    /// `Lost` node can return only through this record, because its reports are rejected, and each
+    /// rejection closes its stream.
     pub held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// For each arbiter, the leases for which it must promise not to vouch.
     pub requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
@@ -108,8 +110,8 @@ pub enum Waiter {
 pub struct Session {
     /// Unique in a run. A duplicated hello can open a second session for the same stream.
     id: u64,
-    /// Whether the agent has answered this session's `SessionOpened`, and so ran after the session
-    /// began.
+    /// Whether the agent has answered this session's `SessionOpened`, which proves that it was
+    /// still running after the session began.
     is_confirmed: bool,
     /// The id that the agent chose for the stream.
     pub stream_id: u64,
@@ -117,7 +119,7 @@ pub struct Session {
     pub next_batch_number: u64,
     /// When the last hello arrived.
     pub last_hello_at_us: Micros,
-    /// The agent's latest receipt for arbiter terms.
+    /// The agent's latest acknowledgment of its arbiter terms.
     pub terms_receipt: Option<TermsAck>,
     /// The boot in which the agent runs. A desired set that was computed before the state knew this
     /// boot names attempts that ended with the reboot, so it must never be sent to this agent.
@@ -172,12 +174,12 @@ impl World {
         member_index: usize,
         leader: LeaderId,
         actor: Actor,
-        request: Option<RequestId>,
+        request_id: Option<RequestId>,
     ) -> Envelope {
         let member = &self.members[member_index];
         let cluster_ms = member.cluster_now_ms(self.now_us);
         let stamp = Stamp { cluster_ms, wall_ms: member.clock.wall_ms(self.now_us) };
-        Envelope { actor, leader, stamp, request_id: request }
+        Envelope { actor, leader, stamp, request_id }
     }
 
     /// Handles a timer of a leader, unless that leadership has ended.
@@ -325,7 +327,8 @@ impl World {
         }
     }
 
-    /// Lets a leader deliver the results of an applied entry, and schedule the work that follows.
+    /// If the coordinator is the leader, delivers the results of an applied entry to their waiters,
+    /// and schedules the work that follows.
     pub fn on_entry_applied(
         &mut self,
         member_index: usize,
@@ -382,8 +385,12 @@ impl World {
             }
             Waiter::AgentMaintenance { machine_index, stream_id, duration_ms } => {
                 if result.is_ok() {
-                    let granted = Message::MaintenanceGranted { stream_id, duration_ms };
-                    self.send(Party::Member(member_index), Party::Machine(machine_index), granted);
+                    let grant_message = Message::MaintenanceGranted { stream_id, duration_ms };
+                    self.send(
+                        Party::Member(member_index),
+                        Party::Machine(machine_index),
+                        grant_message,
+                    );
                 }
             }
             Waiter::AgentReports { machine_index, stream_id } => {
@@ -478,27 +485,27 @@ impl World {
             return;
         };
         let locality = leadership.locality.clone();
-        let chain_max = self.scenario.chain_max;
-        let policy =
-            SchedulerInputs { chain_len_max: chain_max, locality, ..SchedulerInputs::default() };
+        let chain_len_max = self.scenario.chain_max;
+        let scheduler_inputs =
+            SchedulerInputs { chain_len_max, locality, ..SchedulerInputs::default() };
         let member = &mut self.members[member_index];
-        let planned = plan(
+        let round_result = plan(
             &mut member.scheduler_cache,
             &member.state,
             now_ms,
-            &policy,
+            &scheduler_inputs,
             WorkBudget::UNLIMITED,
         );
-        if planned.plan.is_empty() {
+        if round_result.plan.is_empty() {
             return;
         }
-        self.observe_plan(member_index, &planned, now_ms, &policy);
+        self.observe_plan(member_index, &round_result, now_ms, &scheduler_inputs);
         if let Some(leadership) = self.members[member_index].leadership_mut() {
             leadership.is_plan_in_flight = true;
         }
         let actor = Actor::Leader;
         let waiter = Waiter::Scheduler;
-        let command = Command::Plan(planned.plan);
+        let command = Command::Plan(round_result.plan);
         self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
     }
 
@@ -526,7 +533,7 @@ impl World {
     }
 
     /// Handles an agent's hello: opens or refreshes its session, proposes a changed inventory, and
-    /// answers with the terms and the desired set if the agent lacks them.
+    /// answers with the arbiter terms and the desired set if the agent lacks them.
     pub fn on_hello(&mut self, member_index: usize, machine_index: usize, hello: &Hello) {
         let now_us = self.now_us;
         let node = NodeId(machine_index as u32);
@@ -544,7 +551,7 @@ impl World {
             generation: record.generation,
         };
         let last_committed_report = record.last_report_sequence;
-        let desired = (fence > hello.fence && !has_rebooted)
+        let desired_set = (fence > hello.fence && !has_rebooted)
             .then(|| member.state.desired_set(node))
             .flatten();
         let local_now_ms = self.members[member_index].local_now_ms(now_us);
@@ -568,19 +575,23 @@ impl World {
         session.is_confirmed |= hello.confirmed_session_id == Some(session.id);
         session.last_hello_at_us = now_us;
         session.terms_receipt = hello.terms_receipt.clone();
-        if let Some(receipt) = &hello.terms_receipt {
-            leadership.detector.on_terms_ack(node, receipt.clone());
+        if let Some(terms_ack) = &hello.terms_receipt {
+            leadership.detector.on_terms_ack(node, terms_ack.clone());
         }
         if hello.sent_batch_count > session.next_batch_number {
             // A real stream loses no messages, so a missing batch means that the stream has broken.
             self.end_session(member_index, machine_index, stream_id);
             return self.send_stream_closed(member_index, machine_index, stream_id, None);
         }
-        // A reboot ends all attempts of the node, and a first hello may be the delayed message of
-        // an agent that has since been replaced.
+        // Committing a reboot ends all attempts of the node. The first hello of a session may be a
+        // delayed message from an earlier boot, so the agent must confirm the session first.
         if has_rebooted && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
-            let opened = Message::SessionOpened { stream_id, session_id: session.id };
-            return self.send(Party::Member(member_index), Party::Machine(machine_index), opened);
+            let session_opened = Message::SessionOpened { stream_id, session_id: session.id };
+            return self.send(
+                Party::Member(member_index),
+                Party::Machine(machine_index),
+                session_opened,
+            );
         }
         if has_inventory_changed {
             let inventory = (*hello.inventory).clone();
@@ -594,13 +605,13 @@ impl World {
             stream_id,
             last_committed_report,
             terms,
-            desired: desired.map(Rc::new),
+            desired: desired_set.map(Rc::new),
         };
         self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
     }
 
-    /// Pushes a node's desired set, if its agent has a recently active session in the committed
-    /// boot.
+    /// Pushes a node's desired set, if its agent has a recently active session, and runs in the
+    /// boot that the state has recorded.
     fn push_desired_set(&mut self, member_index: usize, node: NodeId) {
         let machine_index = node.0 as usize;
         let now_us = self.now_us;
@@ -611,18 +622,19 @@ impl World {
             return;
         };
         let stream_id = session.stream_id;
-        let session_boot = session.boot;
-        let committed_boot =
+        let session_boot_id = session.boot;
+        let committed_boot_id =
             self.members[member_index].state.nodes.get(node).map(|node| node.inventory.boot_id);
-        if committed_boot != Some(session_boot) {
+        if committed_boot_id != Some(session_boot_id) {
             return;
         }
         let state = &self.members[member_index].state;
-        if let Some(desired) = state.desired_set(node) {
+        if let Some(desired_set) = state.desired_set(node) {
             let last_committed_report = state.nodes[node].last_report_sequence;
             let terms = self.terms_to_send(member_index, machine_index);
-            let desired = Some(Rc::new(desired));
-            let welcome = Message::Welcome { stream_id, last_committed_report, terms, desired };
+            let desired_set = Some(Rc::new(desired_set));
+            let welcome =
+                Message::Welcome { stream_id, last_committed_report, terms, desired: desired_set };
             self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
         }
     }
@@ -639,15 +651,15 @@ impl World {
     ) {
         let is_leader = self.members[member_index].is_active_leader();
         let node = NodeId(machine_index as u32);
-        let committed_boot =
+        let committed_boot_id =
             self.members[member_index].state.nodes.get(node).map(|node| node.inventory.boot_id);
         let session = self.members[member_index]
             .leadership_mut()
             .and_then(|leadership| leadership.sessions.get_mut(&machine_index));
         let session = session.filter(|session| session.stream_id == stream_id && is_leader);
-        // The reports of a new boot must not be committed ahead of the reboot.
-        let session =
-            session.filter(|session| session.is_confirmed || Some(session.boot) == committed_boot);
+        // The reports of a new boot must not be committed before the reboot itself is.
+        let session = session
+            .filter(|session| session.is_confirmed || Some(session.boot) == committed_boot_id);
         match session {
             Some(session) if session.next_batch_number == batch_number => {
                 session.next_batch_number += 1

@@ -8,7 +8,8 @@
 //! Trainyard's guarantees.
 //!
 //! A *run* is the simulation of one seed, which determines all of it. In this crate, a *member* is
-//! a coordinator, and a *machine* is the simulated host of the node with the same number.
+//! a coordinator, and a *machine* is the simulated host of the node with the same number. *True
+//! time* is the simulator's own clock, which does not drift.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 // The fields of messages and events have self-explanatory names.

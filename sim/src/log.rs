@@ -72,7 +72,7 @@ pub struct Disk {
     pub snapshot: Option<Rc<Snapshot>>,
     /// The lease grantor's promises not to renew a lease.
     pub promises: Vec<PromiseRecord>,
-    /// The part of all this that is certain to survive a power loss.
+    /// How much of the vote, the entries and the promises is certain to survive a power loss.
     pub durable: DurableExtent,
 }
 

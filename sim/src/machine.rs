@@ -13,9 +13,7 @@ use yard_common::Amounts;
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Sequence};
-use yard_core::agent::{
-    AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, StateChange as DiskChange,
-};
+use yard_core::agent::{AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, StateChange};
 use yard_core::command::capability::{CHECKPOINT, FENCING, GANG, LAUNCH, SAVE};
 use yard_core::command::{Capability, Inventory};
 use yard_core::lease::ArbiterTerms;
@@ -65,7 +63,7 @@ pub struct Machine {
     /// An earlier copy of `disk`, for a rollback.
     pub disk_copy: Option<PersistentState>,
     /// Changes that are written and not flushed. They survive an agent crash, but not a power loss.
-    pub unflushed_changes: Vec<DiskChange>,
+    pub unflushed_changes: Vec<StateChange>,
     /// The shims, including dead ones whose records remain.
     pub shims: BTreeMap<AssignmentId, Shim>,
     /// The lease's deadlines, which the agent publishes to its shims in shared memory.
@@ -74,7 +72,8 @@ pub struct Machine {
     pub deadline_check_at_us: Micros,
     /// The agent, if it runs.
     pub agent: Option<AgentHost>,
-    /// A hello of an earlier boot that is still in the network, and its recipient.
+    /// The first message of a control stream from an earlier boot, which is still in the network,
+    /// and its recipient.
     pub delayed_hello: Option<(Party, Hello)>,
     /// How often an agent has started here. Events for an earlier agent process are ignored.
     pub agent_start_count: u32,
@@ -132,7 +131,7 @@ impl Machine {
     #[must_use]
     pub fn inventory(&self) -> Inventory {
         let gib = 1u64 << 30;
-        let device = |(position, model): (usize, &&str)| GpuDevice {
+        let build_device = |(position, model): (usize, &&str)| GpuDevice {
             uuid: format!("GPU-{}-{position}", self.name),
             model: (*model).to_string(),
             memory: Bytes(80 * gib),
@@ -154,7 +153,7 @@ impl Machine {
                 memory_bytes: self.cpu_count * 4 * gib,
                 disk_bytes: 100 * gib,
             },
-            devices: self.gpu_models.iter().enumerate().map(device).collect(),
+            devices: self.gpu_models.iter().enumerate().map(build_device).collect(),
             labels: vec![("rack".into(), format!("r{}", self.name.len() % 2))],
             address: self.name.clone(),
             version: if self.has_old_agent { "0.1.0" } else { "0.2.0" }.into(),
@@ -254,13 +253,15 @@ impl World {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
         machine.deadline_check_at_us = Micros::MAX;
-        let Some(lease) = machine.lease_deadlines.filter(|lease| lease.strict_until_ms > 0) else {
+        let Some(lease_deadlines) =
+            machine.lease_deadlines.filter(|lease_deadlines| lease_deadlines.strict_until_ms > 0)
+        else {
             return;
         };
         let now_ms = machine.clock.now_ms(now_us);
         let mut expired_ids = Vec::new();
         for (id, shim) in &machine.shims {
-            let kill_at_ms = shim.deadline_ms(&lease);
+            let kill_at_ms = shim.deadline_ms(&lease_deadlines);
             if shim.enforces_deadline() && now_ms >= kill_at_ms {
                 expired_ids.push(*id);
                 if shim.created_at_ms >= kill_at_ms {
@@ -283,11 +284,14 @@ impl World {
     /// Schedules a check for the earliest kill deadline, unless one is already scheduled by then.
     pub fn schedule_deadline_check(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
-        let Some(lease) = machine.lease_deadlines.filter(|lease| lease.strict_until_ms > 0) else {
+        let Some(lease_deadlines) =
+            machine.lease_deadlines.filter(|lease_deadlines| lease_deadlines.strict_until_ms > 0)
+        else {
             return;
         };
         let enforcing_shims = machine.shims.values().filter(|shim| shim.enforces_deadline());
-        let Some(next_kill_at_ms) = enforcing_shims.map(|shim| shim.deadline_ms(&lease)).min()
+        let Some(next_kill_at_ms) =
+            enforcing_shims.map(|shim| shim.deadline_ms(&lease_deadlines)).min()
         else {
             return;
         };
@@ -304,14 +308,15 @@ impl World {
 
     /// Publishes new lease deadlines to a machine's shims and its agent's automaton. Shims that
     /// waited for a lease start their next task.
-    pub fn publish_lease_deadlines(&mut self, machine_index: usize, new_lease: LeaseDeadlines) {
+    pub fn publish_lease_deadlines(&mut self, machine_index: usize, new_deadlines: LeaseDeadlines) {
         let machine = &mut self.machines[machine_index];
-        let lease =
-            machine.lease_deadlines.map_or(new_lease, |old_lease| new_lease.merged_with(old_lease));
-        if machine.lease_deadlines == Some(lease) {
+        let merged_deadlines = machine
+            .lease_deadlines
+            .map_or(new_deadlines, |old_deadlines| new_deadlines.merged_with(old_deadlines));
+        if machine.lease_deadlines == Some(merged_deadlines) {
             return;
         }
-        machine.lease_deadlines = Some(lease);
+        machine.lease_deadlines = Some(merged_deadlines);
         let waiting_ids: Vec<_> = machine
             .shims
             .iter()
@@ -321,7 +326,7 @@ impl World {
         for id in waiting_ids {
             self.start_next_task(machine_index, id);
         }
-        self.step_agent(machine_index, Input::Lease(lease));
+        self.step_agent(machine_index, Input::Lease(merged_deadlines));
         self.schedule_deadline_check(machine_index);
     }
 

@@ -1,5 +1,5 @@
-//! Tracks the faults that affect each machine, and their durations. Only these faults may cost a
-//! task its attempt through no fault of its own.
+//! Tracks the faults that affect each machine, and their durations. Only these faults may make a
+//! blameless task lose an attempt.
 
 use crate::clock::{Micros, SECOND};
 use crate::ground_truth::GroundTruth;
@@ -31,8 +31,8 @@ pub enum MachineFaultKind {
 #[derive(Clone, Copy, Debug)]
 pub struct MachineFault {
     pub kind: MachineFaultKind,
-    /// When the series of faults began to which this one belongs. Faults of one kind form a series
-    /// if they follow each other closely.
+    /// The start of the series that this fault belongs to. Faults of one kind form a series if they
+    /// follow each other closely.
     pub series_started_at_us: Micros,
     /// When this fault began.
     pub started_at_us: Micros,
@@ -40,12 +40,13 @@ pub struct MachineFault {
     pub ended_at_us: Micros,
 }
 
-/// Faults that are less far apart form one series, because the lease may not be renewed between
-/// them.
+/// Faults with a shorter gap between them form one series, because the gap may be too short for a
+/// lease renewal.
 const SERIES_GAP_US: Micros = 3 * SECOND;
 
 /// How long a coordinator may still refuse renewals after it is reachable again. It may have
-/// promised not to renew the lease, and then waits until the leader has committed the next one.
+/// promised not to renew the lease, and that promise holds until the leader has committed the
+/// node's next lease.
 const PROMISE_LIFT_DELAY_US: Micros = 5 * SECOND;
 
 /// The time within which an agent must find a working route to a coordinator, if there is one.
@@ -102,7 +103,7 @@ impl GroundTruth {
 impl World {
     /// Updates the faults that each machine has now. Call it whenever they may have changed.
     pub fn update_machine_faults(&mut self) {
-        let Some(latest_member_index) = self.most_advanced_member() else {
+        let Some(most_advanced_index) = self.most_advanced_member() else {
             for machine_index in 0..self.machines.len() {
                 let is_unreachable = true;
                 self.truth.set_fault_active(
@@ -116,7 +117,7 @@ impl World {
         // Without a leader, no node can be given its next lease.
         let has_leader =
             self.members.iter().any(|member| member.is_up && member.is_active_leader());
-        let membership = self.members[latest_member_index].disk.membership().clone();
+        let membership = self.members[most_advanced_index].disk.membership().clone();
         for machine_index in 0..self.machines.len() {
             for member_index in 0..self.members.len() {
                 if !self.probe_reachability(machine_index, member_index) {
@@ -179,8 +180,9 @@ impl World {
                 .any(|relay_index| self.can_relay(relay_index, machine_index, member_index))
     }
 
-    /// Whether a machine counts as reaching a coordinator: over its agent's current route, or over
-    /// one that the agent should have found by now. Also records when the current route failed.
+    /// Whether a machine counts as reaching a coordinator: either its agent's current route works,
+    /// or another route has been available for so long that the agent should have found it. Also
+    /// records when the current route failed.
     fn probe_reachability(&mut self, machine_index: usize, member_index: usize) -> bool {
         let machine = &self.machines[machine_index];
         // During its maintenance window, a stopped agent counts as running.

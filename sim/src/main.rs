@@ -22,7 +22,7 @@ use yard_sim::{shared, traces};
 #[command(name = "yard-sim")]
 struct Cli {
     #[command(subcommand)]
-    what: SimCommand,
+    command: SimCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -144,7 +144,7 @@ struct ScheduleArgs {
 fn main() -> ExitCode {
     yard_allocator::use_mimalloc();
     install_panic_hook();
-    let is_success = match Cli::parse().what {
+    let is_success = match Cli::parse().command {
         SimCommand::Run(args) => {
             activate_requested_mutant(args.mutant.as_deref()) && run_selected_seeds(&args)
         }
@@ -186,7 +186,8 @@ fn activate_requested_mutant(mutant: Option<&str>) -> bool {
     mutant.map_or(Ok(()), mutants::activate).map_err(|error| eprintln!("error: {error}")).is_ok()
 }
 
-/// Runs `yard-sim cuts`. Like each subcommand below, it returns whether it succeeded.
+/// Runs `yard-sim cuts`. Returns whether it succeeded, as do the functions of the other
+/// subcommands.
 fn run_cuts(partition_count: u64) -> bool {
     // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
@@ -255,7 +256,7 @@ fn run_schedules(
 }
 
 /// Replays the CSV trace from stdin on an autoscaling pool, and on a fixed pool of its peak size.
-fn compare_autoscaling_with_fixed_pool(boot_ms: u64, idle_ms: u64) -> bool {
+fn compare_autoscaling_with_fixed_pool(boot_duration_ms: u64, idle_timeout_ms: u64) -> bool {
     // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
     let csv = std::io::read_to_string(std::io::stdin()).map_err(|error| error.to_string());
@@ -267,18 +268,20 @@ fn compare_autoscaling_with_fixed_pool(boot_ms: u64, idle_ms: u64) -> bool {
         }
     };
     let started_at = Instant::now();
-    let gpu_ms = jobs
+    let gpu_ms_per_job = jobs
         .iter()
         .map(|job| job.duration_ms * u64::from(job.node_count) * u64::from(job.gpus_per_node));
     println!("jobs {} jobs", jobs.len());
-    println!("work {} GPU-hours", gpu_ms.sum::<u64>() / 3_600_000);
-    let settings =
-        Settings { boot_duration_ms: boot_ms, idle_timeout_ms: idle_ms, fixed_size: None };
-    let autoscaled = replay::replay(&jobs, settings);
-    print_replay_outcome("autoscaling", &autoscaled);
+    println!("work {} GPU-hours", gpu_ms_per_job.sum::<u64>() / 3_600_000);
+    let settings = Settings { boot_duration_ms, idle_timeout_ms, fixed_size: None };
+    let autoscaled_outcome = replay::replay(&jobs, settings);
+    print_replay_outcome("autoscaling", &autoscaled_outcome);
     print_replay_outcome(
         "fixed",
-        &replay::replay(&jobs, Settings { fixed_size: Some(autoscaled.machines_peak), ..settings }),
+        &replay::replay(
+            &jobs,
+            Settings { fixed_size: Some(autoscaled_outcome.machines_peak), ..settings },
+        ),
     );
     println!("elapsed {} ms", started_at.elapsed().as_millis());
     true
@@ -317,7 +320,8 @@ fn run_selected_seeds(args: &RunArgs) -> bool {
     run_seeds_and_report(&seeds, args.threads)
 }
 
-/// Draws seeds from the operating system, and prints them so that a failure can be reproduced.
+/// Draws 48-bit seeds from the operating system, and prints them so that a failure can be
+/// reproduced.
 fn random_seeds(count: u64) -> Vec<u64> {
     let mut bytes = vec![0; count as usize * 8];
     let read_result =
@@ -362,10 +366,10 @@ fn print_totals(totals: &Totals, elapsed_ms: u128) {
     println!("inputs_copied {} GiB", stats.inputs_copied_gib);
     println!("inputs_found {} GiB", stats.inputs_cached_gib);
     println!("virtual_time {} hours", totals.virtual_duration_us / 3_600_000_000);
-    if let Some((commands, tasks, faults)) = totals.run_minimums {
-        println!("applied_commands_least {commands} commands");
-        println!("tasks_ended_least {tasks} tasks");
-        println!("faults_least {faults} faults");
+    if let Some((commands_min, tasks_min, faults_min)) = totals.run_minimums {
+        println!("applied_commands_least {commands_min} commands");
+        println!("tasks_ended_least {tasks_min} tasks");
+        println!("faults_least {faults_min} faults");
     }
     for point in POINTS {
         println!("reached_{} {} seeds", point.replace(' ', "_"), coverage.run_count(point));

@@ -11,16 +11,19 @@ use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::lease::times::maintenance_until_ms;
 
 impl World {
-    /// Lets a connected agent request a maintenance window. It stops only when that is granted.
+    /// Sends a connected agent's request for a maintenance window. The agent stops only once the
+    /// window is granted.
     pub fn request_maintenance(&mut self, machine_index: usize) {
         let duration_ms = self.fault_rng.pick(&[3_000, 20_000, 60_000]);
         let machine = &mut self.machines[machine_index];
         let requested_at_ms = machine.clock.now_ms(self.now_us);
-        let Some(host) = machine.agent.as_mut().filter(|host| host.is_connected()) else { return };
+        let Some(agent) = machine.agent.as_mut().filter(|agent| agent.is_connected()) else {
+            return;
+        };
         // Set before the request is sent: the leader may grant it even if the response is lost.
         machine.is_in_maintenance = true;
-        host.pending_maintenance = Some(PendingMaintenance { requested_at_ms, duration_ms });
-        let (stream_id, recipient) = host.connection();
+        agent.pending_maintenance = Some(PendingMaintenance { requested_at_ms, duration_ms });
+        let (stream_id, recipient) = agent.connection();
         self.send(
             Party::Machine(machine_index),
             recipient,
@@ -28,22 +31,24 @@ impl World {
         );
     }
 
-    /// Reports an agent's return from maintenance, at each hello until the leader confirms it.
-    /// Current agents wait for a valid lease first; those of the previous version do not.
+    /// Reports an agent's return from maintenance. This repeats at each heartbeat until the leader
+    /// confirms it. Current agents wait for a valid lease first; those of the previous version do
+    /// not.
     pub fn report_return_from_maintenance(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
         let acts_like_old_agent = machine_index.is_multiple_of(2);
-        let should_report = |host: &&AgentHost| {
+        let should_report = |agent: &&AgentHost| {
             machine.is_in_maintenance
-                && host.is_connected()
-                && host.pending_maintenance.is_none()
-                && (acts_like_old_agent || host.lease_holder.may_start(now_ms))
+                && agent.is_connected()
+                && agent.pending_maintenance.is_none()
+                && (acts_like_old_agent || agent.lease_holder.may_start(now_ms))
         };
-        let Some(host) = machine.agent.as_ref().filter(should_report) else { return };
-        let ends_window =
-            machine.lease_deadlines.is_none_or(|lease| lease.maintenance_until_ms <= now_ms);
-        let (stream_id, recipient) = host.connection();
+        let Some(agent) = machine.agent.as_ref().filter(should_report) else { return };
+        let ends_window = machine
+            .lease_deadlines
+            .is_none_or(|lease_deadlines| lease_deadlines.maintenance_until_ms <= now_ms);
+        let (stream_id, recipient) = agent.connection();
         self.send(
             Party::Machine(machine_index),
             recipient,
@@ -51,7 +56,8 @@ impl World {
         );
     }
 
-    /// Proposes an agent's maintenance request, or with a duration of 0 its return.
+    /// Proposes an agent's request for a maintenance window. A duration of 0 reports the agent's
+    /// return instead.
     pub fn on_maintenance_request(
         &mut self,
         member_index: usize,
@@ -80,8 +86,8 @@ impl World {
         );
     }
 
-    /// Handles the leader's confirmation of a maintenance window, which stops the agent, or of the
-    /// agent's return.
+    /// Handles the leader's confirmation of a maintenance request, and stops the agent. With a
+    /// duration of 0, the leader confirms the agent's return instead.
     pub fn on_maintenance_granted(
         &mut self,
         machine_index: usize,
@@ -89,26 +95,26 @@ impl World {
         duration_ms: u64,
     ) {
         let machine = &mut self.machines[machine_index];
-        let is_same_stream = |host: &&mut AgentHost| {
-            let (current_stream_id, _) = host.connection();
+        let is_same_stream = |agent: &&mut AgentHost| {
+            let (current_stream_id, _) = agent.connection();
             current_stream_id == stream_id
         };
-        let Some(host) = machine.agent.as_mut().filter(is_same_stream) else { return };
+        let Some(agent) = machine.agent.as_mut().filter(is_same_stream) else { return };
         if duration_ms == 0 {
             machine.is_in_maintenance = false;
             return self.record_coverage("agent came back from maintenance");
         }
         let Some(request) =
-            host.pending_maintenance.filter(|request| request.duration_ms == duration_ms)
+            agent.pending_maintenance.filter(|request| request.duration_ms == duration_ms)
         else {
             return;
         };
         let window_ends_at_ms = maintenance_until_ms(request.requested_at_ms, duration_ms);
-        let lease = host.lease_holder.deadlines();
+        let lease_deadlines = agent.lease_holder.deadlines();
         if machine.shims.values().any(|shim| shim.enforces_deadline()) {
             self.publish_lease_deadlines(
                 machine_index,
-                LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease },
+                LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease_deadlines },
             );
         }
         self.write_trace(|_| format!("agent {machine_index} leaves for {duration_ms} ms"));

@@ -21,8 +21,8 @@ pub struct Member {
     pub start_count: u32,
     /// Whether the process is running.
     pub is_up: bool,
-    /// Whether the coordinator is part of the cluster. False for a spare, and after its
-    /// replacement.
+    /// Whether the coordinator is part of the cluster. False before it is added, and after it is
+    /// replaced.
     pub is_enrolled: bool,
     /// The boot clock and the wall clock.
     pub clock: Clock,

@@ -93,7 +93,7 @@ pub enum ShimWork {
     RanksFinished,
     /// The ranks exit because of the stop signal.
     RanksStopped,
-    /// The ranks save and exit with 0, because a stopped peer asked them to.
+    /// The ranks save and exit with 0, because the cluster stopped a peer in their gang.
     RanksFollowedPeer,
     /// The current task may have reached its time limit.
     TimeLimitCheck,
@@ -186,14 +186,15 @@ pub enum Message {
     },
     /// An agent opens a control stream to the leader, or sends a heartbeat on it.
     Hello(Box<Hello>),
-    /// The leader has opened a session for the stream, and waits for the agent's second message.
+    /// The leader has opened a session for the stream, and waits for a second hello that confirms
+    /// it.
     SessionOpened { stream_id: u64, session_id: u64 },
     /// The leader's answer to a hello, or its push of a new desired set.
     Welcome {
         stream_id: u64,
         last_committed_report: Sequence,
-        /// The arbiter terms, unless the agent already has them. It stores them before it obeys the
-        /// desired set.
+        /// The node's arbiter and fencing settings, unless the agent already has them. The agent
+        /// stores them before it obeys the desired set.
         terms: Option<Rc<ArbiterTerms>>,
         /// The desired set, if it is newer than the agent's.
         desired: Option<Rc<DesiredSet>>,
@@ -208,8 +209,8 @@ pub enum Message {
     Reports { stream_id: u64, batch_number: u64, reports: Vec<Report> },
     /// The reports up to `last_sequence` are committed.
     ReportsCommitted { stream_id: u64, last_sequence: Sequence },
-    /// An agent requests a maintenance window, or with a duration of 0 reports its return.
-    /// `ends_window` means that no rank relies on the rest of the window, so it can end now.
+    /// An agent requests a maintenance window. A duration of 0 reports its return instead, and
+    /// `ends_window` then means that no rank relies on the rest of the window, so it can end now.
     MaintenanceRequest { stream_id: u64, duration_ms: u64, ends_window: bool },
     /// The maintenance request is committed.
     MaintenanceGranted { stream_id: u64, duration_ms: u64 },
@@ -224,8 +225,7 @@ pub struct Hello {
     pub sent_batch_count: u64,
     /// The id of the stream, which is new for each connection.
     pub stream_id: u64,
-    /// The session whose `SessionOpened` this hello answers, which makes it the stream's second
-    /// message.
+    /// The id from the `SessionOpened` that this hello answers. `None` in all other hellos.
     pub confirmed_session_id: Option<u64>,
     /// The machine's current inventory.
     pub inventory: Rc<Inventory>,
@@ -235,6 +235,6 @@ pub struct Hello {
     pub held_lease: Option<LeaseId>,
     /// The job inputs in the machine's cache.
     pub cached_inputs: Vec<CacheEntry>,
-    /// The receipt for the latest arbiter terms.
+    /// The acknowledgment of the latest arbiter terms.
     pub terms_receipt: Option<TermsAck>,
 }

@@ -22,8 +22,8 @@ const fn mutant(name: &'static str, description: &'static str, caught_by: &'stat
     Mutant { name, description, caught_by }
 }
 
-/// All mutants. Bugs in the details of the lease rules are left to the exhaustive model check in
-/// `core/tests/suite/lease_model`, because they would take thousands of seeds here.
+/// All mutants. Subtle bugs in the lease rules would take thousands of seeds here, so the
+/// exhaustive model check in `core/tests/suite/lease_model` covers them instead.
 pub const MUTANTS: &[Mutant] = &[
     mutant("ack_one_enough", "a holder counts on the answer of one member", "strict_cut"),
     mutant("arbiter_forgets", "an arbiter vouches for what it has given up", "fenced_cut"),
@@ -217,7 +217,7 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
         )
     };
     if cuts::RULES.contains(&mutant.caught_by) {
-        // No control run is needed: `scripts/test` runs the same trials without a mutant.
+        // A control run without the mutant is not needed, since `scripts/test` does one.
         let violation = find_violation(&["cuts"], Some(mutant.name))?;
         return Ok(violation.map_or(Verdict::Missed, Verdict::Caught));
     }

@@ -28,8 +28,7 @@ use yard_scheduler::{RoundResult, SchedulerInputs};
 const CLOCK_LAG_MS_MAX: u64 = 500;
 
 impl World {
-    /// Lets `observe` pass an observation to the invariants, and records the violation that it
-    /// returns.
+    /// Calls `observe` with the invariants, and records the violation that it returns, if any.
     fn check_invariants(
         &mut self,
         observe: impl FnOnce(&World, &mut InvariantSet) -> Option<NameAndDescription>,
@@ -44,17 +43,17 @@ impl World {
 
     /// Applies a committed entry on one coordinator.
     pub fn apply_entry(&mut self, member_index: usize, entry: &Entry) {
-        let index = entry.position.index;
-        let is_first_application = index > self.highest_applied_index;
+        let log_index = entry.position.index;
+        let is_first_application = log_index > self.highest_applied_index;
         let mut results = Vec::with_capacity(entry.commands.len());
         for (command_index, (envelope, command)) in entry.commands.iter().enumerate() {
             let applied =
-                self.members[member_index].state.apply(LogIndex(index), envelope, command);
+                self.members[member_index].state.apply(LogIndex(log_index), envelope, command);
             self.update_lease_grantor(member_index, command, &applied);
             if is_first_application {
                 self.observe_applied(
                     member_index,
-                    (index, command_index),
+                    (log_index, command_index),
                     envelope,
                     command,
                     &applied,
@@ -68,21 +67,21 @@ impl World {
             }
             results.push(applied.reply);
         }
-        self.highest_applied_index = self.highest_applied_index.max(index);
+        self.highest_applied_index = self.highest_applied_index.max(log_index);
         let member = &mut self.members[member_index];
         let now_us = self.now_us;
         member.last_applied = entry.position;
         member.advance_cluster_clock(member.state.now_ms(), now_us);
         self.observe_replica(member_index);
-        self.on_entry_applied(member_index, index, &results);
+        self.on_entry_applied(member_index, log_index, &results);
     }
 
     /// Passes the cluster time with which a leader has stamped an entry to the invariants.
     pub fn observe_stamp(&mut self, cluster_ms: u64) {
         let now_us = self.now_us;
         let enrolled_count = self.members.iter().filter(|member| member.is_enrolled).count();
-        // A coordinator that restarted after the others, and has not received the cluster time
-        // yet, cannot preserve it.
+        // A coordinator that restarted after the others does not count until it has received the
+        // cluster time, since it could not pass that time on to a new leader.
         let knows_time = |member: &Member| {
             member.is_up && member.cluster_now_ms(now_us) + CLOCK_LAG_MS_MAX > cluster_ms
         };
@@ -91,9 +90,9 @@ impl World {
             .iter()
             .map(|member| if knows_time(member) { member.start_count } else { 0 })
             .collect();
-        let comparisons =
+        let start_count_pairs =
             start_counts.iter().zip(&self.start_counts_at_last_stamp).zip(&self.members);
-        let uninterrupted_count = comparisons
+        let uninterrupted_count = start_count_pairs
             .filter(|((current, previous), member)| {
                 member.is_enrolled && **current > 0 && current == previous
             })
@@ -134,10 +133,10 @@ impl World {
     pub fn observe_replica(&mut self, member_index: usize) {
         self.check_invariants(|world, invariants| {
             let member = &world.members[member_index];
-            let index = member.last_applied.index;
+            let log_index = member.last_applied.index;
             let state = &member.state;
             invariants.observe(
-                &Observation::ReplicaAdvanced { member_index, log_index: index, state },
+                &Observation::ReplicaAdvanced { member_index, log_index, state },
                 &world.truth,
             )
         });
@@ -148,7 +147,7 @@ impl World {
     fn observe_applied(
         &mut self,
         member_index: usize,
-        (index, command_index): (u64, usize),
+        (log_index, command_index): (u64, usize),
         envelope: &Envelope,
         command: &Command,
         applied: &Applied,
@@ -159,15 +158,18 @@ impl World {
             let command_text: String = command_text.chars().take(160).collect();
             let reply = format!("{:?}", applied.reply);
             let reply: String = reply.chars().take(120).collect();
-            format!("{index}.{command_index} {:?} {command_text} -> {reply}", envelope.actor)
+            format!("{log_index}.{command_index} {:?} {command_text} -> {reply}", envelope.actor)
         });
-        if let (Ok(Reply::Job(job)), Command::Job(JobCommand::Submit(submit)), Some(request)) =
-            (&applied.reply, command, envelope.request_id)
+        if let (
+            Ok(Reply::Job(job)),
+            Command::Job(JobCommand::Submit(submission)),
+            Some(request_id),
+        ) = (&applied.reply, command, envelope.request_id)
         {
             if self.truth.jobs.contains_key(job) {
                 self.record_coverage("duplicate submit answered");
             }
-            self.record_submitted_job(envelope.actor, request, *job, &submit.compiled);
+            self.record_submitted_job(envelope.actor, request_id, *job, &submission.compiled);
         }
         if let (Ok(_), Command::Job(JobCommand::Replace { job, replacement, .. })) =
             (&applied.reply, command)
@@ -195,7 +197,7 @@ impl World {
             let state = &world.members[member_index].state;
             invariants.observe(
                 &Observation::CommandApplied(ApplyStep {
-                    log_index: index,
+                    log_index,
                     command_index,
                     envelope,
                     command,
@@ -212,9 +214,10 @@ impl World {
     fn record_state_event(&mut self, member_index: usize, event: &Event) {
         match event {
             Event::Granted { allocation, .. } => {
-                if let Some(granted) = self.members[member_index].state.allocations.get(*allocation)
+                if let Some(new_allocation) =
+                    self.members[member_index].state.allocations.get(*allocation)
                 {
-                    for assignment in &granted.assignments {
+                    for assignment in &new_allocation.assignments {
                         let key = (*allocation, assignment.group_index, assignment.node.0 as usize);
                         self.truth.gpu_grants.insert(key, assignment.gpus);
                     }
@@ -280,14 +283,21 @@ impl World {
     pub fn observe_plan(
         &mut self,
         member_index: usize,
-        planned: &RoundResult,
+        round_result: &RoundResult,
         now_ms: u64,
-        policy: &SchedulerInputs,
+        scheduler_inputs: &SchedulerInputs,
     ) {
         self.check_invariants(|world, invariants| {
             let state = &world.members[member_index].state;
-            invariants
-                .observe(&Observation::Planned { state, planned, now_ms, policy }, &world.truth)
+            invariants.observe(
+                &Observation::Planned {
+                    state,
+                    planned: round_result,
+                    now_ms,
+                    policy: scheduler_inputs,
+                },
+                &world.truth,
+            )
         });
     }
 
@@ -303,18 +313,18 @@ impl World {
     pub fn observe_client_result(
         &mut self,
         client_index: usize,
-        pending: &crate::client::PendingRequest,
+        pending_request: &crate::client::PendingRequest,
         result: &Result<Reply, Rejection>,
     ) {
         let actor = Actor::User(self.clients[client_index].user);
         self.check_invariants(|world, invariants| {
-            let request = pending.request_id;
-            let first_result = pending.first_result.as_ref();
+            let request = pending_request.request_id;
+            let first_result = pending_request.first_result.as_ref();
             invariants.observe(
                 &Observation::ClientAnswered {
                     actor,
                     request,
-                    command: &pending.command,
+                    command: &pending_request.command,
                     result,
                     first_result,
                 },
@@ -367,14 +377,14 @@ impl World {
         assignment: AssignmentId,
         job: JobId,
         (task, attempt): (TaskIndex, AttemptNumber),
-        ending: Option<ObservedExit>,
+        exit: Option<ObservedExit>,
     ) {
         self.write_trace(|_| {
             format!(
-                "machine {machine_index} ends {job}[{task}]#{attempt} as {assignment}: {ending:?}"
+                "machine {machine_index} ends {job}[{task}]#{attempt} as {assignment}: {exit:?}"
             )
         });
-        let execution_index = self.truth.record_end(machine_index, assignment, ending);
+        let execution_index = self.truth.record_end(machine_index, assignment, exit);
         self.check_invariants(|world, invariants| {
             invariants.observe(
                 &Observation::RanksEnded(&world.truth.executions[execution_index]),
@@ -414,25 +424,21 @@ impl World {
         let admin = Actor::User(yard_common::id::PrincipalId(0));
         let voters = self.members[member_index].disk.membership().voters.clone();
         let mut commands = Vec::new();
-        let cluster = ClusterId::from_u128(7);
-        let initialise = ClusterCommand::Initialize {
-            cluster,
+        let cluster_id = ClusterId::from_u128(7);
+        let initialize = ClusterCommand::Initialize {
+            cluster: cluster_id,
             admin_name: "root-admin".into(),
             unix_login: None,
         };
-        commands.push((Actor::Leader, Command::Cluster(initialise)));
-        let set_members = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
-        commands.push((Actor::Leader, Command::Cluster(set_members)));
+        commands.push((Actor::Leader, Command::Cluster(initialize)));
+        let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
+        commands.push((Actor::Leader, Command::Cluster(set_voters)));
         // Odd seeds stay one level behind, like a cluster between an upgrade and `raise-level`.
         let is_behind = self.scenario.seed % 2 == 1;
         for level in 1..=FEATURE_LEVEL_MAX.0 - u32::from(is_behind) {
             let version = "0.1.0".into();
-            let understood_by = voters.clone();
-            let raise = FeatureLevelRaise {
-                level: FeatureLevel(level),
-                version,
-                supported_by: understood_by,
-            };
+            let supported_by = voters.clone();
+            let raise = FeatureLevelRaise { level: FeatureLevel(level), version, supported_by };
             commands
                 .push((Actor::Leader, Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise))));
         }

@@ -8,7 +8,7 @@ use yard_core::state::{Allocation, QuotaKey, State};
 
 /// Whether a task of an allocation has started, or may have: the ranks of a gang start together.
 ///
-/// An allocation that was recalled entirely during its preparation never starts, even though it
+/// An allocation whose tasks were all withdrawn during its preparation never starts, even though it
 /// passes through `Stopping`.
 #[must_use]
 pub fn may_have_started(allocation: &Allocation) -> bool {
@@ -44,31 +44,33 @@ fn is_usage_above_limit(state: &State, scope: QuotaScope, limit: &QuotaLimits) -
     })
 }
 
-/// The coverage point that a just applied command has reached, if it affects existing allocations.
+/// The coverage point that an applied command has reached, if the command affects existing
+/// allocations.
 #[must_use]
 pub fn reached_coverage_point(state: &State, command: &Command) -> Option<&'static str> {
     let mut allocations = state.allocations.iter().map(|(_, allocation)| allocation);
-    let mut any_unstarted = |is_affected: &dyn Fn(&Allocation) -> bool| {
+    let mut has_unstarted_allocation = |is_affected: &dyn Fn(&Allocation) -> bool| {
         allocations.any(|allocation| !may_have_started(allocation) && is_affected(allocation))
     };
     let (is_reached, point) = match command {
-        Command::Job(JobCommand::Hold { job, .. }) => {
-            (any_unstarted(&|allocation| allocation.job == *job), "hold met what had not started")
-        }
-        Command::Job(JobCommand::Adjust { job, adjustment: change }) => {
-            let running_max = change.running_max?;
+        Command::Job(JobCommand::Hold { job, .. }) => (
+            has_unstarted_allocation(&|allocation| allocation.job == *job),
+            "hold met what had not started",
+        ),
+        Command::Job(JobCommand::Adjust { job, adjustment }) => {
+            let running_max = adjustment.running_max?;
             let allocation_count = allocations.filter(|allocation| allocation.job == *job).count();
             (allocation_count > running_max as usize, "fewer tasks at a time than ran")
         }
-        Command::Node(NodeCommand::Drain { node, schedule: plan }) if plan.delay_ms == 0 => {
+        Command::Node(NodeCommand::Drain { node, schedule }) if schedule.delay_ms == 0 => {
             let is_on_node = |allocation: &Allocation| {
                 allocation.assignments.iter().any(|assignment| assignment.node == *node)
             };
-            (any_unstarted(&is_on_node), "drain met what had not started")
+            (has_unstarted_allocation(&is_on_node), "drain met what had not started")
         }
-        Command::Config(ConfigCommand::SetQueue(queue, change)) if !change.starts_tasks => {
+        Command::Config(ConfigCommand::SetQueue(queue, config)) if !config.starts_tasks => {
             let is_in_queue = |allocation: &Allocation| state.jobs[allocation.job].queue == *queue;
-            (any_unstarted(&is_in_queue), "closed queue met what had not started")
+            (has_unstarted_allocation(&is_in_queue), "closed queue met what had not started")
         }
         Command::Config(ConfigCommand::SetQuota(scope, Some(limit))) => {
             (is_usage_above_limit(state, *scope, limit), "limit set below what was held")

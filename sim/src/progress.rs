@@ -57,8 +57,8 @@ impl World {
         }
     }
 
-    /// Lets the leader propose parameters for trials that have none, and abort searches where that
-    /// is due. It does so even if its earlier proposals for the same trials are not applied yet.
+    /// Proposes parameters for trials that have none, and the abort of searches where that is due.
+    /// The leader does so even if its earlier proposals for the same trials are not applied yet.
     pub(crate) fn advance_searches(&mut self, leader_index: usize) {
         if self.scenario.seed < FIRST_SEARCH_SEED {
             return;
@@ -69,15 +69,16 @@ impl World {
                 task,
                 parameter_values: vec![self.now_us.to_string().into()],
             };
-            let samples: Vec<_> =
+            let trial_parameters: Vec<_> =
                 job.trials_to_sample().into_iter().map(sample_parameters).collect();
-            if !samples.is_empty() || state.due_abort_reason(job, state.now_ms()).is_some() {
-                let advance = JobCommand::AdvanceSearch {
+            if !trial_parameters.is_empty() || state.due_abort_reason(job, state.now_ms()).is_some()
+            {
+                let advance_search = JobCommand::AdvanceSearch {
                     job: job_id,
                     revision: job.revision,
-                    trial_parameters: samples,
+                    trial_parameters,
                 };
-                self.propose_as_leader(leader_index, Command::Job(advance));
+                self.propose_as_leader(leader_index, Command::Job(advance_search));
             }
         }
     }
@@ -85,11 +86,11 @@ impl World {
     /// Sends a progress report for each trial and batch worker that runs on a machine. Some trials
     /// repeat a rung, or skip one.
     pub(crate) fn report_progress(&mut self, machine_index: usize) {
-        let Some(host) = &self.machines[machine_index].agent else { return };
+        let Some(agent) = &self.machines[machine_index].agent else { return };
         let reports_progress = |job_id| {
             self.truth.jobs.get(&job_id).is_some_and(|job| job.compiled.reports_progress())
         };
-        let records = host.automaton.persistent_state().records.values();
+        let records = agent.automaton.persistent_state().records.values();
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .filter(|record| reports_progress(record.assignment.job))
@@ -114,10 +115,11 @@ impl World {
                     })
                 }
                 Some(Permit::Work(grant)) => {
-                    let newly_completed = self.rng.between(1, 2).min(grant.units.len() as u64);
-                    let completed = grant.completed_units + newly_completed as u32;
+                    let newly_completed_units =
+                        self.rng.between(1, 2).min(grant.units.len() as u64);
+                    let completed_units = grant.completed_units + newly_completed_units as u32;
                     Progress::Work(WorkReport {
-                        completed_units: completed,
+                        completed_units,
                         listed_items: 20,
                         failed_items: 0,
                     })

@@ -67,9 +67,10 @@ impl World {
         if snapshot.is_some() {
             member.advance_cluster_clock(member.state.now_ms(), now_us);
         }
-        let local_ms = member.local_now_ms(now_us);
+        let local_now_ms = member.local_now_ms(now_us);
         let membership = member.state.membership.clone();
-        member.grantor = LeaseGrantor::new(member.id, membership, LeaseTimes::DEFAULT, local_ms);
+        member.grantor =
+            LeaseGrantor::new(member.id, membership, LeaseTimes::DEFAULT, local_now_ms);
         member.grantor.load_promises(member.disk.promises.iter().copied());
         member.grantor.on_membership_appended(member.disk.membership().id);
         let leases: Vec<_> = member.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
@@ -91,12 +92,12 @@ impl World {
             return;
         }
         let has_uncommitted_entries = member.disk.last_position().index > member.commit_index;
-        let unsynced_count = member.disk.last_position().index - member.disk.durable.last_index;
+        let unflushed_count = member.disk.last_position().index - member.disk.durable.last_index;
         if matches!(member.role, Role::Leader(_)) && has_uncommitted_entries {
             self.record_coverage("leader lost with uncommitted entries");
         }
         let surviving_count =
-            if unsynced_count > 0 { self.rng.below(unsynced_count + 1) } else { 0 };
+            if unflushed_count > 0 { self.rng.below(unflushed_count + 1) } else { 0 };
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
         member.is_up = false;
@@ -117,7 +118,7 @@ impl World {
         if cause == StopCause::PowerLoss {
             member.clock.reboot(now_us);
         }
-        if cause != StopCause::Crash && surviving_count < unsynced_count {
+        if cause != StopCause::Crash && surviving_count < unflushed_count {
             self.record_coverage("unsynced entries lost");
         }
         self.write_trace(|_| format!("member {member_index} stops: {cause:?}"));
@@ -156,16 +157,16 @@ impl World {
         self.start_disk_sync(member_index, PendingWrite::Vote { vote, reply: None });
     }
 
-    /// Starts a flush of the member's disk. `on_disk_synced` gets `write` when it has finished.
+    /// Starts a flush of the member's disk. `on_disk_flushed` gets `write` when it has finished.
     pub fn start_disk_sync(&mut self, member_index: usize, write: PendingWrite) {
         let flush_duration_us =
             self.rng.log_uniform(200, 6_000) * self.members[member_index].disk_slowdown_factor;
         let member = &mut self.members[member_index];
-        let (last_batch_starts_at_us, last_batch_ends_at_us) = member.next_flush_span_us;
-        if self.now_us >= last_batch_starts_at_us {
-            // The last batch has started, so this write opens a new one. All writes that arrive
-            // before the new batch starts share its flush.
-            let starts_at_us = last_batch_ends_at_us.max(self.now_us);
+        let (last_flush_starts_at_us, last_flush_ends_at_us) = member.next_flush_span_us;
+        if self.now_us >= last_flush_starts_at_us {
+            // The last flush has already started, so this write needs a new one. All writes that
+            // arrive before the new flush starts share it.
+            let starts_at_us = last_flush_ends_at_us.max(self.now_us);
             member.next_flush_span_us = (starts_at_us, starts_at_us + flush_duration_us);
         }
         let (_, done_at_us) = member.next_flush_span_us;
@@ -199,28 +200,29 @@ impl World {
                     self.broadcast_to_members(member_index, &vote_request);
                 }
             }
-            PendingWrite::Log { last_position: synced_position } => {
-                if member.disk.position(synced_position.index) != Some(synced_position) {
+            PendingWrite::Log { last_position: flushed_position } => {
+                if member.disk.position(flushed_position.index) != Some(flushed_position) {
                     return;
                 }
                 let durable = &mut member.disk.durable;
-                durable.last_index = durable.last_index.max(synced_position.index);
+                durable.last_index = durable.last_index.max(flushed_position.index);
                 match &member.role {
                     Role::Leader(_) => self.advance_commit(member_index),
                     Role::Follower | Role::Candidate(_) => {
-                        self.acknowledge_entries(member_index, synced_position.index)
+                        self.acknowledge_entries(member_index, flushed_position.index)
                     }
                 }
             }
-            PendingWrite::Promise { promise_count, intent } => {
+            PendingWrite::Promise { promise_count, intent: pending_promise } => {
                 member.disk.durable.promise_count =
                     member.disk.durable.promise_count.max(promise_count);
-                let _ = member.grantor.confirm_durable(intent);
+                let _ = member.grantor.confirm_durable(pending_promise);
             }
         }
     }
 
-    /// Reports to the leader that the log matches and is durable up to `index`, or less.
+    /// Acknowledges entries to the leader: up to `index`, but only those that match and are
+    /// durable.
     fn acknowledge_entries(&mut self, member_index: usize, index: u64) {
         let member = &self.members[member_index];
         // A follower can apply committed entries before its own disk has them, so `index` may be
@@ -252,7 +254,7 @@ impl World {
         member_index: usize,
         from: Party,
         candidate: LeaderId,
-        candidate_last: LogPosition,
+        candidate_position: LogPosition,
     ) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
@@ -263,14 +265,14 @@ impl World {
             && candidate.term > current_vote.term
             && !self.scenario.allows_disruptive_elections;
         let is_granted = candidate > current_vote
-            && candidate_last >= member.disk.last_position()
+            && candidate_position >= member.disk.last_position()
             && !sticks_to_leader;
         if !is_granted {
-            let own_last = member.disk.last_position();
+            let own_position = member.disk.last_position();
             self.write_trace(|_| {
                 format!(
-                    "member {member_index} does not vote for {candidate}: {candidate_last:?}, \
-                     {own_last:?}, {current_vote} {has_live_leader}"
+                    "member {member_index} does not vote for {candidate}: {candidate_position:?}, \
+                     {own_position:?}, {current_vote} {has_live_leader}"
                 )
             });
             let response =
@@ -332,9 +334,9 @@ impl World {
         let member = &mut self.members[member_index];
         member.role = Role::Leader(Box::new(Leadership::new(leader_id, next_index, member_count)));
         member.leader_hint = Some(member_index);
-        let barrier = Command::Cluster(ClusterCommand::LeaderStarted);
+        let leader_started = Command::Cluster(ClusterCommand::LeaderStarted);
         let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
-        self.append_entry(member_index, vec![(envelope, barrier)], None);
+        self.append_entry(member_index, vec![(envelope, leader_started)], None);
         let heartbeat = Event::LeaderTimer {
             member_index,
             start_count: self.members[member_index].start_count,
@@ -393,10 +395,10 @@ impl World {
         let member = &mut self.members[member_index];
         let index = member.disk.last_position().index + 1;
         let membership_id = MembershipId(LogIndex(index));
-        let membership = new_voters.map(|(voters, joint)| Membership {
+        let membership = new_voters.map(|(voters, next_voters)| Membership {
             id: membership_id,
             voters,
-            new_voters: joint,
+            new_voters: next_voters,
         });
         let position = LogPosition { leader: leader_id, index };
         let changes_membership = membership.is_some();
@@ -458,8 +460,8 @@ impl World {
         self.send(Party::Member(member_index), Party::Member(follower_index), append);
     }
 
-    /// Returns whether a message from `leader` is accepted, which it is unless the member has a
-    /// higher vote. If so, the member follows that leader from now on.
+    /// Accepts a message from `leader` and follows that leader from now on, unless the member has
+    /// voted for a higher one. Returns whether the message is accepted.
     fn try_follow_leader(&mut self, member_index: usize, leader: LeaderId) -> bool {
         let now_us = self.now_us;
         let current_vote = self.members[member_index].disk.vote;
@@ -566,8 +568,8 @@ impl World {
             member.commit_index = member.commit_index.max(snapshot.last_position.index);
             member.scheduler_cache = Default::default();
             member.grantor.on_membership_appended(member.disk.membership().id);
-            let local_ms = member.local_now_ms(now_us);
-            member.grantor.on_membership_applied(member.state.membership.clone(), local_ms);
+            let local_now_ms = member.local_now_ms(now_us);
+            member.grantor.on_membership_applied(member.state.membership.clone(), local_now_ms);
             for (id, node) in member.state.nodes.iter() {
                 member.grantor.on_lease_applied(id, node.lease);
             }
@@ -578,13 +580,13 @@ impl World {
         self.acknowledge_entries(member_index, index);
     }
 
-    /// Handles a follower's response. `index` is its last matching entry if `is_accepted`, and
+    /// Handles a follower's response. `index` is its last matching entry if `is_success`, and
     /// otherwise the last entry that may match. A higher `vote` deposes the leader.
     pub fn on_append_response(
         &mut self,
         member_index: usize,
         follower_index: usize,
-        is_accepted: bool,
+        is_success: bool,
         index: u64,
         vote: LeaderId,
     ) {
@@ -596,7 +598,7 @@ impl World {
         }
         let progress = &mut leadership.progress[follower_index];
         progress.has_responded = true;
-        if is_accepted {
+        if is_success {
             progress.match_index = progress.match_index.max(index);
             progress.next_index = progress.next_index.max(index + 1);
             self.advance_commit(member_index);
@@ -620,7 +622,7 @@ impl World {
                 Some(leadership.progress[voter_index].match_index)
             }
         };
-        // `majority_ms` returns the highest value that a majority has reached, here a log index.
+        // Despite its name, this function works for any ordered value: here, a log index.
         let Some(majority_index) =
             member.disk.membership().majority_reached_at_ms(durable_index_of)
         else {
@@ -645,7 +647,7 @@ impl World {
         if membership_index > member.commit_index || !leadership.has_started {
             return;
         }
-        let next_voters = match &membership.new_voters {
+        let voter_sets = match &membership.new_voters {
             Some(voters) => Some((voters.clone(), None)),
             None => {
                 if !membership.is_voter(member.id) {
@@ -654,12 +656,14 @@ impl World {
                 self.advance_replacement(member_index, &membership)
             }
         };
-        if let Some((voters, joint)) = next_voters {
-            let set_voters =
-                ClusterCommand::SetVoters { voters: voters.clone(), next_voters: joint.clone() };
+        if let Some((voters, next_voters)) = voter_sets {
+            let set_voters = ClusterCommand::SetVoters {
+                voters: voters.clone(),
+                next_voters: next_voters.clone(),
+            };
             let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
             let command = Command::Cluster(set_voters);
-            self.append_entry(member_index, vec![(envelope, command)], Some((voters, joint)));
+            self.append_entry(member_index, vec![(envelope, command)], Some((voters, next_voters)));
         }
     }
 

@@ -60,8 +60,8 @@ impl World {
     /// Records that a machine's agent has received a response from a coordinator.
     pub fn record_response(&mut self, machine_index: usize, member_index: usize) {
         let now_us = self.now_us;
-        if let Some(host) = &mut self.machines[machine_index].agent {
-            host.routes[member_index].last_response_at_us = now_us;
+        if let Some(agent) = &mut self.machines[machine_index].agent {
+            agent.routes[member_index].last_response_at_us = now_us;
         }
     }
 
@@ -70,8 +70,8 @@ impl World {
     pub fn update_routes(&mut self, machine_index: usize) {
         let now_us = self.now_us;
         for member_index in 0..self.members.len() {
-            let Some(host) = &self.machines[machine_index].agent else { return };
-            let route = host.routes[member_index];
+            let Some(agent) = &self.machines[machine_index].agent else { return };
+            let route = agent.routes[member_index];
             let is_unresponsive =
                 now_us > route.last_response_at_us.max(route.chosen_at_us) + RESPONSE_TIMEOUT_US;
             let is_direct_link_restored = route.relay.is_some()
@@ -87,7 +87,7 @@ impl World {
                 (is_direct && is_responsive).then_some(relay_index)
             };
             let relays: Vec<usize> =
-                host.routes.iter().enumerate().filter_map(usable_relay).collect();
+                agent.routes.iter().enumerate().filter_map(usable_relay).collect();
             let relay = if is_direct_link_restored || relays.is_empty() {
                 None
             } else {
@@ -96,8 +96,8 @@ impl World {
             if relay.is_some() && self.members[member_index].is_active_leader() {
                 self.record_coverage("leader reached through another member");
             }
-            if let Some(host) = &mut self.machines[machine_index].agent {
-                host.routes[member_index] = Route { relay, chosen_at_us: now_us, ..route };
+            if let Some(agent) = &mut self.machines[machine_index].agent {
+                agent.routes[member_index] = Route { relay, chosen_at_us: now_us, ..route };
             }
         }
     }

@@ -52,14 +52,12 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     if result.is_err() {
         world.record_violation("no_panic", take_panic_message());
     }
-    let Stats {
-        commands_applied: commands,
-        tasks_finished: tasks_ended,
-        faults_injected: faults,
-        ..
-    } = world.stats;
-    if commands < COMMANDS_MIN || tasks_ended < TASKS_MIN || faults < FAULTS_MIN {
-        let message = format!("{commands} commands, {tasks_ended} tasks, {faults} faults");
+    let Stats { commands_applied, tasks_finished, faults_injected, .. } = world.stats;
+    if commands_applied < COMMANDS_MIN || tasks_finished < TASKS_MIN || faults_injected < FAULTS_MIN
+    {
+        let message = format!(
+            "{commands_applied} commands, {tasks_finished} tasks, {faults_injected} faults"
+        );
         world.record_violation("run_is_full", message);
     }
     Outcome {
@@ -135,7 +133,8 @@ pub fn run_seeds(
                 while !should_stop.load(Ordering::Relaxed) {
                     let seed_index = next_seed_index.fetch_add(1, Ordering::Relaxed) as usize;
                     let Some(seed) = seeds.get(seed_index) else { return };
-                    let outcome = run_seed(*seed, false);
+                    let should_trace = false;
+                    let outcome = run_seed(*seed, should_trace);
                     let mut totals = totals.lock().expect("a run does not panic here");
                     totals.add(outcome);
                     on_progress(totals.seed_count);

@@ -14,7 +14,7 @@ pub struct Scenario {
     pub extra_member_count: usize,
     /// Whether the cluster starts with one coordinator and adds more.
     pub should_grow: bool,
-    /// When it starts to add them.
+    /// When a growing cluster starts to add coordinators.
     pub grow_at_ms: u64,
     /// The number of machines that run an agent.
     pub machine_count: usize,
@@ -65,7 +65,8 @@ impl Scenario {
     /// Draws the scenario of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Scenario {
-        let mut rng = Rng::new(seed, 1);
+        let rng_stream = 1;
+        let mut rng = Rng::new(seed, rng_stream);
         let mut fault_kinds: Vec<FaultKind> =
             ALL_FAULT_KINDS.into_iter().filter(|_| rng.chance_permille(450)).collect();
         while fault_kinds.len() < 3 {
@@ -79,7 +80,7 @@ impl Scenario {
         let voter_count = rng.pick(&[3, 3, 3, 5]);
         let grow_at_ms = rng.between(5_000, 30_000);
         let mut outage_max_ms = rng.pick(&[2_000, 12_000, 95_000]);
-        // A growing cluster gets long partitions. They test the lease terms that nodes received
+        // A growing cluster gets long partitions. They test the fence time that nodes received
         // while there was only one coordinator.
         let should_grow = !stresses_leases && rng.chance_permille(80);
         if should_grow {

@@ -31,7 +31,7 @@ pub struct Shim {
     pub chain: Chain,
     /// Selects which of the lease's deadlines applies.
     pub isolation: Isolation,
-    /// By how much the job extends that deadline.
+    /// The time by which the job's own lease setting extends that deadline.
     lease_extra_ms: u64,
     /// Whether the shim's process has exited. Its record remains.
     pub is_dead: bool,
@@ -98,8 +98,8 @@ impl Shim {
 
     /// The time by which the shim must have killed its ranks under this lease.
     #[must_use]
-    pub fn deadline_ms(&self, lease: &LeaseDeadlines) -> u64 {
-        lease.deadline_ms(self.isolation, self.lease_extra_ms)
+    pub fn deadline_ms(&self, lease_deadlines: &LeaseDeadlines) -> u64 {
+        lease_deadlines.deadline_ms(self.isolation, self.lease_extra_ms)
     }
 
     /// Whether the shim would still kill its ranks at the lease deadline.
@@ -181,8 +181,9 @@ impl World {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(now_us);
-        let has_valid_lease =
-            machine.lease_deadlines.is_some_and(|lease| now_ms < lease.strict_until_ms);
+        let has_valid_lease = machine
+            .lease_deadlines
+            .is_some_and(|lease_deadlines| now_ms < lease_deadlines.strict_until_ms);
         let Some(shim) = machine
             .shims
             .get_mut(&id)
@@ -209,9 +210,9 @@ impl World {
     /// Passes changed time limits from a machine's agent to its shims.
     pub fn update_time_limits(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
-        let Some(host) = &machine.agent else { return };
+        let Some(agent) = &machine.agent else { return };
         let mut changed_ids = Vec::new();
-        for (id, record) in &host.automaton.persistent_state().records {
+        for (id, record) in &agent.automaton.persistent_state().records {
             let limit_ms = record.assignment.time_limit_ms;
             let shim = machine.shims.get_mut(id);
             if let Some(shim) = shim.filter(|shim| shim.time_limit_ms != limit_ms) {
@@ -224,8 +225,8 @@ impl World {
         }
     }
 
-    /// Schedules `enforce_time_limit` for when the running task's time limit and the slack for the
-    /// coordinator have passed.
+    /// Schedules `enforce_time_limit` for the running task: at its time limit, plus
+    /// `TIME_LIMIT_SLACK_MS`.
     fn schedule_time_limit_check(&mut self, machine_index: usize, id: AssignmentId) {
         let machine = &self.machines[machine_index];
         let Some(shim) = machine.shims.get(&id).filter(|shim| shim.is_running) else { return };
@@ -289,8 +290,8 @@ impl World {
     /// save and exit. The peers do so before the coordinator can stop them. Only jobs with an even
     /// id behave this way.
     fn ask_peers_to_exit(&mut self, machine_index: usize, id: AssignmentId) {
-        let Some(host) = &self.machines[machine_index].agent else { return };
-        let Some(record) = host.automaton.persistent_state().records.get(&id) else { return };
+        let Some(agent) = &self.machines[machine_index].agent else { return };
+        let Some(record) = agent.automaton.persistent_state().records.get(&id) else { return };
         let is_stopped_by_cluster = record.stop.is_some_and(|stop| {
             stop.cause.fault() == Fault::Reclaim
                 || matches!(stop.cause, ExitCause::TimedOut | ExitCause::NodeLost)
@@ -426,7 +427,7 @@ impl World {
         }
     }
 
-    /// Lets the running task exit for the reason that `work` gives, and starts the next one.
+    /// Ends the running task for the reason that `work` gives, and starts the next one.
     fn exit_running_task(&mut self, machine_index: usize, id: AssignmentId, work: ShimWork) {
         let shim = &self.machines[machine_index].shims[&id];
         let was_stopped = shim.is_stop_requested;
@@ -506,10 +507,7 @@ impl World {
         if machine.boot_count != boot_count || machine.agent.is_none() {
             return;
         }
-        let agent_start_count = machine.agent_start_count;
-        self.schedule_after(
-            MS,
-            Event::ShimEventArrived { machine_index, start_count: agent_start_count, id, event },
-        );
+        let start_count = machine.agent_start_count;
+        self.schedule_after(MS, Event::ShimEventArrived { machine_index, start_count, id, event });
     }
 }

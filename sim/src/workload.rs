@@ -38,11 +38,18 @@ impl Workload {
     /// The workload of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Workload {
-        let mut rng = Rng::new(seed, 5);
+        let rng_stream = 5;
+        let mut rng = Rng::new(seed, rng_stream);
         let strict_permille = rng.pick(&[0, 200, 400, 900]);
         let tolerant_permille = rng.pick(&[0, 30, 60]);
-        let run_range_ms = (20, rng.pick(&[1_500, 4_000, 12_000]));
-        Workload { rng, strict_permille, tolerant_permille, run_range_ms, array_len_max: 24 }
+        let run_time_range_ms = (20, rng.pick(&[1_500, 4_000, 12_000]));
+        Workload {
+            rng,
+            strict_permille,
+            tolerant_permille,
+            run_range_ms: run_time_range_ms,
+            array_len_max: 24,
+        }
     }
 
     /// For runs that stress leases: mostly `strict` tasks, which run longer than a lease.
@@ -110,16 +117,17 @@ impl Workload {
         let checkpoint_policy = CheckpointPolicy { wait_ms: 1_500, total_wait_ms_max: 4_000 };
         compiled.checkpoint = (request_number % 4 == 3).then_some(checkpoint_policy);
         compiled.priority = self.rng.between(0, 6) as i32 - 3;
-        let exit_code_permille = self.rng.pick(&[0, 0, 50, 400, 1_000]);
+        let error_exit_permille = self.rng.pick(&[0, 0, 50, 400, 1_000]);
         let out_of_memory_permille = self.rng.pick(&[0, 0, 30]);
         let prepare_failure_permille = self.rng.pick(&[0, 10, 100]);
-        let permille = (exit_code_permille, out_of_memory_permille, prepare_failure_permille);
+        let failure_permille =
+            (error_exit_permille, out_of_memory_permille, prepare_failure_permille);
         let is_program_missing = self.rng.chance_permille(50);
         let (run_min_ms, workload_max_ms) = self.run_range_ms;
         let run_max_ms = self.rng.log_uniform(200, workload_max_ms).max(run_min_ms);
         let behavior = JobBehavior {
             run_time_range_ms: (run_min_ms, run_max_ms),
-            failure_permille: permille,
+            failure_permille,
             is_program_missing,
         };
         let queue = QueueId(self.rng.pick(&[0, 0, 0, 1, 2]));
@@ -306,30 +314,29 @@ impl Workload {
         is_cordoned: bool,
     ) -> Command {
         let reason = String::from("disk");
-        let deadline_ms = self.rng.pick(&[None, Some(500), Some(8_000)]);
-        let in_ms = self.rng.pick(&[0, 0, 4_000]);
+        let grace_ms = self.rng.pick(&[None, Some(500), Some(8_000)]);
+        let delay_ms = self.rng.pick(&[0, 0, 4_000]);
         // Only the first of a node's four GPUs is drained, so that jobs that need three still fit.
-        let gpu = format!("GPU-n{node}-0");
+        let gpu_uuid = format!("GPU-n{node}-0");
         Command::Node(match self.rng.below(20) {
             // Never `NoticeKind::Gone`: these machines keep running, so that notice would be false.
             15 | 16 => {
                 let kinds = [NoticeKind::Down, NoticeKind::Down, NoticeKind::AtRisk];
                 let kind = self.rng.pick(&kinds);
-                let in_ms = in_ms + 6_000;
+                let starts_in_ms = delay_ms + 6_000;
                 let notice =
-                    NoticeReport { kind, name: reason, starts_in_ms: in_ms, drain_lead_ms: 6_000 };
+                    NoticeReport { kind, name: reason, starts_in_ms, drain_lead_ms: 6_000 };
                 NodeCommand::SetNotice { node, notice: Some(notice) }
             }
             17..20 => NodeCommand::SetNotice { node, notice: None },
-            0..3 => NodeCommand::Drain {
-                node,
-                schedule: DrainSchedule { delay_ms: in_ms, grace_ms: deadline_ms, reason },
-            },
+            0..3 => {
+                NodeCommand::Drain { node, schedule: DrainSchedule { delay_ms, grace_ms, reason } }
+            }
             3..9 if !is_cordoned => NodeCommand::Undrain(node),
             3..9 => NodeCommand::RequestHealthCheck(node),
             9 => NodeCommand::AgentBack(node),
-            13 => NodeCommand::DrainGpu { node, gpu_uuid: gpu, reason },
-            14 => NodeCommand::UndrainGpu { node, gpu_uuid: gpu },
+            13 => NodeCommand::DrainGpu { node, gpu_uuid, reason },
+            14 => NodeCommand::UndrainGpu { node, gpu_uuid },
             10 => NodeCommand::ShuttingDown { node, duration_ms: self.rng.pick(&[500, 9_000]) },
             _ => NodeCommand::Maintenance { node, duration_ms: self.rng.pick(&[0, 2_000, 6_000]) },
         })
@@ -366,7 +373,8 @@ impl Workload {
     }
 }
 
-/// Gives some gangs a spare among their nodes, lets some grow, and does both for some.
+/// Depending on `request_number`, makes one of a gang's nodes a spare, lets the gang grow, does
+/// both, or does neither.
 fn make_flexible(compiled: &mut CompiledJob, request_number: u64) {
     let (spares, extra_nodes) = match request_number % 6 {
         2 => (1, 0),

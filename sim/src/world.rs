@@ -22,8 +22,8 @@ use yard_common::id::{JobId, MemberId, RequestId};
 use yard_core::command::{Actor, Command};
 use yard_core::lease::Renewal;
 
-/// The true time within which the jobs must finish in each phase after the last fault, in addition
-/// to the run time of their tasks.
+/// The true time that each phase after the last fault may take, in addition to the run time of the
+/// unfinished tasks.
 const FINISH_TIMEOUT_US: Micros = 2_400 * SECOND;
 
 /// The true time after which faults stop, even if the run has not reached its command target.
@@ -74,8 +74,8 @@ pub struct World {
     pub rng: Rng,
     /// Randomness for fault injection.
     pub fault_rng: Rng,
-    /// For a fault that elects two leaders: the indexes of a candidate, and of the coordinator that
-    /// campaigns, unaware of it, once the candidate has won.
+    /// For the fault that elects two leaders in one term: the indexes of the first candidate, and
+    /// of the rival that campaigns as soon as the first has won.
     pub rival_candidates: Option<(usize, usize)>,
     /// The run's random parameters.
     pub scenario: Scenario,
@@ -127,7 +127,7 @@ pub struct World {
     last_audit_at_us: Micros,
     /// The id of the first job that is submitted after the last fault.
     pub first_job_after_faults: JobId,
-    /// Since when everything has been finished, in the closing phase.
+    /// In the closing phase: the time since which the cluster has been settled.
     all_finished_at_us: Option<Micros>,
 }
 
@@ -136,7 +136,9 @@ impl World {
     #[must_use]
     pub fn new(seed: u64, should_trace: bool) -> World {
         let scenario = Scenario::new(seed);
-        let mut rng = Rng::new(seed, 2);
+        let general_rng_stream = 2;
+        let fault_rng_stream = 3;
+        let mut rng = Rng::new(seed, general_rng_stream);
         let members = create_members(&scenario, &mut rng);
         let mut truth = GroundTruth::new(seed);
         let machines = create_machines(&scenario, &mut rng, &mut truth);
@@ -146,7 +148,7 @@ impl World {
         World {
             now_us: 0,
             event_queue: EventQueue::default(),
-            fault_rng: Rng::new(seed, 3),
+            fault_rng: Rng::new(seed, fault_rng_stream),
             rival_candidates: None,
             phase: Phase::Busy,
             pending_replacement: None,
@@ -279,7 +281,8 @@ impl World {
             | Event::Fault(_)
             | Event::SuperviseRun => return,
         };
-        // A frozen machine takes the event out of the option, and handles it when it thaws.
+        // The event is in an `Option` so that a frozen machine can take it, and handle it when it
+        // thaws.
         let mut event = Some(event);
         if !self.admit_or_defer_event(machine_index, &mut event) {
             return;
@@ -384,15 +387,15 @@ impl World {
     fn learn_cluster_time(&mut self, member_index: usize, from: Party) {
         let Party::Member(sender_index) = from else { return };
         let cluster_ms = self.members[sender_index].cluster_now_ms(self.now_us);
-        let local_ms = self.members[member_index].local_now_ms(self.now_us);
-        self.members[member_index].cluster_clock.observe_peer(cluster_ms, local_ms);
+        let local_now_ms = self.members[member_index].local_now_ms(self.now_us);
+        self.members[member_index].cluster_clock.observe_peer(cluster_ms, local_now_ms);
     }
 
     /// Lets a coordinator's lease grantor acknowledge or refuse a node's renewal.
     fn on_lease_renewal(&mut self, member_index: usize, from: Party, renewal: &Renewal) {
         let member = &mut self.members[member_index];
-        let local_ms = member.local_now_ms(self.now_us);
-        let response = match member.grantor.on_renewal(renewal, local_ms) {
+        let local_now_ms = member.local_now_ms(self.now_us);
+        let response = match member.grantor.on_renewal(renewal, local_now_ms) {
             Ok(ack) => Message::LeaseAck(ack),
             Err(refusal) => Message::LeaseRefusal(refusal),
         };
@@ -416,20 +419,20 @@ impl World {
         let sender_index = index_of(from);
         match message {
             Message::LeaseAck(ack) => self.on_lease_ack(machine_index, &ack),
-            Message::ArbiterQuery { question, sent_at_ms } => {
-                self.on_arbiter_query(machine_index, sender_index, question, sent_at_ms)
+            Message::ArbiterQuery { question: query, sent_at_ms } => {
+                self.on_arbiter_query(machine_index, sender_index, query, sent_at_ms)
             }
             Message::Vouch { sent_at_ms } => self.on_vouch(machine_index, sender_index, sent_at_ms),
             Message::SessionOpened { stream_id, session_id } => {
                 self.on_session_opened(machine_index, stream_id, session_id)
             }
-            Message::Welcome { stream_id, last_committed_report, terms, desired } => {
+            Message::Welcome { stream_id, last_committed_report, terms, desired: desired_set } => {
                 terms.iter().for_each(|terms| self.on_terms(machine_index, terms));
                 self.on_welcome(
                     machine_index,
                     stream_id,
                     last_committed_report,
-                    desired.as_deref(),
+                    desired_set.as_deref(),
                 );
             }
             Message::StreamClosed { stream_id, leader_hint } => {
@@ -522,9 +525,9 @@ impl World {
         let work_per_job_us = self.members[member_index].state.jobs.iter().map(|(id, job)| {
             let unfinished_tasks = job.tasks.range().len - job.tasks.counts().finished();
             let attempts_max = 1 + u64::from(job.compiled.retry.user);
-            let run_range_ms =
+            let run_time_range_ms =
                 self.truth.jobs.get(&id).map(|job_truth| job_truth.behavior.run_time_range_ms);
-            let (_, run_max_ms) = run_range_ms.unwrap_or_default();
+            let (_, run_max_ms) = run_time_range_ms.unwrap_or_default();
             u64::from(unfinished_tasks) * attempts_max * run_max_ms * MS
         });
         Some(work_per_job_us.sum())

@@ -19,7 +19,8 @@ use yard_core::lease::{FailureDetector, LeaseGrantor, PromiseResponse};
 use yard_core::lease::{LeaseTimes, LeaseVote, NodeLease, PromiseRecord};
 use yard_core::state::State;
 
-/// The shortest valid fence time, which keeps trials short.
+/// How long `fenced` ranks outlive their node's last renewal: the shortest valid fence time, which
+/// keeps trials short.
 pub(super) const FENCE_TIME_MS: u64 = yard_common::limits::FENCE_MS_MIN;
 pub(super) const MEMBER_COUNT: usize = 3;
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
@@ -45,6 +46,7 @@ pub(super) struct Leadership {
     pub(super) requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
 }
 
+/// The replicated state and the coordinators that share it.
 pub(super) struct Cluster {
     pub(super) state: State,
     pub(super) members: Vec<Member>,
@@ -62,29 +64,25 @@ impl Cluster {
         let new_member = |clock| Member { clock, grantor: None, promises: Vec::new() };
         let members = clocks.map(new_member).into();
         let mut cluster = Cluster { state: State::default(), members, leadership: None };
-        let id = ClusterId::from_u128(1);
-        let admin = "ada".into();
-        let initialise =
-            ClusterCommand::Initialize { cluster: id, admin_name: admin, unix_login: None };
+        let cluster_id = ClusterId::from_u128(1);
+        let admin_name = "ada".into();
+        let initialize =
+            ClusterCommand::Initialize { cluster: cluster_id, admin_name, unix_login: None };
         let level_raises = (1..=FEATURE_LEVEL_MAX.0).map(FeatureLevel).map(|level| {
             let version = "0.2.0".into();
-            let understood_by = [].into();
-            ClusterCommand::RaiseFeatureLevel(FeatureLevelRaise {
-                level,
-                version,
-                supported_by: understood_by,
-            })
+            let supported_by = [].into();
+            ClusterCommand::RaiseFeatureLevel(FeatureLevelRaise { level, version, supported_by })
         });
         let voters = (0..MEMBER_COUNT).map(member_id).collect();
-        let set_members = ClusterCommand::SetVoters { voters, next_voters: None };
-        for command in [ClusterCommand::LeaderStarted, initialise].into_iter().chain(level_raises) {
+        let set_voters = ClusterCommand::SetVoters { voters, next_voters: None };
+        for command in [ClusterCommand::LeaderStarted, initialize].into_iter().chain(level_raises) {
             cluster.commit_or_panic(Actor::Leader, Command::Cluster(command));
         }
-        cluster.commit_or_panic(Actor::Leader, Command::Cluster(set_members));
-        let pool_change = PoolConfig { fence_ms: Some(FENCE_TIME_MS), ..PoolConfig::default() };
+        cluster.commit_or_panic(Actor::Leader, Command::Cluster(set_voters));
+        let pool_config = PoolConfig { fence_ms: Some(FENCE_TIME_MS), ..PoolConfig::default() };
         cluster.commit_or_panic(
             ADMIN,
-            Command::Config(ConfigCommand::SetPool(PoolId(0), pool_change)),
+            Command::Config(ConfigCommand::SetPool(PoolId(0), pool_config)),
         );
         cluster
     }
@@ -92,9 +90,8 @@ impl Cluster {
     /// Commits and applies a command. Returns `None` if it is rejected.
     pub(super) fn commit(&mut self, actor: Actor, command: &Command) -> Option<Reply> {
         let index = LogIndex(self.state.applied.0 + 1);
-        let request = (actor == ADMIN).then(|| RequestId::from_u128(index.0.into()));
-        let envelope =
-            Envelope { actor, leader: LEADER, stamp: Stamp::default(), request_id: request };
+        let request_id = (actor == ADMIN).then(|| RequestId::from_u128(index.0.into()));
+        let envelope = Envelope { actor, leader: LEADER, stamp: Stamp::default(), request_id };
         let reply = self.state.apply(index, &envelope, command).reply.ok();
         for grantor in self.members.iter_mut().filter_map(|member| member.grantor.as_mut()) {
             self.state.nodes.iter().for_each(|(id, node)| grantor.on_lease_applied(id, node.lease));
@@ -122,11 +119,11 @@ impl Cluster {
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         self.commit_or_panic(Actor::Bearer, Command::Node(join));
         for isolation in isolations {
-            let (mut submit, _) = Workload::new(0).draw_lowest_priority_submission(0);
-            submit.compiled.isolation = *isolation;
-            submit.compiled.shape.groups[0].gpus = Default::default();
-            let submit = Command::Job(JobCommand::Submit(submit.into()));
-            let Reply::Job(job) = self.commit_or_panic(ADMIN, submit) else {
+            let (mut submission, _) = Workload::new(0).draw_lowest_priority_submission(0);
+            submission.compiled.isolation = *isolation;
+            submission.compiled.shape.groups[0].gpus = Default::default();
+            let submit_command = Command::Job(JobCommand::Submit(submission.into()));
+            let Reply::Job(job) = self.commit_or_panic(ADMIN, submit_command) else {
                 panic!("there is no job")
             };
             let assignment = AssignmentChoice {
@@ -155,8 +152,8 @@ impl Cluster {
         member.grantor = Some(grantor);
     }
 
-    /// Lets the leader query one coordinator for the heartbeat age of every node, and request its
-    /// promises.
+    /// Sends the leader's liveness query to one coordinator, and passes the reply to the failure
+    /// detector: the heartbeat age of every node, and a vote on each requested promise.
     pub(super) fn query_liveness(&mut self, member_index: usize, now_us: Micros) {
         let Some(leadership) = &mut self.leadership else { return };
         let leader_now_ms = self.members[leadership.member_index].clock.now_ms(now_us);
@@ -172,9 +169,9 @@ impl Cluster {
         let mut votes = Vec::new();
         for (node, lease) in leadership.detector.promise_requests(member_id(member_index)) {
             match grantor.on_promise_request(node, lease, now_ms) {
-                PromiseResponse::MustPersist(intent) => {
-                    member.promises.push(intent.record());
-                    votes.push(LeaseVote::Promised(grantor.confirm_durable(intent)));
+                PromiseResponse::MustPersist(pending_promise) => {
+                    member.promises.push(pending_promise.record());
+                    votes.push(LeaseVote::Promised(grantor.confirm_durable(pending_promise)));
                 }
                 PromiseResponse::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
                 PromiseResponse::Waiting { heartbeat_age_ms, .. } => {

@@ -109,11 +109,11 @@ pub(super) fn draw_episodes(
                 let node_mask = 1 << rng.below(node_count as u64);
                 // Never only inbound: the node's own messages would still arrive in this model,
                 // which they would not over TCP.
-                let directions =
+                let blocked_directions =
                     if rng.chance_permille(500) { Directions::Both } else { Directions::Outbound };
                 Fault::Partition(Partition {
                     member_mask: ALL_MEMBERS_MASK,
-                    blocked_directions: directions,
+                    blocked_directions,
                     ..draw_partition(rng, node_mask)
                 })
             }

@@ -1,4 +1,5 @@
-//! A node of a trial: its lease, its arbiter terms, and ranks that run until their kill deadline.
+//! A node of a trial: its lease, its arbiter settings ("terms", unrelated to Raft's), and ranks
+//! that run until their kill deadline.
 
 use crate::clock::{Clock, MS, Micros};
 use yard_common::id::{LeaseId, NodeId};
@@ -70,7 +71,7 @@ impl Node {
     }
 
     /// Publishes the lease holder's deadlines to the shims. Ranks start only once the node has
-    /// terms, because a real agent receives its terms before its desired set.
+    /// arbiter terms, because a real agent receives those before its desired set.
     pub(super) fn publish_deadlines(&mut self) {
         let Some(new_deadlines) = self.lease_holder.as_ref().map(LeaseHolder::deadlines) else {
             return;

@@ -32,12 +32,14 @@ enum Message {
     Ack(RenewalAck),
     /// A heartbeat on the control stream, with the node's lease if that is valid.
     Ping(Option<LeaseId>),
-    /// The leader's answer to a ping: the arbiter terms, and a summary of the desired set.
+    /// The leader's answer to a ping: the node's arbiter settings ("terms"), its current lease, and
+    /// whether its desired set has any assignment.
     Pong {
         terms: ArbiterTerms,
         lease: LeaseId,
         has_work: bool,
     },
+    /// A node confirms that it has stored its arbiter terms.
     Receipt(TermsAck),
     /// A node without a lease polls an arbiter.
     ArbiterQuery {
@@ -207,12 +209,10 @@ impl Trial<'_> {
             self.cluster.leadership = None;
             return;
         }
-        if self
-            .cluster
-            .leadership
-            .as_ref()
-            .is_none_or(|leadership| !running_members.contains(&leadership.member_index))
-        {
+        let leadership = self.cluster.leadership.as_ref();
+        let is_leader_running =
+            leadership.is_some_and(|leadership| running_members.contains(&leadership.member_index));
+        if !is_leader_running {
             self.cluster.leadership = Some(Leadership {
                 member_index: self.rng.pick(&running_members),
                 ..Leadership::default()
@@ -258,8 +258,8 @@ impl Trial<'_> {
         }
     }
 
-    /// Lets an agent renew its lease, ping the leader, and poll its arbiters if it has no valid
-    /// lease.
+    /// Sends an agent's lease renewals and its ping to the leader. Without a valid lease, the agent
+    /// also polls its arbiters.
     fn send_heartbeats(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let from = Party::Machine(node_index);
@@ -273,13 +273,13 @@ impl Trial<'_> {
             .as_ref()
             .is_none_or(|poll| now_ms >= poll.sent_at_ms + poll_interval_ms);
         if let Some(terms) = node.terms.as_ref().filter(|_| held_lease.is_none() && is_poll_due) {
-            let question =
+            let query =
                 node.arbiter_poll.insert(ArbiterPoll::new(terms, renewal.lease, now_ms)).query;
             let arbiter_ids: Vec<NodeId> =
                 terms.arbiters.iter().map(|arbiter| arbiter.node).collect();
             for arbiter_id in arbiter_ids {
-                let query = Message::ArbiterQuery { question, sent_at_ms: now_ms };
-                self.send(from, Party::Machine(arbiter_id.0 as usize), query);
+                let message = Message::ArbiterQuery { question: query, sent_at_ms: now_ms };
+                self.send(from, Party::Machine(arbiter_id.0 as usize), message);
             }
         }
         for member_index in 0..MEMBER_COUNT {
@@ -314,8 +314,8 @@ impl Trial<'_> {
                 let pong = |terms| Message::Pong { terms, lease: node.lease, has_work };
                 cluster.state.arbiter_terms(node_id, promises).map(pong)
             }
-            (Message::Receipt(receipt), _, Some(leadership)) => {
-                leadership.detector.on_terms_ack(node_id, receipt);
+            (Message::Receipt(terms_ack), _, Some(leadership)) => {
+                leadership.detector.on_terms_ack(node_id, terms_ack);
                 None
             }
             _ => None,
@@ -343,11 +343,14 @@ impl Trial<'_> {
                     node.kill_ranks(self.now_us);
                 }
             }
-            (Message::ArbiterQuery { question, sent_at_ms }, Party::Machine(sender_index)) => {
+            (
+                Message::ArbiterQuery { question: query, sent_at_ms },
+                Party::Machine(sender_index),
+            ) => {
                 let requester = NodeId(sender_index as u32);
                 let holds_lease = holder.may_start(now_ms);
                 let vouches =
-                    |terms: &ArbiterTerms| terms.vouches_for(requester, question, holds_lease);
+                    |terms: &ArbiterTerms| terms.vouches_for(requester, query, holds_lease);
                 response = node
                     .terms
                     .as_ref()
@@ -370,7 +373,8 @@ impl Trial<'_> {
         }
     }
 
-    /// Lets the leader query all coordinators, and commits the failure detector's commands.
+    /// Queries all coordinators on behalf of the leader, and commits the failure detector's
+    /// commands.
     fn run_failure_detector(&mut self) {
         let cluster = &mut self.cluster;
         let Some(leadership) = &mut cluster.leadership else { return };

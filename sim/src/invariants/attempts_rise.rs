@@ -37,10 +37,10 @@ impl Invariant for AttemptsRise {
                 let allocation = execution.assignment.allocation;
                 let number = execution.attempt;
                 let mut executions = truth.executions_of(execution.job, execution.task);
-                let other = executions.find(|other| {
+                let conflicting_execution = executions.find(|other| {
                     other.attempt == number && other.assignment.allocation != allocation
                 });
-                return other.map_or(Ok(()), |other| {
+                return conflicting_execution.map_or(Ok(()), |other| {
                     let task = format!("{}[{}]#{number}", execution.job, execution.task);
                     let assignment = execution.assignment;
                     Err(format!("{task} runs as {assignment} and ran as {}", other.assignment))

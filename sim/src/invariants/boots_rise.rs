@@ -1,6 +1,6 @@
 //! A node's inventory never returns to an earlier boot, since that would end the attempts of its
-//! current boot (promise P9 in the parent module). Simulated machines number their boots in
-//! ascending order.
+//! current boot. Simulated machines number their boots in ascending order. Part of guarantee P9
+//! (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use yard_common::id::{BootId, NodeId};
 use yard_core::command::{Command, NodeCommand};
 
-/// The checker of this invariant.
+/// Tracks the boot id of each node.
 #[derive(Debug, Default)]
 pub struct BootsRise {
     /// The boot id in each node's last committed inventory.
@@ -20,18 +20,18 @@ impl Invariant for BootsRise {
         "boots_rise"
     }
 
-    fn observe(&mut self, seen: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let Command::Node(NodeCommand::UpdateInventory { node, inventory }) = step.command else {
             return Ok(());
         };
         if step.applied.reply.is_err() {
             return Ok(());
         }
-        let boot = inventory.boot_id;
-        match self.last_boots.insert(*node, boot) {
-            Some(previous) if previous.to_u128() > boot.to_u128() => {
-                Err(format!("node {node} returned from boot {previous} to boot {boot}"))
+        let boot_id = inventory.boot_id;
+        match self.last_boots.insert(*node, boot_id) {
+            Some(previous) if previous.to_u128() > boot_id.to_u128() => {
+                Err(format!("node {node} returned from boot {previous} to boot {boot_id}"))
             }
             Some(_) | None => Ok(()),
         }

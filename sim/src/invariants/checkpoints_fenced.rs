@@ -1,5 +1,6 @@
-//! Only the current attempt of a task publishes checkpoints, so a superseded attempt never decides
-//! from where a later one resumes. Part of guarantee P2 (see the parent module).
+//! Only the current attempt of a task publishes checkpoints, so a superseded attempt never
+//! determines the checkpoint from which a later one resumes. Part of guarantee P2 (see the parent
+//! module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

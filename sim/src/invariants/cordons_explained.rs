@@ -1,5 +1,5 @@
 //! The cluster cordons a node only for a fault that is specific to that machine. An outage of the
-//! coordinators, a partition of many nodes, and errors in users' jobs are no such faults.
+//! coordinators, a partition of many nodes, or an error in a user's job does not justify a cordon.
 //!
 //! There is one exception. A job that fails on one machine by chance, and succeeds on another,
 //! makes the first look broken, and [`NODE_FAILURES_MAX`] such jobs justify a cordon. Part of
@@ -25,8 +25,8 @@ pub struct CordonsExplained {
 }
 
 impl CordonsExplained {
-    /// Whether enough jobs to justify a cordon have failed on a machine since
-    /// `window_starts_at_us`, and have succeeded elsewhere.
+    /// Whether enough jobs to justify a cordon have both failed on this machine since
+    /// `window_starts_at_us` and succeeded on another.
     fn has_suspicious_failures(&self, machine_index: usize, window_starts_at_us: Micros) -> bool {
         let succeeded_elsewhere = |job| {
             self.succeeded_on.get(job).into_iter().flatten().any(|other| *other != machine_index)
@@ -51,9 +51,9 @@ impl Invariant for CordonsExplained {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         if let Observation::RanksEnded(execution) = observation
-            && let Some(ending) = execution.ending.filter(|ending| !ending.was_stopped)
+            && let Some(exit) = execution.ending.filter(|exit| !exit.was_stopped)
         {
-            if ending.status.is_success() {
+            if exit.status.is_success() {
                 self.succeeded_on.entry(execution.job).or_default().insert(execution.machine_index);
             } else {
                 self.last_failure_at_us

@@ -15,8 +15,9 @@ use yard_common::state::NodeState;
 use yard_core::state::Job;
 
 impl World {
-    /// Describes an unfinished job that was submitted before the last fault, or why that is not
-    /// known yet. `None` if there is no such job, or if no coordinator is up.
+    /// Describes an unfinished job that was submitted before the last fault, or reports that no
+    /// coordinator is up to date enough to tell. `None` if there is no such job, or if no
+    /// coordinator is up.
     #[must_use]
     pub fn describe_unfinished_early_job(&self) -> Option<String> {
         let member_index = self.most_advanced_member()?;
@@ -29,7 +30,7 @@ impl World {
         unfinished_job.map(|(id, job)| describe_job(id, job))
     }
 
-    /// Describes the first thing that has not settled. `None` if everything has, or if no
+    /// Describes the first unmet condition of step 2 above. `None` if all are met, or if no
     /// coordinator is up.
     #[must_use]
     pub fn describe_unsettled_state(&self) -> Option<String> {
@@ -40,8 +41,8 @@ impl World {
         }
         let member_index = self.most_advanced_member()?;
         let state = &self.members[member_index].state;
-        let job = state.jobs.iter().find(|(_, job)| !job.state.is_terminal());
-        if let Some((id, job)) = job {
+        let unfinished_job = state.jobs.iter().find(|(_, job)| !job.state.is_terminal());
+        if let Some((id, job)) = unfinished_job {
             return Some(describe_job(id, job));
         }
         if let Some((id, _)) = state.allocations.iter().next() {

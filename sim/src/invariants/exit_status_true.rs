@@ -1,7 +1,7 @@
-//! The reported exit of an attempt matches the ground truth. It is a success only if the deciding
-//! ranks exited with 0, and an exit code, a signal or an OOM kill only if some rank ended that way.
-//! An exit that no shim recorded may be lost, but is never invented. Part of guarantee P4 (see the
-//! parent module).
+//! The reported exit of an attempt matches the ground truth. A success is reported only if the
+//! ranks that the job's success rule requires exited with 0. An exit code, a signal or an OOM kill
+//! is reported only if some rank ended that way. An exit that no shim recorded may be lost, but is
+//! never invented. Part of guarantee P4 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::{Execution, GroundTruth};
@@ -33,7 +33,7 @@ impl Invariant for ExitStatusTrue {
                     .executions_of(*job, task)
                     .filter(|execution| execution.attempt == *attempt);
                 let matches_cause = |execution: &&Execution| {
-                    execution.ending.is_some_and(|ending| ending.status == *cause)
+                    execution.ending.is_some_and(|exit| exit.status == *cause)
                 };
                 let is_truthful = match cause {
                     ExitCause::Exited(0) => {

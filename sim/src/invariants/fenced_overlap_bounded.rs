@@ -1,7 +1,8 @@
 //! A partitioned attempt of a `fenced` job runs concurrently with its successor for at most the
-//! fence time: 60 s after its last renewal, plus the duration of the kill. A machine that was
-//! partitioned before it renewed with more than one coordinator keeps the one-hour limit of a
-//! single coordinator until it does. Part of guarantee P2 (see the parent module).
+//! fence time: 60 s after its last renewal, plus the duration of the kill. In a cluster with a
+//! single coordinator, the fence time is one hour. That longer limit applies to a machine until a
+//! majority of several coordinators has renewed its lease. Part of guarantee P2 (see the parent
+//! module).
 
 use super::{Invariant, Observation};
 use crate::clock::{MS, SECOND};
@@ -36,11 +37,12 @@ impl Invariant for FencedOverlapBounded {
         let successor = truth.executions_of(execution.job, execution.task).find(is_newer);
         let overlap_us =
             successor.map_or(0, |other| truth.now_us.saturating_sub(other.started_at_us));
-        let replicated_at_us = truth.first_replicated_renewal_at_us.get(&execution.machine_index);
-        let replicated_for_us =
-            replicated_at_us.map_or(0, |replicated_at_us| truth.now_us - replicated_at_us);
+        let first_replicated_renewal_at_us =
+            truth.first_replicated_renewal_at_us.get(&execution.machine_index);
+        let since_replicated_renewal_us =
+            first_replicated_renewal_at_us.map_or(0, |renewed_at_us| truth.now_us - renewed_at_us);
         if overlap_us > SINGLE_COORDINATOR_OVERLAP_US_MAX
-            || overlap_us.min(replicated_for_us) > OVERLAP_US_MAX
+            || overlap_us.min(since_replicated_renewal_us) > OVERLAP_US_MAX
         {
             return Err(format!(
                 "{}[{}]#{} ran on for {} ms beside its successor",

@@ -1,6 +1,5 @@
-//! The first job in line does not starve. From the time that it is first, enough of its eligible
-//! nodes keep capacity for it free of new attempts that have no time limit. Part of guarantee P3
-//! (see the parent module).
+//! The first job in line does not starve. Once it is first, new attempts without a time limit must
+//! leave room for it on enough of its eligible nodes. Part of guarantee P3 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -23,7 +22,8 @@ struct NodeStatus {
     is_in_service: bool,
     amounts: Amounts,
     healthy_gpu_count: usize,
-    /// Processes that survived the node's loss may never exit, so holds prefer any other node.
+    /// The node's assignments whose processes may have survived its loss. They may never exit, so
+    /// holds prefer any other node.
     in_doubt_assignment_count: usize,
 }
 
@@ -68,7 +68,7 @@ impl Invariant for FirstNotOvertaken {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::Planned { state, planned, now_ms, .. } = observation else {
+        let Observation::Planned { state, planned: round_result, now_ms, .. } = observation else {
             return Ok(());
         };
         if state.applied.0 < self.latest_log_index {
@@ -95,11 +95,12 @@ impl Invariant for FirstNotOvertaken {
             self.first_in_line = None;
             return Ok(());
         };
-        // The check restarts in three cases. A job that a limit may block gets no holds until the
-        // limit is lifted. Before a planned drain, the job may hold the draining node instead of
-        // others, if it would finish in time.
+        // The check restarts in three cases:
+        // - Repairs take precedence over the job, for some minutes.
+        // - A job that a limit may block gets no holds until the limit is lifted.
+        // - Before a planned drain, the job may hold the draining node instead of others, if it
+        //   would finish in time.
         let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_at_ms());
-        // And repairs take precedence over the job, for some minutes.
         if !state.repairs.is_empty()
             || is_exempt(state, job)
             || drain_times_ms.any(|at_ms| at_ms > *now_ms)
@@ -107,21 +108,25 @@ impl Invariant for FirstNotOvertaken {
             self.first_in_line = None;
             return Ok(());
         }
-        let eligible = state.nodes.iter().filter(|(_, node)| is_eligible(state, job, node));
-        let nodes = eligible.map(|(id, node)| NodeStatus::from_node(id, node, *now_ms));
-        let line = FirstInLine {
+        let eligible_nodes = state.nodes.iter().filter(|(_, node)| is_eligible(state, job, node));
+        let node_statuses =
+            eligible_nodes.map(|(id, node)| NodeStatus::from_node(id, node, *now_ms));
+        let first_in_line = FirstInLine {
             job: id,
             queued_task_count: queued_count(job),
-            eligible_nodes: nodes.collect(),
+            eligible_nodes: node_statuses.collect(),
         };
         let next_allocation = state.allocations.next_id();
         let first_new_allocation = match &self.first_in_line {
-            Some((previous, first_new_allocation)) if *previous == line => *first_new_allocation,
+            Some((previous, first_new_allocation)) if *previous == first_in_line => {
+                *first_new_allocation
+            }
             Some(_) | None => next_allocation,
         };
-        self.first_in_line = Some((line, first_new_allocation));
-        if planned.plan.placements.iter().any(|placement| placement.job == id) {
-            // The job now waits with another task, even if as many tasks are queued as before.
+        self.first_in_line = Some((first_in_line, first_new_allocation));
+        if round_result.plan.placements.iter().any(|placement| placement.job == id) {
+            // The job's next task is now first in line, even if the number of queued tasks is
+            // unchanged.
             self.first_in_line = None;
             return Ok(());
         }
@@ -179,8 +184,8 @@ fn is_exempt(state: &State, job: &Job) -> bool {
 }
 
 /// Two node counts for each combination of pool and GPU model: the nodes that are eligible for the
-/// job, and those of them that still have capacity for it next to the attempts without a time limit
-/// from `first_new_allocation` on.
+/// job, and those of them that still have capacity for it. Only attempts without a time limit, and
+/// with an allocation id of at least `first_new_allocation`, reduce that capacity.
 fn count_nodes_by_pool_and_model(
     state: &State,
     job: &Job,
@@ -198,9 +203,9 @@ fn count_nodes_by_pool_and_model(
             if shape.is_exclusive { nodes().map(first_gpu_model).collect() } else { [None].into() };
     }
     let is_new_and_unlimited = |id: &AllocationId| {
-        let other = &state.jobs[state.allocations[*id].job];
+        let allocated_job = &state.jobs[state.allocations[*id].job];
         *id >= first_new_allocation
-            && other.compiled.time_limit_ms.is_none()
+            && allocated_job.compiled.time_limit_ms.is_none()
             && state.allocations[*id].stop_cause.is_none()
     };
     let count_nodes = |(pool, model): (PoolId, Option<&str>)| {

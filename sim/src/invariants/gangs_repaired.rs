@@ -59,9 +59,9 @@ impl Invariant for GangsRepaired {
             }
             Observation::Planned { state, planned, now_ms, .. } => {
                 for (task, repair) in &self.pending_repairs {
-                    let is_held = repair.log_index <= state.applied.0
+                    let is_reservation_active = repair.log_index <= state.applied.0
                         && *now_ms < repair.ended_at_ms + REPAIR_HOLD_MS;
-                    if is_held {
+                    if is_reservation_active {
                         check_survivors_are_reserved(
                             state,
                             &planned.plan,
@@ -81,11 +81,12 @@ impl GangsRepaired {
     fn record_exit_reports(&mut self, command: &Command) {
         let Command::Report(batch) = command else { return };
         for report in &batch.reports {
-            let is_end = matches!(
+            let is_exit_report = matches!(
                 report.kind,
                 ReportKind::Exited(_) | ReportKind::Recalled(_) | ReportKind::Reaped
             );
-            if let Some(gang) = self.gangs.get_mut(&report.assignment.allocation).filter(|_| is_end)
+            if let Some(gang) =
+                self.gangs.get_mut(&report.assignment.allocation).filter(|_| is_exit_report)
             {
                 gang.exited_nodes.insert(batch.node);
             }
@@ -96,9 +97,9 @@ impl GangsRepaired {
         let now_ms = step.state.now_ms();
         match event {
             Event::Granted { allocation: id, .. } => {
-                let Some(granted) = step.state.allocations.get(*id) else { return Ok(()) };
-                if granted.assignments.len() > 1 {
-                    let surviving_assignments = granted
+                let Some(allocation) = step.state.allocations.get(*id) else { return Ok(()) };
+                if allocation.assignments.len() > 1 {
+                    let surviving_assignments = allocation
                         .assignments
                         .iter()
                         .map(|assignment| (assignment.node, assignment.group_index))
@@ -204,18 +205,20 @@ fn check_survivors_are_reserved(
             free.remaining_after(&own_demand.amounts_on(node), own_demand.is_exclusive).is_ok()
                 && usable_gpus.count() as u64 * parts_per_gpu >= own_demand.gpus.parts()
         };
-        let takes_reserved_capacity = |other: &&Placement| {
+        let takes_reserved_capacity = |placement: &&Placement| {
             let had_capacity = has_capacity(&free);
-            for assignment in other.assignments.iter().filter(|assignment| assignment.node == *id) {
+            for assignment in
+                placement.assignments.iter().filter(|assignment| assignment.node == *id)
+            {
                 free.subtract(
-                    &demand_of(other.job, assignment.group_index).amounts_on(node),
+                    &demand_of(placement.job, assignment.group_index).amounts_on(node),
                     &assignment.gpus,
                 );
             }
-            had_capacity && !has_capacity(&free) && !is_repair(other)
+            had_capacity && !has_capacity(&free) && !is_repair(placement)
         };
-        if let Some(other) = plan.placements.iter().find(takes_reserved_capacity) {
-            return Err(format!("job {} gets node {id}, which {task} has left", other.job));
+        if let Some(placement) = plan.placements.iter().find(takes_reserved_capacity) {
+            return Err(format!("job {} gets node {id}, which {task} has left", placement.job));
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
-//! No GPU is oversubscribed: the ranks that actually run on a machine never use more than one whole
-//! GPU together, and neither do the grants in the state. Part of guarantee P3 (see the parent
-//! module).
+//! No GPU is oversubscribed: the fractions ("parts") of one GPU that running ranks use never add up
+//! to more than the whole GPU, and neither do the fractions that the state has granted. Part of
+//! guarantee P3 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -45,14 +45,21 @@ impl Invariant for GpuOneHolder {
             Observation::Audit { state, .. } => {
                 for (id, node) in state.nodes.iter() {
                     let mut used_parts_by_gpu = vec![0u32; node.inventory.devices.len()];
-                    let allocated = node.allocations.iter().filter_map(|(allocation_id, ())| {
-                        let assignments = state.allocations.get(*allocation_id)?.assignments.iter();
-                        let on_node = assignments.filter(|assignment| assignment.node == id);
-                        Some(on_node.map(|assignment| assignment.gpus))
-                    });
-                    let leftovers = node.leftovers.iter().map(|(_, leftover)| leftover.gpus);
-                    let spares = state.spares_on(id).map(|(_, spare)| spare.gpus);
-                    for grant in allocated.flatten().chain(leftovers).chain(spares) {
+                    let allocation_grants =
+                        node.allocations.iter().filter_map(|(allocation_id, ())| {
+                            let assignments =
+                                state.allocations.get(*allocation_id)?.assignments.iter();
+                            let node_assignments =
+                                assignments.filter(|assignment| assignment.node == id);
+                            Some(node_assignments.map(|assignment| assignment.gpus))
+                        });
+                    // Leftovers are assignments of ended attempts whose processes are not reaped
+                    // yet.
+                    let leftover_grants = node.leftovers.iter().map(|(_, leftover)| leftover.gpus);
+                    let spare_grants = state.spares_on(id).map(|(_, spare)| spare.gpus);
+                    for grant in
+                        allocation_grants.flatten().chain(leftover_grants).chain(spare_grants)
+                    {
                         for position in grant.devices.positions() {
                             used_parts_by_gpu[position] += u32::from(grant.parts);
                         }

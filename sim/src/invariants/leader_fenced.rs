@@ -19,30 +19,30 @@ impl Invariant for LeaderFenced {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        let stamped_by = step.envelope.leader;
+        let stamping_leader = step.envelope.leader;
         let is_refused = step.applied.reply == Err(Rejection::StaleLeader);
         if matches!(step.command, Command::Cluster(ClusterCommand::SetVoters { .. })) {
             // A membership change takes effect through the Raft log, whichever leader stamped it.
             return Ok(());
         }
         if *step.command == Command::Cluster(ClusterCommand::LeaderStarted) {
-            let is_newer_leader = self.current_leader.is_none_or(|leader| stamped_by > leader);
+            let is_newer_leader = self.current_leader.is_none_or(|leader| stamping_leader > leader);
             let should_be_refused = !is_newer_leader;
             if is_refused != should_be_refused {
                 return Err(format!(
-                    "leader {stamped_by} after {:?}: refused is {is_refused}",
+                    "leader {stamping_leader} after {:?}: refused is {is_refused}",
                     self.current_leader
                 ));
             }
             if !is_refused {
-                self.current_leader = Some(stamped_by);
+                self.current_leader = Some(stamping_leader);
             }
         } else {
             let leader = self.current_leader;
-            let should_be_refused = leader != Some(stamped_by);
+            let should_be_refused = leader != Some(stamping_leader);
             if is_refused != should_be_refused {
                 return Err(format!(
-                    "a command of {stamped_by} under {leader:?}: refused is {is_refused}"
+                    "a command of {stamping_leader} under {leader:?}: refused is {is_refused}"
                 ));
             }
         }

@@ -1,6 +1,6 @@
-//! Heartbeats that an agent missed during a maintenance window do not count against its node
-//! afterwards. A leader that has seen the window end marks the node `Lost` only after a whole lease
-//! duration from then on. Part of guarantee P7 (see the parent module).
+//! A maintenance window ("leave") does not count as missed heartbeats ("silence"). Once a leader
+//! has seen a node's window end, it must wait a whole lease duration before it marks the node
+//! `Lost`. Part of guarantee P7 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::clock::{MS, Micros};
@@ -12,8 +12,8 @@ use yard_core::command::{Command, NodeCommand};
 /// The lease duration of 3 s, as measured by a clock that is fast by a thousandth.
 const LEASE_US: Micros = 2_997 * MS;
 
-/// A leader may miss a shorter maintenance window: it polls its state twice a second, and a slow
-/// disk delays that state.
+/// The shortest maintenance window that a leader is certain to notice. It polls its state only
+/// twice a second, and a slow disk delays that state.
 const VISIBLE_WINDOW_US_MIN: Micros = 2_500 * MS;
 
 /// Tracks the maintenance windows, and their ends.

@@ -1,6 +1,6 @@
-//! When a machine's resources shrink below the amount that its jobs hold, its running attempts
-//! continue, and it gets no new assignment that needs the missing resources. Part of guarantee P3
-//! (see the parent module).
+//! Fewer resources cause no loss of attempts. When a machine's resources shrink below the amount
+//! that its jobs hold, its running attempts continue, and it gets no new assignment that needs the
+//! missing resources. Part of guarantee P3 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -43,7 +43,7 @@ fn may_start(allocation: &Allocation) -> bool {
         && !is_started_gang(allocation)
 }
 
-/// Whether an allocation is a gang whose nodes have received the start.
+/// Whether an allocation is a gang whose nodes have been instructed to start their ranks.
 fn is_started_gang(allocation: &Allocation) -> bool {
     allocation.assignments.len() > 1 && may_have_started(allocation)
 }
@@ -136,8 +136,8 @@ impl Invariant for LimitsKept {
         match step.command {
             _ if step.applied.reply.is_err() || step.applied.events.is_empty() => Ok(()),
             Command::Config(ConfigCommand::SetQuota(scope, _)) => check_limit(state, *scope),
-            Command::Job(JobCommand::Adjust { job, adjustment: change })
-                if change.running_max.is_some() =>
+            Command::Job(JobCommand::Adjust { job, adjustment })
+                if adjustment.running_max.is_some() =>
             {
                 check_throttle(state, *job)
             }

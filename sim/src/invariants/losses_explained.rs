@@ -13,7 +13,7 @@ use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_core::event::Event;
 use yard_core::feature;
 
-/// A lease survives any shorter time in which its machine is unreachable.
+/// A machine that is unreachable for less than this keeps its lease.
 const HARMLESS_OUTAGE_US: Micros = 1_500 * 1_000;
 /// A fault may still end an attempt that is granted this long after it, because the cluster detects
 /// faults late.
@@ -79,11 +79,12 @@ impl Invariant for LossesExplained {
                 Event::Granted { allocation, .. } => {
                     self.granted_at_us.insert(*allocation, truth.now_us);
                 }
-                // Storage that a job names does not belong to any machine.
+                // A failed mount is caused by the job's own storage, not by a machine.
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
-                // Below this level, a recall applies an array task's time limit to its preparation.
+                // Below the feature level `TASK_DEADLINES`, recalling an array task that has not
+                // started applies its time limit to its preparation, which may then fail.
                 Event::AttemptEnded {
                     job,
                     cause: ExitCause::PrepareFailed(PrepareStep::Barrier),
@@ -131,7 +132,7 @@ impl LossesExplained {
         truth: &GroundTruth,
     ) -> bool {
         let granted_at_us = self.granted_at_us.get(&allocation).copied().unwrap_or(0);
-        let attributed = self.attributed_faults.entry(task).or_default();
+        let attributed_faults = self.attributed_faults.entry(task).or_default();
         let explains_loss = |fault: &&MachineFault| {
             let is_long_enough = fault.kind != MachineFaultKind::Unreachable
                 || fault.ended_at_us.min(truth.now_us)
@@ -151,16 +152,16 @@ impl LossesExplained {
         };
         let candidates =
             truth.machines_of(allocation).flat_map(faults_of).filter(|(machine_index, fault)| {
-                let loss_count = attributed
+                let loss_count = attributed_faults
                     .iter()
                     .filter(|entry| **entry == (*machine_index, fault.started_at_us))
                     .count();
                 loss_count < lost_attempts_max(fault, truth.now_us)
             });
         // Use the fault that ends first, since the others may still explain later losses.
-        let earliest = candidates.min_by_key(|(_, fault)| fault.ended_at_us);
-        let Some((machine_index, fault)) = earliest else { return false };
-        attributed.push((machine_index, fault.started_at_us));
+        let earliest_ending_fault = candidates.min_by_key(|(_, fault)| fault.ended_at_us);
+        let Some((machine_index, fault)) = earliest_ending_fault else { return false };
+        attributed_faults.push((machine_index, fault.started_at_us));
         true
     }
 }

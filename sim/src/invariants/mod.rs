@@ -115,10 +115,17 @@ pub enum Observation<'a> {
     /// A coordinator's state has reached a log index.
     ReplicaAdvanced { member_index: usize, log_index: u64, state: &'a State },
     /// The scheduler made a plan for this state.
-    Planned { state: &'a State, planned: &'a RoundResult, now_ms: u64, policy: &'a SchedulerInputs },
+    Planned {
+        state: &'a State,
+        planned: &'a RoundResult,
+        /// The cluster time of the round.
+        now_ms: u64,
+        policy: &'a SchedulerInputs,
+    },
     /// An agent began to obey the desired set with this fence.
     DesiredSetObeyed { machine_index: usize, fence: Fence },
-    /// A client received a result. `first_result` is set if it had repeated an answered request.
+    /// A client received a result. If the client had deliberately repeated a request that was
+    /// already answered, `first_result` is the earlier result.
     ClientAnswered {
         actor: Actor,
         request: RequestId,
@@ -130,7 +137,8 @@ pub enum Observation<'a> {
     RanksStarted(&'a Execution),
     /// Ranks ran their last instruction.
     RanksEnded(&'a Execution),
-    /// The periodic audit of the most advanced replica, about once a second.
+    /// The periodic inspection of the state of the coordinator that has applied the most entries,
+    /// about once a second.
     Audit { state: &'a State, machines: &'a [Machine] },
     /// The cluster has settled, and the run is over.
     RunFinished {

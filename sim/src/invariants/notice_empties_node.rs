@@ -1,5 +1,6 @@
-//! From the drain time of a cloud's notice on, every attempt on the node is being stopped, until
-//! the notice is withdrawn or expires. Part of guarantee P7 (see the parent module).
+//! Once the drain time of a cloud's notice is reached, every attempt on the node is being stopped.
+//! This holds until the notice is withdrawn or expires. Part of guarantee P7 (see the parent
+//! module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -32,9 +33,9 @@ impl Invariant for NoticeEmptiesNode {
                 continue;
             }
             let mut allocations = node.allocations.iter().map(|(allocation, ())| *allocation);
-            let not_stopping = allocations
+            let unstopped_allocation = allocations
                 .find(|allocation| state.allocations[*allocation].state != AttemptState::Stopping);
-            if let Some(allocation) = not_stopping {
+            if let Some(allocation) = unstopped_allocation {
                 return Err(format!("allocation {allocation} goes on on {id}, despite its notice"));
             }
         }

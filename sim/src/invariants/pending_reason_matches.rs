@@ -47,16 +47,32 @@ impl Invariant for PendingReasonMatches {
                 self.audit_count += 1;
                 if self.audit_count % AUDITS_PER_CHECK == 1 {
                     let now_ms = state.now_ms();
-                    let policy = SchedulerInputs::default();
+                    let scheduler_inputs = SchedulerInputs::default();
                     let cache = &mut Cache::default();
-                    let planned = plan(cache, state, now_ms, &policy, WorkBudget::UNLIMITED);
-                    return self.check_sampled_tasks(state, now_ms, &policy, &planned);
+                    let round_result =
+                        plan(cache, state, now_ms, &scheduler_inputs, WorkBudget::UNLIMITED);
+                    return self.check_sampled_tasks(
+                        state,
+                        now_ms,
+                        &scheduler_inputs,
+                        &round_result,
+                    );
                 }
             }
-            Observation::Planned { state, planned, now_ms, policy } => {
+            Observation::Planned {
+                state,
+                planned: round_result,
+                now_ms,
+                policy: scheduler_inputs,
+            } => {
                 self.plan_count += 1;
                 if self.plan_count % PLANS_PER_CHECK == 1 {
-                    return self.check_sampled_tasks(state, *now_ms, policy, planned);
+                    return self.check_sampled_tasks(
+                        state,
+                        *now_ms,
+                        scheduler_inputs,
+                        round_result,
+                    );
                 }
             }
             _ => {}
@@ -71,13 +87,13 @@ impl PendingReasonMatches {
         &mut self,
         state: &State,
         now_ms: u64,
-        policy: &SchedulerInputs,
-        planned: &RoundResult,
+        scheduler_inputs: &SchedulerInputs,
+        round_result: &RoundResult,
     ) -> Result<(), String> {
-        if !planned.is_complete {
+        if !round_result.is_complete {
             return Ok(());
         }
-        let plan = &planned.plan;
+        let plan = &round_result.plan;
         let unfinished_jobs = || state.jobs.iter().filter(|(_, job)| job.finished_at.is_none());
         let range_boundaries = |(id, job): (JobId, &Job)| -> Vec<(JobId, TaskIndex)> {
             let ranges = job.tasks.iter();
@@ -93,18 +109,22 @@ impl PendingReasonMatches {
             let (range, _) = job.tasks.queued().next()?;
             Some((id, range.first))
         });
-        // The step is coprime to most small numbers of candidates, so that each is chosen in turn.
+        // The step of 7 is coprime to most small candidate counts, so that each candidate is chosen
+        // in turn.
         self.task_cursor += 7;
         let other_task = candidates.get(self.task_cursor % candidates.len().max(1)).copied();
         let sampled_tasks: BTreeSet<_> = first_task.into_iter().chain(other_task).collect();
         for (job, task) in sampled_tasks {
-            let explanation = explain(state, now_ms, policy, job, task);
+            let explanation = explain(state, now_ms, scheduler_inputs, job, task);
             let explanation =
                 explanation.ok_or_else(|| format!("{job}[{task}] has no explanation"))?;
             let shape = required_shape(state, plan, TaskId { job, index: task });
             let oracle = Oracle { state, now_ms, plan, shape };
-            oracle.check_outlook(job, task, explanation.outlook).map_err(|objection| {
-                format!("{job}[{task}] is explained as {:?}, but {objection}", explanation.outlook)
+            oracle.check_outlook(job, task, explanation.outlook).map_err(|contradiction| {
+                format!(
+                    "{job}[{task}] is explained as {:?}, but {contradiction}",
+                    explanation.outlook
+                )
             })?;
         }
         Ok(())
@@ -129,7 +149,8 @@ impl Oracle<'_> {
         self.plan.placements.iter().filter(move |placement| placement.job == id)
     }
 
-    /// Checks the outlook that `explain` has claimed for a task.
+    /// Checks the outlook that `explain` has claimed for a task: whether it starts, or why it
+    /// waits.
     fn check_outlook(&self, id: JobId, task: TaskIndex, claimed: Outlook) -> Result<(), String> {
         let job = &self.state.jobs[id];
         let phase = job.tasks.get(task).map_or(TaskPhase::Blocked, |status| status.phase);
@@ -157,13 +178,13 @@ impl Oracle<'_> {
         // Repairs come first, and count against the throttle even while they wait.
         let repairs: Vec<_> = self.state.repairs_of(id).map(|(index, _)| index).collect();
         let placed_tasks = self.placements(id).map(|placement| placement.tasks[0].first);
-        let (placed_repairs, other_placed): (Vec<_>, Vec<_>) =
+        let (placed_repairs, placed_non_repairs): (Vec<_>, Vec<_>) =
             placed_tasks.partition(|index| repairs.contains(index));
         let is_repair = repairs.contains(&task);
         let ahead_count = if is_repair {
             placed_repairs.iter().filter(|index| **index < task).count()
         } else {
-            other_placed.len() + repairs.len()
+            placed_non_repairs.len() + repairs.len()
         };
         if running_max.is_some_and(|max| allocation_count + ahead_count >= max as usize) {
             return expect_outlook(claimed, Outlook::Waits(Reason::ArrayThrottle));
@@ -199,14 +220,15 @@ impl Oracle<'_> {
         task: TaskIndex,
         phase: TaskPhase,
     ) -> Option<Reason> {
-        let waits = &job.blockers;
-        if waits.hold_reason.is_some() {
+        let blockers = &job.blockers;
+        if blockers.hold_reason.is_some() {
             Some(Reason::Held)
-        } else if waits.suspend_reason.is_some() {
+        } else if blockers.suspend_reason.is_some() {
             Some(Reason::Suspended)
-        } else if waits.unfinished_dependencies > 0 || self.has_unfinished_dependency(job, task) {
+        } else if blockers.unfinished_dependencies > 0 || self.has_unfinished_dependency(job, task)
+        {
             Some(Reason::Dependency)
-        } else if waits.earliest_start_at_ms > 0 {
+        } else if blockers.earliest_start_at_ms > 0 {
             Some(Reason::NotBefore)
         } else if let TaskPhase::Backoff(_) = phase {
             Some(Reason::Backoff)
@@ -310,8 +332,8 @@ fn precedence(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, JobId) {
 }
 
 /// The shape that a task waits for. Repairs and retries do not wait for their spares. Except for
-/// repairs, the tasks of a job start in order, so the first one that the plan does not place
-/// decides.
+/// repairs, the tasks of a job start in order, so a task counts as a retry if the job's first
+/// unplaced task is one.
 fn required_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
     let job = &state.jobs[task.job];
     let is_repair = |index| state.repairs.contains(&TaskId { job: task.job, index });
@@ -319,10 +341,10 @@ fn required_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
         let placements = plan.placements.iter().filter(|placement| placement.job == task.job);
         placements.flat_map(|placement| &placement.tasks).any(|range| range.contains(index))
     };
-    let mut queued = job.tasks.queued();
-    let next_unplaced = queued
+    let mut queued_ranges = job.tasks.queued();
+    let first_unplaced_range = queued_ranges
         .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
-    let is_retry = next_unplaced.is_some_and(|(_, status)| status.attempt.0 > 0);
+    let is_retry = first_unplaced_range.is_some_and(|(_, status)| status.attempt.0 > 0);
     let mut shape = TaskShape::clone(state.shapes.get(job.request_shape));
     if is_repair(task.index) || (is_retry && state.feature_level >= feature::SHARING) {
         let sizing = job.compiled.sizing();

@@ -21,18 +21,21 @@ impl Invariant for QueueOrder {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::Planned { state, planned, now_ms, policy } = observation else {
+        let Observation::Planned { state, planned: round_result, now_ms, policy: scheduler_inputs } =
+            observation
+        else {
             return Ok(());
         };
         self.plan_count += 1;
         if !self.plan_count.is_multiple_of(PLANS_PER_CHECK) {
             return Ok(());
         }
-        let uncached = plan(&mut Cache::default(), state, *now_ms, policy, WorkBudget::UNLIMITED);
-        if uncached != **planned {
-            return Err(format!("with its cache {planned:?}, without {uncached:?}"));
+        let uncached_result =
+            plan(&mut Cache::default(), state, *now_ms, scheduler_inputs, WorkBudget::UNLIMITED);
+        if uncached_result != **round_result {
+            return Err(format!("with its cache {round_result:?}, without {uncached_result:?}"));
         }
-        match lint(state, *now_ms, policy, planned).first() {
+        match lint(state, *now_ms, scheduler_inputs, round_result).first() {
             None => Ok(()),
             Some(problem) => Err(format!("{problem:?}")),
         }

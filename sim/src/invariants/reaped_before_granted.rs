@@ -24,8 +24,8 @@ impl Invariant for ReapedBeforeGranted {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             let Event::Granted { allocation, .. } = event else { continue };
-            let Some(granted) = step.state.allocations.get(*allocation) else { continue };
-            for assignment in &granted.assignments {
+            let Some(new_allocation) = step.state.allocations.get(*allocation) else { continue };
+            for assignment in &new_allocation.assignments {
                 let machine_index = assignment.node.0 as usize;
                 for other_assignment in truth
                     .processes_on(machine_index)

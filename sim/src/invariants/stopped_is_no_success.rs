@@ -1,11 +1,12 @@
-//! An attempt does not succeed if its ranks exited with 0 only because the cluster had stopped one
-//! of their peers, which made them save and exit. Part of guarantee P4 (see the parent module).
+//! When the cluster stops one rank of a gang, the others may save and exit with 0. That must not
+//! count as a successful attempt. Part of guarantee P4 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use yard_core::event::Event;
 
-/// Checks the rule against the ground truth, which lists the attempts that exited early.
+/// Checks the rule against the ground truth, which lists the allocations whose ranks exited that
+/// way.
 #[derive(Debug, Default)]
 pub struct StoppedIsNoSuccess;
 

@@ -6,11 +6,12 @@
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
-/// The time that may be lost between two stamps, since a new leader receives the other
-/// coordinators' time with a delay.
+/// The time that may be lost between the timestamps of two log entries ("stamps"), since a new
+/// leader receives the other coordinators' time with a delay.
 const LOSS_PER_STAMP_MS_MAX: u64 = 1_500;
 
-/// The total unexcused lag that a run may have, in addition to clock drift.
+/// The total lag that a run may have, in addition to clock drift and to the time lost without a
+/// majority.
 const LAG_MS_MAX: u64 = 5_000;
 
 /// Tracks the lag of the cluster time behind true time.
@@ -51,8 +52,10 @@ impl Invariant for TimeNotLost {
         }
         let total_drift_ms = true_now_ms / 500;
         if lag_ms > self.excused_ms + total_drift_ms + LAG_MS_MAX {
-            let excused_ms = self.excused_ms;
-            return Err(format!("{lag_ms} ms behind, of which {excused_ms} ms are explained"));
+            let lost_without_majority_ms = self.excused_ms;
+            return Err(format!(
+                "{lag_ms} ms behind, of which {lost_without_majority_ms} ms are explained"
+            ));
         }
         self.lag_ms = lag_ms;
         self.last_stamp_at_ms = true_now_ms;

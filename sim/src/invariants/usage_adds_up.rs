@@ -13,8 +13,8 @@ use yard_core::state::State;
 /// Adds up the GPU time that allocations have held.
 #[derive(Debug, Default)]
 pub struct UsageAddsUp {
-    /// For each current allocation: when it was granted, and the GPU parts that its assignments
-    /// hold.
+    /// For each current allocation: when it was granted, and the GPU parts (fractions of a GPU)
+    /// that its assignments hold.
     open_allocations: BTreeMap<AllocationId, (u64, u64)>,
     /// When the spares were last counted, and the GPU parts that all of them held then.
     last_spare_sample: (u64, u64),
@@ -61,9 +61,9 @@ impl Invariant for UsageAddsUp {
                 for event in &step.applied.events {
                     match event {
                         Event::Granted { allocation, .. } => {
-                            let granted = step.state.allocations.get(*allocation);
-                            let assignments =
-                                granted.map_or(&[][..], |granted| &granted.assignments);
+                            let new_allocation = step.state.allocations.get(*allocation);
+                            let assignments = new_allocation
+                                .map_or(&[][..], |new_allocation| &new_allocation.assignments);
                             let parts = assignments
                                 .iter()
                                 .map(|assignment| assignment.gpus.total_parts())

@@ -1,7 +1,8 @@
 //! A job gets no resources while it is held or suspended, has an unmet dependency, or is in a
 //! closed queue. No job gets a node that is drained or not up. An allocation that was granted
-//! earlier is recalled, and starts nothing once its node obeys the desired set with the recall.
-//! Part of guarantee P3 (see the parent module).
+//! before such a change is *recalled*: its tasks that have not started are withdrawn, and none of
+//! them starts once the node obeys the desired set with the recall. Part of guarantee P3 (see the
+//! parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::clock::Micros;
@@ -49,14 +50,14 @@ impl WaitsRespected {
             Command::Job(JobCommand::Resume(job)) => {
                 self.suspended_jobs.remove(job);
             }
-            Command::Node(NodeCommand::Drain { node, schedule: drain }) if drain.delay_ms == 0 => {
+            Command::Node(NodeCommand::Drain { node, schedule }) if schedule.delay_ms == 0 => {
                 self.drained_nodes.insert(*node);
             }
             Command::Node(NodeCommand::Drain { node, .. } | NodeCommand::Undrain(node)) => {
                 self.drained_nodes.remove(node);
             }
-            Command::Config(ConfigCommand::SetQueue(queue, change)) => {
-                if change.starts_tasks {
+            Command::Config(ConfigCommand::SetQueue(queue, config)) => {
+                if config.starts_tasks {
                     self.closed_queues.remove(queue)
                 } else {
                     self.closed_queues.insert(*queue)
@@ -79,27 +80,26 @@ impl WaitsRespected {
             Event::Changed(Object::Node(id)) if state.nodes.get(*id).is_some() => Some(*id),
             _ => None,
         });
-        let closed_nodes: BTreeSet<NodeId> = changed_nodes.filter(is_out_of_service).collect();
-        let (paused_job, closed_queue) = match step.command {
+        let out_of_service_nodes: BTreeSet<NodeId> =
+            changed_nodes.filter(is_out_of_service).collect();
+        let (held_or_suspended_job, closed_queue) = match step.command {
             Command::Job(JobCommand::Hold { job, .. } | JobCommand::Suspend { job, .. }) => {
                 (Some(*job), None)
             }
-            Command::Config(ConfigCommand::SetQueue(id, change)) if !change.starts_tasks => {
+            Command::Config(ConfigCommand::SetQueue(id, config)) if !config.starts_tasks => {
                 (None, Some(*id))
             }
             _ => (None, None),
         };
-        // A new limit counts only for the allocations that the state has recalled. `limits_kept`
-        // checks that these are enough.
+        // For a new limit, the state chooses which allocations to recall, so only those are
+        // recorded here. `limits_kept` checks that it recalls enough.
         let changes_limit = match step.command {
             Command::Config(ConfigCommand::SetQuota(..)) => true,
-            Command::Job(JobCommand::Adjust { adjustment: change, .. }) => {
-                change.running_max.is_some()
-            }
+            Command::Job(JobCommand::Adjust { adjustment, .. }) => adjustment.running_max.is_some(),
             _ => false,
         };
-        if closed_nodes.is_empty()
-            && paused_job.is_none()
+        if out_of_service_nodes.is_empty()
+            && held_or_suspended_job.is_none()
             && closed_queue.is_none()
             && !changes_limit
         {
@@ -108,13 +108,13 @@ impl WaitsRespected {
         for (id, allocation) in
             state.allocations.iter().filter(|(_, allocation)| !is_started_gang(allocation))
         {
-            let is_recalled = paused_job == Some(allocation.job)
+            let is_recalled = held_or_suspended_job == Some(allocation.job)
                 || changes_limit && allocation.startable_tasks <= allocation.started_tasks
                 || closed_queue == Some(state.jobs[allocation.job].queue)
                 || allocation
                     .assignments
                     .iter()
-                    .any(|assignment| closed_nodes.contains(&assignment.node));
+                    .any(|assignment| out_of_service_nodes.contains(&assignment.node));
             for assignment in allocation.assignments.iter().filter(|_| is_recalled) {
                 let generation = state.nodes[assignment.node].generation;
                 self.recall_generations.entry((id, assignment.node)).or_insert(generation);
@@ -147,8 +147,8 @@ impl WaitsRespected {
     }
 }
 
-/// Whether an allocation is a gang whose nodes have received the start, so that some ranks may
-/// already run.
+/// Whether an allocation is a gang whose nodes have been instructed to start, so that some ranks
+/// may already run.
 fn is_started_gang(allocation: &Allocation) -> bool {
     allocation.assignments.len() > 1 && allocation.state == AttemptState::Running
 }
@@ -184,8 +184,10 @@ impl Invariant for WaitsRespected {
                 return Err(format!("job {id} started in queue {}, which is closed", job.queue));
             }
             check_dependencies(state, *id, job, *tasks)?;
-            let assignments =
-                state.allocations.get(*allocation).map_or(&[][..], |granted| &granted.assignments);
+            let assignments = state
+                .allocations
+                .get(*allocation)
+                .map_or(&[][..], |new_allocation| &new_allocation.assignments);
             for assignment in assignments {
                 let is_up = state
                     .nodes
@@ -198,8 +200,9 @@ impl Invariant for WaitsRespected {
             }
         }
         if step.applied.reply.is_ok() {
-            let Envelope { actor, request_id: request, .. } = *step.envelope;
-            let is_repeated = request.is_some_and(|id| !self.applied_requests.insert((actor, id)));
+            let Envelope { actor, request_id, .. } = *step.envelope;
+            let is_repeated =
+                request_id.is_some_and(|id| !self.applied_requests.insert((actor, id)));
             if !is_repeated {
                 self.record_command(step.command);
                 self.record_recalls(step);
@@ -226,10 +229,10 @@ fn check_dependencies(state: &State, id: JobId, job: &Job, tasks: TaskRange) -> 
             ));
         }
     }
-    for other in &job.compiled.dependencies.per_index {
-        let Some(other) = state.jobs.get(*other) else { continue };
+    for dependency in &job.compiled.dependencies.per_index {
+        let Some(dependency) = state.jobs.get(*dependency) else { continue };
         let has_not_succeeded = |task: &u32| {
-            let status = other.tasks.get(*task);
+            let status = dependency.tasks.get(*task);
             status.is_none_or(|status| status.phase.state() != TaskState::Succeeded)
         };
         if let Some(task) = tasks.indices().find(has_not_succeeded) {

@@ -50,7 +50,8 @@ pub(super) struct Guest {
     mark_lost_at_ms: Option<u64>,
     /// When the ranks of each running assignment exit.
     exits_at_ms: BTreeMap<AssignmentId, u64>,
-    /// The evacuation in progress: the number of the drain that requested it, and its finish time.
+    /// The evacuation in progress: its number, which identifies the drain that requested it, and
+    /// its finish time.
     pending_evacuation: Option<(u32, u64)>,
     finished_evacuation: Option<Evacuation>,
 }
@@ -72,8 +73,8 @@ impl Guest {
 }
 
 impl World {
-    /// Schedules a step of all agents after `delay_ms`, unless an earlier one is scheduled. That is
-    /// enough, since each step schedules the next one that it needs.
+    /// Schedules a step of all agents after `delay_ms`, unless an earlier one is scheduled. The
+    /// earlier step suffices, since each step schedules the next one that it needs.
     pub(super) fn wake_agents(&mut self, delay_ms: u64) {
         let at_ms = self.now_ms.saturating_add(delay_ms);
         if self.agents_wake_at_ms.is_none_or(|scheduled_at_ms| at_ms < scheduled_at_ms) {
@@ -127,7 +128,7 @@ impl World {
     }
 
     /// Returns whether the VM's agent can reach the leader now. If the agent is still booting or
-    /// partitioned, schedules a step of the agents for the end of that.
+    /// partitioned, schedules a step of the agents for when it becomes reachable.
     fn poll_reachable(&mut self, vm_index: usize) -> bool {
         let vm = &self.cloud.vms[vm_index];
         let reachable_at_ms = vm.guest.agent_starts_at_ms.max(self.partition_ends_at_ms);
@@ -175,31 +176,31 @@ impl World {
         } else if node_state == NodeState::Suspect
             && self.poll_deadline(self.cloud.vms[vm_index].guest.mark_lost_at_ms.unwrap_or(0))
         {
-            let lost = MarkLost { node: node_id, lease, membership: self.state.membership.id };
-            self.must_apply(Actor::Leader, &Command::Node(NodeCommand::Lost(lost)));
+            let mark_lost = MarkLost { node: node_id, lease, membership: self.state.membership.id };
+            self.must_apply(Actor::Leader, &Command::Node(NodeCommand::Lost(mark_lost)));
         }
     }
 
-    /// Lets a reachable agent send its next command: its return, a changed inventory, a notice, or
-    /// reports about its assignments.
+    /// Sends a reachable agent's next command: that it is reachable again, a changed inventory, a
+    /// notice, or reports about its assignments.
     fn run_agent(&mut self, vm_index: usize, node_id: NodeId) {
         let node = &self.state.nodes[node_id];
         let machine = self.state.machine_of(node);
         if node.state != NodeState::Up {
-            let returned = NodeCommand::ReachableAgain { node: node_id, lease: node.lease };
+            let reachable_again = NodeCommand::ReachableAgain { node: node_id, lease: node.lease };
             // The state may refuse the node of a machine that is being deleted.
             if machine.is_some_and(|machine| machine.phase < MachinePhase::Deleting) {
-                self.must_apply(Actor::Leader, &Command::Node(returned));
+                self.must_apply(Actor::Leader, &Command::Node(reachable_again));
             }
             return;
         }
         let drained_machine =
             machine.filter(|machine| machine.phase == MachinePhase::Draining && node.is_idle());
-        let drain_number = drained_machine.map(|machine| machine.evacuation_number);
+        let evacuation_number = drained_machine.map(|machine| machine.evacuation_number);
         let has_reclaim_notice = node.reclaim_at_ms().is_some();
         let needs_at_risk_notice =
             self.has_persistent_fault(PersistentFault::AtRisk) && node.notice.is_none();
-        self.evacuate(vm_index, drain_number);
+        self.evacuate(vm_index, evacuation_number);
         let inventory = self.inventory(vm_index);
         if *self.state.nodes[node_id].inventory != inventory {
             let update = NodeCommand::UpdateInventory { node: node_id, inventory };
@@ -208,12 +209,12 @@ impl World {
         if let Some(reclaim_at_ms) =
             self.cloud.vms[vm_index].guest.reclaim_at_ms.filter(|_| !has_reclaim_notice)
         {
-            let in_ms = reclaim_at_ms.saturating_sub(self.now_ms);
+            let reclaim_in_ms = reclaim_at_ms.saturating_sub(self.now_ms);
             let notice_report = NoticeReport {
                 kind: NoticeKind::Gone,
                 name: "spot".into(),
-                starts_in_ms: in_ms,
-                drain_lead_ms: in_ms,
+                starts_in_ms: reclaim_in_ms,
+                drain_lead_ms: reclaim_in_ms,
             };
             let notice = NodeCommand::SetNotice { node: node_id, notice: Some(notice_report) };
             return self.must_apply(Actor::Node(node_id), &Command::Node(notice));
@@ -251,30 +252,31 @@ impl World {
 
     /// Evacuates the outputs of a drained node. When that has finished, stores the result for the
     /// node's next inventory.
-    fn evacuate(&mut self, vm_index: usize, drain_number: Option<u32>) {
+    fn evacuate(&mut self, vm_index: usize, evacuation_number: Option<u32>) {
         let guest = &mut self.cloud.vms[vm_index].guest;
-        let is_evacuated = |drain_number: &u32| {
+        let is_evacuated = |evacuation_number: &u32| {
             guest
                 .finished_evacuation
                 .as_ref()
-                .is_some_and(|evacuation| evacuation.number == *drain_number)
+                .is_some_and(|evacuation| evacuation.number == *evacuation_number)
         };
-        let Some(drain_number) = drain_number.filter(|drain_number| !is_evacuated(drain_number))
+        let Some(evacuation_number) =
+            evacuation_number.filter(|evacuation_number| !is_evacuated(evacuation_number))
         else {
             return;
         };
         let done_at_ms = match guest.pending_evacuation {
-            Some((pending_drain, done_at_ms)) if pending_drain == drain_number => done_at_ms,
+            Some((pending_number, done_at_ms)) if pending_number == evacuation_number => done_at_ms,
             Some(_) | None => self.now_ms + self.rng.log_uniform(100, 3 * MINUTE_MS),
         };
-        guest.pending_evacuation = Some((drain_number, done_at_ms));
+        guest.pending_evacuation = Some((evacuation_number, done_at_ms));
         if self.poll_deadline(done_at_ms) {
             let guest = &mut self.cloud.vms[vm_index].guest;
             // The evacuation fails only while the coordinators' disks are full.
             guest.has_only_copy &= self.now_ms < self.disk_full_ends_at_ms;
             let unsaved = || UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
             guest.finished_evacuation = Some(Evacuation {
-                number: drain_number,
+                number: evacuation_number,
                 unsaved: guest.has_only_copy.then(unsaved),
             });
             guest.pending_evacuation = None;
@@ -296,7 +298,7 @@ impl World {
             allocation.assignments.iter().find(|assignment| assignment.node == node)
         });
         let link = *desired.chain.0.first()?;
-        let exited = |cause| {
+        let exit_report = |cause| {
             ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])
         };
         let guest = &mut self.cloud.vms[vm_index].guest;
@@ -308,12 +310,14 @@ impl World {
                 guest.exits_at_ms.remove(&desired.id);
                 Some(ReportKind::Reaped)
             }
-            (AssignmentState::Running, DesiredPhase::Stop { cause, .. }) => Some(exited(cause)),
+            (AssignmentState::Running, DesiredPhase::Stop { cause, .. }) => {
+                Some(exit_report(cause))
+            }
             (AssignmentState::Running, _) => {
                 let exit_at_ms = *guest.exits_at_ms.get(&desired.id)?;
                 self.poll_deadline(exit_at_ms).then(|| {
                     self.record_task_finished(vm_index);
-                    exited(ExitCause::Exited(0))
+                    exit_report(ExitCause::Exited(0))
                 })
             }
             (_, DesiredPhase::Stop { .. }) => Some(ReportKind::Recalled(desired.chain.clone())),

@@ -7,8 +7,8 @@ use yard_common::id::PoolId;
 use yard_core::limits::{BREAKER_PAUSES_MAX, BUDGET_REVIEW_INTERVAL_MS, DELETION_TIMEOUT_MS};
 use yard_core::provision::{BudgetScope, MachinePhase, MachineTime, Order, UNDATED_DAY};
 
-/// How late the cluster may detect that a pool has exceeded its time without a job. Its reviews are
-/// periodic, and only sample the machines.
+/// How late the cluster may detect that a pool has exceeded its limit on machine time without a
+/// job. The cluster checks only periodically, and only samples the machines.
 const DETECTION_SLACK_MS: u64 = 30 * MINUTE_MS;
 /// A pool must stop creating VMs once it has finished no task for this long.
 const NO_PROGRESS_TIMEOUT_MS: u64 = 24 * 60 * MINUTE_MS;
@@ -46,11 +46,11 @@ impl World {
             return;
         }
         for pool_index in 0..self.pool_ids.len() {
-            let idle_vms = self.count_idle_vms_and_check_deletions(pool_index);
+            let idle_vm_count = self.count_idle_vms_and_check_deletions(pool_index);
             let has_alarm = self.has_alarm(self.pool_ids[pool_index]);
             let waste = &mut self.waste.pools[pool_index];
-            waste.wasted_ms += idle_vms * elapsed_ms;
-            waste.idle_vms_peak = waste.idle_vms_peak.max(idle_vms);
+            waste.wasted_ms += idle_vm_count * elapsed_ms;
+            waste.idle_vms_peak = waste.idle_vms_peak.max(idle_vm_count);
             waste.has_alarmed |= has_alarm;
             let waste_per_round_max_ms = waste.idle_vms_peak
                 * (self.scenario.pools[pool_index].jobless_ms_max() + DETECTION_SLACK_MS);
@@ -69,7 +69,8 @@ impl World {
         }
     }
 
-    /// Records that the cloud has created a VM, and checks that its pool should not have stopped.
+    /// Records that the cloud has created a VM. That is a violation if its pool has finished no
+    /// task for `NO_PROGRESS_TIMEOUT_MS`.
     pub(super) fn on_vm_created(&mut self, vm_name: &str) {
         self.waste.last_vm_created_at_ms = self.now_ms;
         let pool_index = pool_index_of(vm_name);
@@ -117,7 +118,7 @@ impl World {
         }
     }
 
-    /// Checks that the cost rows add up to the time and cost of all machines.
+    /// Checks that the rows of the cost report add up to the time and cost of all machines.
     pub(super) fn check_costs(&mut self) {
         let state = &self.state;
         let pool_times = self.pool_ids.iter().map(|pool| state.machine_time(*pool, state.now_ms()));
@@ -138,8 +139,8 @@ impl World {
     /// since it can only report them. Records a violation if an overdue deletion has raised no
     /// alarm.
     fn count_idle_vms_and_check_deletions(&mut self, pool_index: usize) -> u64 {
-        let mut count: u64 = 0;
-        let mut undeleted_without_alarm = None;
+        let mut idle_count: u64 = 0;
+        let mut unreported_stuck_deletion = None;
         for vm in
             self.cloud.vms.iter().filter(|vm| vm.is_running() && vm.cluster == self.cluster_id)
         {
@@ -152,21 +153,21 @@ impl World {
                 let is_overdue =
                     machine.phase_since_ms + DELETION_TIMEOUT_MS + MINUTE_MS < self.cluster_ms();
                 if is_overdue && !self.has_alarm(machine.pool) {
-                    undeleted_without_alarm = Some(machine.name.clone());
+                    unreported_stuck_deletion = Some(machine.name.clone());
                 }
             } else if vm.guest.is_running_job() {
                 return 0;
             } else {
-                count += 1;
+                idle_count += 1;
             }
         }
-        if let Some(name) = undeleted_without_alarm {
+        if let Some(name) = unreported_stuck_deletion {
             self.record_violation(
                 "waste_bounded",
                 format!("{name} is not deleted, without an alarm"),
             );
         }
-        count.saturating_sub(self.scenario.pools[pool_index].machines_min.into())
+        idle_count.saturating_sub(self.scenario.pools[pool_index].machines_min.into())
     }
 
     /// Whether the cluster's status reports a reason why a pool wastes machine time.

@@ -298,16 +298,17 @@ impl World {
             .is_some_and(|ends_at_ms| now_ms < *ends_at_ms);
         let failure_permille =
             if is_exhausted { 800 } else { self.scenario.call_fault_permille / 2 };
-        let fails = self.draw_fault("capacity_error", failure_permille);
-        let fails_immediately =
-            fails && cloud_kind != CloudKind::Google && self.rng.chance_permille(500);
-        if fails_immediately && cloud_kind == CloudKind::Ec2 {
+        let should_fail = self.draw_fault("capacity_error", failure_permille);
+        let should_fail_immediately =
+            should_fail && cloud_kind != CloudKind::Google && self.rng.chance_permille(500);
+        if should_fail_immediately && cloud_kind == CloudKind::Ec2 {
             return Err(simulated_error(ProviderFailureKind::Capacity));
         }
         self.check_new_vm(cluster, &request.vm);
         let boot_duration_ms = self.rng.between(20 * SECOND_MS, 3 * MINUTE_MS);
-        let mut guest = Guest::booting(if fails { u64::MAX } else { now_ms + boot_duration_ms });
-        if !fails && self.draw_fault("bad_machine", self.scenario.defect_permille) {
+        let mut guest =
+            Guest::booting(if should_fail { u64::MAX } else { now_ms + boot_duration_ms });
+        if !should_fail && self.draw_fault("bad_machine", self.scenario.defect_permille) {
             let defect = self.rng.pick(&[Defect::Hangs, Defect::FailsSetup, Defect::Unhealthy]);
             let survives_reboot = self.rng.chance_permille(500);
             guest.set_defect(defect, survives_reboot);
@@ -321,16 +322,19 @@ impl World {
         });
         self.count_coverage("vms");
         self.on_vm_created(&request.vm.name);
-        if !fails {
+        if !should_fail {
             self.apply_persistent_fault(vm_index, boot_duration_ms);
         }
         self.wake_agents(boot_duration_ms);
-        if fails {
-            let delay_ms =
-                if fails_immediately { 0 } else { self.rng.log_uniform(SECOND_MS, MINUTE_MS) };
+        if should_fail {
+            let delay_ms = if should_fail_immediately {
+                0
+            } else {
+                self.rng.log_uniform(SECOND_MS, MINUTE_MS)
+            };
             self.schedule_after(delay_ms, Event::CreateFails(vm_index));
         }
-        if fails_immediately {
+        if should_fail_immediately {
             Err(simulated_error(ProviderFailureKind::Capacity))
         } else {
             Ok(Reply::Done)

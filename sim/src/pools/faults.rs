@@ -157,18 +157,18 @@ impl World {
     fn resize_pool(&mut self) {
         let pool_index = self.rng.below(self.pool_ids.len() as u64) as usize;
         let size = self.rng.below(6) as u32;
-        let policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
-        let running_jobs = self.rng.pick(&policies);
-        self.history.allows_cancelled_jobs |= running_jobs == RunningJobs::Terminate;
-        let original = self.scenario.pools[pool_index].clone();
+        let drain_policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
+        let drain_policy = self.rng.pick(&drain_policies);
+        self.history.allows_cancelled_jobs |= drain_policy == RunningJobs::Terminate;
+        let original_settings = self.scenario.pools[pool_index].clone();
         self.count_coverage("resize");
         self.configure_pool(
             pool_index,
             ProvisioningSettings {
                 machines_min: size,
                 machines_max: size,
-                drain_policy: running_jobs,
-                ..original
+                drain_policy,
+                ..original_settings
             },
             None,
         );
@@ -176,13 +176,13 @@ impl World {
         self.schedule_after(delay_ms, Event::ResetPoolSettings(pool_index));
     }
 
-    /// Commits new settings for a pool, unless there is no leader. `remeasure` discards the
+    /// Commits new settings for a pool, unless there is no leader. `should_remeasure` discards the
     /// measured resources of the pool's shapes.
     pub(super) fn configure_pool(
         &mut self,
         pool_index: usize,
         settings: ProvisioningSettings,
-        remeasure: Option<bool>,
+        should_remeasure: Option<bool>,
     ) {
         let pool = format!("pool{pool_index}");
         let settings = Box::new(settings);
@@ -191,7 +191,7 @@ impl World {
             new_pool_settings: None,
             settings,
             initial_count: 0,
-            should_remeasure: remeasure,
+            should_remeasure,
         };
         if self.leader.is_up {
             self.must_apply(ADMIN, &Command::Provision(configure));

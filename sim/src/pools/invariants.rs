@@ -14,7 +14,8 @@ use yard_core::state::State;
 
 /// The names of the invariants.
 pub const INVARIANTS: &[&str] = &[
-    // At the end, each VM belongs to a machine, or a restore lost its machine and it is reported.
+    // At the end, each VM belongs to a machine. If a restore removed its machine from the state,
+    // the VM is reported as unknown instead.
     "no_vm_leaked",
     // No two VMs have the same name, and a repeated create call has the same arguments.
     "vm_unique",
@@ -35,12 +36,12 @@ pub const INVARIANTS: &[&str] = &[
     "every_job_finishes",
     // At the end, each pool has its minimum size, and all its machines are healthy.
     "pool_settles",
-    // However the cloud behaves, the machine time that a pool spends without running a job has a
-    // limit, and above that limit an alarm reports the cause.
+    // However the cloud behaves, the machine time that a pool spends without running a job is
+    // limited. Beyond a first limit, an alarm must report the cause.
     "waste_bounded",
     // No machine is ordered for a pool or a workspace whose budget is exhausted.
     "budget_respected",
-    // The cost rows add up to the time and cost of all machines.
+    // The rows of the cost report add up to the time and cost of all machines.
     "costs_add_up",
     // The autoscaler has nothing to do before the wake-up time that it returned.
     "wakes_on_time",
@@ -247,8 +248,8 @@ impl World {
             if job.state != JobState::Succeeded && !is_cancelled {
                 self.record_violation("every_job_finishes", format!("job {id} is {:?}", job.state));
             }
-            let tries = job.tasks.iter().map(|(_, status)| status.tries);
-            let retries_used: u16 = tries.map(|tries| tries.infra + tries.user).sum();
+            let retry_counts = job.tasks.iter().map(|(_, status)| status.tries);
+            let retries_used: u16 = retry_counts.map(|counts| counts.infra + counts.user).sum();
             if retries_used > 0 && !self.history.faulted_jobs.contains(&id) {
                 self.record_violation(
                     "reclaim_is_free",

@@ -16,7 +16,7 @@ use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 pub(super) struct Leader {
     pub(super) is_up: bool,
     pub(super) term: u64,
-    /// The total by which restores have set the cluster's time back.
+    /// The total time by which restores have set the cluster's clock back.
     pub(super) time_rollback_ms: u64,
     /// Earlier states that can be restored.
     pub(super) backups: Vec<State>,
@@ -63,15 +63,16 @@ impl World {
             requests.into_iter().map(|request| self.build_order(request, &mut last_machine_id));
         let mut commands: Vec<_> =
             commands.into_iter().chain(orders).map(Command::Provision).collect();
-        let policy = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
-        let planned = plan(
+        let scheduler_inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
+        let round_result = plan(
             &mut self.leader.scheduler_cache,
             &self.state,
             now_ms,
-            &policy,
+            &scheduler_inputs,
             WorkBudget::UNLIMITED,
         );
-        commands.extend((!planned.plan.is_empty()).then_some(Command::Plan(planned.plan)));
+        commands
+            .extend((!round_result.plan.is_empty()).then_some(Command::Plan(round_result.plan)));
         if commands.is_empty() {
             if let Some(at_ms) = next_decision_at_ms.into_iter().chain(next_timer_at_ms).min() {
                 self.wake_leader(at_ms.saturating_sub(now_ms).max(1));
@@ -151,7 +152,7 @@ impl World {
         request: OrderRequest,
         last_machine_id: &mut u64,
     ) -> ProvisionCommand {
-        let OrderRequest { pool, offering, count, gang, workspace } = request;
+        let OrderRequest { pool, offering, count, gang: gang_job, workspace } = request;
         let new_machine = |_| {
             let name = generate_machine_name(&self.state.pools[pool].name, self.rng.next_u64());
             let (token, secret_sha256) = join_token_of(&name);
@@ -160,12 +161,12 @@ impl World {
         let machines = (0..count).map(new_machine).collect();
         // The address differs for each leader, to check that a repeated create call still has the
         // same arguments.
-        let servers = vec![format!("leader{}:7100", self.leader.term).into()];
-        let bootstrap = Bootstrap { coordinator_addresses: servers, ..Bootstrap::default() };
+        let coordinator_addresses = vec![format!("leader{}:7100", self.leader.term).into()];
+        let bootstrap = Bootstrap { coordinator_addresses, ..Bootstrap::default() };
         let order = Order {
             pool,
             offering,
-            gang_job: gang,
+            gang_job,
             bootstrap,
             machines,
             last_machine_id: MachineId(*last_machine_id),

@@ -9,7 +9,7 @@
 //! - `leader`, `providers`, `agents`, `cloud`: the simulated components
 //! - `faults`: temporary faults, injected at random times
 //! - `persistent_faults`: faults of the cloud that last until an operator fixes them
-//! - `invariants`, `bill`: the invariants, with those about cost in `bill`
+//! - `invariants`: the invariants, except for those about cost, which are in `bill`
 
 mod agents;
 mod bill;
@@ -160,7 +160,8 @@ pub fn run_seeds(
         if offset >= seed_count {
             return;
         }
-        let outcome = run_seed(first_seed + offset, false);
+        let should_trace = false;
+        let outcome = run_seed(first_seed + offset, should_trace);
         let mut total = total.lock().expect("a schedule catches its panics");
         total.add(outcome);
         if total.violations.len() >= violations_max {

@@ -78,14 +78,15 @@ impl World {
 
     /// Applies the persistent fault to a new VM that boots in `boot_duration_ms`.
     pub(super) fn apply_persistent_fault(&mut self, vm_index: usize, boot_duration_ms: u64) {
-        // Only the scenario with the missing driver has GPUs, and VMs detect them after the fix.
+        // Only the scenario with the missing driver has GPUs, and only VMs that are created after
+        // the fix detect them.
         self.cloud.vms[vm_index].guest.has_gpus = self.scenario.persistent_fault
             == Some(PersistentFault::MissingGpuDriver)
             && self.persistent_fault.is_none();
         let is_healthy = |other: &&Vm| {
             other.cluster == self.cluster_id && other.is_running() && other.guest.defect.is_none()
         };
-        let hangs = match self.persistent_fault {
+        let should_hang = match self.persistent_fault {
             Some(PersistentFault::SomeVmsHang) => vm_index.is_multiple_of(4),
             // The count includes the new VM.
             Some(PersistentFault::FourthVmHangs) => {
@@ -101,7 +102,7 @@ impl World {
             }
             Some(_) | None => false,
         };
-        if hangs {
+        if should_hang {
             let survives_reboot = true;
             self.cloud.vms[vm_index].guest.set_defect(Defect::Hangs, survives_reboot);
         }
@@ -136,16 +137,20 @@ impl World {
         if self.state.managed_pools.iter().any(|(_, pool)| pool.is_paused_until_reset()) {
             self.count_coverage("pool_stopped");
         }
-        let has_stopped_gang = |pool: &ManagedPool| {
+        let has_paused_gang = |pool: &ManagedPool| {
             pool.failed_gangs().iter().any(GangFailures::is_paused_until_reset)
         };
-        if self.state.managed_pools.iter().any(|(_, pool)| has_stopped_gang(pool)) {
+        if self.state.managed_pools.iter().any(|(_, pool)| has_paused_gang(pool)) {
             self.count_coverage("gang_stopped");
         }
         self.persistent_fault = None;
         for pool_index in 0..self.pool_ids.len() {
-            let remeasure = Some(true);
-            self.configure_pool(pool_index, self.scenario.pools[pool_index].clone(), remeasure);
+            let should_remeasure = Some(true);
+            self.configure_pool(
+                pool_index,
+                self.scenario.pools[pool_index].clone(),
+                should_remeasure,
+            );
         }
         self.schedule_settle_check(0);
     }

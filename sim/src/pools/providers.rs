@@ -1,5 +1,6 @@
 //! Two instances of the provider service, and their unreliable connections to the leader and to the
-//! cloud.
+//! cloud. The leader sends an instance its *work*, the desired state of all machines, and the
+//! instance returns *observations* of their VMs.
 
 use super::cloud::{CloudKind, simulated_error};
 use super::scenario::{MINUTE_MS, SECOND_MS};
@@ -21,7 +22,7 @@ pub(super) struct ProviderInstance {
     connection_number: u32,
     /// Whether the instance considers itself connected.
     is_connected: bool,
-    /// Whether the leader considers the instance connected, and so sends it work.
+    /// Whether the leader considers the instance connected, and so sends work to it.
     is_active: bool,
     last_sent_work: Option<ProviderWork>,
     /// When the last message in each direction arrives. Later messages do not overtake it, since a
@@ -113,8 +114,8 @@ impl World {
         self.step_provider(instance_index);
     }
 
-    /// Connects the first running instance if none is active, or every running instance in a split
-    /// brain. Records the first active instance in the state.
+    /// Connects the first running instance if none is active. In a split-brain scenario, connects
+    /// every running instance. Records the first active instance in the state.
     pub(super) fn connect_providers(&mut self) {
         if !self.leader.is_up {
             return;
@@ -165,13 +166,17 @@ impl World {
 
     /// Crashes an instance, and schedules its restart. Its calls in flight still take effect.
     pub(super) fn crash_provider(&mut self, instance_index: usize) {
-        let crashed = &self.providers[instance_index];
-        if crashed.is_running {
-            let process_number = crashed.process_number + 1;
-            let connection_number = crashed.connection_number + 1;
-            let fresh = ProviderInstance::new(self.scenario.cloud_kind);
-            self.providers[instance_index] =
-                ProviderInstance { process_number, connection_number, is_running: false, ..fresh };
+        let crashed_instance = &self.providers[instance_index];
+        if crashed_instance.is_running {
+            let process_number = crashed_instance.process_number + 1;
+            let connection_number = crashed_instance.connection_number + 1;
+            let new_instance = ProviderInstance::new(self.scenario.cloud_kind);
+            self.providers[instance_index] = ProviderInstance {
+                process_number,
+                connection_number,
+                is_running: false,
+                ..new_instance
+            };
             self.count_coverage("provider_crash");
             let downtime_ms = self.draw_fault_duration_ms(SECOND_MS, 30 * MINUTE_MS);
             self.schedule_after(downtime_ms, Event::Provider(instance_index, ProviderEvent::Start));

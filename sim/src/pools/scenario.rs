@@ -59,16 +59,16 @@ impl Scenario {
 }
 
 fn random_pool_settings(rng: &mut Rng) -> ProvisioningSettings {
-    let shape = |name: &&str| ShapeChoice {
+    let shape_choice = |name: &&str| ShapeChoice {
         name: (*name).into(),
         resources: None,
         hourly_price_micros: Some(HOURLY_PRICE_MICROS),
         fallback_price_micros: Some(HOURLY_PRICE_MICROS),
     };
     let settings = ProvisioningSettings {
-        // A placeholder: `World::set_up` sets the id once it has added the service.
+        // A placeholder: `World::set_up_pool` sets the id once the service has been added.
         provider: PrincipalId(0),
-        shapes: ["first", "second"].iter().take(rng.pick(&[1, 2])).map(shape).collect(),
+        shapes: ["first", "second"].iter().take(rng.pick(&[1, 2])).map(shape_choice).collect(),
         zones: ["a", "b"].into_iter().take(rng.pick(&[0, 1, 2, 2])).map(Box::from).collect(),
         capacity_type: rng.pick(&[Capacity::Dedicated, Capacity::Spot]),
         machines_min: rng.pick(&[0, 0, 1, 2]),

@@ -50,7 +50,7 @@ pub(super) enum Event {
     InjectFault,
     /// An operator restores the original settings of the pool with this index.
     ResetPoolSettings(usize),
-    /// Ends the run if the cluster has settled. The value is the deadline for that.
+    /// Ends the run if the cluster has settled. The value is the time by which it must have.
     CheckSettled(u64),
 }
 
@@ -216,9 +216,9 @@ impl World {
         let stamp =
             Stamp { cluster_ms: self.cluster_ms(), wall_ms: 1_800_000_000_000 + self.now_ms };
         let leader = LeaderId { term: self.leader.term, member: MemberId(1) };
-        let request = matches!(command, Command::Job(_))
+        let request_id = matches!(command, Command::Job(_))
             .then(|| RequestId::from_u128(u128::from(self.rng.next_u64()) + 1));
-        let envelope = Envelope { actor, leader, stamp, request_id: request };
+        let envelope = Envelope { actor, leader, stamp, request_id };
         let previous_state = matches!(command, Command::Provision(_)).then(|| self.state.clone());
         let reply = self.state.apply(LogIndex(self.state.applied.0 + 1), &envelope, command).reply;
         *self.counts.entry("commands").or_default() += 1;
@@ -229,8 +229,8 @@ impl World {
             self.check_command(&previous_state, command);
         }
         if matches!(command, Command::Plan(_)) {
-            // A rebooted node can end an attempt before the leader's next step would record its
-            // job.
+            // Record the new attempts now: a node's reboot may end one before the leader's next
+            // step.
             self.record_faulted_jobs();
         }
         self.wake_leader(5);
@@ -274,30 +274,7 @@ impl World {
         self.provider_service =
             self.state.service_named("cloud").expect("the service was just added");
         for pool_index in 0..self.scenario.pools.len() {
-            self.scenario.pools[pool_index].provider = self.provider_service;
-            let pool_name = format!("pool{pool_index}");
-            let settings = self.scenario.pools[pool_index].clone().into();
-            let create = Some(Box::default());
-            let initial_size = self.rng.pick(&[0, 0, 3]);
-            let configure = ProvisionCommand::Configure {
-                pool: pool_name.clone(),
-                new_pool_settings: create,
-                settings,
-                initial_count: initial_size,
-                should_remeasure: None,
-            };
-            self.must_apply(ADMIN, &Command::Provision(configure));
-            let pool_id = self.state.pools.find(&pool_name).expect("the pool was just created");
-            self.pool_ids.push(pool_id);
-            if self.rng.chance_permille(500) {
-                let setup =
-                    Setup { script: "true".into(), variables: vec![], timeout_ms: MINUTE_MS };
-                self.must_apply(
-                    ADMIN,
-                    &Command::Config(ConfigCommand::SetSetup(pool_id, Some(setup))),
-                );
-            }
-            self.schedule_after(FAULTS_END_AT_MS + MINUTE_MS, Event::ResetPoolSettings(pool_index));
+            self.set_up_pool(pool_index);
         }
         for _ in 0..self.rng.between(3, 10) {
             let delay_ms = self.rng.below(FAULTS_END_AT_MS - MINUTE_MS);
@@ -319,5 +296,29 @@ impl World {
             self.schedule_settle_check(FAULTS_END_AT_MS + 15 * MINUTE_MS);
         }
         self.connect_providers();
+    }
+
+    /// Creates a managed pool, sometimes with a setup script, and schedules the reset of its
+    /// settings after the last fault.
+    fn set_up_pool(&mut self, pool_index: usize) {
+        self.scenario.pools[pool_index].provider = self.provider_service;
+        let pool_name = format!("pool{pool_index}");
+        let settings = self.scenario.pools[pool_index].clone().into();
+        let initial_count = self.rng.pick(&[0, 0, 3]);
+        let configure = ProvisionCommand::Configure {
+            pool: pool_name.clone(),
+            new_pool_settings: Some(Box::default()),
+            settings,
+            initial_count,
+            should_remeasure: None,
+        };
+        self.must_apply(ADMIN, &Command::Provision(configure));
+        let pool_id = self.state.pools.find(&pool_name).expect("the pool was just created");
+        self.pool_ids.push(pool_id);
+        if self.rng.chance_permille(500) {
+            let setup = Setup { script: "true".into(), variables: vec![], timeout_ms: MINUTE_MS };
+            self.must_apply(ADMIN, &Command::Config(ConfigCommand::SetSetup(pool_id, Some(setup))));
+        }
+        self.schedule_after(FAULTS_END_AT_MS + MINUTE_MS, Event::ResetPoolSettings(pool_index));
     }
 }

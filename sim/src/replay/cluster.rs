@@ -53,8 +53,8 @@ impl ReplayCluster {
     pub(super) fn new(
         boot_duration_ms: u64,
         idle_timeout_ms: u64,
-        size_min: u32,
-        size_max: u32,
+        machines_min: u32,
+        machines_max: u32,
     ) -> ReplayCluster {
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let mut cluster = ReplayCluster {
@@ -81,8 +81,8 @@ impl ReplayCluster {
             }],
             zones: Vec::new(),
             capacity_type: Capacity::Dedicated,
-            machines_min: size_min,
-            machines_max: size_max,
+            machines_min,
+            machines_max,
             drain_policy: RunningJobs::Wait,
             idle_timeout_ms,
             boot_timeout_ms: (2 * boot_duration_ms).max(60_000),
@@ -92,11 +92,11 @@ impl ReplayCluster {
             fallback_capacity_type: None,
         };
         cluster.pool = cluster.instant.state.pools.next_id();
-        let create = Some(Box::default());
+        let new_pool_settings = Some(Box::default());
         let settings = Box::new(settings);
         let configure = ProvisionCommand::Configure {
             pool: POOL_NAME.into(),
-            new_pool_settings: create,
+            new_pool_settings,
             settings,
             initial_count: 0,
             should_remeasure: None,
@@ -165,21 +165,21 @@ impl ReplayCluster {
     /// Runs the scheduler and the autoscaler until neither has more to do. Returns when the
     /// autoscaler must run again.
     fn settle(&mut self) -> Option<u64> {
-        let policy = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
+        let scheduler_inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
         loop {
             while self.instant.state.has_scheduling_work(self.instant.now_ms) {
-                let planned = plan(
+                let round_result = plan(
                     &mut self.scheduler_cache,
                     &self.instant.state,
                     self.instant.now_ms,
-                    &policy,
+                    &scheduler_inputs,
                     WorkBudget::UNLIMITED,
                 );
-                if planned.plan.is_empty() {
+                if round_result.plan.is_empty() {
                     break;
                 }
                 self.instant
-                    .commit_plan(planned.plan)
+                    .commit_plan(round_result.plan)
                     .into_iter()
                     .for_each(|id| self.on_attempt_started(id));
             }
@@ -216,7 +216,7 @@ impl ReplayCluster {
 
     fn order_machines(
         &mut self,
-        OrderRequest { pool, offering, count, gang, workspace }: OrderRequest,
+        OrderRequest { pool, offering, count, gang: gang_job, workspace }: OrderRequest,
     ) {
         let last_machine_id = MachineId(self.instant.state.machine_last);
         let ids = last_machine_id.0 + 1..=last_machine_id.0 + u64::from(count);
@@ -230,7 +230,7 @@ impl ReplayCluster {
         let order = Box::new(Order {
             pool,
             offering,
-            gang_job: gang,
+            gang_job,
             bootstrap,
             machines,
             last_machine_id,

@@ -69,9 +69,14 @@ impl Outcome {
 /// If the state refuses a command, or a job never starts.
 #[must_use]
 pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
-    let (min, max) = settings.fixed_size.map_or((0, MACHINES_MAX as u32), |size| (size, size));
-    let mut cluster =
-        ReplayCluster::new(settings.boot_duration_ms, settings.idle_timeout_ms, min, max);
+    let (machines_min, machines_max) =
+        settings.fixed_size.map_or((0, MACHINES_MAX as u32), |size| (size, size));
+    let mut cluster = ReplayCluster::new(
+        settings.boot_duration_ms,
+        settings.idle_timeout_ms,
+        machines_min,
+        machines_max,
+    );
     cluster.run_until(u64::MAX);
     let trace_starts_at_ms = cluster.instant.now_ms;
     let initial_machine_time_ms = cluster.machine_ms();
@@ -81,13 +86,13 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
         let task_count = 1;
         cluster.submit(job, task_count, None);
     }
-    let machine_ms_while_submitting = cluster.machine_ms() - initial_machine_time_ms;
+    let machine_time_until_last_submission_ms = cluster.machine_ms() - initial_machine_time_ms;
     cluster.run_until(u64::MAX);
     assert_eq!(cluster.waits_ms.len(), jobs.len(), "every job of a trace starts");
     cluster.waits_ms.sort_unstable();
     Outcome {
         machine_time_ms: cluster.machine_ms() - initial_machine_time_ms,
-        machine_time_until_last_submission_ms: machine_ms_while_submitting,
+        machine_time_until_last_submission_ms,
         machines_peak: cluster.machines_peak,
         ordered_machine_count: cluster.instant.state.machine_last,
         unused_machine_count: cluster.unused_machine_count,

@@ -14,35 +14,35 @@ const REPETITIONS: u32 = 10;
 /// Times [`decide`] on several states. Returns each state's name and time.
 #[must_use]
 pub fn time_decisions() -> Vec<(&'static str, Duration)> {
-    let job_with_gpus = |gpus| TraceJob {
+    let job_with_gpus = |gpus_per_node| TraceJob {
         submit_at_ms: 0,
         duration_ms: DAY_MS,
         node_count: 1,
-        gpus_per_node: gpus,
+        gpus_per_node,
     };
     let idle_timeout_ms = DAY_MS;
     let new_cluster = || ReplayCluster::new(BOOT_DURATION_MS, idle_timeout_ms, 0, POOL_SIZE_MAX);
-    let mut times = Vec::new();
+    let mut decision_durations = Vec::new();
 
     let mut cluster = new_cluster();
     cluster.submit(&job_with_gpus(0), 1_000_000, None);
-    times.push(("ordering_for_a_million_tasks", time_decision(&cluster)));
+    decision_durations.push(("ordering_for_a_million_tasks", time_decision(&cluster)));
     cluster.run_until(cluster.instant.now_ms);
-    times.push(("booting_for_a_million_tasks", time_decision(&cluster)));
+    decision_durations.push(("booting_for_a_million_tasks", time_decision(&cluster)));
 
     let mut cluster = new_cluster();
     cluster.submit(&job_with_gpus(GPUS_PER_MACHINE), POOL_SIZE_MAX, None);
     cluster.run_until(cluster.instant.now_ms + BOOT_DURATION_MS);
-    times.push(("full_with_nothing_waiting", time_decision(&cluster)));
+    decision_durations.push(("full_with_nothing_waiting", time_decision(&cluster)));
     cluster.submit(&job_with_gpus(1), 1_000_000, None);
-    times.push(("full_with_a_million_tasks", time_decision(&cluster)));
+    decision_durations.push(("full_with_a_million_tasks", time_decision(&cluster)));
     for job_number in 0..100_000 {
         // Distinct time limits put the jobs into 200 job classes.
         cluster.instant.now_ms += 10;
         cluster.submit(&job_with_gpus(1), 1, Some(DAY_MS + job_number % 200));
     }
-    times.push(("full_with_100000_more_jobs", time_decision(&cluster)));
-    times
+    decision_durations.push(("full_with_100000_more_jobs", time_decision(&cluster)));
+    decision_durations
 }
 
 fn time_decision(cluster: &ReplayCluster) -> Duration {

@@ -43,7 +43,7 @@ impl Round<'_> {
             && state.nodes.iter().all(|(_, node)| node.drain.is_none())
     }
 
-    /// Whether a node has enough free GPUs for its part of a job, once the allocations that
+    /// Whether a node has enough free GPUs for one assignment of a job, once the allocations that
     /// `is_released` selects are released.
     pub(super) fn fits_on_node(
         &self,
@@ -55,9 +55,11 @@ impl Round<'_> {
             .allocations
             .iter()
             .map(|(id, ())| (*id, &self.state.allocations[*id]));
-        let remaining = allocations.filter(|(id, allocation)| !is_released(*id, allocation));
-        let used_parts: u64 =
-            remaining.map(|(_, allocation)| allocation.assignments[0].gpus.total_parts()).sum();
+        let remaining_allocations =
+            allocations.filter(|(id, allocation)| !is_released(*id, allocation));
+        let used_parts: u64 = remaining_allocations
+            .map(|(_, allocation)| allocation.assignments[0].gpus.total_parts())
+            .sum();
         used_parts + job.compiled.shape.groups[0].gpus.parts() <= GPUS_PER_NODE * PARTS_PER_GPU
     }
 

@@ -15,6 +15,7 @@ const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// Accounts whose usage differs by less than this may be ordered either way, because of rounding.
 const USAGE_TOLERANCE_GPU_PARTS: f64 = 2.0;
 
+/// Checks each round against the job order, and tracks the usage and promotions that this needs.
 #[derive(Default)]
 pub(super) struct OrderChecker {
     /// The exponential moving average of each account's usage, in GPU parts.
@@ -100,30 +101,31 @@ impl OrderChecker {
         })
     }
 
-    /// The job that should start first, and the invariant that requires that. `None` if the round
-    /// has other constraints, or the fair-share order is too close to call.
+    /// The job that should start first, and the name of the invariant that requires it. `None` if
+    /// the round has other constraints, or if the fair-share usages are too close to determine an
+    /// order.
     fn expected_first_job(&self, round: &Round<'_>) -> Option<(JobId, &'static str)> {
         let state = round.is_unconstrained().then_some(round.state)?;
-        let queue = round
+        let top_queue = round
             .pending_jobs()
             .map(|(_, job)| &state.queues[job.queue].settings)
             .max_by_key(|queue_config| queue_config.priority)?;
         let mut jobs: Vec<_> = round
             .pending_jobs()
-            .filter(|(_, job)| state.queues[job.queue].settings == *queue)
+            .filter(|(_, job)| state.queues[job.queue].settings == *top_queue)
             .collect();
         jobs.sort_by_key(|(id, _)| *id);
         if let Some((id, _)) = jobs.iter().find(|(_, job)| self.is_promotion_due(round, job)) {
             return Some((*id, "no_starvation"));
         }
         let sort_key = |job: &Job| {
-            let has_its_guarantee = round.allocated_gpu_parts(job.workspace)
+            let has_reached_guarantee = round.allocated_gpu_parts(job.workspace)
                 >= round.guaranteed_gpu_parts(job.workspace);
-            (has_its_guarantee, Reverse(job.compiled.priority))
+            (has_reached_guarantee, Reverse(job.compiled.priority))
         };
         let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
         jobs.retain(|(_, job)| sort_key(job) == best_key);
-        if !queue.policy().uses_fair_share {
+        if !top_queue.policy().uses_fair_share {
             let (oldest_id, _) = jobs[0];
             return Some((oldest_id, "priority_respected"));
         }
@@ -180,7 +182,7 @@ fn check_first_job_waiting(
         state.allocations.iter().filter_map(|(_, allocation)| released_at_ms(allocation));
     let fits_at = |at_ms: &u64| {
         round.fits(job, |_, allocation| {
-            released_at_ms(allocation).is_some_and(|release_ms| release_ms <= *at_ms)
+            released_at_ms(allocation).is_some_and(|release_at_ms| release_at_ms <= *at_ms)
         })
     };
     let starts_at_ms = release_times.filter(fits_at).min();

@@ -1,5 +1,5 @@
-//! Invariants of preemption: only eligible and necessary victims are preempted, guarantees are
-//! kept, and reserved nodes run no other workspace's jobs.
+//! Invariants of preemption: only eligible and necessary victims are preempted, each workspace
+//! keeps its guaranteed GPUs (its *guarantee*), and reserved nodes run no other workspace's jobs.
 
 use super::oracle::{Round, task_gpu_parts};
 use super::require;
@@ -29,17 +29,18 @@ impl PreemptionChecker {
                 && round.pending_jobs().any(|(id, _)| id == preemption.job)
         });
         for assignment in plan.placements.iter().flat_map(|placement| &placement.assignments) {
-            let overlaps = |held: &AssignmentChoice| {
+            let overlaps = |held_assignment: &AssignmentChoice| {
                 let is_assigned =
                     |held_gpu| assignment.gpus.devices.positions().any(|gpu| gpu == held_gpu);
-                held.node == assignment.node && held.gpus.devices.positions().any(is_assigned)
+                held_assignment.node == assignment.node
+                    && held_assignment.gpus.devices.positions().any(is_assigned)
             };
-            let robbed_preemption = self
+            let conflicting_preemption = self
                 .pending_preemptions
                 .iter()
                 .find(|preemption| preemption.assignments.iter().any(overlaps));
-            require(robbed_preemption.is_none(), "freed_resources_held", || {
-                format!("{assignment:?} takes from {robbed_preemption:?}")
+            require(conflicting_preemption.is_none(), "freed_resources_held", || {
+                format!("{assignment:?} takes from {conflicting_preemption:?}")
             })?;
         }
         self.pending_preemptions
@@ -102,8 +103,8 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
 }
 
 /// Checks the round's first hold: a job within its guarantee preempts if it can, and no victim is
-/// unnecessary. Only the first decision depends on the state alone, so only it can be checked
-/// exactly.
+/// unnecessary. Later holds also depend on the round's earlier decisions, so only the first can be
+/// checked exactly.
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
     let first_hold =
         round.planned.withheld.holds.first().filter(|hold| hold.placements_before == 0);
@@ -126,16 +127,17 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
     }
     let is_for_hold = |preemption: &&Preemption| {
         let node_and_gpus = |assignment: &AssignmentChoice| (assignment.node, assignment.gpus);
-        let held = hold.assignments.iter().map(|assignment| (assignment.node, assignment.gpus));
-        preemption.job == hold.job && held.eq(preemption.assignments.iter().map(node_and_gpus))
+        let held_gpus =
+            hold.assignments.iter().map(|assignment| (assignment.node, assignment.gpus));
+        preemption.job == hold.job && held_gpus.eq(preemption.assignments.iter().map(node_and_gpus))
     };
     let preemption = round.planned.plan.preemptions().first().filter(is_for_hold);
     let victims = preemption.map_or(&[][..], |preemption| &preemption.victims);
     victims.iter().try_for_each(|spared_victim| {
-        let fits_without_it = round.fits(job, |id, allocation| {
+        let fits_without_victim = round.fits(job, |id, allocation| {
             allocation.stop_cause.is_some() || id != *spared_victim && victims.contains(&id)
         });
-        require(!fits_without_it, "victims_needed", || {
+        require(!fits_without_victim, "victims_needed", || {
             format!("job {} does not need allocation {spared_victim}", hold.job)
         })
     })
@@ -144,9 +146,9 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
 fn check_reservations(round: &Round<'_>) -> Result<(), Violation> {
     let state = round.state;
     for (name, reservation) in state.sharing.reservations.iter() {
-        let running =
+        let running_allocations =
             state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
-        let mut job_nodes = running
+        let mut job_nodes = running_allocations
             .flat_map(|(_, allocation)| allocation.nodes().map(|node| (allocation.job, node)));
         let intruder = job_nodes.find(|(job, node)| {
             reservation.window.starts_at_ms <= round.now_ms

@@ -176,7 +176,7 @@ impl World {
     fn perform_random_action(&mut self) {
         let state = &self.cluster.state;
         let now_ms = self.cluster.now_ms;
-        let job = JobId(self.rng.below(state.jobs.next_id().0 + 1));
+        let job_id = JobId(self.rng.below(state.jobs.next_id().0 + 1));
         // The width of each range is the weight of its action.
         match self.rng.below(40) {
             0 if self.has_node_disruptions => {
@@ -204,8 +204,8 @@ impl World {
                 );
             }
             2..=4 => self.undrain_all_nodes(),
-            5 if state.jobs.get(job).is_some_and(|job| job.finished_at.is_none()) => {
-                self.cluster.cancel(job)
+            5 if state.jobs.get(job_id).is_some_and(|job| job.finished_at.is_none()) => {
+                self.cluster.cancel(job_id)
             }
             6 => {
                 // A failover: the new leader has only a snapshot, and no scheduler cache.
@@ -292,31 +292,36 @@ impl World {
     /// Returns when the next round is due.
     fn run_round(&mut self) -> Result<Option<u64>, Violation> {
         let now_ms = self.cluster.now_ms;
-        let policy = SchedulerInputs::default();
-        let planned = plan(
+        let scheduler_inputs = SchedulerInputs::default();
+        let round_result = plan(
             &mut self.scheduler_cache,
             &self.cluster.state,
             now_ms,
-            &policy,
+            &scheduler_inputs,
             WorkBudget::UNLIMITED,
         );
-        self.write_trace(|| format!("{planned:?}"));
-        let decisions = planned.plan.policy_decisions.clone().unwrap_or_default();
+        self.write_trace(|| format!("{round_result:?}"));
+        let decisions = round_result.plan.policy_decisions.clone().unwrap_or_default();
         let state = &self.cluster.state;
         let round = Round {
             state: &state.with_alternatives(&decisions.alternatives),
             now_ms,
-            planned: &planned,
+            planned: &round_result,
         };
         self.order_checker.check(&round)?;
         self.preemption_checker.check(&round)?;
         if self.rng.chance_permille(100) {
-            let uncached =
-                plan(&mut Cache::default(), state, now_ms, &policy, WorkBudget::UNLIMITED);
-            require(uncached == planned, "queue_order", || {
-                format!("without the cache: {uncached:?}")
+            let uncached_result = plan(
+                &mut Cache::default(),
+                state,
+                now_ms,
+                &scheduler_inputs,
+                WorkBudget::UNLIMITED,
+            );
+            require(uncached_result == round_result, "queue_order", || {
+                format!("without the cache: {uncached_result:?}")
             })?;
-            let lints = lint(state, now_ms, &policy, &planned);
+            let lints = lint(state, now_ms, &scheduler_inputs, &round_result);
             let state_violations = state.check();
             require(lints.is_empty(), "queue_order", || format!("{lints:?}"))?;
             require(state_violations.is_empty(), "state_check", || {
@@ -328,8 +333,8 @@ impl World {
         self.count_coverage("promotion", decisions.promoted_jobs.len());
         self.count_coverage("alternative", decisions.alternatives.len());
         let next_round_at_ms =
-            if planned.plan.is_empty() { planned.wake_at_ms } else { Some(now_ms) };
-        self.cluster.commit_plan(planned.plan);
+            if round_result.plan.is_empty() { round_result.wake_at_ms } else { Some(now_ms) };
+        self.cluster.commit_plan(round_result.plan);
         for (id, allocation) in self.cluster.state.allocations.iter() {
             let limit_ms = self.cluster.state.jobs[allocation.job]
                 .compiled

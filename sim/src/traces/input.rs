@@ -11,6 +11,7 @@ use yard_core::provision::MachineResources;
 const BYTES_PER_MIB: u32 = 1 << 20;
 pub(super) const PARTS_PER_GPU: u64 = GPU_PARTS as u64;
 
+/// One job of a trace.
 #[derive(Clone)]
 pub(super) struct TraceJob {
     /// Counted from the start of the trace.
@@ -20,8 +21,9 @@ pub(super) struct TraceJob {
     pub(super) time_limit_ms: Option<u64>,
     pub(super) user: String,
     pub(super) group: Group,
-    /// The totals over all its nodes, as the trace gives them: before rounding.
+    /// The job's total GPU parts (fractions of a GPU) over all its nodes, before rounding.
     pub(super) gpu_parts: u64,
+    /// The job's total CPUs over all its nodes, in thousandths, before rounding.
     pub(super) cpu_milli: u64,
 }
 
@@ -69,11 +71,12 @@ pub(super) fn parse_job(
         None if gpu_parts == 0 => return Err("it has neither cpus nor gpus_total".into()),
         cpu_milli => cpu_milli.unwrap_or(0),
     };
-    let node_max = |amount_of: fn(&MachineResources) -> u64| {
+    let largest_node_amount = |amount_of: fn(&MachineResources) -> u64| {
         cluster_nodes.iter().map(amount_of).max().unwrap_or(0).max(1)
     };
-    let nodes_for_gpus = gpu_parts.div_ceil(node_max(|node| node.gpus.into()) * PARTS_PER_GPU);
-    let nodes_for_cpus = cpu_milli.div_ceil(node_max(|node| node.amounts.cpu_milli));
+    let nodes_for_gpus =
+        gpu_parts.div_ceil(largest_node_amount(|node| node.gpus.into()) * PARTS_PER_GPU);
+    let nodes_for_cpus = cpu_milli.div_ceil(largest_node_amount(|node| node.amounts.cpu_milli));
     let node_count = nodes_for_gpus.max(nodes_for_cpus).max(1);
     if node_count > GANG_NODES_MAX.into() {
         return Err(format!(

@@ -113,7 +113,7 @@ impl Replay {
                 &Command::Sharing(SharingCommand::SetEntitlement(*workspace, equal_entitlement)),
             );
         }
-        let victims = match options.preempt {
+        let victim_choice = match options.preempt {
             Some(Victims::Newest) => VictimChoice::Newest,
             Some(Victims::LeastLostWork) | None => VictimChoice::LeastLostWork,
         };
@@ -126,7 +126,7 @@ impl Replay {
             total_gpu_parts: gpu_parts,
             total_cpu_milli: cpu_milli,
             scheduler_cache: Cache::default(),
-            policy: SchedulerInputs { victim_choice: victims, ..SchedulerInputs::default() },
+            policy: SchedulerInputs { victim_choice, ..SchedulerInputs::default() },
             job_template: CompiledJob {
                 grace_ms: 0,
                 checkpoint,
@@ -182,7 +182,7 @@ impl Replay {
         }
     }
 
-    /// Lets an attempt checkpoint, or exit if its work is done. Returns whether it exited.
+    /// Reports an attempt's checkpoint, or its exit if its work is done. Returns whether it exited.
     fn checkpoint_or_exit(&mut self, id: AllocationId) -> bool {
         let Some(allocation) = self.cluster.state.allocations.get(id) else { return false };
         let progress = &mut self.submitted_jobs[allocation.job.0 as usize];
@@ -214,7 +214,7 @@ impl Replay {
         while !self.cluster.state.pending.is_empty() {
             let now_ms = self.cluster.now_ms;
             let round_started_at = Instant::now();
-            let planned = plan(
+            let round_result = plan(
                 &mut self.scheduler_cache,
                 &self.cluster.state,
                 now_ms,
@@ -222,13 +222,13 @@ impl Replay {
                 WorkBudget::UNLIMITED,
             );
             self.plan_durations_ms.push(round_started_at.elapsed().as_secs_f64() * 1e3);
-            self.wake_at_ms = planned.wake_at_ms;
-            if planned.plan.is_empty() {
+            self.wake_at_ms = round_result.wake_at_ms;
+            if round_result.plan.is_empty() {
                 return;
             }
-            let preemptions = planned.plan.preemptions().to_vec();
+            let preemptions = round_result.plan.preemptions().to_vec();
             self.cluster
-                .commit_plan(planned.plan)
+                .commit_plan(round_result.plan)
                 .into_iter()
                 .for_each(|id| self.schedule_next_event(id));
             for id in preemptions.into_iter().flat_map(|preemption| preemption.victims) {
@@ -277,7 +277,8 @@ impl Replay {
     }
 
     /// The metrics of a finished replay; `None` if no job ran. JCT is the job completion time, from
-    /// submission to exit. `bsld` is the bounded slowdown: JCT over a run time of at least 10 s.
+    /// submission to exit. `bsld` is the bounded slowdown: the JCT divided by the run time, which
+    /// is rounded up to at least 10 s.
     fn metrics(&self, trace_job_count: usize) -> Option<Vec<Metric>> {
         let finished_jobs =
             || self.submitted_jobs.iter().filter(|progress| progress.finished_at_ms.is_some());

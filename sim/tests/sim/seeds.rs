@@ -8,14 +8,14 @@ const WITHOUT_TRACE: bool = false;
 
 #[test]
 fn same_seed_gives_identical_runs() {
-    let first = run_seed(11, WITH_TRACE);
-    let second = run_seed(11, WITH_TRACE);
-    assert!(first.trace.as_ref().is_some_and(|trace| trace.lines().count() > 1_000));
+    let first_run = run_seed(11, WITH_TRACE);
+    let second_run = run_seed(11, WITH_TRACE);
+    assert!(first_run.trace.as_ref().is_some_and(|trace| trace.lines().count() > 1_000));
     assert_eq!(
-        (first.virtual_duration_us, first.stats.events_handled),
-        (second.virtual_duration_us, second.stats.events_handled)
+        (first_run.virtual_duration_us, first_run.stats.events_handled),
+        (second_run.virtual_duration_us, second_run.stats.events_handled)
     );
-    assert_eq!(first.trace, second.trace);
+    assert_eq!(first_run.trace, second_run.trace);
 }
 
 #[test]
@@ -28,9 +28,9 @@ fn fixed_seed_violates_no_invariant() {
 
 #[test]
 fn pool_simulation_is_deterministic_and_violates_no_invariant() {
-    let first = yard_sim::pools::run_seed(1, WITH_TRACE);
-    let second = yard_sim::pools::run_seed(1, WITH_TRACE);
-    assert!(first.violations.is_empty(), "{:?}", first.violations);
-    assert!(first.counts["vms"] > 0);
-    assert_eq!(first.trace, second.trace);
+    let first_run = yard_sim::pools::run_seed(1, WITH_TRACE);
+    let second_run = yard_sim::pools::run_seed(1, WITH_TRACE);
+    assert!(first_run.violations.is_empty(), "{:?}", first_run.violations);
+    assert!(first_run.counts["vms"] > 0);
+    assert_eq!(first_run.trace, second_run.trace);
 }

@@ -88,10 +88,10 @@ impl Oracle<'_> {
         usage
     }
 
-    /// The limits that one more task of a job would exceed in a pool.
+    /// The pending reason for each limit that one more task of a job would exceed in a pool.
     fn exceeded_limits(&self, job: &Job, pool: PoolId, time: UsageTime) -> BTreeSet<PendingReason> {
         let task_usage = self.minimum_task_usage(pool);
-        let mut exceeded = BTreeSet::new();
+        let mut exceeded_reasons = BTreeSet::new();
         for (key, scope, reason) in State::quota_subjects(job).keys() {
             let Some(limit) = self.state.holdings.quota(scope) else { continue };
             let usage = self.usage_of(key, time);
@@ -110,10 +110,10 @@ impl Oracle<'_> {
                 max.is_some_and(|max| *needed > 0 && used + needed > max)
             };
             if resources.iter().any(is_exceeded) {
-                exceeded.insert(reason);
+                exceeded_reasons.insert(reason);
             }
         }
-        exceeded
+        exceeded_reasons
     }
 
     /// Whether one more task would exceed a limit in a pool, once the plan is applied.
@@ -141,24 +141,24 @@ impl Oracle<'_> {
     pub(super) fn check_limit_reason(
         &self,
         job: &Job,
-        claimed: PendingReason,
+        claimed_reason: PendingReason,
     ) -> Result<(), String> {
         let pools = self.allowed_pools(job);
         let exceeded_in_pool = |pool: &PoolId| {
-            let before_plan = self.exceeded_limits(job, *pool, UsageTime::BeforePlan);
-            before_plan
+            let exceeded_before_plan = self.exceeded_limits(job, *pool, UsageTime::BeforePlan);
+            exceeded_before_plan
                 .into_iter()
                 .chain(self.exceeded_limits(job, *pool, UsageTime::AfterPlan))
                 .collect::<Vec<_>>()
         };
-        let exceeded: BTreeSet<_> = pools.iter().flat_map(exceeded_in_pool).collect();
+        let exceeded_reasons: BTreeSet<_> = pools.iter().flat_map(exceeded_in_pool).collect();
         // The usage of an exclusive job is known only once its nodes are chosen.
         let is_size_unknown =
             self.state.shapes.get(job.request_shape).is_exclusive && !self.is_unlimited(job);
-        if exceeded.contains(&claimed) || is_size_unknown {
+        if exceeded_reasons.contains(&claimed_reason) || is_size_unknown {
             Ok(())
         } else {
-            Err(format!("the limits that it would pass are {exceeded:?}"))
+            Err(format!("the limits that it would pass are {exceeded_reasons:?}"))
         }
     }
 }

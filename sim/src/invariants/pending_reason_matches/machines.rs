@@ -1,5 +1,6 @@
 //! The oracle's check of whether a task fits on the nodes, with the free resources computed from
-//! each node's allocations, spares and leftovers.
+//! each node's allocations, spares and leftovers. A leftover is an assignment of an ended attempt
+//! whose processes are not reaped yet.
 
 use super::Oracle;
 use std::collections::BTreeSet;

@@ -7,20 +7,20 @@ use yard_sim::clock::SECOND;
 use yard_sim::ground_truth::Execution;
 
 planted! {
-    "capable_only": a_start_where_the_agent_cannot,
-    "attempts_rise": an_attempt_number_that_comes_twice,
-    "checkpoints_fenced": a_checkpoint_of_an_attempt_that_was_replaced,
-    "exit_status_true": a_success_that_nobody_saw,
-    "stopped_is_no_success": a_success_of_ranks_that_followed_a_stopped_peer,
-    "retries_within_budget": a_retry_beyond_the_budget,
-    "retries_within_budget": a_failure_within_the_budget,
-    "retries_within_budget": a_free_retry_after_growth_for_the_fault_of_an_old_node,
-    "losses_explained": a_loss_that_no_fault_explains,
-    "losses_explained": a_fault_that_costs_too_much,
-    "gangs_repaired": a_gang_that_is_blamed_for_a_lost_machine,
-    "start_once": a_start_that_comes_twice,
-    "no_overlap_strict": two_attempts_of_a_strict_job,
-    "fenced_overlap_bounded": an_attempt_that_outlives_its_deadline,
+    "capable_only": detects_start_on_agent_without_the_capability,
+    "attempts_rise": detects_repeated_attempt_number,
+    "checkpoints_fenced": detects_checkpoint_of_replaced_attempt,
+    "exit_status_true": detects_success_without_a_real_exit,
+    "stopped_is_no_success": detects_success_of_ranks_that_exited_because_a_peer_was_stopped,
+    "retries_within_budget": detects_retry_beyond_the_budget,
+    "retries_within_budget": detects_final_failure_with_retries_remaining,
+    "retries_within_budget": detects_free_retry_after_growth_when_an_old_node_fails_first,
+    "losses_explained": detects_lost_attempt_without_a_fault,
+    "losses_explained": detects_two_lost_attempts_for_one_fault,
+    "gangs_repaired": detects_gang_blamed_for_a_lost_node,
+    "start_once": detects_assignment_started_twice,
+    "no_overlap_strict": detects_overlapping_attempts_of_a_strict_job,
+    "fenced_overlap_bounded": detects_overlap_beyond_the_fence_time,
 }
 
 /// An execution of job 1's only task, which starts at time 0 and has not ended.

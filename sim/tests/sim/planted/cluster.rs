@@ -6,20 +6,20 @@ use yard_core::agent::{Fence, ObservedExit};
 use yard_sim::ground_truth::Execution;
 
 planted! {
-    "cordons_explained": a_node_that_is_cordoned_for_nothing,
-    "leader_fenced": a_leader_of_the_past_that_is_heard,
-    "leave_is_no_silence": a_node_that_is_given_up_as_it_comes_back,
-    "notice_empties_node": a_job_that_stays_on_a_machine_that_goes,
-    "time_never_falls": time_that_runs_ahead,
-    "time_never_falls": time_that_falls,
-    "time_not_lost": a_quiet_time_that_is_forgotten,
-    "dates_kept": a_job_that_starts_before_its_date,
-    "dates_kept": a_job_that_waits_for_a_date_that_has_passed,
-    "time_limits_kept": a_task_that_outlives_its_limit,
-    "fences_rise": a_fence_that_falls,
-    "boots_rise": a_node_that_returns_to_an_earlier_boot,
-    "replicas_agree": replicas_that_differ,
-    "state_check": a_count_that_no_record_bears_out,
+    "cordons_explained": detects_cordon_after_only_one_failed_job,
+    "leader_fenced": detects_accepted_command_of_a_stale_leader,
+    "leave_is_no_silence": detects_node_marked_lost_within_a_lease_after_maintenance,
+    "notice_empties_node": detects_job_still_on_a_node_whose_notice_is_due,
+    "time_never_falls": detects_cluster_time_ahead_of_true_time,
+    "time_never_falls": detects_decreasing_cluster_time,
+    "time_not_lost": detects_cluster_time_lost_while_a_majority_ran,
+    "dates_kept": detects_start_before_the_not_before_time,
+    "dates_kept": detects_job_still_deferred_after_its_not_before_time,
+    "time_limits_kept": detects_task_running_far_beyond_its_time_limit,
+    "fences_rise": detects_decreasing_fence_on_one_machine,
+    "boots_rise": detects_return_to_an_earlier_boot,
+    "replicas_agree": detects_diverging_replicas,
+    "state_check": detects_wrong_allocation_count,
 }
 
 fn detects_accepted_command_of_a_stale_leader() -> DetectedViolation {
@@ -118,7 +118,7 @@ fn observe_loss_after_maintenance(
     let state = State::default();
     let node = NodeId(1);
     let membership = state.membership.id;
-    let lost = yard_core::lease::MarkLost { node, lease: LeaseId(1), membership };
+    let mark_lost = yard_core::lease::MarkLost { node, lease: LeaseId(1), membership };
     let mut observe_after = |wait_ms: u64, command, events| {
         checkers.truth.now_us += wait_ms * yard_sim::clock::MS;
         checkers.observe_command((LEADER, Command::Node(command)), Ok(Reply::Done), events, &state)
@@ -128,7 +128,7 @@ fn observe_loss_after_maintenance(
     let maintenance_events = if is_repeated_request { vec![] } else { node_changed() };
     assert_eq!(observe_after(0, maintenance, maintenance_events), None);
     assert_eq!(observe_after(15_000, NodeCommand::AgentBack(node), node_changed()), None);
-    observe_after(lost_after_ms, NodeCommand::Lost(lost), node_changed())
+    observe_after(lost_after_ms, NodeCommand::Lost(mark_lost), node_changed())
 }
 
 fn detects_node_marked_lost_within_a_lease_after_maintenance() -> DetectedViolation {
@@ -175,30 +175,27 @@ fn accepts_unchanged_cluster_time() {
     assert_eq!(observe_cluster_times(10, [9, 9]), None);
 }
 
-/// The cluster's time advances by only 1 s between two log entries that are 10 s apart.
-/// `had_running_majority`: a majority of the coordinators ran throughout, and so knew the time.
-fn observe_lost_cluster_time(had_running_majority: bool) -> DetectedViolation {
+/// The cluster's time advances by only 1 s between two log entries that are 10 s apart. With
+/// `majority_stayed_up`, a majority of the coordinators ran throughout, and so knew the time.
+fn observe_lost_cluster_time(majority_stayed_up: bool) -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
-    let mut observe_stamp = |true_time_ms: u64, cluster_ms, had_running_majority| {
+    let mut observe_stamp = |true_time_ms: u64, cluster_ms, majority_stayed_up| {
         checkers.truth.now_us = true_time_ms * 1_000;
-        checkers.observe(&Observation::EntryStamped {
-            cluster_ms,
-            majority_stayed_up: had_running_majority,
-        })
+        checkers.observe(&Observation::EntryStamped { cluster_ms, majority_stayed_up })
     };
     assert_eq!(observe_stamp(10_000, 9_000, false), None);
-    observe_stamp(20_000, 10_000, had_running_majority)
+    observe_stamp(20_000, 10_000, majority_stayed_up)
 }
 
 fn detects_cluster_time_lost_while_a_majority_ran() -> DetectedViolation {
-    let had_running_majority = true;
-    observe_lost_cluster_time(had_running_majority)
+    let majority_stayed_up = true;
+    observe_lost_cluster_time(majority_stayed_up)
 }
 
 #[test]
 fn accepts_cluster_time_lost_while_no_majority_ran() {
-    let had_running_majority = false;
-    assert_eq!(observe_lost_cluster_time(had_running_majority), None);
+    let majority_stayed_up = false;
+    assert_eq!(observe_lost_cluster_time(majority_stayed_up), None);
 }
 
 /// Submits a job that must not start for an hour, and lets the checkers observe that.
@@ -250,19 +247,19 @@ fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
 
 fn detects_decreasing_fence_on_one_machine() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
-    let mut accept_fence = |machine_index, generation| {
+    let mut observe_fence = |machine_index, generation| {
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
         checkers.observe(&Observation::DesiredSetObeyed { machine_index, fence })
     };
-    assert_eq!((accept_fence(3, 4), accept_fence(3, 7), accept_fence(2, 6)), (None, None, None));
-    accept_fence(3, 6)
+    assert_eq!((observe_fence(3, 4), observe_fence(3, 7), observe_fence(2, 6)), (None, None, None));
+    observe_fence(3, 6)
 }
 
 fn detects_return_to_an_earlier_boot() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let mut machine = Machine::new(1, Clock::new(0, 0), 8, Vec::new());
-    let mut commit_boot = |boot| {
-        machine.boot_count = boot;
+    let mut commit_boot = |boot_count| {
+        machine.boot_count = boot_count;
         let update =
             NodeCommand::UpdateInventory { node: NodeId(1), inventory: machine.inventory() };
         checkers.observe_command(

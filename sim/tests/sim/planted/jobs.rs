@@ -6,19 +6,19 @@ use yard_common::state::{JobState, TaskState};
 use yard_sim::world::World;
 
 planted! {
-    "acked_submissions_survive": a_job_that_is_lost,
-    "acked_submissions_survive": a_job_that_nobody_asked_for,
-    "one_terminal_state": a_terminal_state_that_is_left,
-    "one_terminal_state": a_task_that_ends_twice,
-    "requests_idempotent": a_request_with_two_answers,
-    "cancel_sticks": a_cancelled_task_that_runs_again,
-    "cancel_sticks": a_cancelled_task_that_never_ends,
-    "waits_respected": a_held_job_that_starts,
-    "waits_respected": a_grant_on_a_drained_node,
-    "pending_reason_matches": an_explanation_by_which_machines_are_full,
-    "pending_reason_matches": an_explanation_that_forgets_a_plan,
-    "every_job_ends": a_job_that_is_left_behind,
-    "trials_once": a_trial_that_starts_without_parameters,
+    "acked_submissions_survive": detects_lost_acknowledged_job,
+    "acked_submissions_survive": detects_job_without_a_request,
+    "one_terminal_state": detects_job_leaving_a_terminal_state,
+    "one_terminal_state": detects_task_leaving_a_terminal_state,
+    "requests_idempotent": detects_different_replies_to_one_request,
+    "cancel_sticks": detects_grant_to_a_cancelled_task,
+    "cancel_sticks": detects_cancelled_task_that_never_finishes,
+    "waits_respected": detects_grant_to_a_held_job,
+    "waits_respected": detects_grant_on_a_draining_node,
+    "pending_reason_matches": detects_pending_reason_that_wrongly_claims_full_nodes,
+    "pending_reason_matches": detects_pending_reason_that_contradicts_the_plan,
+    "every_job_ends": detects_job_that_never_finishes,
+    "trials_once": detects_trial_started_without_parameters,
 }
 
 fn detects_lost_acknowledged_job() -> DetectedViolation {
@@ -26,13 +26,13 @@ fn detects_lost_acknowledged_job() -> DetectedViolation {
     let state = State::default();
     let actor = Actor::User(PrincipalId(1));
     let request = RequestId::from_u128(1);
-    let answer = Ok(Reply::Job(JobId(5)));
+    let result = Ok(Reply::Job(JobId(5)));
     let (_, command) = tick_command();
     let observation = Observation::ClientAnswered {
         actor,
         request,
         command: &command,
-        result: &answer,
+        result: &result,
         first_result: None,
     };
     assert_eq!(checkers.observe(&observation), None);
@@ -132,9 +132,9 @@ fn accepts_grant_after_a_rejected_hold() {
     assert_eq!(observe_grant_after(hold_command, rejection), None);
 }
 
-fn drain_command(in_ms: u64) -> impl Fn(JobId) -> Command {
+fn drain_command(delay_ms: u64) -> impl Fn(JobId) -> Command {
     move |_| {
-        let schedule = DrainSchedule { delay_ms: in_ms, grace_ms: None, reason: String::new() };
+        let schedule = DrainSchedule { delay_ms, grace_ms: None, reason: String::new() };
         Command::Node(NodeCommand::Drain { node: NodeId(1), schedule })
     }
 }
@@ -163,16 +163,17 @@ fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation 
 fn detects_pending_reason_that_contradicts_the_plan() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(1, |_| ());
-    let policy = SchedulerInputs::default();
+    let scheduler_inputs = SchedulerInputs::default();
     let observe_plan = |plan: Plan| {
-        let planned = yard_scheduler::RoundResult { plan, is_complete: true, ..Default::default() };
+        let round_result =
+            yard_scheduler::RoundResult { plan, is_complete: true, ..Default::default() };
         let state = &cluster.state;
         let now_ms = cluster.state.now_ms();
         Checkers::with_leader().observe(&Observation::Planned {
             state,
-            planned: &planned,
+            planned: &round_result,
             now_ms,
-            policy: &policy,
+            policy: &scheduler_inputs,
         })
     };
     assert_eq!(observe_plan(cluster.plan()), None);
@@ -197,7 +198,8 @@ fn accepts_correct_pending_reasons() {
     }
 }
 
-/// The result of `World::describe_unsettled_state` in a world whose only running coordinator has this state.
+/// The result of `World::describe_unsettled_state` in a world whose only running coordinator has
+/// this state.
 fn unfinished_work(state: &State) -> Option<String> {
     let should_trace = false;
     let mut world = World::new(1, should_trace);

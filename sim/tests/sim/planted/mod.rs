@@ -50,9 +50,9 @@ fn every_invariant_has_a_planted_violation() {
     let planted_invariants =
         [attempts::RULES, cluster::RULES, jobs::RULES, resources::RULES].concat();
     let planted_invariants: BTreeSet<&str> = planted_invariants.into_iter().collect();
-    let checks = all_invariants();
+    let invariants = all_invariants();
     // `every_job_ends` has no checker: the world checks it directly.
-    let all_invariants: BTreeSet<&str> = checks.names().chain(["every_job_ends"]).collect();
+    let all_invariants: BTreeSet<&str> = invariants.names().chain(["every_job_ends"]).collect();
     assert_eq!(
         all_invariants, planted_invariants,
         "left: all invariants; right: those with a planted violation"
@@ -117,13 +117,13 @@ impl Checkers {
         state: &State,
     ) -> DetectedViolation {
         self.request_count += 1;
-        let request = Some(RequestId::from_u128(self.request_count));
+        let request_id = Some(RequestId::from_u128(self.request_count));
         let actor = Actor::User(PrincipalId(1));
-        let envelope = Envelope { actor, leader, stamp: Stamp::default(), request_id: request };
+        let envelope = Envelope { actor, leader, stamp: Stamp::default(), request_id };
         let audit = Audit {
             index: LogIndex(1),
             actor,
-            request_id: request,
+            request_id,
             wall_ms: 0,
             category: "job".into(),
             outcome: reply.clone(),
@@ -225,11 +225,11 @@ impl TestCluster {
     /// Applies a command, which must be accepted. Returns its reply and its events.
     fn apply(&mut self, actor: Actor, command: Command) -> (Reply, Vec<Event>) {
         self.request_count += 1;
-        let request =
+        let request_id =
             matches!(actor, Actor::User(_)).then(|| RequestId::from_u128(self.request_count));
         let cluster_ms = self.state.now_ms() + 100;
         let stamp = Stamp { cluster_ms, wall_ms: 1_800_000_000_000 + cluster_ms };
-        let envelope = Envelope { actor, leader: LEADER, stamp, request_id: request };
+        let envelope = Envelope { actor, leader: LEADER, stamp, request_id };
         let index = LogIndex(self.state.applied.0 + 1);
         let applied = self.state.apply(index, &envelope, &command);
         match applied.reply {
@@ -248,9 +248,9 @@ impl TestCluster {
         group.nodes_max = node_count;
         group.cpus = RequestedAmount::Exactly(1_000);
         group.gpus = GpuRequest { count: GpuCount::Whole(1), ..GpuRequest::NONE };
-        let place = Default::default();
+        let selector = Default::default();
         compiled.shape =
-            TaskShape { pool: None, is_exclusive: false, groups: vec![group], selector: place };
+            TaskShape { pool: None, is_exclusive: false, groups: vec![group], selector };
         compiled.array = None;
         compiled.starts_held = false;
         compiled.dependencies = Default::default();
@@ -270,8 +270,9 @@ impl TestCluster {
     /// The scheduler's plan for the current state.
     fn plan(&self) -> Plan {
         let now_ms = self.state.now_ms();
-        let policy = SchedulerInputs::default();
-        plan(&mut Cache::default(), &self.state, now_ms, &policy, WorkBudget::UNLIMITED).plan
+        let scheduler_inputs = SchedulerInputs::default();
+        plan(&mut Cache::default(), &self.state, now_ms, &scheduler_inputs, WorkBudget::UNLIMITED)
+            .plan
     }
 
     /// Commits the scheduler's plan, which must place a task. Returns the `Granted` events.

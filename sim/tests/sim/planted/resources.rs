@@ -10,22 +10,22 @@ use yard_scheduler::RoundResult;
 use yard_sim::ground_truth::Execution;
 
 planted! {
-    "first_not_overtaken": a_gang_that_loses_its_nodes,
-    "gang_all_or_nothing": a_gang_that_lost_a_share,
-    "gang_all_or_nothing": a_node_that_holds_what_is_gone,
-    "gpu_one_holder": a_gpu_with_two_holders,
-    "less_is_no_loss": a_grant_of_disk_that_is_gone,
-    "less_is_no_loss": a_loss_by_a_word,
-    "limits_kept": a_grant_beyond_a_limit,
-    "limits_kept": an_array_beyond_its_throttle,
-    "limits_kept": a_start_beyond_a_limit_that_was_set_since,
-    "queue_order": a_plan_that_passes_a_job_over,
-    "reaped_before_granted": a_grant_of_what_is_not_reaped,
-    "usage_adds_up": a_hold_that_is_not_billed,
+    "first_not_overtaken": detects_first_gang_being_overtaken,
+    "gang_all_or_nothing": detects_gang_with_a_missing_assignment,
+    "gang_all_or_nothing": detects_node_holding_a_released_allocation,
+    "gpu_one_holder": detects_oversubscribed_gpu,
+    "less_is_no_loss": detects_grant_of_more_disk_than_the_node_has,
+    "less_is_no_loss": detects_assignment_lost_without_a_reboot,
+    "limits_kept": detects_grant_beyond_a_quota,
+    "limits_kept": detects_array_exceeding_its_running_limit,
+    "limits_kept": detects_start_allowed_beyond_a_new_quota,
+    "queue_order": detects_plan_that_skips_the_first_job,
+    "reaped_before_granted": detects_grant_of_a_gpu_with_unreaped_processes,
+    "usage_adds_up": detects_released_allocation_without_recorded_usage,
 }
 
-/// Two jobs have allocations but have not started, when a quota of one task is set. That recalls
-/// the excess allocation; unless `keeps_recall`, the test undoes the recall.
+/// Two jobs have allocations but have not started, when a quota of one task is set. The state then
+/// withdraws ("recalls") the excess allocation. Unless `keeps_recall` is set, the test undoes that.
 fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.state.feature_level = FEATURE_LEVEL_MAX;
@@ -84,7 +84,7 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_an_assignment_in_doubt() 
     );
 }
 
-/// A gang waits for all of nodes 0 and 1, and then a later job is placed on node 1. Node 2 has no
+/// A gang waits for both node 0 and node 1, and then a later job is placed on node 1. Node 2 has no
 /// GPUs, so the gang cannot use it. `modify_earlier` modifies `changed_node` in the state of the
 /// earlier round only, so the checkers see that modification being undone.
 fn observe_overtaken_gang(
@@ -98,16 +98,16 @@ fn observe_overtaken_gang(
     cluster.commit_plan();
     cluster.submit(2, make_exclusive);
     let mut checkers = Checkers::with_leader();
-    let policy = SchedulerInputs::default();
+    let scheduler_inputs = SchedulerInputs::default();
     let mut observe_round = |state: &State| {
         let plan = Plan::default();
         let now_ms = state.now_ms();
-        let planned = RoundResult { plan, is_complete: false, ..Default::default() };
+        let round_result = RoundResult { plan, is_complete: false, ..Default::default() };
         checkers.observe(&Observation::Planned {
             state,
-            planned: &planned,
+            planned: &round_result,
             now_ms,
-            policy: &policy,
+            policy: &scheduler_inputs,
         })
     };
     let node = NodeId(1);
@@ -268,16 +268,16 @@ fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
     cluster.submit(1, |_| ());
     cluster.submit(1, |_| ());
     let mut checkers = Checkers::with_leader();
-    let policy = SchedulerInputs::default();
+    let scheduler_inputs = SchedulerInputs::default();
     let mut observe_plan = |plan: Plan| {
-        let planned = RoundResult { plan, is_complete: true, ..Default::default() };
+        let round_result = RoundResult { plan, is_complete: true, ..Default::default() };
         let state = &cluster.state;
         let now_ms = cluster.state.now_ms();
         checkers.observe(&Observation::Planned {
             state,
-            planned: &planned,
+            planned: &round_result,
             now_ms,
-            policy: &policy,
+            policy: &scheduler_inputs,
         })
     };
     // The checker examines only every fifth plan, so the faulty one must be the tenth.
