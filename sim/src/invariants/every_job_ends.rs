@@ -16,8 +16,8 @@ use yard_core::state::Job;
 
 impl World {
     /// Describes an unfinished job that was submitted before the last fault, or reports that no
-    /// coordinator is up to date enough to tell. `None` if there is no such job, or if no
-    /// coordinator is up.
+    /// running coordinator has applied all committed entries yet. `None` if there is no such job,
+    /// or if no coordinator is up.
     #[must_use]
     pub fn describe_unfinished_early_job(&self) -> Option<String> {
         let member_index = self.most_advanced_member()?;

@@ -1,5 +1,6 @@
 //! The first job in line does not starve. Once it is first, new attempts without a time limit must
-//! leave room for it on enough of its eligible nodes. Part of guarantee P3 (see the parent module).
+//! leave capacity for it on enough of its eligible nodes. Part of guarantee P3 (see the parent
+//! module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
