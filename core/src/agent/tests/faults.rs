@@ -96,9 +96,9 @@ fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
         checkpoint: None,
         progress: None,
     };
-    let persistent = world.disk.clone();
-    let boot = persistent.boot;
-    let (agent, _) = Agent::restore(persistent, boot, vec![shim], None, world.now_ms);
+    let persistent_state = world.disk.clone();
+    let boot_id = persistent_state.boot;
+    let (agent, _) = Agent::restore(persistent_state, boot_id, vec![shim], None, world.now_ms);
     assert_eq!(exits_in_outbox(&agent), expected_exits);
 }
 

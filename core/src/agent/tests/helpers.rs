@@ -7,7 +7,7 @@ use yard_common::ExitCause;
 use yard_common::id::AllocationId;
 
 pub(super) const EXIT_SUCCESSFULLY: ShimStep = ShimStep::ExitTask(ExitCause::Exited(0));
-/// A stop with a grace period of 10 seconds.
+/// The phase that stops an assignment as preempted, with a grace period of 10 seconds.
 pub(super) const PREEMPT: DesiredPhase =
     DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 10_000 };
 
@@ -56,7 +56,8 @@ pub(super) fn update_desired(
 }
 
 /// Delivers and acknowledges the reports in flight. Returns one line per report, or per exit of an
-/// `Exited` report.
+/// `Exited` report. In a line such as `0: started 2-3#1`, 0 is the assignment, 2 to 3 are the
+/// tasks, and 1 is their attempt.
 pub(super) fn take_reports(world: &mut World) -> Vec<String> {
     let mut lines = Vec::new();
     while let Some(report) = world.reports_in_flight.front().cloned() {
@@ -75,7 +76,7 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
             ReportKind::Recalled(chain) => lines.push(format!("{id}: recalled {chain}")),
             ReportKind::Reaped => lines.push(format!("{id}: reaped")),
             ReportKind::Stalled { inactive_for_ms } => {
-                lines.push(format!("{id}: silent for {inactive_for_ms} ms"))
+                lines.push(format!("{id}: stalled for {inactive_for_ms} ms"))
             }
             ReportKind::Active => lines.push(format!("{id}: active")),
             ReportKind::Checkpoint(checkpoint) => {

@@ -1,4 +1,5 @@
-//! Tests of an assignment's lifecycle without crashes: prepare, start, recall, stop, deadlines.
+//! Tests of an assignment's lifecycle without crashes: prepare, start, stop, deadlines, and the
+//! recall of tasks that have not started.
 
 use super::fake_node::ShimStep;
 use super::helpers::*;
@@ -25,8 +26,8 @@ fn a_gang_is_prepared_waits_and_starts() {
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
     assert!(world.node.shims.is_empty(), "no shim remains on the node");
 
-    // The record stays while the set lists the assignment, so that it is not mistaken for a new
-    // one.
+    // The agent keeps its record while the desired set lists the assignment, so that it does not
+    // mistake the assignment for a new one.
     world.publish_set();
     world.deliver_latest_set();
     assert!(world.node.shims.is_empty() && world.disk.records.len() == 1);
@@ -42,8 +43,8 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
     world.connect();
     world.renew_lease();
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
-    let set = world.sent_sets.last().cloned().unwrap();
-    let actions = world.agent.as_mut().unwrap().step(Input::Desired(set), 0);
+    let desired_set = world.sent_sets.last().cloned().unwrap();
+    let actions = world.agent.as_mut().unwrap().step(Input::Desired(desired_set), 0);
     assert!(matches!(
         &actions[..],
         [
@@ -90,8 +91,8 @@ fn a_recall_spares_tasks_that_have_started() {
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 Exited(0)", "0: reaped"]);
 }
 
-/// The leader waits for the recall report, even if the agent never received a set in which those
-/// tasks were startable.
+/// The leader waits for the recall report, even if the agent never received a desired set in which
+/// the recalled tasks were startable.
 #[test]
 fn tasks_truncated_before_the_first_set_are_reported_as_recalled() {
     let mut world = World::new();
@@ -119,8 +120,8 @@ fn a_failed_prepare_step_fails_the_first_task_and_recalls_the_others() {
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
-/// Regression test from a random schedule: the failure has already recalled the chain when the shim
-/// answers the recall.
+/// Regression test from a random schedule: the shim answers a recall after its failure has already
+/// ended the chain.
 #[test]
 fn a_recall_may_race_with_a_failure() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
@@ -132,7 +133,8 @@ fn a_recall_may_race_with_a_failure() {
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Code)"]);
 }
 
-/// A task that saves its work on the signal and exits with 0 was preempted, and has not succeeded.
+/// A task that saves its work on the stop signal and exits with 0 counts as preempted, not as
+/// succeeded.
 #[test]
 fn an_exit_after_the_signal_has_the_cause_of_the_stop() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
@@ -150,8 +152,8 @@ fn the_kill_follows_the_grace_period_and_the_earliest_kill_time_wins() {
     let is_killed = |world: &World| world.node.shims[&FIRST_ID].has_received_kill;
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
     world.pass_time(4_000);
-    let cancel = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 1_000 };
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = cancel);
+    let cancel_stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 1_000 };
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = cancel_stop);
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
     world.pass_time(999);
     world.tick();
@@ -226,7 +228,7 @@ fn nothing_starts_without_the_lease_of_its_set() {
     let has_started = |world: &World| world.node.shims[&FIRST_ID].has_received_start;
     assert!(world.node.shims.contains_key(&FIRST_ID) && !has_started(&world), "only prepared");
 
-    // The node was marked `Lost` meanwhile: an old set starts nothing under the new lease.
+    // The node was marked `Lost` meanwhile: an old desired set starts no task under the new lease.
     world.lease_id = LeaseId(2);
     world.renew_lease();
     assert!(!has_started(&world));
@@ -253,7 +255,7 @@ fn no_shim_is_created_after_its_deadline() {
     assert!(world.node.shims.is_empty(), "the lease has expired");
     world.renew_lease();
     assert!(world.node.shims[&FIRST_ID].has_received_start);
-    assert_eq!(take_reports(&mut world), [""; 0]);
+    assert_eq!(take_reports(&mut world), Vec::<String>::new());
 }
 
 #[test]
@@ -272,5 +274,5 @@ fn a_new_lease_without_a_renewal_kills_nothing() {
     }));
     world.tick();
     assert!(!world.node.shims[&FIRST_ID].has_received_kill);
-    assert_eq!(take_reports(&mut world), [""; 0]);
+    assert_eq!(take_reports(&mut world), Vec::<String>::new());
 }

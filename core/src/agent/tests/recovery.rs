@@ -1,4 +1,4 @@
-//! Tests of stale sets, dead agents, dead shims, reboots and lost messages.
+//! Tests of stale desired sets, dead agents, dead shims, reboots and lost messages.
 
 use super::fake_node::{Shim, ShimStep};
 use super::helpers::*;
@@ -14,7 +14,7 @@ fn a_set_that_is_not_newer_is_ignored() {
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
     let disk_after_stop = world.disk.clone();
     world.deliver_set(0);
-    world.deliver_set(1);
+    world.deliver_latest_set();
     assert_eq!(world.disk, disk_after_stop);
     crash_and_reconnect(&mut world);
     world.deliver_set(0);
@@ -61,7 +61,7 @@ fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
 fn rolled_back_world() -> World {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
     let old_disk = world.disk.clone();
-    let received_before = world.last_received;
+    let old_last_received = world.last_received;
     for step in [
         ShimStep::Prepare,
         ShimStep::StartNext,
@@ -73,7 +73,7 @@ fn rolled_back_world() -> World {
     }
     shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world).last().unwrap(), "0: reaped");
-    assert!(world.last_received > received_before);
+    assert!(world.last_received > old_last_received);
     world.roll_back_disk(old_disk);
     // When the disk had that state, the shim existed, but had not received the start instruction.
     world.node.shims.insert(FIRST_ID, Shim::default());
@@ -180,7 +180,8 @@ fn an_assignment_that_leaves_the_set_is_killed_and_forgotten() {
     assert!(world.disk.records.is_empty());
 }
 
-/// The restored cluster may allocate the GPUs that an attempt from after the backup still holds.
+/// The restored cluster may allocate GPUs that are still held by an attempt that started after the
+/// backup.
 #[test]
 fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
@@ -202,7 +203,8 @@ fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
     assert_eq!(world.disk, disk_before);
 }
 
-/// No coordinator creates such a set. If one ever does, the higher attempt must win.
+/// No coordinator creates a desired set with two attempts of one task. If one ever does, the higher
+/// attempt must win.
 #[test]
 fn the_lower_of_two_attempts_of_a_task_is_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);

@@ -9,7 +9,8 @@ use crate::limits::AGENT_REPORT_BACKLOG_MAX;
 use crate::stall::StallReport;
 use yard_common::ExitCause;
 
-/// Passes the agent the stall status of the task at `position`, and returns the resulting reports.
+/// Passes the agent the stall status of the task at `position` in the chain, and returns the
+/// resulting reports.
 fn reports_after_stall_input(world: &mut World, position: u32, report: StallReport) -> Vec<String> {
     world.step(Input::Stall { id: FIRST_ID, position, report });
     take_reports(world)
@@ -22,7 +23,7 @@ fn a_stall_is_reported_once_even_across_a_restart() {
     assert!(reports_after_stall_input(&mut world, 0, StallReport::Active).is_empty(), "no change");
     assert_eq!(
         reports_after_stall_input(&mut world, 0, StallReport::Stalled(600_000)),
-        ["0: silent for 600000 ms"]
+        ["0: stalled for 600000 ms"]
     );
     assert!(reports_after_stall_input(&mut world, 0, StallReport::Stalled(605_000)).is_empty());
     crash_and_reconnect(&mut world);
@@ -54,7 +55,7 @@ fn stalls_are_reported_only_for_the_running_task() {
     shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
     take_reports(&mut world);
     let reports = reports_after_stall_input(&mut world, 1, StallReport::Stalled(2));
-    assert_eq!(reports, ["0: silent for 2 ms"], "the next task is reported separately");
+    assert_eq!(reports, ["0: stalled for 2 ms"], "the next task is reported separately");
     update_desired(&mut world, FIRST_ID, |assignment| {
         let cause = ExitCause::Cancelled;
         assignment.phase = DesiredPhase::Stop { cause, grace_ms: 1_000 };

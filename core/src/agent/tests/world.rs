@@ -13,6 +13,7 @@ use yard_common::state::AssignmentState;
 
 pub(super) const LEASE_MS: u64 = 3_000;
 pub(super) const FENCE_TIME_MS: u64 = 60_000;
+/// How long `tolerant` ranks outlive the last lease renewal.
 pub(super) const TOLERANCE_MS: u64 = 3_600_000;
 
 /// The reports that the coordinator has received about one assignment. Tasks are identified by
@@ -43,6 +44,7 @@ impl ReceivedReports {
     }
 }
 
+/// One agent, with the fake coordinator, network, disk and node around it.
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) now_ms: u64,
@@ -62,32 +64,33 @@ pub(super) struct World {
     generation: u64,
     /// The coordinator's current desired assignments.
     pub(super) desired_assignments: BTreeMap<AssignmentId, DesiredAssignment>,
-    /// Every set ever sent: the network may deliver any of them at any time.
+    /// Every desired set ever sent: the network may deliver any of them at any time.
     pub(super) sent_sets: Vec<DesiredSet>,
     /// Reports that were sent and not yet delivered.
     pub(super) reports_in_flight: VecDeque<Report>,
+    /// The sequence number of the last report that the coordinator has received.
     pub(super) last_received: Sequence,
     pub(super) reported: BTreeMap<AssignmentId, ReceivedReports>,
     /// Every assignment ever created, in its initial form.
     pub(super) created_assignments: BTreeMap<AssignmentId, DesiredAssignment>,
     /// The last state on disk of every assignment that the agent has recorded.
     pub(super) last_written_states: BTreeMap<AssignmentId, AssignmentState>,
-    /// Set when the agent detects that its disk is stale: the last report that the coordinator has
-    /// received.
+    /// Set when the agent detects that its disk is stale, to the sequence number of the last report
+    /// that the coordinator has received.
     pub(super) reset_sequence: Option<Sequence>,
 }
 
 impl World {
     pub(super) fn new() -> World {
-        let boot = BootId::from_u128(1);
-        let disk = PersistentState::new(boot, Fence::NONE, Sequence(0));
-        let flushed = disk.clone();
+        let boot_id = BootId::from_u128(1);
+        let disk = PersistentState::new(boot_id, Fence::NONE, Sequence(0));
+        let flushed_disk = disk.clone();
         let mut world = World {
             now_ms: 0,
             boot_number: 1,
             node: FakeNode::default(),
             disk,
-            flushed_disk: flushed,
+            flushed_disk,
             agent: None,
             actions_until_crash: None,
             timer_at_ms: None,
@@ -216,26 +219,26 @@ impl World {
         };
         let positions =
             |subchain: &Chain| -> Vec<u32> { subchain.tasks().map(position_of).collect() };
-        let reported = self.reported.entry(id).or_default();
-        assert!(!reported.is_reaped, "{id}: {report:?} after `Reaped`");
+        let received = self.reported.entry(id).or_default();
+        assert!(!received.is_reaped, "{id}: {report:?} after `Reaped`");
         match report.kind {
-            ReportKind::Ready => reported.is_ready = true,
+            ReportKind::Ready => received.is_ready = true,
             ReportKind::Stalled { .. }
             | ReportKind::Active
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => {
-                assert!(reported.has_running_task(), "{id}: {report:?} while nothing runs");
+                assert!(received.has_running_task(), "{id}: {report:?} while nothing runs");
             }
             ReportKind::Started(started_tasks) => {
                 for position in positions(&started_tasks) {
-                    reported.record_start(id, position);
+                    received.record_start(id, position);
                 }
             }
             ReportKind::Exited(exits) => {
                 for exit in exits {
                     for position in positions(&Chain(vec![exit.link])) {
-                        let is_duplicate = reported.exits.insert(position, exit).is_some();
+                        let is_duplicate = received.exits.insert(position, exit).is_some();
                         assert!(!is_duplicate, "{id}: {position} exited twice");
                         check_exit(&self.node, id, position, &exit);
                     }
@@ -243,19 +246,19 @@ impl World {
             }
             ReportKind::Recalled(recalled_tasks) => {
                 for position in positions(&recalled_tasks) {
-                    reported.record_recall(id, position);
+                    received.record_recall(id, position);
                 }
             }
             ReportKind::Reaped => {
-                reported.is_reaped = true;
-                let accounted_count = reported.exits.len() + reported.recalled_positions.len();
-                assert_eq!(accounted_count, chain.len() as usize, "{id}: {reported:?}");
+                received.is_reaped = true;
+                let accounted_count = received.exits.len() + received.recalled_positions.len();
+                assert_eq!(accounted_count, chain.len() as usize, "{id}: {received:?}");
                 assert!(self.node.reported_reaped.contains(&id));
             }
         }
-        for position in &reported.recalled_positions {
+        for position in &received.recalled_positions {
             assert!(!self.node.start_counts.contains_key(&(id, *position)), "{id} ran {position}");
-            assert!(!reported.exits.contains_key(position), "{id}: {position} reported twice");
+            assert!(!received.exits.contains_key(position), "{id}: {position} reported twice");
         }
     }
 
@@ -265,7 +268,7 @@ impl World {
         self.deliver_set(self.sent_sets.len().saturating_sub(1));
     }
 
-    /// Delivers the set that was sent as number `index`, or the latest if there are fewer.
+    /// Delivers the desired set at `index` in `sent_sets`, or the latest one if there are fewer.
     pub(super) fn deliver_set(&mut self, index: usize) {
         let index = index.min(self.sent_sets.len().saturating_sub(1));
         if let Some(set) = self.sent_sets.get(index).cloned() {
@@ -360,15 +363,17 @@ impl World {
             return;
         }
         self.reports_in_flight.clear();
-        let boot = BootId::from_u128(self.boot_number);
+        let boot_id = BootId::from_u128(self.boot_number);
         let shims = self.node.observed_shims();
         self.disk.mark_unconfirmed();
-        let persistent = self.disk.clone();
-        let (agent, actions) = Agent::restore(persistent, boot, shims, self.lease, self.now_ms);
+        let persistent_state = self.disk.clone();
+        let (agent, actions) =
+            Agent::restore(persistent_state, boot_id, shims, self.lease, self.now_ms);
         self.agent = Some(agent);
         self.perform(actions);
     }
 
+    /// Passes one input to the agent, if it is running, and performs the resulting actions.
     pub(super) fn step(&mut self, input: Input) {
         let now_ms = self.now_ms;
         if let Some(agent) = &mut self.agent {
@@ -434,18 +439,23 @@ impl World {
         self.last_written_states.clear();
     }
 
+    /// Checks the disk after a write: each assignment's state has advanced by at most two valid
+    /// transitions, and none is reported as reaped or lost while its ranks run.
     fn check_written_state(&mut self) {
         for (id, record) in &self.disk.records {
-            let state = self.last_written_states.entry(*id).or_insert(record.state);
-            let is_valid_transition = *state == record.state || state.may_become(record.state);
-            let is_valid_double_transition =
-                state.successors().iter().any(|next_state| next_state.may_become(record.state));
+            let last_state = self.last_written_states.entry(*id).or_insert(record.state);
+            let is_valid_transition =
+                *last_state == record.state || last_state.may_become(record.state);
+            let is_valid_double_transition = last_state
+                .successors()
+                .iter()
+                .any(|next_state| next_state.may_become(record.state));
             assert!(
                 is_valid_transition || is_valid_double_transition,
-                "{id} went from {state} to {}",
+                "{id} went from {last_state} to {}",
                 record.state
             );
-            *state = record.state;
+            *last_state = record.state;
         }
         let reaped_reports =
             self.disk.outbox.iter().filter(|report| report.kind == ReportKind::Reaped);
@@ -466,8 +476,8 @@ impl World {
         }
     }
 
-    /// Checks that an instruction is on disk before the shim receives it, and that nothing starts
-    /// without the lease of the set.
+    /// Checks that an instruction is on disk before the shim receives it, and that no task starts
+    /// without the lease of the desired set.
     fn check_instruction(&self, instruction: &Action) {
         match instruction {
             Action::Prepare(id) => {
@@ -515,27 +525,29 @@ impl World {
                 continue;
             }
             let Some(lease) = self.lease else { continue };
-            let deadline_ms = record.assignment.deadline_ms(&lease);
-            let is_overdue_without_timer = self.now_ms >= deadline_ms
+            let deadline_at_ms = record.assignment.deadline_ms(&lease);
+            let is_overdue_without_timer = self.now_ms >= deadline_at_ms
                 && self.timer_at_ms.is_none_or(|at_ms| at_ms > self.now_ms);
             assert!(
                 !is_overdue_without_timer || record.is_kill_requested,
-                "{id} outlives its deadline of {deadline_ms}"
+                "{id} outlives its deadline of {deadline_at_ms}"
             );
         }
     }
 
-    // --- Healing ----------------------------------------------------------------------------
+    // --- Stabilization ----------------------------------------------------------------------
 
     /// Runs without faults until nothing has changed for longer than any grace period of the random
     /// schedules. Each round takes one second.
     pub(super) fn run_until_stable(&mut self) {
+        const ROUNDS_MAX: u32 = 200;
+        const QUIET_ROUNDS_MIN: u32 = 6;
         self.actions_until_crash = None;
         self.start_agent();
         self.connect();
         self.publish_set();
         let mut quiet_rounds = 0;
-        for _ in 0..200 {
+        for _ in 0..ROUNDS_MAX {
             let state_before = (self.disk.clone(), self.node.shims.clone(), self.last_received);
             self.pass_time(1_000);
             self.tick();
@@ -558,7 +570,7 @@ impl World {
             self.acknowledge();
             if state_before != (self.disk.clone(), self.node.shims.clone(), self.last_received) {
                 quiet_rounds = 0;
-            } else if quiet_rounds == 6 {
+            } else if quiet_rounds == QUIET_ROUNDS_MIN {
                 return;
             } else {
                 quiet_rounds += 1;
@@ -569,9 +581,9 @@ impl World {
 }
 
 /// Checks that a reported exit matches the shim's record, and that no status is invented.
-fn check_exit(machine: &FakeNode, id: AssignmentId, position: u32, exit: &Exit) {
-    let recorded_exit = machine.recorded_exits.get(&(id, position));
-    if machine.destroyed_shims.contains(&id) {
+fn check_exit(node: &FakeNode, id: AssignmentId, position: u32, exit: &Exit) {
+    let recorded_exit = node.recorded_exits.get(&(id, position));
+    if node.destroyed_shims.contains(&id) {
         let is_invented = exit.cause.is_success() && recorded_exit.is_none();
         return assert!(!is_invented, "{id}: {exit:?} was never observed");
     }
