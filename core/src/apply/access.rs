@@ -42,8 +42,8 @@ impl State {
                 self.check_role_source(*user, grants)?;
                 self.set_user(context, *user, unix_login.as_deref(), grants)
             }
-            AccessCommand::DisableUser { user, is_disabled: disabled } => {
-                self.set_user_disabled(context, *user, *disabled)
+            AccessCommand::DisableUser { user, is_disabled } => {
+                self.set_user_disabled(context, *user, *is_disabled)
             }
             AccessCommand::RevokeUser(user) => self.revoke_user(context, *user),
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms } => {
@@ -81,13 +81,13 @@ impl State {
                 Ok(Reply::Done)
             }
             AccessCommand::JoinMember { token, secret_sha256, key_sha256, address, level_max } => {
-                let proof = (*token, secret_sha256, key_sha256);
-                self.join_member(context, proof, address, *level_max)
+                let join_proof = (*token, secret_sha256, key_sha256);
+                self.join_member(context, join_proof, address, *level_max)
             }
         }
     }
 
-    /// Adds a user, which may be the first admin. The name must be unused, and valid at the feature
+    /// Adds a user, who may be the first admin. The name must be unused, and valid at the feature
     /// level `level`.
     pub(super) fn add_user(
         &mut self,
@@ -112,8 +112,8 @@ impl State {
         unix_login: Option<&str>,
         grants: Vec<Grant>,
     ) -> Result<PrincipalId, Rejection> {
-        if let Some(existing) = self.principals.find(name) {
-            return Err(Rejection::AlreadyExists(Object::User(existing)));
+        if let Some(existing_id) = self.principals.find(name) {
+            return Err(Rejection::AlreadyExists(Object::User(existing_id)));
         }
         check_capacity(detail::too_many_users, self.principals.len(), limits::PRINCIPALS_MAX)?;
         let principal = Principal {
@@ -148,19 +148,20 @@ impl State {
         &mut self,
         context: &mut Context,
         id: PrincipalId,
-        disabled: bool,
+        is_disabled: bool,
     ) -> Result<Reply, Rejection> {
         let old_user = self.user(id)?;
         // Enabling a user who is already enabled must not invalidate their certificates.
-        let valid_from_wall_ms =
-            if self.feature_level >= feature::USER_QUOTAS && (disabled || old_user.is_disabled) {
-                Some(next_certificate_cutoff_wall_ms(old_user, context.wall_ms))
-            } else {
-                old_user.valid_from_wall_ms
-            };
-        let new_user = Principal { is_disabled: disabled, valid_from_wall_ms, ..old_user.clone() };
+        let valid_from_wall_ms = if self.feature_level >= feature::USER_QUOTAS
+            && (is_disabled || old_user.is_disabled)
+        {
+            Some(next_certificate_cutoff_wall_ms(old_user, context.wall_ms))
+        } else {
+            old_user.valid_from_wall_ms
+        };
+        let new_user = Principal { is_disabled, valid_from_wall_ms, ..old_user.clone() };
         let reply = self.replace_user(context, id, new_user)?;
-        if disabled {
+        if is_disabled {
             self.drop_tokens_of(context, id);
         }
         Ok(reply)
@@ -220,8 +221,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Holds a user's jobs in the workspaces to which the user can no longer submit. An attempt
-    /// that started later would receive the workspace's current secrets.
+    /// Puts a user's jobs on hold in the workspaces to which the user can no longer submit.
+    /// Otherwise their next attempts would receive the workspace's current secrets.
     fn hold_unauthorized_jobs(&mut self, context: &mut Context, owner: PrincipalId) {
         let user = &self.principals[owner];
         if user.has_role(Role::User, None) || self.holdings.get(QuotaKey::Owner(owner)).jobs == 0 {
@@ -234,7 +235,7 @@ impl State {
         }
     }
 
-    /// Holds an unfinished job whose owner can no longer submit to its workspace.
+    /// Puts an unfinished job on hold if its owner can no longer submit to its workspace.
     pub(super) fn hold_if_unauthorized(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
         let owner = &self.principals[job.owner];
@@ -301,7 +302,8 @@ impl State {
         Ok(Reply::Created(Object::Token(id)))
     }
 
-    /// Checks that the object of a token's scope exists, and may be given such a token.
+    /// Checks that the pool, node or user that a token's scope names exists, and may be given such
+    /// a token.
     fn check_token_scope(&self, scope: TokenScope) -> Result<(), Rejection> {
         let (exists, object) = match scope {
             TokenScope::Join(pool) if self.managed_pools.contains(&pool) => {
@@ -374,9 +376,9 @@ impl State {
         id: TokenId,
         secret_sha256: &[u8; 32],
     ) -> Result<Reply, Rejection> {
-        let is_login =
+        let is_login_scope =
             |scope: &TokenScope| matches!(scope, TokenScope::Login(_) | TokenScope::Session { .. });
-        match self.redeem_token(context, id, secret_sha256, is_login)? {
+        match self.redeem_token(context, id, secret_sha256, is_login_scope)? {
             TokenScope::Login(user) => Ok(Reply::Login(user)),
             TokenScope::Session { user, lifetime_ms } => Ok(Reply::Session { user, lifetime_ms }),
             TokenScope::Join(_)
@@ -492,8 +494,8 @@ impl State {
             return Err(Rejection::NotFound(object));
         }
         if let Some(pool) = self.pool_using_secret(key).filter(|_| self.secrets.contains(key)) {
-            let pool_key = self.name_in_key(Object::Pool(pool));
-            return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool_key)));
+            let pool_name = self.name_in_key(Object::Pool(pool));
+            return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool_name)));
         }
         self.secrets.remove(key).ok_or(Rejection::NotFound(object))?;
         self.workspaces[key.workspace].object_count -= 1;
@@ -502,7 +504,8 @@ impl State {
     }
 }
 
-/// The cutoff that revokes a user's current certificates: only those issued from then on are valid.
+/// The cutoff that revokes a user's current certificates: only certificates issued at or after it
+/// are valid.
 ///
 /// The cutoff is the next whole second. It is always later than the previous cutoff, even if the
 /// leader's clock is behind: a login since then may have received a certificate dated at that
@@ -549,8 +552,8 @@ fn check_unix_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(),
     Ok(())
 }
 
-/// Checks a login by the rule below the feature level `NODE_FAULTS`: `[a-z_][a-z0-9_-]{0,31}`, as
-/// in `useradd`.
+/// Checks a login by the rule that applies below the feature level `NODE_FAULTS`:
+/// `[a-z_][a-z0-9_-]{0,31}`, as in `useradd`.
 fn check_plain_login(login: &str) -> Result<(), Rejection> {
     let is_valid_first_byte = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
     let is_valid_byte =

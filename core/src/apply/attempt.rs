@@ -1,4 +1,7 @@
 //! Stops and ends attempts, and releases their resources.
+//!
+//! A **leftover** is an assignment of an ended attempt that its node has not yet reported as
+//! reaped. Its resources stay in use until that report.
 
 use super::Context;
 use super::recall::RecallScope;
@@ -56,7 +59,8 @@ impl State {
     }
 
     /// Sets a new back-off timer for the tasks from `first_task` on. Tasks that entered back-off
-    /// together share the timer of the first of them, which may just have been cancelled.
+    /// together share one timer, which is keyed by the first of them, and that task may just have
+    /// been cancelled.
     fn rearm_backoff_timer(&mut self, job_id: JobId, first_task: TaskIndex) {
         if let Some(TaskStatus { phase: TaskPhase::Backoff(until_ms), .. }) =
             self.jobs[job_id].tasks.get(first_task)
@@ -168,7 +172,7 @@ impl State {
         if matches!(cause.fault(), Fault::None | Fault::User | Fault::Request) {
             self.record_work_done(context, allocation_id);
         }
-        let move_elsewhere = self.handle_missing_path(context, job_id, tasks, allocation_id, cause);
+        let relocation = self.handle_missing_path(context, job_id, tasks, allocation_id, cause);
         let mut next_task = tasks.first;
         let level = self.feature_level;
         let allocation = self.allocations.get(allocation_id);
@@ -178,16 +182,16 @@ impl State {
             self.jobs[job_id].tasks.first_range_within(next_task, tasks.end())
         {
             next_task = subrange.end();
-            let tries = reset_after_long_run(
+            let retry_counts = reset_after_long_run(
                 level,
                 &self.jobs[job_id].compiled.retry,
                 status.tries,
                 runtime_ms,
             );
-            // A task may move away from nodes that lack a path only a few times in a row. Any other
-            // outcome resets that count.
-            let tries_without_moves = RetryCounts { relocations: None, ..tries };
-            let verdict = match move_elsewhere.and_then(|timing| relocate(timing, tries)) {
+            // A task may be relocated from nodes that lack a path only a few times in a row. Any
+            // other outcome resets that count.
+            let counts_without_relocations = RetryCounts { relocations: None, ..retry_counts };
+            let verdict = match relocation.and_then(|timing| relocate(timing, retry_counts)) {
                 Some(verdict) => verdict,
                 None if self.has_failed_on_added_node(allocation_id, cause, runtime_ms)
                     || self.try_grant_free_retry(
@@ -195,14 +199,17 @@ impl State {
                         job_id,
                         subrange,
                         cause,
-                        tries_without_moves,
+                        counts_without_relocations,
                     ) =>
                 {
-                    RetryVerdict::Retry { delay_ms: 0, counts: tries_without_moves }
+                    RetryVerdict::Retry { delay_ms: 0, counts: counts_without_relocations }
                 }
-                None => {
-                    decide(level, cause, &self.jobs[job_id].compiled.retry, tries_without_moves)
-                }
+                None => decide(
+                    level,
+                    cause,
+                    &self.jobs[job_id].compiled.retry,
+                    counts_without_relocations,
+                ),
             };
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
@@ -221,20 +228,24 @@ impl State {
         verdict: RetryVerdict,
     ) {
         let is_blocked = self.jobs[job_id].is_task_blocked(tasks.first);
-        let (phase, tries) = match verdict {
+        let (phase, retry_counts) = match verdict {
             RetryVerdict::Finish(TaskOutcome::Succeeded) => (TaskPhase::Succeeded, status.tries),
             RetryVerdict::Finish(TaskOutcome::Failed) => (TaskPhase::Failed, status.tries),
             RetryVerdict::Finish(TaskOutcome::Cancelled) => (TaskPhase::Cancelled, status.tries),
-            RetryVerdict::Retry { counts: tries, .. } if is_blocked => (TaskPhase::Blocked, tries),
-            RetryVerdict::Retry { delay_ms: 0, counts: tries } => (TaskPhase::Queued, tries),
-            RetryVerdict::Retry { delay_ms, counts: tries } => {
-                (TaskPhase::Backoff(context.now_ms.saturating_add(delay_ms)), tries)
+            RetryVerdict::Retry { counts: retry_counts, .. } if is_blocked => {
+                (TaskPhase::Blocked, retry_counts)
+            }
+            RetryVerdict::Retry { delay_ms: 0, counts: retry_counts } => {
+                (TaskPhase::Queued, retry_counts)
+            }
+            RetryVerdict::Retry { delay_ms, counts: retry_counts } => {
+                (TaskPhase::Backoff(context.now_ms.saturating_add(delay_ms)), retry_counts)
             }
         };
         if let TaskPhase::Backoff(until_ms) = phase {
             self.timers.set(until_ms, Timer::Backoff(job_id, tasks.first));
         }
-        let new_status = TaskStatus { phase, tries, cause: Some(cause), ..status };
+        let new_status = TaskStatus { phase, tries: retry_counts, cause: Some(cause), ..status };
         self.set_task_status(context, job_id, tasks, new_status);
     }
 
@@ -243,7 +254,7 @@ impl State {
     pub(super) fn end_allocation(&mut self, context: &mut Context, id: AllocationId) {
         let allocation = &mut self.allocations[id];
         if allocation.ends_tasks_one_by_one() && !allocation.remaining_chain().is_empty() {
-            // The recorded exit belongs to the previous task of the chain.
+            // Discard the recorded exit: it belongs to the previous task of the chain.
             allocation.assignments[0].exit_cause = None;
         }
         let allocation = &self.allocations[id];
@@ -251,7 +262,7 @@ impl State {
         let remaining_chain = allocation.remaining_chain();
         let reported_starts = allocation.started_tasks.saturating_sub(allocation.ended_tasks);
         // A stopped attempt may have started without reporting it, unless it is a gang that was
-        // recalled before its start was ordered.
+        // recalled before its nodes were instructed to start.
         let was_recalled_before_start =
             allocation.assignments.len() > 1 && allocation.startable_tasks == 0;
         let may_have_started = allocation.stop_cause.is_some() && !was_recalled_before_start;
@@ -297,10 +308,10 @@ impl State {
         for assignment in &allocation.assignments {
             self.release_assignment(context, id, &allocation, assignment);
         }
-        let payers = State::quota_subjects(&self.jobs[allocation.job]);
-        self.stop_charging_resources(&payers, &allocation.quota_usage());
+        let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
+        self.stop_charging_resources(&quota_subjects, &allocation.quota_usage());
         if mutant!("quota_released_twice") {
-            self.stop_charging_resources(&payers, &allocation.quota_usage());
+            self.stop_charging_resources(&quota_subjects, &allocation.quota_usage());
         }
         self.jobs[allocation.job].allocation_count -= 1;
         if !(mutant!("usage_forgotten") && allocation.stop_cause == Some(ExitCause::NodeLost)) {
@@ -331,12 +342,12 @@ impl State {
         if is_freed {
             node.release(&assignment.amounts, &assignment.gpus);
         } else {
-            let in_doubt = assignment.state == AssignmentState::Gone;
+            let is_in_doubt = assignment.state == AssignmentState::Gone;
             let amounts = assignment.amounts;
             let gpus = assignment.gpus;
             let job = allocation.job;
             let chain = allocation.chain.clone();
-            let leftover = Leftover { amounts, gpus, is_in_doubt: in_doubt, job, chain };
+            let leftover = Leftover { amounts, gpus, is_in_doubt, job, chain };
             node.leftovers.insert(assignment_id, leftover);
         }
         context.bump_generation(assignment.node, node);
@@ -350,8 +361,9 @@ impl State {
         assignments: &[Assignment],
     ) {
         let job = &self.jobs[allocation.job];
-        let is_infra_loss = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
-        // All GPUs of a gang are of one model. Assignments without GPUs get a separate entry.
+        let is_infra_fault = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
+        // Sum the amounts and the GPU parts per GPU model. All GPUs of a gang are of one model, so
+        // only assignments without GPUs get a second entry.
         let mut totals_by_model: Vec<(&str, Amounts, u64)> = Vec::new();
         for assignment in assignments {
             let node = self.nodes.get(assignment.node);
@@ -370,9 +382,10 @@ impl State {
         let owner = job.owner;
         let queue = job.queue;
         for (model, amounts, gpu_parts) in totals_by_model {
-            let key = UsageKey { day: 0, owner, queue, gpu_model: model.into() };
-            let resources = BilledResources { amounts, gpu_parts, is_infra_fault: is_infra_loss };
-            self.usage.add(&key, &resources, duration_ms, context.wall_ms);
+            // `day` is a placeholder: the usage table splits the duration into days.
+            let usage_key = UsageKey { day: 0, owner, queue, gpu_model: model.into() };
+            let resources = BilledResources { amounts, gpu_parts, is_infra_fault };
+            self.usage.add(&usage_key, &resources, duration_ms, context.wall_ms);
             if let Some(search) = &mut self.jobs[allocation.job].search {
                 search.gpu_time =
                     search.gpu_time.saturating_add(gpu_parts.saturating_mul(duration_ms));
@@ -453,8 +466,8 @@ impl State {
             assignment.node == node && assignment.state != AssignmentState::Reaped
         };
         if saves_results && assignments.iter().any(is_unsaved) {
-            // The results on this node were not saved yet, so no successful exit of the gang
-            // counts.
+            // The results on this node are lost, so discard all successful exits of the gang: the
+            // attempt must not count as succeeded.
             for assignment in assignments.iter_mut() {
                 assignment.exit_cause = assignment.exit_cause.filter(|exit| !exit.is_success());
             }
@@ -473,10 +486,10 @@ impl State {
         for (amounts, gpus) in freed_resources {
             self.nodes[node].release(&amounts, &gpus);
             let job = self.allocations[id].job;
-            let payers = State::quota_subjects(&self.jobs[job]);
+            let quota_subjects = State::quota_subjects(&self.jobs[job]);
             let gpu_parts = gpus.total_parts();
             self.stop_charging_resources(
-                &payers,
+                &quota_subjects,
                 &QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() },
             );
         }
@@ -487,7 +500,7 @@ impl State {
         self.end_allocation_if_over(context, id);
     }
 
-    /// Whether an allocation's results are saved before its end is reported.
+    /// Whether an allocation's attempt ends only after its results are saved.
     pub(super) fn saves_results_before_end(&self, allocation: &Allocation) -> bool {
         allocation
             .saves_results

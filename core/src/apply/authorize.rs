@@ -10,30 +10,34 @@ use crate::state::State;
 use yard_common::id::{JobId, TokenId, WorkspaceId};
 
 impl State {
-    /// Checks that the actor has the `required` permission. Does not validate the command itself.
-    pub(super) fn authorize(&self, actor: Actor, required: RequiredActor) -> Result<(), Rejection> {
-        let required = if let RequiredActor::TokenCreator(token) = required {
+    /// Checks that `actor` satisfies `required_actor`. Does not validate the command itself.
+    pub(super) fn authorize(
+        &self,
+        actor: Actor,
+        required_actor: RequiredActor,
+    ) -> Result<(), Rejection> {
+        let required_actor = if let RequiredActor::TokenCreator(token) = required_actor {
             self.permission_to_revoke_token(token)
         } else {
-            required
+            required_actor
         };
         if let (
             RequiredActor::OwnerOrOperator(id) | RequiredActor::OwnerOrAdmin(id),
             Actor::User(_),
-        ) = (required, actor)
+        ) = (required_actor, actor)
             && !self.can_view_job(actor, id)
         {
             return Err(Rejection::NotFound(Object::Job(id)));
         }
-        if self.has_permission(actor, required) {
+        if self.has_permission(actor, required_actor) {
             return Ok(());
         }
-        Err(Rejection::NotAllowed(self.describe_required_permission(required)))
+        Err(Rejection::NotAllowed(self.describe_required_permission(required_actor)))
     }
 
     /// The error detail that names the permission which an actor lacks.
-    fn describe_required_permission(&self, required: RequiredActor) -> Detail {
-        match required {
+    fn describe_required_permission(&self, required_actor: RequiredActor) -> Detail {
+        match required_actor {
             RequiredActor::Leader => detail::needs_leader(),
             RequiredActor::Bearer => detail::needs_token(),
             RequiredActor::Agent(node) => detail::needs_agent(node),
@@ -57,15 +61,15 @@ impl State {
         }
     }
 
-    /// The permission to revoke a token, which is the same as that to create it. An unknown token
-    /// needs the highest permission, or the reply would reveal whether it exists.
+    /// The permission needed to revoke a token, which is the same as to create it. An unknown token
+    /// needs the highest permission; otherwise the reply would reveal whether the token exists.
     fn permission_to_revoke_token(&self, token: TokenId) -> RequiredActor {
         let scope = self.tokens.get(&token).map(|token| token.scope);
         scope.map_or(RequiredActor::ClusterRole(Role::Admin), RequiredActor::to_create_token)
     }
 
-    fn has_permission(&self, actor: Actor, required: RequiredActor) -> bool {
-        match required {
+    fn has_permission(&self, actor: Actor, required_actor: RequiredActor) -> bool {
+        match required_actor {
             RequiredActor::Leader => actor == Actor::Leader,
             RequiredActor::Bearer => actor == Actor::Bearer,
             RequiredActor::Agent(node) => actor == Actor::Node(node),

@@ -43,8 +43,8 @@ impl State {
         self.on_new_checkpoint(context, id, report);
     }
 
-    /// Ends a stop's wait for the checkpoint, and lets an elastic gang be restarted on more nodes:
-    /// right after a checkpoint, a stop loses the least work.
+    /// Ends a stop's wait for the checkpoint, and lets an elastic gang be restarted on more nodes,
+    /// since a stop loses the least work right after a checkpoint.
     fn on_new_checkpoint(
         &mut self,
         context: &mut Context,
@@ -71,7 +71,7 @@ impl State {
     }
 
     /// Ignores a checkpoint from a node that does not know yet that its attempt has ended: the task
-    /// may have resumed elsewhere from an earlier checkpoint. Only a mutant publishes it.
+    /// may have resumed elsewhere from an earlier checkpoint. Only a mutant stores it.
     pub(super) fn on_late_checkpoint_report(
         &mut self,
         context: &mut Context,
@@ -101,16 +101,15 @@ impl State {
     ) {
         let uri = report.uri.clone();
         let step = report.step;
-        let reported_at = self.clock;
+        let committed_at = self.clock;
         let checkpoints = self.jobs[job].checkpoints.get_or_insert_default();
+        // The node and the fallback checkpoint are recorded only from the feature level `RESULTS`
+        // on.
         let node = (self.feature_level >= feature::RESULTS).then_some(node);
         let fallback = node
             .and(checkpoints.get(&task))
             .and_then(|last_checkpoint| last_checkpoint.fallback_for(&uri, step));
-        checkpoints.insert(
-            task,
-            Checkpoint { uri, step, attempt, committed_at: reported_at, node, fallback },
-        );
+        checkpoints.insert(task, Checkpoint { uri, step, attempt, committed_at, node, fallback });
         context.events.push(Event::Checkpoint { job, task, attempt, step });
         if let Some(allocation_id) =
             self.jobs[job].tasks.get(task).and_then(|status| status.phase.allocation())
@@ -120,8 +119,8 @@ impl State {
     }
 
     /// Drops the checkpoints of these finished tasks, as long as the job has more than
-    /// `FINISHED_TASK_CHECKPOINTS_MAX` checkpoints. No attempt resumes from them, and a large array must
-    /// not keep one per task.
+    /// `FINISHED_TASK_CHECKPOINTS_MAX` checkpoints. No attempt resumes from them, and a large array
+    /// must not keep one per task.
     pub(super) fn prune_checkpoints(&mut self, job: JobId, tasks: TaskRange) {
         let Some(checkpoints) = &mut self.jobs[job].checkpoints else { return };
         let finished_tasks = checkpoints.range(tasks.first..tasks.end()).map(|(task, _)| *task);

@@ -35,8 +35,8 @@ impl State {
         command: &ClusterCommand,
     ) -> Result<Reply, Rejection> {
         match command {
-            ClusterCommand::Initialize { cluster, admin_name: admin, unix_login } => {
-                self.initialize_cluster(context, *cluster, admin, unix_login.as_deref())
+            ClusterCommand::Initialize { cluster, admin_name, unix_login } => {
+                self.initialize_cluster(context, *cluster, admin_name, unix_login.as_deref())
             }
             // `admit_command` has already recorded the new leader.
             ClusterCommand::LeaderStarted => {
@@ -50,27 +50,27 @@ impl State {
                 self.begin_incarnation(context, *incarnation, *backup_age_ms)
             }
             ClusterCommand::RaiseFeatureLevel(raise) => self.raise_feature_level(context, raise),
-            ClusterCommand::SetVoters { voters, next_voters: joint } => {
-                self.set_membership(context, voters, joint.as_ref())
+            ClusterCommand::SetVoters { voters, next_voters } => {
+                self.set_membership(context, voters, next_voters.as_ref())
             }
             ClusterCommand::AddMember(member) => self.promote_to_voter(context, *member),
             ClusterCommand::RemoveMember(member) => self.mark_member_leaving(context, *member),
             ClusterCommand::MemberLeft(member) => self.finish_member_removal(context, *member),
-            ClusterCommand::RotateArbiters { persisted_set_number: replaced_number } => {
-                self.rotate_arbiters(context, *replaced_number)
+            ClusterCommand::RotateArbiters { persisted_set_number } => {
+                self.rotate_arbiters(context, *persisted_set_number)
             }
         }
     }
 
-    /// Replaces the arbiter set numbered `replaced_number`, which becomes the previous set. The
-    /// number keeps a proposal from applying twice: nodes that missed the first change would then
-    /// rely on a set that the cluster has forgotten.
+    /// Replaces the current arbiter set, which becomes the previous one. `persisted_set_number`
+    /// must be its number, which keeps a proposal from applying twice: nodes that missed the first
+    /// change would then rely on a set that the cluster has forgotten.
     fn rotate_arbiters(
         &mut self,
         context: &mut Context,
-        replaced_number: u64,
+        persisted_set_number: u64,
     ) -> Result<Reply, Rejection> {
-        if replaced_number != self.rolls.number {
+        if persisted_set_number != self.rolls.number {
             return Err(Rejection::Stale(Object::Cluster));
         }
         let new_sets = self.rolls.followed_by(self.next_arbiter_set());
@@ -122,14 +122,14 @@ impl State {
             let problem = detail::incarnation_not_newer(incarnation, self.incarnation);
             return Err(Rejection::invalid("incarnation", problem));
         }
-        let first_number = incarnation.first_number();
+        let first_id = incarnation.first_number();
         let next_allocation_id = self.allocations.next_id();
-        if next_allocation_id.0 > first_number {
+        if next_allocation_id.0 > first_id {
             let problem = detail::incarnation_behind_allocations(incarnation, next_allocation_id);
             return Err(Rejection::invalid("incarnation", problem));
         }
         self.incarnation = incarnation;
-        self.skip_issued_ids(first_number, backup_age_ms);
+        self.skip_issued_ids(first_id, backup_age_ms);
         // Drop all tokens: one that was used after the backup would be valid again.
         self.drop_tokens(context, |_| true);
         // Coordinators that joined belong to the old cluster, and must join again. Their ids are
@@ -143,7 +143,7 @@ impl State {
             let node = &mut self.nodes[id];
             // The new lease id must exceed any that the node received after the backup, or the node
             // would keep that lease.
-            node.lease = LeaseId(first_number.max(node.lease.0 + 1));
+            node.lease = LeaseId(first_id.max(node.lease.0 + 1));
             node.may_skip_reports = true;
             self.bump_generation(context, id);
         }
@@ -163,7 +163,8 @@ impl State {
         let skipped_jobs = RESTORE_SKIPPED_JOBS_MIN
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_JOBS_PER_S));
         let next_job_id = self.jobs.next_id().0.saturating_add(skipped_jobs).min(JOB_ID_SKIP_MAX);
-        // A round number marks the ids of a new incarnation, and no two incarnations share one.
+        // Round up: a round number marks the first job id of a new incarnation, and no two
+        // incarnations share one.
         self.jobs.skip_to(JobId(next_job_id.next_multiple_of(RESTORE_SKIPPED_JOBS_PER_S)));
         let skip_count = RESTORE_SKIPPED_IDS_MIN
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_IDS_PER_S));
@@ -202,7 +203,7 @@ impl State {
         context: &mut Context,
         raise: &FeatureLevelRaise,
     ) -> Result<Reply, Rejection> {
-        let FeatureLevelRaise { level, version, supported_by: confirmed_by } = raise;
+        let FeatureLevelRaise { level, version, supported_by } = raise;
         let old_level = self.feature_level;
         if *level <= old_level {
             let problem = detail::level_not_higher(old_level);
@@ -210,7 +211,7 @@ impl State {
         }
         check_range("version", version.len(), 1, LABEL_BYTES_MAX)?;
         // A coordinator that joined after the proposal has not confirmed the level.
-        if let Some(id) = self.feature_level_members().difference(confirmed_by).next() {
+        if let Some(id) = self.feature_level_members().difference(supported_by).next() {
             let problem = detail::level_unconfirmed(level);
             return Err(Rejection::WrongState(Object::Member(*id), problem));
         }
@@ -234,18 +235,18 @@ impl State {
     }
 
     /// Records the Raft membership. During a joint-consensus change, `voters` are the old voters
-    /// and `new_voters` the new ones.
+    /// and `next_voters` the new ones.
     fn set_membership(
         &mut self,
         context: &mut Context,
         voters: &BTreeSet<MemberId>,
-        new_voters: Option<&BTreeSet<MemberId>>,
+        next_voters: Option<&BTreeSet<MemberId>>,
     ) -> Result<Reply, Rejection> {
         check_range("voters", voters.len(), 1, VOTERS_MAX)?;
-        check_range("joint", new_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
+        check_range("joint", next_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
         let id = MembershipId(context.index);
         self.membership =
-            Membership { id, voters: voters.clone(), new_voters: new_voters.cloned() };
+            Membership { id, voters: voters.clone(), new_voters: next_voters.cloned() };
         self.member_last = self.member_last.max(self.highest_voter_id());
         context.emit_changed(Object::Cluster);
         Ok(Reply::Done)

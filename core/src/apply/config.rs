@@ -62,8 +62,8 @@ impl State {
         name: &str,
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
-        if let Some(existing) = self.workspaces.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Workspace(existing)));
+        if let Some(existing_id) = self.workspaces.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Workspace(existing_id)));
         }
         check_capacity(detail::too_many_workspaces, self.workspaces.len(), QUOTA_SCOPES_MAX)?;
         let workspace = Workspace { name: name.into(), job_count: 0, object_count: 0 };
@@ -109,8 +109,8 @@ impl State {
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
         self.check_pool_settings(settings)?;
-        if let Some(existing) = self.pools.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Pool(existing)));
+        if let Some(existing_id) = self.pools.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Pool(existing_id)));
         }
         check_capacity(detail::too_many_pools, self.pools.len(), QUOTA_SCOPES_MAX)?;
         let settings = merge_pool_settings(settings, PoolConfig::default());
@@ -211,8 +211,8 @@ impl State {
         if self.secrets.contains(&key) {
             return Ok(());
         }
-        let workspace_key = self.name_in_key(Object::Workspace(workspace));
-        Err(Rejection::invalid("mounts", detail::no_such_secret(workspace_key, &key.name)))
+        let workspace_name = self.name_in_key(Object::Workspace(workspace));
+        Err(Rejection::invalid("mounts", detail::no_such_secret(workspace_name, &key.name)))
     }
 
     /// A pool that mounts a volume which uses this secret, if any.
@@ -242,9 +242,9 @@ impl State {
         if let Some(unknown_mount) =
             mounts.iter().find(|mount| !self.mount_names.contains(&volume_key(mount)))
         {
-            let workspace_key = self.name_in_key(Object::Workspace(unknown_mount.workspace));
+            let workspace_name = self.name_in_key(Object::Workspace(unknown_mount.workspace));
             let quoted_name = detail::quote(&unknown_mount.name, QUOTED_CHARS_MAX);
-            let problem = detail::no_such_volume(workspace_key, quoted_name);
+            let problem = detail::no_such_volume(workspace_name, quoted_name);
             return Err(Rejection::invalid("mounts", problem));
         }
         for (index, mount) in mounts.iter().enumerate() {
@@ -258,11 +258,11 @@ impl State {
         }
         if let Some(policy) = &settings.networks {
             check_range("networks", policy.allow.len().max(policy.deny.len()), 0, NETWORKS_MAX)?;
-            let invalid_network =
+            let invalid_network_detail =
                 |entry| detail::not_a_network(detail::quote(entry, QUOTED_CHARS_MAX));
             policy
                 .rules([])
-                .map_err(|entry| Rejection::invalid("networks", invalid_network(entry)))?;
+                .map_err(|entry| Rejection::invalid("networks", invalid_network_detail(entry)))?;
         }
         check_pool_images(settings)?;
         if let Some(fence_ms) = settings.fence_ms.filter(|duration_ms| *duration_ms > 0) {
@@ -275,18 +275,18 @@ impl State {
     }
 
     /// The pools that mount a volume for all of their jobs.
-    fn pools_mounting(&self, mount: &VolumeRecord) -> Vec<PoolId> {
+    fn pools_mounting(&self, volume: &VolumeRecord) -> Vec<PoolId> {
         let is_same_volume = |pool_mount: &PoolMount| {
-            pool_mount.workspace == mount.workspace && *pool_mount.name == *mount.name
+            pool_mount.workspace == volume.workspace && *pool_mount.name == *volume.name
         };
         let mounts_volume =
             |pool: &Pool| pool.settings.volumes.iter().flatten().any(is_same_volume);
         self.pools.iter().filter(|(_, pool)| mounts_volume(pool)).map(|(id, _)| id).collect()
     }
 
-    /// Sets the setup that each node of a pool must run before it takes work. From this command on,
-    /// nodes that have not run it take no new work, even before they receive it. An identical setup
-    /// is no change, and does not run again.
+    /// Sets the setup script that each node of a pool must run before it takes work. From this
+    /// command on, nodes that have not run it take no new work, even before they receive it. An
+    /// identical script is no change, and does not run again.
     fn set_pool_setup(
         &mut self,
         context: &mut Context,
@@ -318,10 +318,10 @@ impl State {
             }
         }
         context.emit_changed(Object::Pool(id));
-        // Measure the pool's shapes again: the setup may install a driver for GPUs that no machine
-        // has reported so far.
-        let discard_all = true;
-        self.discard_measurements(context, id, discard_all);
+        // Measure the pool's machine shapes again: the script may install a driver for GPUs that no
+        // machine has reported so far.
+        let should_discard_all = true;
+        self.discard_measurements(context, id, should_discard_all);
         Ok(Reply::Done)
     }
 
@@ -337,8 +337,8 @@ impl State {
             return Err(Rejection::InUse(object, detail::pool_not_empty(node_count)));
         }
         if let Some(referrer) = self.object_referring_to_pool(id) {
-            let referrer_key = self.name_in_key(referrer);
-            return Err(Rejection::InUse(object, detail::pool_referenced(referrer_key)));
+            let referrer_name = self.name_in_key(referrer);
+            return Err(Rejection::InUse(object, detail::pool_referenced(referrer_name)));
         }
         self.pools.remove(id, &name);
         self.managed_pools.remove(&id);
@@ -370,8 +370,8 @@ impl State {
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
         self.check_queue_settings(settings)?;
-        if let Some(existing) = self.queues.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Queue(existing)));
+        if let Some(existing_id) = self.queues.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Queue(existing_id)));
         }
         check_capacity(detail::too_many_queues, self.queues.len(), QUOTA_SCOPES_MAX)?;
         let queue = Queue { name: name.into(), settings: settings.clone(), job_count: 0 };
@@ -492,12 +492,12 @@ impl State {
         check_name(self.feature_level, "name", name)?;
         check_max_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
         let key = (workspace, Box::from(name));
-        if let Some(existing) = self.mount_names.get(&key) {
-            return Err(Rejection::AlreadyExists(Object::Volume(*existing)));
+        if let Some(existing_id) = self.mount_names.get(&key) {
+            return Err(Rejection::AlreadyExists(Object::Volume(*existing_id)));
         }
         check_capacity(detail::too_many_volumes, self.mounts.len(), DEFINITIONS_MAX)?;
-        let mount = VolumeRecord { workspace, name: name.into(), definition: definition.into() };
-        let id = self.mounts.push(mount);
+        let volume = VolumeRecord { workspace, name: name.into(), definition: definition.into() };
+        let id = self.mounts.push(volume);
         self.mount_names.insert(key, id);
         self.workspaces[workspace].object_count += 1;
         self.require_volume_support(context, id);
@@ -511,12 +511,12 @@ impl State {
         definition: &str,
     ) -> Result<Reply, Rejection> {
         check_max_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
-        let mount = self.mounts.get(id).ok_or(Rejection::NotFound(Object::Volume(id)))?;
-        let pools = self.pools_mounting(mount);
+        let volume = self.mounts.get(id).ok_or(Rejection::NotFound(Object::Volume(id)))?;
+        let pools = self.pools_mounting(volume);
         if !pools.is_empty() {
             self.check_volume_secret(
-                mount.workspace,
-                parse_stored_volume(mount.workspace, definition),
+                volume.workspace,
+                parse_stored_volume(volume.workspace, definition),
             )?;
         }
         self.mounts[id].definition = definition.into();
@@ -530,19 +530,20 @@ impl State {
 
     fn remove_volume(&mut self, context: &mut Context, id: MountId) -> Result<Reply, Rejection> {
         let object = Object::Volume(id);
-        let mount = self.mounts.get(id).ok_or(Rejection::NotFound(object))?;
-        if let Some(pool) = self.pools_mounting(mount).first() {
-            let pool_key = self.name_in_key(Object::Pool(*pool));
-            return Err(Rejection::InUse(object, detail::volume_used_by_pool(pool_key)));
+        let volume = self.mounts.get(id).ok_or(Rejection::NotFound(object))?;
+        if let Some(pool) = self.pools_mounting(volume).first() {
+            let pool_name = self.name_in_key(Object::Pool(*pool));
+            return Err(Rejection::InUse(object, detail::volume_used_by_pool(pool_name)));
         }
-        let mount = self.mounts.remove(id).ok_or(Rejection::NotFound(object))?;
-        self.mount_names.remove(&(mount.workspace, mount.name));
-        self.workspaces[mount.workspace].object_count -= 1;
+        let volume = self.mounts.remove(id).ok_or(Rejection::NotFound(object))?;
+        self.mount_names.remove(&(volume.workspace, volume.name));
+        self.workspaces[volume.workspace].object_count -= 1;
         context.emit_changed(Object::Volume(id));
         Ok(Reply::Done)
     }
 }
 
+/// Notifies watchers of a new object, and returns the reply that names it.
 fn announce_created(context: &mut Context, object: Object) -> Reply {
     context.emit_changed(object);
     Reply::Created(object)
@@ -558,17 +559,17 @@ fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
 /// A pool's settings after a change. Fields that the change omits keep their values, so that a
 /// client that does not know them cannot remove them.
 fn merge_pool_settings(change: &PoolConfig, old_settings: PoolConfig) -> PoolConfig {
-    let required_paths = change
+    let required_mounts = change
         .required_mounts
         .clone()
         .or(old_settings.required_mounts)
-        .filter(|required_paths| !required_paths.is_empty());
-    let mounts =
-        change.volumes.clone().or(old_settings.volumes).filter(|mounts| !mounts.is_empty());
+        .filter(|required_mounts| !required_mounts.is_empty());
+    let volumes =
+        change.volumes.clone().or(old_settings.volumes).filter(|volumes| !volumes.is_empty());
     let fence_ms = change.fence_ms.or(old_settings.fence_ms).filter(|duration_ms| *duration_ms > 0);
     let isolation = change.isolation.or(old_settings.isolation);
     let image = change.image.clone().or(old_settings.image).filter(|image| !image.is_empty());
-    let preload = change
+    let preload_images = change
         .preload_images
         .clone()
         .or(old_settings.preload_images)
@@ -576,12 +577,12 @@ fn merge_pool_settings(change: &PoolConfig, old_settings: PoolConfig) -> PoolCon
     let networks =
         change.networks.clone().or(old_settings.networks).filter(|policy| !policy.is_empty());
     PoolConfig {
-        required_mounts: required_paths,
-        volumes: mounts,
+        required_mounts,
+        volumes,
         fence_ms,
         isolation,
         image,
-        preload_images: preload,
+        preload_images,
         networks,
         ..change.clone()
     }

@@ -7,7 +7,7 @@ use yard_common::limits::DURATION_MS_MAX;
 
 /// The context of one command while it is applied.
 pub(crate) struct Context {
-    /// Position in the log.
+    /// The command's position in the log.
     pub(crate) index: LogIndex,
     /// The actor that issued the command.
     pub(crate) actor: Actor,
@@ -31,9 +31,9 @@ pub(crate) struct Context {
 
 impl Context {
     /// Creates the context of a command that is about to be applied.
-    pub(crate) fn new(index: LogIndex, envelope: &Envelope) -> Context {
+    pub(crate) fn new(log_index: LogIndex, envelope: &Envelope) -> Context {
         Context {
-            index,
+            index: log_index,
             actor: envelope.actor,
             leader: envelope.leader,
             request_id: envelope.request_id,

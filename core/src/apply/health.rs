@@ -30,7 +30,7 @@ impl State {
             return Err(Rejection::invalid("reason", problem));
         }
         let other_drained_count =
-            node.drained_gpus.iter().filter(|drained| *drained.uuid != *gpu_uuid).count();
+            node.drained_gpus.iter().filter(|drained_gpu| *drained_gpu.uuid != *gpu_uuid).count();
         if other_drained_count >= DRAINED_GPUS_MAX {
             let problem = detail::too_many_drained_gpus();
             return Err(Rejection::LimitReached {
@@ -41,7 +41,7 @@ impl State {
         let since_wall_ms = context.wall_ms;
         let new_entry = DrainedGpu { uuid: gpu_uuid.into(), reason: reason.into(), since_wall_ms };
         let drained_gpus = &mut self.nodes[id].drained_gpus;
-        match drained_gpus.iter_mut().find(|drained| *drained.uuid == *gpu_uuid) {
+        match drained_gpus.iter_mut().find(|drained_gpu| *drained_gpu.uuid == *gpu_uuid) {
             Some(old_entry) => old_entry.reason = new_entry.reason,
             None => drained_gpus.push(new_entry),
         }
@@ -58,11 +58,13 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         let is_in_inventory = node.inventory.devices.iter().any(|device| device.uuid == gpu_uuid);
-        if !is_in_inventory && !node.drained_gpus.iter().any(|drained| *drained.uuid == *gpu_uuid) {
+        if !is_in_inventory
+            && !node.drained_gpus.iter().any(|drained_gpu| *drained_gpu.uuid == *gpu_uuid)
+        {
             let problem = detail::no_such_gpu(&node.name, gpu_uuid);
             return Err(Rejection::invalid("gpu", problem));
         }
-        self.nodes[id].drained_gpus.retain(|drained| *drained.uuid != *gpu_uuid);
+        self.nodes[id].drained_gpus.retain(|drained_gpu| *drained_gpu.uuid != *gpu_uuid);
         self.request_health_check(context, id);
         Ok(Reply::Done)
     }
@@ -181,10 +183,12 @@ pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
 }
 
 impl Node {
-    /// The health conditions that the agent reports for the device at `position`.
-    pub fn conditions_of(&self, position: usize) -> impl Iterator<Item = &Condition> {
-        let is_of_device =
-            move |condition: &&Condition| condition.device_index.map(usize::from) == Some(position);
+    /// The health conditions that the agent reports for the device at `device_index` in its
+    /// inventory.
+    pub fn conditions_of(&self, device_index: usize) -> impl Iterator<Item = &Condition> {
+        let is_of_device = move |condition: &&Condition| {
+            condition.device_index.map(usize::from) == Some(device_index)
+        };
         self.inventory.conditions.iter().filter(is_of_device)
     }
 }

@@ -46,9 +46,9 @@ pub(super) fn check_pool_images(settings: &PoolConfig) -> Result<(), Rejection> 
         };
         Err(Rejection::invalid(field, problem))
     };
-    let preload = settings.preload_images.as_deref().unwrap_or_default();
-    if preload.len() > IMAGES_PRELOADED_MAX {
-        let problem = detail::too_many_images(preload.len(), IMAGES_PRELOADED_MAX);
+    let preload_images = settings.preload_images.as_deref().unwrap_or_default();
+    if preload_images.len() > IMAGES_PRELOADED_MAX {
+        let problem = detail::too_many_images(preload_images.len(), IMAGES_PRELOADED_MAX);
         return Err(Rejection::invalid("preload", problem));
     }
     settings
@@ -56,5 +56,5 @@ pub(super) fn check_pool_images(settings: &PoolConfig) -> Result<(), Rejection> 
         .iter()
         .filter(|image| !image.is_empty())
         .try_for_each(|image| check_image("image", image))?;
-    preload.iter().try_for_each(|image| check_image("preload", image))
+    preload_images.iter().try_for_each(|image| check_image("preload", image))
 }

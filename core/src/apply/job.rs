@@ -28,9 +28,7 @@ impl State {
             JobCommand::Replace { job, revision, replacement } => {
                 self.replace_job(context, *job, *revision, replacement)
             }
-            JobCommand::Adjust { job, adjustment: change } => {
-                self.adjust_job(context, *job, change)
-            }
+            JobCommand::Adjust { job, adjustment } => self.adjust_job(context, *job, adjustment),
             JobCommand::Cancel { job, tasks, reason } => {
                 self.cancel_or_requeue_tasks(context, *job, *tasks, reason, ExitCause::Cancelled)
             }
@@ -42,8 +40,8 @@ impl State {
             JobCommand::Suspend { job, reason } => self.suspend_job(context, *job, reason),
             JobCommand::Resume(job) => self.resume_job(context, *job),
             JobCommand::Interact { job, task, .. } => self.admit_exec_session(*job, *task),
-            JobCommand::AdvanceSearch { job, revision, trial_parameters: draws } => {
-                self.advance_search(context, *job, *revision, draws)
+            JobCommand::AdvanceSearch { job, revision, trial_parameters } => {
+                self.advance_search(context, *job, *revision, trial_parameters)
             }
             JobCommand::Remove(job) => self.remove_job(context, *job),
         }
@@ -63,35 +61,36 @@ impl State {
         &mut self,
         context: &mut Context,
         id: JobId,
-        change: &JobAdjustment,
+        adjustment: &JobAdjustment,
     ) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let job = &self.jobs[id];
         let queue = job.queue;
         let pending_key = job.pending_key(id);
-        if let Some(priority) = change.priority {
+        if let Some(priority) = adjustment.priority {
             self.check_priority(queue, priority)?;
         }
         // The outer `None` keeps the time limit. The inner `None`, requested as 0, removes it.
-        let new_limit_ms = change.time_limit_ms.map(|limit_ms| (limit_ms > 0).then_some(limit_ms));
+        let new_limit_ms =
+            adjustment.time_limit_ms.map(|limit_ms| (limit_ms > 0).then_some(limit_ms));
         if let Some(limit_ms) = new_limit_ms {
             self.check_time_limit(queue, limit_ms)?;
         }
-        if change.running_max.is_some() && job.compiled.array.is_none() {
+        if adjustment.running_max.is_some() && job.compiled.array.is_none() {
             return Err(Rejection::invalid("array.max_running", detail::not_an_array()));
         }
         self.pending.remove(&pending_key);
         let job = &mut self.jobs[id];
         job.revision += 1;
         let compiled = job.compiled.make_mut();
-        compiled.priority = change.priority.unwrap_or(compiled.priority);
-        if let (Some(array), Some(running_max)) = (&mut compiled.array, change.running_max) {
+        compiled.priority = adjustment.priority.unwrap_or(compiled.priority);
+        if let (Some(array), Some(running_max)) = (&mut compiled.array, adjustment.running_max) {
             array.running_max = (running_max > 0).then_some(running_max);
         }
         if let Some(limit_ms) = new_limit_ms {
             self.change_time_limit(context, id, limit_ms);
         }
-        if change.running_max.is_some() {
+        if adjustment.running_max.is_some() {
             self.recall_tasks_over_throttle(context, id);
         }
         context.emit_changed(Object::Job(id));
@@ -146,13 +145,9 @@ impl State {
         }
         let affected_count = self.stop_tasks(context, id, range, cause);
         if cause == ExitCause::Cancelled && affected_count > 0 {
-            let actor = context.actor;
+            let cancelled_by = context.actor;
             let reason = reason.into();
-            self.jobs[id].record_cancellation(CancelRecord {
-                tasks: range,
-                cancelled_by: actor,
-                reason,
-            });
+            self.jobs[id].record_cancellation(CancelRecord { tasks: range, cancelled_by, reason });
         }
         context.emit_changed(Object::Job(id));
         Ok(Reply::Tasks(affected_count))
@@ -213,8 +208,9 @@ impl State {
         Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
     }
 
-    /// Admits an exec session next to a task's ranks. The agent decides which attempt the session
-    /// joins, and whether that attempt is running yet.
+    /// Checks that a user may exec into a task, forward a port to it or request a checkpoint from
+    /// it. The agent decides which attempt that applies to, and whether that attempt is running
+    /// yet.
     fn admit_exec_session(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
@@ -240,14 +236,14 @@ impl State {
         copy
     }
 
-    /// Re-evaluates the dependencies of a job on whole other jobs, as opposed to their single
-    /// tasks. Its tasks are unblocked, keep waiting, or fail.
+    /// Re-evaluates a job's dependencies on entire jobs, as opposed to per-index dependencies. Its
+    /// tasks are unblocked, keep waiting, or fail.
     pub(super) fn resolve_dependencies(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|job| !job.state.is_terminal()) else { return };
         let dependencies = job.compiled.dependencies.whole_jobs();
         // Whether each dependency is satisfied; `None` while its job is unfinished.
         let outcomes: Vec<_> = dependencies
-            .map(|(other_job, required)| self.has_outcome(other_job, required))
+            .map(|(other_job, required_outcome)| self.has_outcome(other_job, required_outcome))
             .collect();
         let range = job.tasks.range();
         if outcomes.contains(&Some(false)) {
@@ -256,12 +252,12 @@ impl State {
             self.move_tasks(context, id, range, is_pending, TaskPhase::Failed, cause);
             return;
         }
-        let unresolved_count = outcomes.iter().filter(|outcome| outcome.is_none()).count();
-        let unresolved_count = u32::try_from(unresolved_count).unwrap_or(u32::MAX);
-        if self.jobs[id].blockers.unfinished_dependencies != unresolved_count {
-            self.jobs[id].blockers.unfinished_dependencies = unresolved_count;
+        let unfinished_count = outcomes.iter().filter(|outcome| outcome.is_none()).count();
+        let unfinished_count = u32::try_from(unfinished_count).unwrap_or(u32::MAX);
+        if self.jobs[id].blockers.unfinished_dependencies != unfinished_count {
+            self.jobs[id].blockers.unfinished_dependencies = unfinished_count;
         }
-        if unresolved_count == 0 {
+        if unfinished_count == 0 {
             self.unblock_tasks(context, id, range);
         }
     }
@@ -277,8 +273,8 @@ impl State {
         let is_due =
             |phase: TaskPhase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= now_ms);
         let statuses = job.tasks.within(TaskRange::between(first_task, tasks_end));
-        let last_due = statuses.take_while(|(_, status)| is_due(status.phase)).last();
-        if let Some((last_due_range, _)) = last_due {
+        let last_due_entry = statuses.take_while(|(_, status)| is_due(status.phase)).last();
+        if let Some((last_due_range, _)) = last_due_entry {
             let due_tasks = TaskRange::between(first_task, last_due_range.end());
             self.move_tasks(context, id, due_tasks, |_| true, TaskPhase::Queued, None);
         }

@@ -115,6 +115,7 @@ impl State {
         id.0 <= self.member_last && !is_known
     }
 
+    /// Requests that a coordinator becomes a voter. The leader then changes the Raft membership.
     pub(super) fn promote_to_voter(
         &mut self,
         context: &mut Context,
@@ -148,7 +149,7 @@ impl State {
         let voters = self.membership.new_voters.as_ref().unwrap_or(&self.membership.voters);
         let is_leaving =
             |id: &MemberId| self.members.get(id).is_some_and(|member| member.is_leaving);
-        if is_voter && !voters.iter().any(|other| *other != id && !is_leaving(other)) {
+        if is_voter && !voters.iter().any(|other_id| *other_id != id && !is_leaving(other_id)) {
             let problem = detail::last_voter();
             return Err(Rejection::WrongState(object, problem));
         }
@@ -165,8 +166,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The highest id among the voters. A state from an earlier release records no other
-    /// coordinator ids.
+    /// The highest id among the voters. A state that an earlier release wrote has no other record
+    /// of the ids in use.
     pub(super) fn highest_voter_id(&self) -> u64 {
         let old_voters = &self.membership.voters;
         let new_voters = &self.membership.new_voters;

@@ -126,9 +126,10 @@ impl State {
             let check_result =
                 inventory.path_results.iter().flatten().find(|result| result.check == record.check);
             match check_result.map(|result| &result.absent_path) {
+                // The node reports no absent path, so the path exists there.
                 Some(None) => record.set_status(id, PathStatus::Present),
-                Some(Some(path_error)) => {
-                    record.record_reported_missing(id, path_error, context.wall_ms)
+                Some(Some(absent_path)) => {
+                    record.record_reported_missing(id, absent_path, context.wall_ms)
                 }
                 None => {}
             }
@@ -144,8 +145,7 @@ impl State {
         self.review_missing_paths(context);
     }
 
-    /// Resolves the waiting tasks for which it is now known whether the node or the job is at
-    /// fault, and drops obsolete records.
+    /// Resolves the waiting tasks whose blame is now decided, and drops obsolete records.
     fn review_missing_paths(&mut self, context: &mut Context) {
         for path_index in 0..self.missing.len() {
             let waiting_tasks = std::mem::take(&mut self.missing[path_index].waiting_tasks);
@@ -153,13 +153,13 @@ impl State {
                 if self.jobs.get(job_id).is_none() {
                     continue;
                 }
-                let verdict = self.missing_path_verdict(path_index, job_id, context.now_ms);
-                match verdict {
+                let blame = self.missing_path_verdict(path_index, job_id, context.now_ms);
+                match blame {
                     PathBlame::Undecided => {
                         self.missing[path_index].waiting_tasks.push((job_id, tasks))
                     }
                     PathBlame::Node | PathBlame::Job => {
-                        let is_node_fault = verdict == PathBlame::Node;
+                        let is_node_fault = blame == PathBlame::Node;
                         self.resolve_waiting_tasks(context, job_id, tasks, is_node_fault);
                     }
                 }
@@ -212,9 +212,9 @@ impl State {
                 self.set_task_status(context, job_id, subrange, new_status);
                 continue;
             }
-            let tries_without_moves = RetryCounts { relocations: None, ..status.tries };
+            let counts_without_relocations = RetryCounts { relocations: None, ..status.tries };
             let policy = &self.jobs[job_id].compiled.retry;
-            let verdict = decide(self.feature_level, cause, policy, tries_without_moves);
+            let verdict = decide(self.feature_level, cause, policy, counts_without_relocations);
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
     }

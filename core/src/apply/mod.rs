@@ -68,9 +68,9 @@ impl State {
         self.applied = index;
         let mut context = Context::new(index, envelope);
         let reply = self.admit_command(&mut context, command).and_then(|()| {
-            let previous_clock = self.clock;
+            let previous_stamp = self.clock;
             context.now_ms = self.advance_clock(envelope);
-            self.follow_wall_clock(&context, previous_clock);
+            self.follow_wall_clock(&context, previous_stamp);
             let reply = self.run_deduplicated(&mut context, envelope, command);
             self.process_consequences(&mut context);
             reply
@@ -146,12 +146,12 @@ impl State {
             return self.run_command(context, command);
         };
         let command_hash = chained_hash(0, command);
-        if let Some(answer) = self.dedup.get(context.actor, request_id) {
-            let (first_reply, object) = match &answer.outcome {
+        if let Some(request_record) = self.dedup.get(context.actor, request_id) {
+            let (first_reply, object) = match &request_record.outcome {
                 RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),
                 RequestOutcome::Other(_, reply) => (reply.clone(), Object::ConfigEntry),
             };
-            return if answer.command_hash == command_hash {
+            return if request_record.command_hash == command_hash {
                 Ok(first_reply)
             } else {
                 Err(Rejection::AlreadyExists(object))
@@ -178,13 +178,13 @@ impl State {
         context: &mut Context,
         command: &Command,
     ) -> Result<Reply, Rejection> {
-        let rule = preconditions(command);
-        self.authorize(context.actor, rule.required_actor)?;
-        let required_level = rule.level;
+        let command_preconditions = preconditions(command);
+        self.authorize(context.actor, command_preconditions.required_actor)?;
+        let required_level = command_preconditions.level;
         let current_level = self.feature_level;
         if required_level > current_level {
             // The proposer should have checked the level. This check protects only coordinators
-            // that can decode the command; older ones never get here.
+            // that can decode the command; older ones exit before they reach it.
             return Err(Rejection::FeatureLevelTooLow {
                 required: required_level,
                 current: current_level,

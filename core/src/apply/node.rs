@@ -57,9 +57,7 @@ impl State {
                 self.pin_image(context, *node, *allocation, *digest)
             }
             NodeCommand::AgentBack(node) => self.mark_agent_back(context, *node),
-            NodeCommand::Drain { node, schedule: request } => {
-                self.drain_node(context, *node, request)
-            }
+            NodeCommand::Drain { node, schedule } => self.drain_node(context, *node, schedule),
             NodeCommand::Undrain(node) => self.undrain_node(context, *node),
             NodeCommand::ConfirmDead(node) => self.confirm_dead(context, *node),
             NodeCommand::Remove(node) => self.remove_node(context, *node),
@@ -101,11 +99,11 @@ impl State {
             let Node { lease, generation, .. } = self.nodes[id];
             return Ok(Reply::Node { node: id, lease, generation });
         }
-        if let Some(existing) = self.nodes.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Node(existing)));
+        if let Some(existing_id) = self.nodes.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Node(existing_id)));
         }
-        if let Some((existing, _)) = self.machine_named(name).filter(|_| machine.is_none()) {
-            return Err(Rejection::AlreadyExists(Object::Machine(existing)));
+        if let Some((existing_id, _)) = self.machine_named(name).filter(|_| machine.is_none()) {
+            return Err(Rejection::AlreadyExists(Object::Machine(existing_id)));
         }
         check_capacity(detail::too_many_nodes, self.nodes.len(), limits::NODES_MAX)?;
         let pool = match machine {
@@ -134,7 +132,7 @@ impl State {
     ) -> Reply {
         let lease = LeaseId(1);
         let generation = Generation(1);
-        let device_parts = Shared::from(vec![0; inventory.devices.len()]);
+        let used_device_parts = Shared::from(vec![0; inventory.devices.len()]);
         let is_unhealthy = self.pools[pool].is_unhealthy(inventory);
         let is_setup_due = self.pools[pool].is_setup_due(inventory, machine.is_some());
         let node = Node {
@@ -146,7 +144,7 @@ impl State {
             generation,
             last_report_sequence: Sequence(0),
             used: Amounts::ZERO,
-            used_device_parts: device_parts,
+            used_device_parts,
             allocations: OrderedMap::default(),
             leftovers: OrderedMap::default(),
             drain: None,
@@ -235,7 +233,7 @@ impl State {
     /// Recomputes the node sizes of a pool, and its smallest node. The shapes of a managed pool
     /// count too, so it has sizes even while it is empty.
     pub(super) fn recompute_pool_sizes(&mut self, pool: PoolId) {
-        let records_sizes = self.feature_level >= feature::NODE_FAULTS;
+        let should_record_sizes = self.feature_level >= feature::NODE_FAULTS;
         let mut smallest_node = None;
         let mut sizes = Vec::new();
         for (_, node) in self.nodes.iter().filter(|(_, node)| node.pool == pool) {
@@ -247,8 +245,11 @@ impl State {
             ));
             NodeSize::add_node(&mut sizes, &node.inventory.amounts, &node.inventory.devices);
         }
-        for shape in
-            self.managed_pools.get(&pool).into_iter().flat_map(|managed| managed.known_resources())
+        for shape in self
+            .managed_pools
+            .get(&pool)
+            .into_iter()
+            .flat_map(|managed_pool| managed_pool.known_resources())
         {
             smallest_node = Some(SmallestNode::including_node(
                 smallest_node,
@@ -259,7 +260,7 @@ impl State {
         }
         let pool = &mut self.pools[pool];
         pool.smallest_node = smallest_node;
-        pool.node_sizes = records_sizes.then_some(sizes);
+        pool.node_sizes = should_record_sizes.then_some(sizes);
     }
 
     /// Returns the node, or rejects a command that refers to a superseded lease.
@@ -300,12 +301,12 @@ impl State {
     }
 
     /// Marks a node `Lost`, after a majority of the coordinators has promised never to renew its
-    /// lease. Its assignments are abandoned, except those of jobs with `tolerant` isolation, which
-    /// get `TOLERANT_ISOLATION_GRACE_MS` to return.
+    /// lease. Its assignments are abandoned, except those of jobs with `tolerant` isolation: for
+    /// those, the node has `TOLERANT_ISOLATION_GRACE_MS` to return.
     fn mark_lost(&mut self, context: &mut Context, loss: &MarkLost) -> Result<Reply, Rejection> {
         let id = loss.node;
         // Refuse until the maintenance window ends, even if the agent is back: ranks that were
-        // running when it left rely on the whole window.
+        // running when the agent stopped rely on the whole window.
         if self.check_lease(id, loss.lease)?.maintenance_until_ms > context.now_ms {
             let problem = detail::maintenance_not_over();
             return Err(Rejection::WrongState(Object::Node(id), problem));
@@ -376,8 +377,8 @@ impl State {
             let problem = detail::duration_too_long(duration_ms, limits::MAINTENANCE_MS_MAX);
             return Err(Rejection::invalid("for_ms", problem));
         }
-        // Only the node's agent may end the window, since only it knows whether ranks still rely on
-        // it.
+        // Only the node's agent may end the window, since only the agent knows whether ranks still
+        // rely on the window.
         if duration_ms == 0 && context.actor != Actor::Node(id) {
             return self.mark_agent_back(context, id);
         }
@@ -433,20 +434,20 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        request: &DrainSchedule,
+        schedule: &DrainSchedule,
     ) -> Result<Reply, Rejection> {
-        let is_immediate = request.delay_ms == 0;
+        let is_immediate = schedule.delay_ms == 0;
         self.check_drain_change(id, is_immediate)?;
-        let longest_delay_ms = request.delay_ms.max(request.grace_ms.unwrap_or(0));
+        let longest_delay_ms = schedule.delay_ms.max(schedule.grace_ms.unwrap_or(0));
         if longest_delay_ms > limits::DURATION_MS_MAX {
             let problem = detail::duration_too_long(longest_delay_ms, limits::DURATION_MS_MAX);
             return Err(Rejection::invalid("at", problem));
         }
-        if request.reason.len() > limits::REASON_BYTES_MAX {
+        if schedule.reason.len() > limits::REASON_BYTES_MAX {
             let problem = detail::text_too_long(limits::REASON_BYTES_MAX);
             return Err(Rejection::invalid("reason", problem));
         }
-        self.begin_drain(context, id, request);
+        self.begin_drain(context, id, schedule);
         Ok(Reply::Done)
     }
 
@@ -455,17 +456,18 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        request: &DrainSchedule,
+        schedule: &DrainSchedule,
     ) {
         self.remove_drain(id);
-        let drain_at_ms = context.now_plus_ms(request.delay_ms);
-        let deadline_at_ms = request.grace_ms.map(|grace_ms| drain_at_ms.saturating_add(grace_ms));
-        self.timers.set(drain_at_ms, Timer::Drain(id));
+        let starts_at_ms = context.now_plus_ms(schedule.delay_ms);
+        let deadline_at_ms =
+            schedule.grace_ms.map(|grace_ms| starts_at_ms.saturating_add(grace_ms));
+        self.timers.set(starts_at_ms, Timer::Drain(id));
         if let Some(deadline_at_ms) = deadline_at_ms {
             self.timers.set(deadline_at_ms, Timer::Drain(id));
         }
-        let reason = request.reason.as_str().into();
-        self.nodes[id].drain = Some(Drain { starts_at_ms: drain_at_ms, deadline_at_ms, reason });
+        let reason = schedule.reason.as_str().into();
+        self.nodes[id].drain = Some(Drain { starts_at_ms, deadline_at_ms, reason });
         context.emit_changed(Object::Node(id));
     }
 
@@ -479,7 +481,8 @@ impl State {
         }
     }
 
-    /// Returns a node to service: removes its drain and its cordon, or else its cloud notice.
+    /// Returns a node to service: removes its drain and its cordon or, if it has neither, its cloud
+    /// notice.
     fn undrain_node(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let is_immediate = true;
         self.check_drain_change(id, is_immediate)?;
@@ -559,8 +562,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Deletes the record of a node that has no allocations or leftovers, and everything that
-    /// refers to it.
+    /// Deletes a node's record, and everything that refers to it. No assignment may still hold
+    /// resources on the node.
     pub(super) fn delete_node_record(&mut self, context: &mut Context, id: NodeId) {
         let maintenance_until_ms = self.nodes[id].maintenance_until_ms;
         self.remove_drain(id);
@@ -617,11 +620,15 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     if let Some(Err(problem)) = inventory.capabilities.as_deref().map(check_capabilities) {
         return Err(Rejection::invalid("capabilities", problem));
     }
-    if let Some(unsaved) =
+    if let Some(unsaved_data) =
         inventory.evacuation.as_ref().and_then(|evacuation| evacuation.unsaved.as_ref())
     {
-        check_range("evacuation.jobs", unsaved.jobs.len(), 0, limits::UNSAVED_JOBS_MAX)?;
-        check_max_bytes("evacuation.why", unsaved.reason.as_bytes(), limits::REASON_BYTES_MAX)?;
+        check_range("evacuation.jobs", unsaved_data.jobs.len(), 0, limits::UNSAVED_JOBS_MAX)?;
+        check_max_bytes(
+            "evacuation.why",
+            unsaved_data.reason.as_bytes(),
+            limits::REASON_BYTES_MAX,
+        )?;
     }
     check_conditions(inventory)
 }

@@ -35,9 +35,9 @@ impl State {
                 self.nodes[node].failure_streak_at_ms = None;
                 self.record_job_success(context, node, job, link);
             } else if is_local_failure(cause) {
-                let failing_period = self.nodes[node].failure_streak_at_ms;
+                let failure_streak = self.nodes[node].failure_streak_at_ms;
                 let first_failure_at_ms =
-                    failing_period.map_or(context.now_ms, |(first_at_ms, _)| first_at_ms);
+                    failure_streak.map_or(context.now_ms, |(first_at_ms, _)| first_at_ms);
                 self.nodes[node].failure_streak_at_ms = Some((first_failure_at_ms, context.now_ms));
                 self.record_job_failure(context.now_ms, node, job, link, cause);
             }
@@ -48,7 +48,7 @@ impl State {
     /// Records in the job on which node one of its attempts failed.
     fn record_job_failure(
         &mut self,
-        at_ms: u64,
+        failed_at_ms: u64,
         node: NodeId,
         job: JobId,
         link: &ChainLink,
@@ -62,7 +62,7 @@ impl State {
             task,
             attempt,
             cause,
-            failed_at_ms: at_ms,
+            failed_at_ms,
             consecutive_failures,
             has_succeeded_elsewhere: false,
             is_blamed_on_node: false,
@@ -100,14 +100,14 @@ impl State {
 
     /// Counts a failure against its node, after the job has succeeded elsewhere.
     ///
-    /// The success is evidence against the node only if the failure's cause alone left open who was
-    /// at fault, no attempt has succeeded on the node since, and the node is an outlier: a network
-    /// share that hangs briefly makes jobs fail on all nodes.
+    /// The success is evidence against the node only if the failure's cause could be the fault of
+    /// either the node or the job, no attempt has succeeded on the node since, and the node is an
+    /// outlier: a network share that hangs briefly makes jobs fail on all nodes.
     fn count_against_node(&mut self, context: &mut Context, job: JobId, failure: &FailureOnNode) {
         let Some(node) = self.nodes.get(failure.node) else { return };
         let is_still_failing =
             node.failure_streak_at_ms.is_some_and(|(since_ms, _)| since_ms <= failure.failed_at_ms);
-        // A missing path excludes only the jobs that need it.
+        // A missing path does not count: it keeps only the jobs that need it off the node.
         let required_paths = self.jobs[job].compiled.required_paths.as_ref();
         let lacks_path = required_paths
             .is_some_and(|required_paths| required_paths.missing_path(failure.cause).is_some());
@@ -121,17 +121,17 @@ impl State {
         let is_same_source = |other_job: JobId| {
             other_job == job || has_other_users && owner_of(other_job) == owner_of(job)
         };
-        let mut failures = node.recent_faults.clone();
-        failures.retain(|(other_job, at_ms)| {
+        let mut recent_faults = node.recent_faults.clone();
+        recent_faults.retain(|(other_job, at_ms)| {
             !is_same_source(*other_job) && is_recent(*at_ms, context.now_ms)
         });
-        failures.push((job, context.now_ms));
-        let has_enough_failures = failures.len() >= NODE_FAILURES_MAX;
-        let jobs: Vec<JobId> = failures.iter().map(|(job, _)| *job).collect();
-        self.nodes[failure.node].recent_faults = failures;
-        let failed_recently =
+        recent_faults.push((job, context.now_ms));
+        let has_enough_failures = recent_faults.len() >= NODE_FAILURES_MAX;
+        let jobs: Vec<JobId> = recent_faults.iter().map(|(job, _)| *job).collect();
+        self.nodes[failure.node].recent_faults = recent_faults;
+        let has_failed_recently =
             |(_, last_failure_at_ms)| is_recent(last_failure_at_ms, context.now_ms);
-        let is_failing = |node: &Node| node.failure_streak_at_ms.is_some_and(failed_recently);
+        let is_failing = |node: &Node| node.failure_streak_at_ms.is_some_and(has_failed_recently);
         if has_enough_failures && !self.is_widespread(failure.node, is_failing) {
             let reason = cordon::jobs_failed_only_here_key(&jobs, failure.cause);
             self.cordon_node(context, failure.node, reason);
@@ -169,10 +169,10 @@ impl State {
         for (job, link) in &lost_attempts {
             self.record_job_failure(now_ms, id, *job, link, ExitCause::NodeLost);
         }
-        let losses = self.nodes[id].lost_at_ms.get_or_insert_default();
-        losses.retain(|at_ms| is_recent(*at_ms, now_ms));
-        losses.push(now_ms);
-        let loss_count = losses.len();
+        let loss_times_ms = self.nodes[id].lost_at_ms.get_or_insert_default();
+        loss_times_ms.retain(|at_ms| is_recent(*at_ms, now_ms));
+        loss_times_ms.push(now_ms);
+        let loss_count = loss_times_ms.len();
         // Many simultaneous losses indicate a network or power failure.
         let was_lost_recently = |node: &Node| {
             let last_loss_at_ms = node.lost_at_ms.iter().flatten().last();
@@ -187,8 +187,8 @@ impl State {
 
     /// Records a node's new boot id, and cordons the node if it is cloned. A boot id never recurs
     /// on one machine, so if the previous one returns, a machine was copied together with its
-    /// agent's directory. Each copy then appears to reboot the other, which ends the other's
-    /// attempts.
+    /// agent's directory. Each copy's inventory then looks like a reboot of the node, which ends
+    /// the other copy's attempts.
     pub(super) fn record_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
         let node = &mut self.nodes[id];
         let old_inventory = &node.inventory;
@@ -217,7 +217,7 @@ impl State {
         self.set_cordon_timer(context, id);
     }
 
-    /// Whether so many other nodes are affected that this one is not the cause.
+    /// Whether a problem affects so many other nodes that the node `id` is not its cause.
     fn is_widespread(&self, id: NodeId, is_affected: impl Fn(&Node) -> bool) -> bool {
         let affected_others =
             self.nodes.iter().filter(|(other_id, node)| *other_id != id && is_affected(node));
@@ -249,9 +249,12 @@ impl State {
             }
             return;
         }
-        let is_legacy = self.feature_level < feature::NODE_FAULTS;
-        let blames_node =
-            if is_legacy { legacy_blames_node(cause) } else { cause.blames_machine() };
+        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
+        let blames_node = if is_below_node_faults_level {
+            legacy_blames_node(cause)
+        } else {
+            cause.blames_machine()
+        };
         // Mutant: a misspelled program name counts against the nodes that were to run it.
         let is_self_reported = is_reported_by_node(self.feature_level, cause)
             && self.nodes[id].may_report_disk_pressure(now_ms);
@@ -292,9 +295,9 @@ impl State {
 }
 
 impl Node {
-    /// Whether the node reports disk pressure, or still has time to. Otherwise a node on which
-    /// attempts run out of space cannot detect the cause, such as a quota, and would keep receiving
-    /// work.
+    /// Whether the node reports disk pressure, or still has time to report it. If neither holds
+    /// although attempts run out of space there, the node cannot detect the cause, such as a disk
+    /// quota, and would keep receiving work.
     fn may_report_disk_pressure(&self, now_ms: u64) -> bool {
         let is_disk_pressure =
             |condition: &Condition| condition.kind == ConditionKind::DiskPressure;
@@ -306,6 +309,7 @@ impl Node {
     }
 }
 
+/// Whether `at_ms` is within the last `NODE_FAILURE_WINDOW_MS`.
 fn is_recent(at_ms: u64, now_ms: u64) -> bool {
     at_ms.saturating_add(NODE_FAILURE_WINDOW_MS) > now_ms
 }
@@ -332,7 +336,7 @@ fn is_reported_by_node(level: FeatureLevel, cause: ExitCause) -> bool {
     level >= feature::REQUIRED_PATHS && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
 }
 
-/// Whether the cause leaves open if the node or the job is at fault, so that only a success
+/// Whether the cause could be the fault of either the node or the job, so that only a success
 /// elsewhere can decide. Neither is at fault if an agent or a node was stopped, and losses are
 /// counted separately.
 fn is_fault_ambiguous(cause: ExitCause) -> bool {

@@ -1,5 +1,5 @@
-//! Cloud notices. A node is drained before the announced event. If the event takes the machine
-//! away, the resources of its `Lost` node are freed without a confirmation.
+//! Cloud notices. A node is drained before the announced event. If the cloud reclaims the machine,
+//! the resources of its `Lost` node are freed without a confirmation that it is dead.
 
 use super::Context;
 use super::validation::check_max_bytes;
@@ -14,10 +14,12 @@ use yard_common::ExitCause;
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 
-/// How long before the event ranks are killed, so that their exit can still be reported.
+/// How long before the announced event the ranks are killed, so that their exit can still be
+/// reported.
 const EXIT_REPORT_MARGIN_MS: u64 = 2_000;
-/// The delay until the event that agents assume if the cloud announces no time. Any longer delay
-/// came from the cloud itself, so a repeated notice with one has postponed the event.
+/// The delay until the event that agents assume if the cloud announces no time. A longer delay can
+/// only come from the cloud, so a repeated notice with a longer delay means that the event was
+/// postponed.
 const ASSUMED_EVENT_DELAY_MS: u64 = 30_000;
 
 impl State {
@@ -41,7 +43,7 @@ impl State {
             context.emit_changed(Object::Node(id));
         }
         let Some(announcement) = announcement else { return Ok(Reply::Done) };
-        let announced_at_ms = context.now_plus_ms(announcement.starts_in_ms);
+        let event_at_ms = context.now_plus_ms(announcement.starts_in_ms);
         // A repeated notice keeps the earlier time: some clouds announce none, and a restarted
         // agent would count the assumed delay from its restart.
         let is_repeat = |old_notice: &&Notice| {
@@ -61,9 +63,9 @@ impl State {
             kind: announcement.kind,
             name: announcement.name.as_str().into(),
             starts_at_ms: repeated_notice
-                .map_or(announced_at_ms, |old_notice| old_notice.starts_at_ms.min(announced_at_ms)),
+                .map_or(event_at_ms, |old_notice| old_notice.starts_at_ms.min(event_at_ms)),
             drain_at_ms: drain_delay_ms.map(|delay_ms| context.now_plus_ms(delay_ms)),
-            expires_at_ms: announced_at_ms.saturating_add(NOTICE_RETENTION_MS),
+            expires_at_ms: event_at_ms.saturating_add(NOTICE_RETENTION_MS),
         };
         for at_ms in notice.timer_times_ms() {
             self.timers.set(at_ms, Timer::Notice(id));
@@ -74,6 +76,7 @@ impl State {
 
     /// Removes a node's notice and its timers.
     pub(super) fn remove_notice(&mut self, id: NodeId) -> Option<Box<Notice>> {
+        // Check by reference first, so that a node without a notice is not copied on write.
         self.nodes[id].notice.as_ref()?;
         let notice = self.nodes[id].notice.take()?;
         for at_ms in notice.timer_times_ms() {
@@ -100,8 +103,9 @@ impl State {
                 notice.starts_at_ms.saturating_sub(context.now_plus_ms(EXIT_REPORT_MARGIN_MS));
             for allocation_id in self.allocations_on(id) {
                 if time_left_ms == 0 {
-                    // The announced time is over, and the actual one is unknown. So stop without a
-                    // deadline: the jobs may as well try to save a checkpoint.
+                    // The announced time is too close or has passed, and the actual time is
+                    // unknown. Stop without a deadline, so that the jobs can still try to save a
+                    // checkpoint.
                     self.begin_stop(context, allocation_id, cause);
                 } else {
                     self.begin_stop_within(context, allocation_id, cause, time_left_ms);

@@ -26,7 +26,8 @@ impl Allocation {
         match self.stop_cause {
             // The attempt finished before the stop reached it.
             Some(cause) if has_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
-            // The deciding rank succeeded, but a node was lost before all results were saved.
+            // The rank that decides the outcome succeeded, but a node was lost before all results
+            // were saved.
             Some(cause) if cause.is_success() => ExitCause::NodeLost,
             Some(ExitCause::NodeLost) if mutant!("lost_is_success") => ExitCause::Exited(0),
             Some(cause) => cause,
@@ -40,16 +41,16 @@ impl Allocation {
         }
     }
 
-    /// Why the cluster, or a node failure, stopped one of the assignments, if that happened. Its
-    /// ranks may have asked their peers to save and exit, so exit code 0 of the deciding rank does
-    /// not prove that the work is done.
+    /// The cause with which the cluster or a node failure interrupted one of the assignments, if
+    /// any. Its ranks may have asked their peers to save and exit, so even exit code 0 of the rank
+    /// that decides the outcome does not prove that the work is done.
     fn interruption_cause(&self) -> Option<ExitCause> {
         let is_lost = |assignment: &Assignment| {
             self.lost_nodes.iter().flatten().any(|node| *node == assignment.node)
         };
         self.assignments.iter().find_map(|assignment| match assignment.exit_cause {
             Some(exit) => Some(exit).filter(|exit| is_interruption(*exit)),
-            // An unreachable node sends its ranks the stop signal on its own.
+            // A lost node reports no exit, but may have sent its ranks the stop signal on its own.
             None => is_lost(assignment).then_some(ExitCause::NodeLost),
         })
     }

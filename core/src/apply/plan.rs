@@ -30,7 +30,7 @@ struct CheckedPlacement {
     spares: Vec<Assignment>,
     /// The resources that count toward quotas, excluding the spares.
     quota_usage: QuotaUsage,
-    /// Present if the attempt follows a repair.
+    /// Set if the attempt follows a repair.
     repaired: Option<Box<RepairOutcome>>,
 }
 
@@ -63,11 +63,11 @@ impl State {
             self.switch_shape(*job, *shape_index);
         }
         // Check preemptions before placing anything: this plan's placements may use up the
-        // workspace's guarantee that justifies them.
+        // guaranteed quota that entitles a workspace to preempt.
         let allowed_preemptions = plan
             .preemptions()
             .iter()
-            .filter(|preemption| self.check_preemption(context.now_ms, preemption).is_some());
+            .filter(|preemption| self.check_preemption(context.now_ms, preemption));
         let allowed_preemptions: Vec<_> = allowed_preemptions.collect();
         let placement_results: Vec<_> = plan
             .placements
@@ -94,8 +94,8 @@ impl State {
         Ok(Reply::Planned { placements: placement_results })
     }
 
-    /// Records the nodes that the scheduler holds for a waiting task, if the task is still queued
-    /// and the nodes still exist.
+    /// Records the nodes that the scheduler has promised to a waiting task, if the task is still
+    /// queued and the nodes still exist.
     fn record_promise(&mut self, promise: &ResourcePromise) {
         let job = self.jobs.get(promise.job);
         let status = job.and_then(|job| job.tasks.get(promise.task));
@@ -111,51 +111,51 @@ impl State {
         context: &mut Context,
         placement: &Placement,
     ) -> Result<AllocationId, Rejection> {
-        let checked = self.check_placement(context.now_ms, placement)?;
+        let checked_placement = self.check_placement(context.now_ms, placement)?;
         let id = self.allocations.next_id();
         let job = &self.jobs[placement.job];
-        let payers = State::quota_subjects(job);
-        let shape = job.request_shape;
+        let quota_subjects = State::quota_subjects(job);
+        let request_shape = job.request_shape;
         let prepare_timeout_ms =
             job.compiled.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS);
-        // An attempt that saves results must not end before they are saved. The node confirms that
-        // when it reports the assignment as reaped.
-        let pool = self.nodes[checked.assignments[0].node].pool;
+        // An attempt that saves results must not end before they are saved, which the node confirms
+        // by reporting the assignment as reaped.
+        let pool = self.nodes[checked_placement.assignments[0].node].pool;
         let pool_saves_results = self.pools[pool].has_writable_volumes().then_some(true);
-        let ends_only_when_reaped = job.compiled.isolation.class == IsolationClass::Strict
+        let ends_when_reaped = job.compiled.isolation.class == IsolationClass::Strict
             || pool_saves_results.unwrap_or_else(|| job.compiled.saves_results());
         let first_rank_decides = job.compiled.success_rule == SuccessRule::FirstRank;
-        for assignment in &checked.assignments {
+        for assignment in &checked_placement.assignments {
             let node = &mut self.nodes[assignment.node];
             node.acquire(&assignment.amounts, &assignment.gpus);
             node.allocations.insert(id, ());
         }
-        self.charge_resources(&payers, &checked.quota_usage);
+        self.charge_resources(&quota_subjects, &checked_placement.quota_usage);
         self.consume_preemption_hold(placement);
-        self.shapes.add_reference(shape);
+        self.shapes.add_reference(request_shape);
         self.jobs[placement.job].allocation_count += 1;
-        self.grant_allocation(context, id, placement.job, &checked.chain);
+        self.grant_allocation(context, id, placement.job, &checked_placement.chain);
         // A single-node attempt has no peers to wait for: it starts as soon as it is prepared.
-        let is_single_node = checked.assignments.len() == 1;
+        let is_single_node = checked_placement.assignments.len() == 1;
         let state = if is_single_node { AttemptState::Running } else { AttemptState::Preparing };
         let deadline_at_ms = context.now_ms.saturating_add(prepare_timeout_ms);
         self.timers.set(deadline_at_ms, Timer::Deadline(id));
         self.allocations.push(Allocation {
             job: placement.job,
-            request_shape: shape,
-            chain_len: checked.chain.len(),
-            startable_tasks: checked.chain.len(),
-            chain: checked.chain,
+            request_shape,
+            chain_len: checked_placement.chain.len(),
+            startable_tasks: checked_placement.chain.len(),
+            chain: checked_placement.chain,
             started_tasks: 0,
             ended_tasks: 0,
-            assignments: checked.assignments,
+            assignments: checked_placement.assignments,
             state,
             stop_cause: None,
             granted_at_ms: context.now_ms,
             deadline_at_ms: Some(deadline_at_ms),
             cancelled_tasks: Vec::new(),
             first_rank_decides,
-            ends_when_reaped: ends_only_when_reaped,
+            ends_when_reaped,
             stall_stop_at_ms: None,
             chain_front_since_ms: None,
             task_started_at_ms: None,
@@ -167,9 +167,9 @@ impl State {
             may_grow_until_ms: None,
             checkpoint_at_ms: None,
             gpus_idle_since_ms: None,
-            repair_outcome: checked.repaired,
+            repair_outcome: checked_placement.repaired,
         });
-        self.init_spares(context, id, &checked.spares);
+        self.init_spares(context, id, &checked_placement.spares);
         self.start_chain_task_timer(context.now_ms, id);
         self.bump_generations(context, id);
         Ok(id)
@@ -199,7 +199,7 @@ impl State {
         }
     }
 
-    /// Checks a placement against the state as it is now.
+    /// Checks a placement against the current state.
     fn check_placement(
         &self,
         now_ms: u64,
@@ -241,10 +241,10 @@ impl State {
         if !spares.is_empty() {
             quota_usage = self.checked_quota_usage(job, &assignments, task_count)?;
         }
-        let repaired = repair
+        let repair_outcome = repair
             .filter(|_| has_sharing_level)
             .map(|repair| repair.record_for_attempt(&assignments).into());
-        Ok(CheckedPlacement { chain, assignments, spares, quota_usage, repaired })
+        Ok(CheckedPlacement { chain, assignments, spares, quota_usage, repaired: repair_outcome })
     }
 
     /// The quota usage of these assignments and `task_count` tasks. Fails if it would exceed one of
@@ -305,31 +305,32 @@ impl State {
         for choice in choices {
             let node = self.nodes.get(choice.node);
             let node = node.ok_or_else(|| Rejection::DoesNotFit(detail::node_missing()))?;
-            let name = &node.name;
+            let node_name = &node.name;
             check_same_pool(first_node.pool, node.pool)?;
             if topology_level.is_some_and(|level| fit::label_of(node, level) != topology_label) {
-                return Err(unfit_rejection(name, Unfit::Label));
+                return Err(unfit_rejection(node_name, Unfit::Label));
             }
             self.check_node_allowed(shape, queue_pools, node)
-                .map_err(|reason| unfit_rejection(name, reason))?;
+                .map_err(|reason| unfit_rejection(node_name, reason))?;
             fit::check_accepts_work(node, now_ms, job.compiled.time_limit_ms)
-                .map_err(|reason| unfit_rejection(name, reason))?;
+                .map_err(|reason| unfit_rejection(node_name, reason))?;
             if let Some(reservation) = self.blocking_reservation(job, choice.node, now_ms) {
                 return Err(Rejection::DoesNotFit(detail::reserved(&reservation.request.name)));
             }
             let group = &shape.groups[usize::from(choice.group_index)];
             let demand = Demand::for_group(shape, group, pool);
-            let mut single_use_free = None;
-            let free = if may_repeat_nodes {
+            let mut untracked_free_resources = None;
+            let free_resources = if may_repeat_nodes {
                 free_by_node.entry(choice.node).or_insert_with(|| FreeResources::current(node))
             } else {
-                single_use_free.insert(FreeResources::current(node))
+                untracked_free_resources.insert(FreeResources::current(node))
             };
-            free.try_subtract(&demand, node, &choice.gpus)
-                .map_err(|reason| unfit_rejection(name, reason))?;
+            free_resources
+                .try_subtract(&demand, node, &choice.gpus)
+                .map_err(|reason| unfit_rejection(node_name, reason))?;
             let gpu_model = fit::model_of(node, &choice.gpus);
             if gpu_model.is_some() && *gang_gpu_model.get_or_insert(gpu_model) != gpu_model {
-                return Err(unfit_rejection(name, Unfit::GpuKind));
+                return Err(unfit_rejection(node_name, Unfit::GpuKind));
             }
             assignments.push(Assignment {
                 node: choice.node,
@@ -350,7 +351,7 @@ fn unfit_rejection(node_name: &str, reason: Unfit) -> Rejection {
     Rejection::DoesNotFit(detail::node_unfit(node_name, reason))
 }
 
-/// A gang stays in one pool, since `auto` amounts are a fraction of that pool's nodes.
+/// Checks that a gang stays in one pool, since `auto` amounts are a fraction of that pool's nodes.
 fn check_same_pool(first_pool: PoolId, pool: PoolId) -> Result<(), Rejection> {
     if first_pool == pool { Ok(()) } else { Err(Rejection::DoesNotFit(detail::mixed_pools())) }
 }
@@ -402,8 +403,8 @@ fn checked_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     }
 }
 
-/// Checks that each group has a valid number of distinct nodes. Only a first attempt must also have
-/// its spares.
+/// Checks that each group has a valid number of distinct nodes. Only for a first attempt does the
+/// minimum include the spares.
 fn check_groups(
     compiled: &CompiledJob,
     is_later_attempt: bool,

@@ -46,15 +46,15 @@ impl State {
 
     fn set_webhooks(&mut self, webhooks: &[Webhook]) -> Result<Reply, Rejection> {
         check_range("webhooks", webhooks.len(), 0, WEBHOOKS_MAX)?;
-        let mut by_name = OrderedMap::default();
+        let mut webhooks_by_name = OrderedMap::default();
         for webhook in webhooks {
             check_range("workspaces", webhook.workspaces.len(), 0, GRANTS_MAX)?;
             for name in webhook.workspaces.iter().chain([&webhook.name]) {
                 check_name(self.feature_level, "webhooks", name)?;
             }
-            by_name.insert(webhook.name.clone(), webhook.clone());
+            webhooks_by_name.insert(webhook.name.clone(), webhook.clone());
         }
-        self.outbox.webhooks = by_name;
+        self.outbox.webhooks = webhooks_by_name;
         Ok(Reply::Done)
     }
 
@@ -75,16 +75,16 @@ impl State {
     /// already has one pending.
     fn queue_notification(&mut self, context: &Context, job: JobId, trigger: NotificationTrigger) {
         let subscriptions = self.jobs.get(job).and_then(|job| job.compiled.subscriptions.as_ref());
-        let pending = &mut self.outbox.pending;
-        for (position, subscription) in (0..).zip(subscriptions.into_iter().flatten()) {
-            let is_pending = pending
+        let pending_notifications = &mut self.outbox.pending;
+        for (subscription_index, subscription) in (0..).zip(subscriptions.into_iter().flatten()) {
+            let is_pending = pending_notifications
                 .range(NotificationId::range_of_job(job))
-                .any(|(id, _)| id.subscription_index == position);
+                .any(|(id, _)| id.subscription_index == subscription_index);
             if subscription.trigger == trigger && !is_pending {
                 let notification =
                     Notification { subscription: subscription.clone(), wall_ms: context.wall_ms };
-                pending.insert(
-                    NotificationId { job, log_index: context.index, subscription_index: position },
+                pending_notifications.insert(
+                    NotificationId { job, log_index: context.index, subscription_index },
                     notification,
                 );
             }
@@ -105,7 +105,8 @@ impl State {
         (!self.outbox.started_jobs.contains(job)).then_some(*job)
     }
 
-    /// The job and the trigger of an event, except for `Started`.
+    /// The job that an event concerns, and the notification that the event triggers.
+    /// `newly_started_job` handles the trigger `Started`.
     fn trigger_of(&self, event: &Event) -> Option<(JobId, NotificationTrigger)> {
         if let Event::StallChanged { job, stalled_since_ms: Some(_), .. } = event {
             return Some((*job, NotificationTrigger::Stalled));

@@ -1,6 +1,6 @@
-//! Recalls tasks that are placed on nodes but have not started: array tasks that wait behind
-//! another task in a chain, and tasks that are being prepared. Job holds, drains and quotas thus
-//! apply to them as they do to queued tasks.
+//! Recalls (takes back) tasks that are placed on nodes but have not started: array tasks that wait
+//! behind another task in a chain, and tasks that are being prepared. Job holds, drains and quotas
+//! thus apply to them as they do to queued tasks.
 //!
 //! **Invariant.** Only a node knows which tasks it has started. A recalled task stays with its node
 //! until the node has answered or is marked `Lost`: a task that starts just then keeps running, and
@@ -28,7 +28,7 @@ pub(super) enum RecallScope {
 }
 
 /// Whether it is too late to recall an allocation's current task. The ranks of a gang start
-/// together: once the start was ordered, none of them is recalled.
+/// together: once its nodes were instructed to start, none of the ranks is recalled.
 fn is_past_recall(allocation: &Allocation) -> bool {
     match allocation.state {
         AttemptState::Preparing => false,
@@ -45,10 +45,12 @@ impl State {
         id: AllocationId,
         scope: RecallScope,
     ) {
-        let is_legacy = self.feature_level < feature::NODE_FAULTS;
+        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         let startable_count = match scope {
-            RecallScope::AllUnstarted if !is_legacy && !is_past_recall(allocation) => {
+            RecallScope::AllUnstarted
+                if !is_below_node_faults_level && !is_past_recall(allocation) =>
+            {
                 allocation.started_tasks
             }
             RecallScope::AllUnstarted | RecallScope::BehindCurrent => {
@@ -121,37 +123,39 @@ impl State {
         if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
             return;
         }
-        let mut usage = QuotaTable::with_quota(scope, *quota);
-        let in_scope = self.allocations.iter().map(|(id, allocation)| {
-            let payers = State::quota_subjects(&self.jobs[allocation.job]);
+        let mut usage_table = QuotaTable::with_quota(scope, *quota);
+        let allocations = self.allocations.iter().map(|(id, allocation)| {
+            let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
             let quota_usage = allocation.quota_usage();
             let has_started = allocation.started_tasks > 0 || is_past_recall(allocation);
-            (id, payers, quota_usage, has_started)
+            (id, quota_subjects, quota_usage, has_started)
         });
-        let in_scope = in_scope.filter(|(_, payers, ..)| {
-            payers.keys().iter().any(|(_, key_scope, _)| *key_scope == scope)
+        let allocations = allocations.filter(|(_, quota_subjects, ..)| {
+            quota_subjects.keys().iter().any(|(_, key_scope, _)| *key_scope == scope)
         });
-        let (started, unstarted): (Vec<_>, Vec<_>) =
-            in_scope.partition(|(.., has_started)| *has_started);
-        for (_, payers, quota_usage, _) in &started {
-            usage.add(payers, quota_usage);
+        let (started_allocations, unstarted_allocations): (Vec<_>, Vec<_>) =
+            allocations.partition(|(.., has_started)| *has_started);
+        for (_, quota_subjects, quota_usage, _) in &started_allocations {
+            usage_table.add(quota_subjects, quota_usage);
         }
-        let mut over_quota = Vec::new();
-        for (id, payers, quota_usage, has_started) in started.iter().chain(&unstarted) {
+        let mut ids_over_quota = Vec::new();
+        for (id, quota_subjects, quota_usage, has_started) in
+            started_allocations.iter().chain(&unstarted_allocations)
+        {
             // Test each allocation against the usage of the others. A started one counts even if it
             // exceeds the quota, since only the rest of its chain can be recalled.
             if *has_started {
-                usage.subtract(payers, quota_usage);
+                usage_table.subtract(quota_subjects, quota_usage);
             }
-            let exceeds_quota = usage.first_excess(payers, quota_usage).is_some();
+            let exceeds_quota = usage_table.first_excess(quota_subjects, quota_usage).is_some();
             if *has_started || !exceeds_quota {
-                usage.add(payers, quota_usage);
+                usage_table.add(quota_subjects, quota_usage);
             }
             if exceeds_quota {
-                over_quota.push(*id);
+                ids_over_quota.push(*id);
             }
         }
-        self.recall_from_allocations(context, over_quota, RecallScope::AllUnstarted);
+        self.recall_from_allocations(context, ids_over_quota, RecallScope::AllUnstarted);
     }
 
     /// Applies a change of an array's `max_running`. Tasks that wait behind others are recalled, to
@@ -165,23 +169,24 @@ impl State {
         let running_max = array
             .and_then(|array| array.running_max)
             .map_or(usize::MAX, |running_max| running_max as usize);
-        // A stopping attempt may be running, even if its start was not reported. Below the feature
-        // level `REQUIRED_PATHS`, it does not count as started.
+        // A stopping attempt may be running even if its start was not reported, so it counts as
+        // started from the feature level `REQUIRED_PATHS` on.
         let counts_unreported_starts = self.feature_level >= feature::REQUIRED_PATHS;
         let has_started = |id: &AllocationId| {
             let allocation = &self.allocations[*id];
             allocation.started_tasks > 0 || counts_unreported_starts && is_past_recall(allocation)
         };
-        let (started, unstarted): (Vec<_>, Vec<_>) =
+        let (started_ids, unstarted_ids): (Vec<_>, Vec<_>) =
             self.allocations_of(id).into_iter().partition(has_started);
-        let free_slots = running_max.saturating_sub(started.len());
-        let (within_limit, over_limit) = unstarted.split_at(free_slots.min(unstarted.len()));
+        let free_slots = running_max.saturating_sub(started_ids.len());
+        let (ids_within_limit, ids_over_limit) =
+            unstarted_ids.split_at(free_slots.min(unstarted_ids.len()));
         self.recall_from_allocations(
             context,
-            over_limit.iter().copied(),
+            ids_over_limit.iter().copied(),
             RecallScope::AllUnstarted,
         );
-        let allowed_allocations = started.into_iter().chain(within_limit.to_vec());
+        let allowed_allocations = started_ids.into_iter().chain(ids_within_limit.to_vec());
         self.recall_from_allocations(context, allowed_allocations, RecallScope::BehindCurrent);
     }
 
@@ -267,11 +272,12 @@ impl State {
         let job = self.allocations[id].job;
         let cancelled_ranges = self.allocations[id].cancelled_tasks.clone();
         // Below the feature level `NODE_FAULTS`, tasks must be returned one by one, as older
-        // coordinators do: they all compare the resulting events.
-        let is_legacy = self.feature_level < feature::NODE_FAULTS;
-        let should_reuse_attempt = never_started && !is_legacy || mutant!("number_used_twice");
+        // coordinators do, because all coordinators compare the resulting events.
+        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
+        let should_reuse_attempt =
+            never_started && !is_below_node_faults_level || mutant!("number_used_twice");
         for link in &unstarted_tasks.0 {
-            if cancelled_ranges.is_empty() && !is_legacy {
+            if cancelled_ranges.is_empty() && !is_below_node_faults_level {
                 self.requeue_unstarted_range(context, job, link.tasks, should_reuse_attempt);
                 continue;
             }

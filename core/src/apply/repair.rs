@@ -43,8 +43,8 @@ impl State {
         }
         let explains_stop = self.may_be_caused_by_node(allocation, node);
         let ends_attempt = was_running || explains_stop;
-        // Otherwise the node does not count as failed: one that was ordered to stop may report the
-        // cause of that stop as its own.
+        // Record the node as lost only in these cases: a node that was instructed to stop may
+        // merely report the cause of that stop.
         if ends_attempt || cause == ExitCause::NodeLost {
             let lost_nodes = self.allocations[id].lost_nodes.get_or_insert_default();
             if !lost_nodes.contains(&node) {
@@ -89,13 +89,13 @@ impl State {
     ) {
         let is_planned =
             matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent | ExitCause::Resized);
-        let has_failed = cause == ExitCause::NodeLost || is_node_failure(cause);
+        let has_node_failed = cause == ExitCause::NodeLost || is_node_failure(cause);
         // A repair lasts until the next attempt has started, so it begins again if that attempt
         // fails to prepare.
         let has_prepare_failed = matches!(cause, ExitCause::PrepareFailed(_));
         let needs_repair = |allocation: &&Allocation| {
             is_planned
-                || has_failed && allocation.lost_nodes.is_some()
+                || has_node_failed && allocation.lost_nodes.is_some()
                 || has_prepare_failed && allocation.repair_outcome.is_some()
         };
         let Some(allocation) = self.allocations.get(id).filter(needs_repair) else { return };
@@ -119,15 +119,15 @@ impl State {
         let spares: Vec<NodeId> = allocation.spares().iter().map(|spare| spare.node).collect();
         // The gang grows by the spares that it holds beyond the requested number.
         let growth = u32::try_from(spares.len()).unwrap_or(u32::MAX).saturating_sub(sizing.spares);
-        let size =
+        let target_size =
             allocation.group_size(sizing.group_index).saturating_add(growth).min(*size_range.end());
-        let waits_for_full_size = size > *size_range.start() && cause != ExitCause::Resized;
+        let waits_for_full_size = target_size > *size_range.start() && cause != ExitCause::Resized;
         let has_survived = |node: &NodeId| {
             !allocation.lost_nodes.iter().flatten().any(|lost_node| lost_node == node)
         };
         let failures = || job.failures.iter().flat_map(FailuresByNode::records);
         let attempt = job.tasks.get(task_index).map(|status| status.attempt);
-        let has_prepared = |node: &NodeId| {
+        let was_prepared = |node: &NodeId| {
             !has_prepare_failed
                 || !failures().any(|failure| {
                     (failure.node, failure.task, Some(failure.attempt))
@@ -137,7 +137,7 @@ impl State {
         let surviving_slot = |assignment: &Assignment| {
             (
                 assignment.group_index,
-                Some(assignment.node).filter(has_survived).filter(has_prepared),
+                Some(assignment.node).filter(has_survived).filter(was_prepared),
             )
         };
         let shrink_delay_ms = if waits_for_full_size { sizing.regrow_after_ms } else { 0 };
@@ -146,7 +146,7 @@ impl State {
             cause,
             assignments: allocation.assignments.iter().map(surviving_slot).collect(),
             spares,
-            target_size: size,
+            target_size,
             earliest_start_at_ms,
             may_shrink_at_ms: earliest_start_at_ms.saturating_add(shrink_delay_ms),
         };
@@ -160,8 +160,8 @@ impl State {
         self.repairs.insert(task, repair);
     }
 
-    /// Whether an attempt failed on a node that it had just grown onto. That costs no retry, and
-    /// cannot repeat, since jobs do not grow onto nodes where they failed.
+    /// Whether an attempt failed on a node that a resize had just added to it. Such a failure costs
+    /// no retry. It cannot repeat, since jobs do not grow onto nodes where they failed.
     pub(super) fn has_failed_on_added_node(
         &self,
         id: AllocationId,
@@ -169,14 +169,14 @@ impl State {
         runtime_ms: u64,
     ) -> bool {
         let Some(allocation) = self.allocations.get(id) else { return false };
-        let Some(repaired) = &allocation.repair_outcome else { return false };
+        let Some(repair_outcome) = &allocation.repair_outcome else { return false };
         let mut failures =
             self.jobs[allocation.job].failures.iter().flat_map(FailuresByNode::records);
         cause.fault() == Fault::User
             && runtime_ms < GROWTH_FREE_RETRY_WINDOW_MS
             && failures.any(|failure| {
                 failure.failed_at_ms >= allocation.granted_at_ms
-                    && repaired.added_nodes.contains(&failure.node)
+                    && repair_outcome.added_nodes.contains(&failure.node)
             })
     }
 
@@ -193,10 +193,10 @@ impl State {
         if self.repairs.is_empty() {
             return;
         }
-        let repaired_tasks = self.repairs_of(job).map(|(index, _)| index);
-        let repaired_tasks: Vec<TaskIndex> =
-            repaired_tasks.filter(|index| tasks.contains(*index)).collect();
-        for task in repaired_tasks.into_iter().map(|index| TaskId { job, index }) {
+        let tasks_in_repair = self.repairs_of(job).map(|(index, _)| index);
+        let tasks_in_repair: Vec<TaskIndex> =
+            tasks_in_repair.filter(|index| tasks.contains(*index)).collect();
+        for task in tasks_in_repair.into_iter().map(|index| TaskId { job, index }) {
             for at_ms in self.repairs.remove(&task).iter().flat_map(Repair::timer_times_ms) {
                 self.timers.cancel(at_ms, Timer::Repair(task));
             }
@@ -205,8 +205,8 @@ impl State {
 }
 
 impl Repair {
-    /// The record of this repair that the new attempt keeps: which of its `assignments` are on
-    /// nodes that a resize has added.
+    /// The outcome of this repair, which the new attempt keeps: the nodes of its `assignments` that
+    /// a resize has added.
     pub(super) fn record_for_attempt(&self, assignments: &[Assignment]) -> RepairOutcome {
         let is_added = |assignment: &&Assignment| {
             self.cause == ExitCause::Resized

@@ -48,7 +48,8 @@ impl State {
         Ok(Reply::Reported(self.nodes[node_report.node].last_report_sequence))
     }
 
-    /// Applies one report. If its assignment has ended, the report can only free leftovers.
+    /// Applies one report. If its attempt has ended, the report can only free a leftover: the
+    /// resources that the assignment kept until it was reaped.
     fn apply_report(&mut self, context: &mut Context, node: NodeId, report: &Report) {
         let id = report.assignment.allocation;
         let allocation = self.allocations.get(id);
@@ -74,8 +75,8 @@ impl State {
                 self.on_tasks_recalled(context, id, assignment_index, tasks)
             }
             ReportKind::Reaped => self.on_assignment_reaped(context, id, assignment_index),
-            ReportKind::Stalled { inactive_for_ms: stalled_for_ms } => {
-                self.record_assignment_stall(context, id, assignment_index, Some(*stalled_for_ms));
+            ReportKind::Stalled { inactive_for_ms } => {
+                self.record_assignment_stall(context, id, assignment_index, Some(*inactive_for_ms));
             }
             ReportKind::Active => self.record_assignment_stall(context, id, assignment_index, None),
             ReportKind::Checkpoint(checkpoint) => {
@@ -123,12 +124,12 @@ impl State {
             return;
         }
         let allocation = &mut self.allocations[id];
-        let all_ready = allocation
+        let is_gang_ready = allocation
             .assignments
             .iter()
             .all(|assignment| assignment.state == AssignmentState::Ready);
         // A gang that was recalled in the meantime starts on no node.
-        if all_ready
+        if is_gang_ready
             && allocation.startable_tasks > 0
             && allocation.state == AttemptState::Preparing
         {
@@ -148,8 +149,8 @@ impl State {
         let allocation = &self.allocations[id];
         let is_single_node = allocation.assignments.len() == 1;
         if allocation.state == AttemptState::Preparing {
-            // Ignore the report, since no start was ordered. Accepting it would permanently cancel
-            // the deadline by which the rest of the gang must be ready.
+            // Ignore the report, since the gang was not instructed to start. Accepting it would
+            // permanently cancel the deadline by which the rest of the gang must be ready.
             return;
         }
         let chain_position = if is_single_node { allocation.started_tasks } else { 0 };
@@ -177,8 +178,8 @@ impl State {
         }
     }
 
-    /// Records that the first `count` tasks of a chain have started. A task that started while it
-    /// was being recalled stays in the allocation.
+    /// Records that the first `started_count` tasks of a chain have started. A task that started
+    /// while it was being recalled stays in the allocation.
     fn record_started_tasks(&mut self, id: AllocationId, started_count: u32) {
         let keeps_started_tasks = self.feature_level >= feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
@@ -224,7 +225,8 @@ impl State {
             for exit in exits {
                 self.on_chain_tasks_exited(context, id, exit);
             }
-            if !self.advance_or_end_chain(context, id) {
+            let is_over = self.advance_or_end_chain(context, id);
+            if !is_over {
                 self.restart_time_limit(context.now_ms, id);
             }
             return;
@@ -255,14 +257,14 @@ impl State {
         if decides_outcome || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
-        // During a stop, `exit.cause` is that of the stop, so check the exit status. Ranks that
-        // exited successfully may have saved their part of the checkpoint, but no checkpoint can
-        // follow once a rank has failed or the deciding rank has exited.
+        // During a stop, `exit.cause` is the stop's cause, so check the actual exit status. Ranks
+        // that exited successfully may have saved their part of the checkpoint, but no checkpoint
+        // can follow once a rank has failed or the rank that decides the outcome has exited.
         if decides_outcome || !exit.overridden_status.unwrap_or(exit.cause).is_success() {
             self.end_checkpoint_wait(context, id);
         }
         if self.allocations[id].state != AttemptState::Stopping {
-            // The attempt may now count as stalled, if all remaining assignments are.
+            // The attempt may now count as stalled, if all remaining assignments are stalled.
             self.update_stall(context, id, old_stalled_since_ms);
         }
         self.record_exit_on_node(context, node, job, &exit.link, cause);
@@ -386,11 +388,12 @@ impl State {
         // cluster took its resources back, as in a preemption, it counts as never placed.
         let stop_cause = allocation.stop_cause.filter(|cause| cause.fault() != Fault::Reclaim);
         let job = allocation.job;
-        // A task that had already been recalled was not going to start, so the stop does not end
-        // it.
-        let is_legacy = self.feature_level < feature::NODE_FAULTS;
+        // The stop ends only the current task, and only if that task was still startable: one that
+        // had already been recalled was not going to start.
+        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
         let stop_cause = stop_cause.filter(|_| {
-            new_len == allocation.ended_tasks && (is_legacy || new_len < allocation.startable_tasks)
+            new_len == allocation.ended_tasks
+                && (is_below_node_faults_level || new_len < allocation.startable_tasks)
         });
         let concluded_count = u32::from(stop_cause.is_some());
         if let (Some(cause), Some((index, attempt))) = (stop_cause, recalled_tasks.tasks().next()) {

@@ -18,7 +18,7 @@ const TIMER_POSTPONEMENT_MS: u64 = 60_000;
 impl State {
     /// Applies a command like [`State::apply`], but catches a broken invariant and also returns its
     /// panic message. The command is then retried with due timers postponed, and refused if it
-    /// fails again. Costs a copy of the data that the command changes.
+    /// fails again. This copies the data that the command changes.
     pub fn apply_or_refuse(
         &mut self,
         index: LogIndex,

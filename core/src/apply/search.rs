@@ -17,8 +17,8 @@ use yard_common::id::{JobId, TaskIndex, TaskRange, WorkspaceId};
 use yard_common::state::TaskState;
 
 impl State {
-    /// Validates a new search. If it extends an earlier one, renumbers its tasks to follow that
-    /// one's, and adds that one's size to its own.
+    /// Validates a new search. If it extends an earlier search, numbers its tasks after those of
+    /// the earlier one, and adds the earlier one's memory size to its own.
     pub(super) fn validate_and_link_search(
         &self,
         workspace: WorkspaceId,
@@ -35,10 +35,11 @@ impl State {
                     && (&earlier_policy.parameter_names, &earlier_policy.objective)
                         == (&policy.parameter_names, &policy.objective)
             });
-            let mismatch = || Rejection::invalid("search.extends", detail::search_differs(id));
+            let mismatch_rejection =
+                || Rejection::invalid("search.extends", detail::search_differs(id));
             policy.memory_bytes = policy
                 .memory_bytes
-                .saturating_add(compatible_policy.ok_or_else(mismatch)?.memory_bytes);
+                .saturating_add(compatible_policy.ok_or_else(mismatch_rejection)?.memory_bytes);
             array.tasks.first = earlier_job.tasks.range().end();
         }
         check_range("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
@@ -54,29 +55,30 @@ impl State {
     }
 
     /// Gives trials the parameters that the leader has sampled, and queues them. Trials that no
-    /// longer need any are skipped.
+    /// longer need parameters are skipped.
     pub(super) fn advance_search(
         &mut self,
         context: &mut Context,
         id: JobId,
         revision: u32,
-        draws: &[SampledParameters],
+        trial_parameters: &[SampledParameters],
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
-        check_range("draws", draws.len() as u64, 0, SEARCH_SAMPLES_MAX as u64)?;
+        check_range("draws", trial_parameters.len() as u64, 0, SEARCH_SAMPLES_MAX as u64)?;
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));
         }
-        let trials_without_params = job.trials_to_sample();
+        let unsampled_trials = job.trials_to_sample();
         let mut queued_count = 0;
-        for draw in draws
-            .iter()
-            .filter(|draw| trials_without_params.contains(&draw.task) || mutant!("drawn_twice"))
-        {
+        for parameters in trial_parameters.iter().filter(|parameters| {
+            unsampled_trials.contains(&parameters.task) || mutant!("drawn_twice")
+        }) {
             if let Some(search) = &mut self.jobs[id].search {
-                search.trials.insert(draw.task, Trial::new(id, draw.parameter_values.clone()));
+                search
+                    .trials
+                    .insert(parameters.task, Trial::new(id, parameters.parameter_values.clone()));
             }
-            queued_count += self.queue_trials(context, id, TaskRange::one(draw.task));
+            queued_count += self.queue_trials(context, id, TaskRange::one(parameters.task));
         }
         context.mark_job_for_update(id);
         Ok(Reply::Tasks(queued_count))
@@ -142,8 +144,8 @@ impl State {
         let Some(search) = &job.search else { return };
         let abort_reason = self.due_abort_reason(job, context.now_ms);
         let range = job.tasks.range();
-        // The search is exhausted once all unfinished trials are paused: only the report of another
-        // trial could promote one.
+        // The search is exhausted once all unfinished trials are paused: a paused trial is promoted
+        // only after another trial's report, and no trial is left to report.
         let paused_count = search.count_with_status(TrialStatus::Paused);
         let counts = job.tasks.counts();
         let is_exhausted = paused_count > 0

@@ -33,10 +33,10 @@ pub(super) fn split_spares(
         assignments.partition_point(|assignment| assignment.group_index < sizing.group_index);
     let group_end =
         assignments.partition_point(|assignment| assignment.group_index <= sizing.group_index);
-    let size_with_all_spares = (group_end - group_start).saturating_sub(sizing.spares as usize);
+    let size_excluding_spares = (group_end - group_start).saturating_sub(sizing.spares as usize);
     let size_min = *compiled.running_node_range(sizing.group_index.into()).start();
     let required_size = repair.map_or(size_min, |repair| repair.target_size) as usize;
-    let running_size = size_with_all_spares.max(required_size);
+    let running_size = size_excluding_spares.max(required_size);
     let spares_start = (group_start + running_size).min(group_end);
     assignments.drain(spares_start..group_end).collect()
 }
@@ -93,8 +93,7 @@ impl State {
         self.allocate_spares(context, id, &new_spares);
         if self.allocations[id].spares().len() > sizing.spares as usize {
             self.begin_stop(context, id, ExitCause::Resized);
-            // Growth follows a checkpoint, so the last one is only seconds old: do not wait for
-            // another.
+            // A gang grows only right after a checkpoint, so do not wait for another one.
             self.end_checkpoint_wait(context, id);
         }
         Ok(())
@@ -138,12 +137,12 @@ impl State {
         assignments: &[Assignment],
     ) {
         let job_id = self.allocations[id].job;
-        let payers = State::quota_subjects(&self.jobs[job_id]);
+        let quota_subjects = State::quota_subjects(&self.jobs[job_id]);
         for &Assignment { node, amounts, gpus, .. } in assignments {
             let spare = Spare { node, amounts, gpus, since_ms: context.now_ms };
             self.nodes[node].acquire(&amounts, &gpus);
             self.nodes[node].spare_of.get_or_insert_default().push(id);
-            self.charge_resources(&payers, &holding_of(&spare));
+            self.charge_resources(&quota_subjects, &holding_of(&spare));
             self.allocations[id].spares.get_or_insert_default().push(spare);
             context.emit_changed(Object::Node(node));
         }
@@ -211,19 +210,24 @@ impl State {
         let node = &mut self.nodes[spare.node];
         remove_matching(&mut node.spare_of, |allocation_id| *allocation_id == id);
         node.release(&spare.amounts, &spare.gpus);
-        let holding = holding_of(&spare);
-        let payers = State::quota_subjects(job);
+        let quota_usage = holding_of(&spare);
+        let quota_subjects = State::quota_subjects(job);
         // Bill the spare: no other job could use it.
         let gpu_model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
         // `day` is a placeholder: the usage table splits the duration into days.
         let usage_key = UsageKey { day: 0, owner: job.owner, queue: job.queue, gpu_model };
-        let billed = BilledResources {
+        let billed_resources = BilledResources {
             amounts: spare.amounts,
-            gpu_parts: holding.gpu_parts,
+            gpu_parts: quota_usage.gpu_parts,
             is_infra_fault: false,
         };
-        self.usage.add(&usage_key, &billed, context.now_ms - spare.since_ms, context.wall_ms);
-        self.stop_charging_resources(&payers, &holding);
+        self.usage.add(
+            &usage_key,
+            &billed_resources,
+            context.now_ms - spare.since_ms,
+            context.wall_ms,
+        );
+        self.stop_charging_resources(&quota_subjects, &quota_usage);
         context.emit_changed(Object::Node(spare.node));
         context.emit_changed(Object::Job(job_id));
     }
@@ -240,7 +244,7 @@ fn holding_of(spare: &Spare) -> QuotaUsage {
 
 /// Removes the matching entries from a list that is `None` while it is empty.
 fn remove_matching<T>(list: &mut Option<Vec<T>>, should_remove: impl Fn(&T) -> bool) {
-    let mut remaining = list.take().unwrap_or_default();
-    remaining.retain(|entry| !should_remove(entry));
-    *list = Some(remaining).filter(|remaining| !remaining.is_empty());
+    let mut remaining_entries = list.take().unwrap_or_default();
+    remaining_entries.retain(|entry| !should_remove(entry));
+    *list = Some(remaining_entries).filter(|remaining_entries| !remaining_entries.is_empty());
 }

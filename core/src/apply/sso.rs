@@ -5,7 +5,7 @@
 //!
 //! **Invariants.** The portal can act only as users that it created or that an admin has linked,
 //! and cannot grant the admin role of the cluster. An existing user is linked only by issuer and
-//! subject, or by a single-use token, and never by a name that the provider supplies
+//! subject, or by a single-use token, and never by a name that the identity provider supplies
 //! (docs/adr/0083).
 
 use super::Context;
@@ -18,11 +18,12 @@ use crate::{detail, feature};
 use yard_common::id::PrincipalId;
 
 impl State {
-    /// The issuer of the connected portal's identity provider, without a final slash.
+    /// The issuer of the connected portal's identity provider, without a trailing slash.
     #[must_use]
     pub fn sso_issuer(&self) -> Option<&str> {
         let (_, portal) = self.portal()?;
-        // A portal reports its issuer in the field in which a provider reports its driver.
+        // A portal reports its issuer in `driver`, the field in which a provider service reports
+        // its cloud driver.
         let issuer = portal.active_instance.as_ref()?.driver.trim_end_matches('/');
         (!issuer.is_empty()).then_some(issuer)
     }
@@ -36,17 +37,17 @@ impl State {
     }
 
     /// The user who is linked to an account. An exact match takes precedence. From the feature
-    /// level `BUDGETS` on, the issuers may also differ in a final slash.
+    /// level `BUDGETS` on, the issuers may also differ in a trailing slash.
     #[must_use]
     pub fn user_of_subject(&self, subject: &str) -> Option<PrincipalId> {
         let linked_users =
             || self.principals.iter().filter_map(|(id, user)| Some((id, user.sso_subject()?)));
         let exact_match = linked_users().find(|(_, linked_subject)| *linked_subject == subject);
         let best_match = exact_match.or_else(|| {
-            let ignores_final_slash = self.feature_level >= feature::BUDGETS;
-            let normalized = split_subject(subject);
+            let ignores_trailing_slash = self.feature_level >= feature::BUDGETS;
+            let normalized_subject = split_subject(subject);
             linked_users().find(|(_, linked_subject)| {
-                ignores_final_slash && split_subject(linked_subject) == normalized
+                ignores_trailing_slash && split_subject(linked_subject) == normalized_subject
             })
         });
         best_match.map(|(id, _)| id)
@@ -59,9 +60,9 @@ impl State {
     /// # Errors
     /// If the name is taken, the subject is not linked, and the sign-in has no link token.
     pub fn check_sign_in_name(&self, sign_in: &SignIn) -> Result<(), Rejection> {
-        let SignIn { subject, name, link_token: link, .. } = sign_in;
+        let SignIn { subject, name, link_token, .. } = sign_in;
         match self.principals.find(name) {
-            Some(id) if link.is_none() && self.user_of_subject(subject).is_none() => {
+            Some(id) if link_token.is_none() && self.user_of_subject(subject).is_none() => {
                 Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)))
             }
             Some(_) | None => Ok(()),
@@ -75,12 +76,12 @@ impl State {
         context: &mut Context,
         sign_in: &SignIn,
     ) -> Result<Reply, Rejection> {
-        let SignIn { subject, name, unix_login: unix, grants, link_token: link } = sign_in;
+        let SignIn { subject, name, unix_login, grants, link_token } = sign_in;
         check_range("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
         if grants.contains(&Grant { workspace: None, role: Role::Admin }) {
             return Err(Rejection::invalid("grants", detail::sso_cluster_admin()));
         }
-        if let Some(link_token) = link {
+        if let Some(link_token) = link_token {
             let accepts_any_scope = |_: &TokenScope| true;
             let scope = self.check_token(
                 context,
@@ -105,7 +106,7 @@ impl State {
             if grants.is_empty() {
                 return Err(Rejection::NotAllowed(detail::needs_mapped_group()));
             }
-            self.add_user(context, self.feature_level, name, unix.as_deref(), grants)?;
+            self.add_user(context, self.feature_level, name, unix_login.as_deref(), grants)?;
             let id = self.principals.find(name).expect("the user was just added");
             self.principals[id].sso = Some(sso_link(subject, RoleSource::Groups));
             return Ok(Reply::Login(id));
@@ -189,8 +190,8 @@ impl State {
         self.drop_tokens(context, |token| token.scope.is_sso_link_of(user));
     }
 
-    /// Rejects a manual change of roles that come from the provider's groups, since the user's next
-    /// sign-in would overwrite it.
+    /// Rejects a manual change of roles that come from the identity provider's groups, since the
+    /// user's next sign-in would overwrite it.
     pub(super) fn check_role_source(
         &self,
         id: PrincipalId,

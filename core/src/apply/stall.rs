@@ -13,14 +13,14 @@ use yard_common::id::AllocationId;
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
 impl State {
-    /// Records that an assignment has been stalled for `stalled_for_ms`, or is active again if that
-    /// is `None`.
+    /// Records that an assignment is stalled, and has been inactive for `inactive_for_ms`. `None`
+    /// means that it is active again.
     pub(super) fn record_assignment_stall(
         &mut self,
         context: &mut Context,
         id: AllocationId,
         assignment_index: usize,
-        stalled_for_ms: Option<u64>,
+        inactive_for_ms: Option<u64>,
     ) {
         let allocation = &mut self.allocations[id];
         let is_running = allocation.assignments[assignment_index].state == AssignmentState::Running;
@@ -29,7 +29,7 @@ impl State {
         }
         let old_stalled_since_ms = allocation.stalled_since_ms();
         let stalled_since_ms =
-            stalled_for_ms.map(|duration_ms| context.now_ms.saturating_sub(duration_ms));
+            inactive_for_ms.map(|duration_ms| context.now_ms.saturating_sub(duration_ms));
         // An assignment cannot have stalled before its allocation was granted.
         let stalled_since_ms =
             stalled_since_ms.map(|since_ms| since_ms.max(allocation.granted_at_ms));

@@ -15,8 +15,8 @@ use yard_common::id::AllocationId;
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_common::state::AssignmentState;
 
-/// If a job reports checkpoints, its grace period gets at most this fraction (1/4) of the time
-/// until a kill deadline. The rest is left for the checkpoint.
+/// If a job reports checkpoints, its grace period gets at most the time until a kill deadline
+/// divided by this. The rest is left for the checkpoint.
 const GRACE_DIVISOR: u64 = 4;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
@@ -47,7 +47,7 @@ impl State {
         let compiled = &self.jobs[self.allocations[id].job].compiled;
         let mut capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
         // A job without checkpoint reports saves on its stop signal, if at all, so its grace period
-        // may take all of the time.
+        // may last until the deadline.
         let reports_checkpoints = self.allocations[id].has_checkpoint_reports.is_some()
             || capabilities.any(|name| **name == *capability::CHECKPOINT);
         let grace_max_ms = if reports_checkpoints { within_ms / GRACE_DIVISOR } else { within_ms };
@@ -76,7 +76,7 @@ impl State {
         let allocation = &self.allocations[id];
         let Some(policy) = self.jobs[allocation.job].compiled.checkpoint else { return };
         // A checkpoint was already requested before the time limit. So an attempt that timed out
-        // without ever reporting one gets no extra time.
+        // without ever reporting a checkpoint gets no extra time.
         let is_unresponsive =
             cause == ExitCause::TimedOut && allocation.has_checkpoint_reports.is_none();
         if !is_planned_stop(cause)

@@ -26,7 +26,7 @@ impl State {
         &mut self,
         context: &mut Context,
         owner: PrincipalId,
-        request: RequestId,
+        request_id: RequestId,
         submission: &JobSubmission,
     ) -> Result<Reply, Rejection> {
         let id = self.jobs.next_id();
@@ -34,19 +34,19 @@ impl State {
             return Err(limit_reached(detail::too_many_jobs(), limits::JOBS_MAX));
         }
         let compiled = self.check_submission(id, submission)?;
-        let payers =
+        let quota_subjects =
             QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
         let job_bytes = self.quota_bytes_of(submission);
-        let holding =
+        let quota_usage =
             QuotaUsage { jobs: 1, job_bytes: job_bytes.unwrap_or(0), ..QuotaUsage::default() };
-        self.check_quota(None, &payers, &holding)?;
+        self.check_quota(None, &quota_subjects, &quota_usage)?;
         let experiment = self.join_experiment(context, submission)?;
-        self.holdings.add(&payers, &holding);
+        self.holdings.add(&quota_subjects, &quota_usage);
         self.workspaces[submission.workspace].job_count += 1;
         self.queues[submission.queue].job_count += 1;
         let shape_id = self.shapes.acquire(&compiled.shape);
-        let waits = self.initial_waits(context, id, &compiled);
-        let phase = initial_phase(&compiled, &waits);
+        let blockers = self.initial_waits(context, id, &compiled);
+        let phase = initial_phase(&compiled, &blockers);
         let task_range = compiled.tasks();
         self.jobs.push(Job {
             search: self.new_search(&compiled),
@@ -58,12 +58,12 @@ impl State {
             compiled: Shared::from(compiled),
             request_shape: shape_id,
             spec: Shared::from(submission.spec.clone()),
-            request_id: request,
+            request_id,
             revision: 0,
             submitted_at: self.clock,
             finished_at: None,
             tasks: Tasks::new(task_range, phase),
-            blockers: waits,
+            blockers,
             state: JobState::Queued,
             allocation_count: 0,
             cancellations: Vec::new(),
@@ -112,11 +112,11 @@ impl State {
         self.check_index_change(id, compiled.tasks())?;
         let job = &self.jobs[id];
         let job_bytes = self.quota_bytes_of(replacement);
-        let old_payers = State::quota_subjects(job);
-        let old_holding = job.quota_usage();
-        let new_payers = QuotaSubjects { queue: replacement.queue, ..old_payers };
-        let new_holding = QuotaUsage { job_bytes: job_bytes.unwrap_or(0), ..old_holding };
-        self.check_quota(Some(job), &new_payers, &new_holding)?;
+        let old_quota_subjects = State::quota_subjects(job);
+        let old_quota_usage = job.quota_usage();
+        let new_quota_subjects = QuotaSubjects { queue: replacement.queue, ..old_quota_subjects };
+        let new_quota_usage = QuotaUsage { job_bytes: job_bytes.unwrap_or(0), ..old_quota_usage };
+        self.check_quota(Some(job), &new_quota_subjects, &new_quota_usage)?;
         let experiment = self.join_experiment(context, replacement)?;
         self.unregister_waits(id);
         let job = &self.jobs[id];
@@ -124,15 +124,15 @@ impl State {
         let old_shape_id = job.request_shape;
         let old_experiment = job.experiment;
         self.pending.remove(&old_pending_key);
-        self.holdings.subtract(&old_payers, &old_holding);
-        self.holdings.add(&new_payers, &new_holding);
-        self.queues[old_payers.queue].job_count -= 1;
+        self.holdings.subtract(&old_quota_subjects, &old_quota_usage);
+        self.holdings.add(&new_quota_subjects, &new_quota_usage);
+        self.queues[old_quota_subjects.queue].job_count -= 1;
         self.queues[replacement.queue].job_count += 1;
         self.leave_experiment(context, old_experiment);
         let shape_id = self.shapes.acquire(&compiled.shape);
         self.shapes.release(old_shape_id);
-        let waits = self.initial_waits(context, id, &compiled);
-        let phase = initial_phase(&compiled, &waits);
+        let blockers = self.initial_waits(context, id, &compiled);
+        let phase = initial_phase(&compiled, &blockers);
         self.jobs[id].search = self.new_search(&compiled);
         let job = &mut self.jobs[id];
         job.work_queue = compiled.batch_size.map(|size| Box::new(WorkQueue::new(size)));
@@ -140,7 +140,7 @@ impl State {
         job.queue = replacement.queue;
         job.experiment = experiment;
         job.request_shape = shape_id;
-        job.blockers = waits;
+        job.blockers = blockers;
         job.compiled = Shared::from(compiled);
         job.spec = Shared::from(replacement.spec.clone());
         // An attempt that was recalled before its start may have pinned a digest.
@@ -151,7 +151,8 @@ impl State {
         context.emit_changed(Object::Job(id));
         self.register_waits(context, id);
         if self.feature_level >= feature::OPERATIONS {
-            // The replacement has cleared any hold, including one for an owner who has lost access.
+            // The replacement has cleared any hold on the job, so put it on hold again if its owner
+            // has lost access.
             self.hold_if_unauthorized(context, id);
         }
         Ok(Reply::Job(id))
@@ -163,12 +164,12 @@ impl State {
             .dependencies
             .whole_jobs()
             .filter(|(dependency, _)| *dependency != id && !self.is_job_finished(*dependency));
-        let not_before_at_ms = context.wall_to_cluster_ms(compiled.not_before_wall_ms);
+        let earliest_start_at_ms = context.wall_to_cluster_ms(compiled.not_before_wall_ms);
         JobBlockers {
             hold_reason: compiled.starts_held.then(|| detail::HOLD_REASON_SUBMITTED_HELD.into()),
             suspend_reason: None,
-            earliest_start_at_ms: if not_before_at_ms > context.now_ms {
-                not_before_at_ms
+            earliest_start_at_ms: if earliest_start_at_ms > context.now_ms {
+                earliest_start_at_ms
             } else {
                 0
             },
@@ -181,11 +182,11 @@ impl State {
     /// already finished.
     fn register_waits(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
-        let not_before_at_ms = job.blockers.earliest_start_at_ms;
+        let earliest_start_at_ms = job.blockers.earliest_start_at_ms;
         let task_range = job.tasks.range();
         let dependencies: Vec<_> = job.compiled.dependencies.job_ids().collect();
-        if not_before_at_ms > 0 {
-            self.timers.set(not_before_at_ms, Timer::NotBefore(id));
+        if earliest_start_at_ms > 0 {
+            self.timers.set(earliest_start_at_ms, Timer::NotBefore(id));
         }
         for dependency in &dependencies {
             self.dependents.insert((*dependency, id), ());
@@ -200,9 +201,9 @@ impl State {
     /// Unregisters a job's start time and dependencies.
     fn unregister_waits(&mut self, id: JobId) {
         let job = &self.jobs[id];
-        let not_before_at_ms = job.blockers.earliest_start_at_ms;
+        let earliest_start_at_ms = job.blockers.earliest_start_at_ms;
         let dependencies = job.compiled.dependencies.clone();
-        self.timers.cancel(not_before_at_ms, Timer::NotBefore(id));
+        self.timers.cancel(earliest_start_at_ms, Timer::NotBefore(id));
         for dependency in dependencies.job_ids() {
             self.dependents.remove(&(dependency, id));
             self.update_evictable(dependency);
@@ -339,8 +340,8 @@ impl State {
         check_range("roles", shape.groups.len() as u64, 1, limits::GROUPS_MAX as u64)?;
         check_range("nodes", shape.nodes_min(), 1, limits::GANG_NODES_MAX)?;
         check_range("place.labels", selector.labels.len() as u64, 0, limits::LABELS_MAX as u64)?;
-        let longest_node_list = selector.exclude_nodes.len().max(selector.only_nodes.len()) as u64;
-        check_range("place.only_nodes", longest_node_list, 0, limits::NODE_LIST_MAX as u64)?;
+        let node_list_len_max = selector.exclude_nodes.len().max(selector.only_nodes.len()) as u64;
+        check_range("place.only_nodes", node_list_len_max, 0, limits::NODE_LIST_MAX as u64)?;
         if !selector.labels.is_sorted() {
             return Err(Rejection::invalid("place.labels", detail::labels_unsorted()));
         }
@@ -407,8 +408,8 @@ impl Context {
 
 /// The phase in which the tasks of a new or replaced job begin. Per-index dependencies and searches
 /// unblock their tasks one by one.
-fn initial_phase(compiled: &CompiledJob, waits: &JobBlockers) -> TaskPhase {
-    let is_blocked = waits.is_blocking()
+fn initial_phase(compiled: &CompiledJob, blockers: &JobBlockers) -> TaskPhase {
+    let is_blocked = blockers.is_blocking()
         || !compiled.dependencies.per_index.is_empty()
         || compiled.search.is_some();
     if is_blocked { TaskPhase::Blocked } else { TaskPhase::Queued }

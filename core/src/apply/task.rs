@@ -20,8 +20,8 @@ enum IndexDependencies {
 }
 
 impl State {
-    /// Sets the status of a range of tasks that all have the same status now, and emits an event if
-    /// their state changes.
+    /// Sets the status of a range of tasks, which must currently all have the same status. Emits an
+    /// event if their state changes.
     pub(super) fn set_task_status(
         &mut self,
         context: &mut Context,
@@ -233,18 +233,18 @@ impl State {
     /// depend on it are checked again.
     fn finish_job(&mut self, context: &mut Context, id: JobId) {
         let now_ms = context.now_ms;
-        let stamp = self.clock;
+        let finished_at = self.clock;
         let job = &mut self.jobs[id];
-        job.finished_at = Some(stamp);
+        job.finished_at = Some(finished_at);
         job.failures = None;
-        let not_before_at_ms = std::mem::take(&mut job.blockers).earliest_start_at_ms;
-        let payers = State::quota_subjects(job);
-        let holding = job.quota_usage();
+        let earliest_start_at_ms = std::mem::take(&mut job.blockers).earliest_start_at_ms;
+        let quota_subjects = State::quota_subjects(job);
+        let quota_usage = job.quota_usage();
         let dependencies = job.compiled.dependencies.clone();
-        if not_before_at_ms > 0 {
-            self.timers.cancel(not_before_at_ms, Timer::NotBefore(id));
+        if earliest_start_at_ms > 0 {
+            self.timers.cancel(earliest_start_at_ms, Timer::NotBefore(id));
         }
-        self.holdings.subtract(&payers, &holding);
+        self.holdings.subtract(&quota_subjects, &quota_usage);
         self.ended.insert((now_ms, id), ());
         self.update_evictable(id);
         for dependency in dependencies.job_ids() {
@@ -256,7 +256,8 @@ impl State {
         }
     }
 
-    /// Drops the resource promises that include a node which is being removed.
+    /// Drops the scheduler's resource promises (its holds for waiting tasks) that include a node
+    /// which is being removed.
     pub(super) fn drop_promises_of_node(&mut self, node: NodeId) {
         let promises = self.reservations.iter();
         let promises_on_node = promises.filter(|(_, promise)| promise.nodes.contains(&node));
@@ -266,7 +267,7 @@ impl State {
         }
     }
 
-    /// Drops the resource promises to tasks that no longer wait for resources.
+    /// Drops the scheduler's resource promises for these tasks, which no longer wait for resources.
     pub(super) fn drop_promises(&mut self, id: JobId, tasks: TaskRange) {
         if self.reservations.is_empty() {
             return;

@@ -1,4 +1,5 @@
-//! Fires due timers, and keeps the timers of wall-clock times aligned with cluster time.
+//! Fires due timers. Timers run on cluster time, so those that stand for a wall-clock time are
+//! moved when the two clocks shift against each other.
 
 use super::Context;
 use crate::command::Stamp;
@@ -11,8 +12,8 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::state::NodeState;
 
-/// The smallest shift of the wall clock against cluster time that moves the timers of wall-clock
-/// times. Smaller shifts are noise, since a leader reads its two clocks one after the other.
+/// The smallest shift of the wall clock against cluster time for which timers are moved. Smaller
+/// shifts are noise, since a leader reads its two clocks one after the other.
 const CLOCK_SHIFT_MIN_MS: u64 = 500;
 
 impl State {
@@ -91,10 +92,10 @@ impl State {
             {
                 // At least 1, because 0 means that the job does not wait. A timer that is already
                 // due fires within this command.
-                let not_before_at_ms =
+                let earliest_start_at_ms =
                     context.wall_to_cluster_ms(job.compiled.not_before_wall_ms).max(1);
-                job.blockers.earliest_start_at_ms = not_before_at_ms;
-                self.timers.set(not_before_at_ms, Timer::NotBefore(id));
+                job.blockers.earliest_start_at_ms = earliest_start_at_ms;
+                self.timers.set(earliest_start_at_ms, Timer::NotBefore(id));
             }
         }
     }
@@ -105,10 +106,10 @@ impl State {
         if self.feature_level >= feature::NODE_FAULTS {
             // The wall clock may have fallen behind in steps below `CLOCK_SHIFT_MIN_MS`. Then the
             // time has not come yet, so set the timer again.
-            let not_before_at_ms = context.wall_to_cluster_ms(job.compiled.not_before_wall_ms);
-            if job.blockers.earliest_start_at_ms > 0 && not_before_at_ms > context.now_ms {
-                job.blockers.earliest_start_at_ms = not_before_at_ms;
-                return self.timers.set(not_before_at_ms, Timer::NotBefore(id));
+            let earliest_start_at_ms = context.wall_to_cluster_ms(job.compiled.not_before_wall_ms);
+            if job.blockers.earliest_start_at_ms > 0 && earliest_start_at_ms > context.now_ms {
+                job.blockers.earliest_start_at_ms = earliest_start_at_ms;
+                return self.timers.set(earliest_start_at_ms, Timer::NotBefore(id));
             }
         }
         job.blockers.earliest_start_at_ms = 0;
@@ -133,12 +134,12 @@ impl State {
         let has_task_started = allocation.started_tasks > allocation.ended_tasks;
         let is_between_chained_tasks = !has_task_started && allocation.ended_tasks > 0;
         if is_between_chained_tasks && self.feature_level >= feature::CAPABILITIES {
-            // This is the previous task's deadline: the next task's start has not been reported
-            // yet. Since the feature level `CAPABILITIES`, it does not apply to the next task.
+            // Ignore the previous task's deadline: the next task's start has not been reported yet.
+            // Below the feature level `CAPABILITIES`, that deadline also stops the next task.
             return;
         }
-        let not_ready_in_time = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        let cause = if has_task_started { ExitCause::TimedOut } else { not_ready_in_time };
+        let ready_timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
+        let cause = if has_task_started { ExitCause::TimedOut } else { ready_timeout_cause };
         self.begin_stop(context, id, cause);
     }
 

@@ -52,10 +52,14 @@ impl State {
         owner: PrincipalId,
         submission: &JobSubmission,
     ) -> Result<(), Rejection> {
-        let payers =
+        let quota_subjects =
             QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
         let job_bytes = self.quota_bytes_of(submission).unwrap_or(0);
-        self.check_quota(None, &payers, &QuotaUsage { jobs: 1, job_bytes, ..QuotaUsage::default() })
+        self.check_quota(
+            None,
+            &quota_subjects,
+            &QuotaUsage { jobs: 1, job_bytes, ..QuotaUsage::default() },
+        )
     }
 
     /// Checks the quotas for a new job, or for a replacement of `replaced_job`. In the quota scopes
@@ -63,12 +67,14 @@ impl State {
     pub(super) fn check_quota(
         &self,
         replaced_job: Option<&Job>,
-        payers: &QuotaSubjects,
-        requested: &QuotaUsage,
+        quota_subjects: &QuotaSubjects,
+        requested_usage: &QuotaUsage,
     ) -> Result<(), Rejection> {
         if self.feature_level < feature::USER_QUOTAS {
-            let excess =
-                self.holdings.first_excess(payers, requested).filter(|_| replaced_job.is_none());
+            let excess = self
+                .holdings
+                .first_excess(quota_subjects, requested_usage)
+                .filter(|_| replaced_job.is_none());
             let reject =
                 |excess: QuotaExcess| Err(limit_reached(detail::unfinished_jobs(), excess.limit));
             return excess.map_or(Ok(()), reject);
@@ -77,17 +83,19 @@ impl State {
         // A job that was submitted below `USER_QUOTAS` has no recorded size, but still uses memory.
         let replaced_bytes =
             replaced_job.map_or(0, |job| job.quota_bytes.unwrap_or_else(|| job.memory_bytes()));
-        let job_bytes = requested.job_bytes.saturating_sub(replaced_bytes);
-        let growth = QuotaUsage { job_bytes, ..QuotaUsage::default() };
-        let addition_for = |is_charged: bool| if is_charged { &growth } else { requested };
-        let mut keys = payers.keys().into_iter();
+        let job_bytes = requested_usage.job_bytes.saturating_sub(replaced_bytes);
+        let usage_increase = QuotaUsage { job_bytes, ..QuotaUsage::default() };
+        let addition_for =
+            |is_charged: bool| if is_charged { &usage_increase } else { requested_usage };
+        let mut keys = quota_subjects.keys().into_iter();
         let excess = keys.find_map(|key| {
             let is_charged =
                 charged_keys.as_ref().is_some_and(|charged_keys| charged_keys.contains(&key));
             self.holdings.excess_of(key, addition_for(is_charged))
         });
         let default_quota_excess = || {
-            self.holdings.default_quota_excess(payers.owner, addition_for(replaced_job.is_some()))
+            self.holdings
+                .default_quota_excess(quota_subjects.owner, addition_for(replaced_job.is_some()))
         };
         match excess.or_else(default_quota_excess) {
             Some(excess) => Err(self.quota_rejection(&excess)),
@@ -95,7 +103,7 @@ impl State {
         }
     }
 
-    /// The rejection for an exceeded quota, which says who can raise it and how.
+    /// The rejection for an exceeded quota. Its message names who can raise the quota, and how.
     fn quota_rejection(&self, excess: &QuotaExcess) -> Rejection {
         let (object, is_per_user) = match excess.scope {
             QuotaScope::Queue(id) => (Object::Queue(id), false),
@@ -129,11 +137,11 @@ impl State {
         };
         let owner = job.owner;
         let weight = job.retention_weight();
-        let Some(end_stamp) = job.finished_at else { return };
+        let Some(finished_at) = job.finished_at else { return };
         if self.has_dependents(id) {
-            self.past.remove(owner, end_stamp.cluster_ms, id);
+            self.past.remove(owner, finished_at.cluster_ms, id);
         } else {
-            self.past.insert(owner, end_stamp.cluster_ms, id, weight);
+            self.past.insert(owner, finished_at.cluster_ms, id, weight);
         }
     }
 
@@ -143,8 +151,8 @@ impl State {
         let surplus_count = if self.feature_level < feature::USER_QUOTAS {
             self.ended.len().saturating_sub(FINISHED_JOBS_MAX)
         } else {
-            // From this level on, the last loop enforces a limit on bytes instead, and evicts from
-            // the owner whose jobs use the most.
+            // From the feature level `USER_QUOTAS` on, the loop at the end of this function limits
+            // bytes instead of the count, and evicts from the owner whose jobs use the most.
             0
         };
         let oldest_jobs = self.ended.iter().take(REMOVALS_PER_APPLY_MAX).map(|(key, ())| *key);
@@ -177,13 +185,13 @@ impl State {
     /// If the job is unknown or unfinished, or another job depends on it.
     pub fn check_job_removal(&self, id: JobId) -> Result<u64, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
-        let Some(end_stamp) = job.finished_at else {
+        let Some(finished_at) = job.finished_at else {
             return Err(Rejection::WrongState(Object::Job(id), detail::job_unfinished(job.state)));
         };
         if self.has_dependents(id) {
             return Err(Rejection::InUse(Object::Job(id), detail::job_has_dependents()));
         }
-        Ok(end_stamp.cluster_ms)
+        Ok(finished_at.cluster_ms)
     }
 
     /// Removes a finished job from the state on request.

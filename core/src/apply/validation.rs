@@ -37,25 +37,25 @@ pub(super) fn check_range<T: Ord + detail::KeyPart>(
     Err(Rejection::invalid(field, detail::out_of_range(value, min, max)))
 }
 
-/// Checks that `min_ms <= ms <= max_ms`.
+/// Checks that `min_ms <= duration_ms <= max_ms`.
 pub(super) fn duration_between(
     field: &str,
-    ms: u64,
+    duration_ms: u64,
     min_ms: u64,
     max_ms: u64,
 ) -> Result<(), Rejection> {
-    if (min_ms..=max_ms).contains(&ms) {
+    if (min_ms..=max_ms).contains(&duration_ms) {
         return Ok(());
     }
-    Err(Rejection::invalid(field, detail::duration_out_of_range(ms, min_ms, max_ms)))
+    Err(Rejection::invalid(field, detail::duration_out_of_range(duration_ms, min_ms, max_ms)))
 }
 
-/// Checks that a text has at most `max` bytes.
-pub(super) fn check_max_bytes(field: &str, text: &[u8], max: usize) -> Result<(), Rejection> {
-    if text.len() <= max {
+/// Checks that a text has at most `bytes_max` bytes.
+pub(super) fn check_max_bytes(field: &str, text: &[u8], bytes_max: usize) -> Result<(), Rejection> {
+    if text.len() <= bytes_max {
         return Ok(());
     }
-    Err(Rejection::invalid(field, detail::too_long(text.len(), max)))
+    Err(Rejection::invalid(field, detail::too_long(text.len(), bytes_max)))
 }
 
 /// Checks that a name is valid at a feature level. The rejection does not quote an invalid name,

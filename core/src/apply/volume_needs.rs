@@ -20,22 +20,25 @@ impl State {
         if self.feature_level < feature::OPERATIONS {
             return;
         }
-        let mount = &self.mounts[id];
-        let Some(volume) = parse_stored_volume(mount.workspace, &mount.definition) else { return };
+        let volume_record = &self.mounts[id];
+        let Some(volume) = parse_stored_volume(volume_record.workspace, &volume_record.definition)
+        else {
+            return;
+        };
         let mount_capability = capability::for_mount_kind(&volume.kind);
         let mounting_jobs = self.jobs.iter().filter(|(_, job)| {
-            job.workspace == mount.workspace
+            job.workspace == volume_record.workspace
                 && !job.state.is_terminal()
-                && job.mounts_volume(&mount.name)
+                && job.mounts_volume(&volume_record.name)
         });
         let mounting_jobs: Vec<JobId> = mounting_jobs.map(|(id, _)| id).collect();
         let mut changed_jobs = BTreeSet::new();
         for id in mounting_jobs {
             let mut compiled = (*self.jobs[id].compiled).clone();
-            let needs_new_kind = compiled.require_capability(&mount_capability);
-            let needs_new_options = volume.has_tuning_options()
+            let has_added_mount_capability = compiled.require_capability(&mount_capability);
+            let has_added_options_capability = volume.has_tuning_options()
                 && compiled.require_capability(capability::BUCKET_OPTIONS);
-            if needs_new_kind || needs_new_options {
+            if has_added_mount_capability || has_added_options_capability {
                 let shape_id = self.shapes.acquire(&compiled.shape);
                 let job = &mut self.jobs[id];
                 job.compiled = Shared::from(compiled);

@@ -66,21 +66,21 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Updates the level of each budget, and enforces the exhausted ones. The caller must just have
-    /// read all meters.
+    /// Updates the level of each budget, and enforces the exhausted ones. The caller must first
+    /// read the meters of all machines, so that the costs are current.
     pub(super) fn review_budgets(&mut self, context: &mut Context) {
         if self.spending.budgets.is_empty() {
             return;
         }
-        for (key, spent) in self.spent_by_budget(&self.spending.costs, context.wall_ms) {
+        for (key, spending) in self.spent_by_budget(&self.spending.costs, context.wall_ms) {
             let Some(budget) = self.spending.budgets.get(&key) else { continue };
-            let level = budget.settings.level_at(spent.cost_micros);
+            let level = budget.settings.level_at(spending.cost_micros);
             let stops_jobs = budget.settings.stops_jobs;
             if level != budget.level {
                 let change = BudgetChange {
                     key,
                     level,
-                    spent_micros: spent.cost_micros,
+                    spent_micros: spending.cost_micros,
                     limit_micros: budget.settings.limit_micros,
                 };
                 self.change_budget_level(context, change);
@@ -133,8 +133,8 @@ impl State {
         }
     }
 
-    /// Enforces an exhausted budget. With `stops_jobs`, requeues its attempts. Otherwise only
-    /// recalls the array tasks that wait behind another task in a chain.
+    /// Enforces an exhausted budget. With `stops_jobs`, requeues the attempts that spend it.
+    /// Otherwise only takes back the array tasks that wait behind another task in a chain.
     fn enforce_budget(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
         for id in self.allocations_spending(scope) {
             if stops_jobs {
@@ -145,12 +145,12 @@ impl State {
         }
     }
 
-    /// The allocations that spend a budget, and are not stopping.
+    /// The allocations that are charged to a budget's scope, and are not stopping.
     fn allocations_spending(&self, scope: BudgetScope) -> Vec<AllocationId> {
-        let not_stopping =
+        let active_allocations =
             self.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
-        let in_scope = not_stopping.filter(|(_, allocation)| {
-            // All nodes of a gang are in one pool.
+        let allocations_in_scope = active_allocations.filter(|(_, allocation)| {
+            // All nodes of a gang are in one pool, so any of them gives the pool.
             let node = allocation
                 .assignments
                 .iter()
@@ -167,6 +167,6 @@ impl State {
                 }
             }
         });
-        in_scope.map(|(id, _)| id).collect()
+        allocations_in_scope.map(|(id, _)| id).collect()
     }
 }

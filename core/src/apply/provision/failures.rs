@@ -15,15 +15,15 @@ use yard_common::id::MachineId;
 
 /// The number of machines whose boot logs are kept per offering and kind of error.
 const BOOT_LOGS_PER_ERROR: usize = 3;
-/// How often the back-off of a primary offering is doubled in advance, if the pool has a fallback
-/// capacity. The fallback is used only while all primary offerings are in back-off together, and a
-/// cloud may take minutes to fail each of them.
+/// Extra doublings of a primary offering's back-off, if the pool has a fallback capacity type. The
+/// fallback is used only while all primary offerings are in back-off together, and a cloud may take
+/// minutes to reject each of them.
 const PRIMARY_EXTRA_DOUBLINGS: u32 = 4;
-/// The most doublings of any back-off, so that the shift cannot overflow.
+/// The maximum number of doublings of any back-off, so that the shift cannot overflow.
 const DOUBLINGS_MAX: u32 = 16;
 
 impl State {
-    /// Adds to the errors of a machine's pool, unless the reason is a routine removal: an idle
+    /// Records `reason` as an error of the machine's pool, unless it is a routine removal: an idle
     /// machine, a resized pool or an operator's request.
     pub(super) fn record_pool_error(
         &mut self,
@@ -61,8 +61,8 @@ impl State {
         let machine = &self.machines[id];
         let now_ms = context.now_ms;
         let PhaseReason::CreateFailed(error) = reason else {
-            // A machine that worked until it was switched off does not predict that the next one
-            // will fail.
+            // A machine that worked until it was switched off is no sign that the next one will
+            // fail.
             let was_switched_off = *reason == PhaseReason::Stopped && machine.ready_at_ms.is_some();
             let is_isolated_failure = self.feature_level >= feature::BUDGETS
                 && machine.ready_at_ms.is_none()
@@ -104,7 +104,8 @@ impl State {
         }
     }
 
-    /// Ends the back-off of a joined machine's offering, if the machine was ordered after it began.
+    /// Ends the back-off of a joined machine's offering, if the machine was ordered after the
+    /// back-off began.
     pub(super) fn end_offering_backoff(&mut self, id: MachineId) {
         let machine = &self.machines[id];
         let is_outdated = |backoff: &OfferingBackoff| {
@@ -181,13 +182,13 @@ impl ManagedPool {
             + exponential_backoff_ms(OFFERING_BACKOFF_MS, doublings, OFFERING_BACKOFF_MS_MAX);
         let index = self.backoffs.partition_point(|backoff| backoff.offering < offering);
         let error = error.clone();
-        let failures = previous_failures.saturating_add(1);
+        let consecutive_failures = previous_failures.saturating_add(1);
         self.backoffs.insert(
             index,
             OfferingBackoff {
                 offering,
                 error,
-                consecutive_failures: failures,
+                consecutive_failures,
                 until_ms,
                 last_earlier_order: newest_order,
             },
@@ -207,7 +208,8 @@ impl ManagedPool {
         self.paused_until_ms =
             now_ms + exponential_backoff_ms(BREAKER_PAUSE_MS, doublings, BREAKER_PAUSE_MS_MAX);
         if let Some(waste) = &mut self.waste {
-            // A failed create call costs nothing, so it does not count toward the limit of pauses.
+            // A failed create call costs nothing, so it does not count toward the maximum number of
+            // pauses.
             let was_billed = !matches!(reason, PhaseReason::CreateFailed(_));
             waste.pause_count = waste.pause_count.saturating_add(was_billed.into());
             waste.alarm = Some(WasteCause::Failures(reason.clone()));

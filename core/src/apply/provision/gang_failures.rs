@@ -43,7 +43,8 @@ impl State {
     }
 
     /// Ends the pause of gangs that hit the cloud's quota, if this deleted machine had done work:
-    /// they may fit now. This extra try does not count toward the gang's limit of pauses.
+    /// its deletion frees quota, so they may fit now. The extra try does not count toward a gang's
+    /// maximum number of pauses.
     pub(super) fn resume_gangs_paused_by_quota(&mut self, context: &Context, id: MachineId) {
         if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_passed_probation) {
             return;
@@ -75,7 +76,7 @@ impl State {
     /// Records the failure of one of a gang's machines, and creates the gang's record if necessary.
     fn record_failed_gang_machine(&mut self, id: MachineId, job: JobId, reason: &PhaseReason) {
         let Some(waste) = &mut self.machine_pool_mut(id).waste else { return };
-        let position =
+        let gang_index =
             waste.failed_gangs.iter().position(|gang| gang.job == job).unwrap_or_else(|| {
                 if waste.failed_gangs.len() >= FAILED_GANGS_MAX {
                     waste.failed_gangs.remove(0);
@@ -92,7 +93,7 @@ impl State {
                 });
                 waste.failed_gangs.len() - 1
             });
-        let gang = &mut waste.failed_gangs[position];
+        let gang = &mut waste.failed_gangs[gang_index];
         gang.reason = reason.clone();
         if error_kind(reason).is_none() {
             gang.failed_machines = gang.failed_machines.saturating_add(1);
@@ -107,19 +108,19 @@ impl State {
         let pool = self.machine_pool_mut(id);
         let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
-        let error = error_kind(&gang.reason);
-        // A cloud without capacity may fail all VMs of an order, one by one. That costs nothing,
-        // and users wait for capacity for days.
-        let cost_nothing =
-            error.is_some_and(|kind| kind != ProviderFailureKind::Quota) && machine.node.is_none();
+        let failure_kind = error_kind(&gang.reason);
+        // Do not count a cloud's lack of capacity: it may fail all VMs of an order one by one, but
+        // that costs nothing, and users may wait for capacity for days.
+        let was_free_of_cost = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
+            && machine.node.is_none();
         let is_already_counted =
             gang.last_counted_order.is_some_and(|counted_order| machine.order <= counted_order);
-        if cost_nothing || is_already_counted || mutant!("waste_ignored") {
+        if was_free_of_cost || is_already_counted || mutant!("waste_ignored") {
             return;
         }
         gang.last_counted_order = Some(newest_order);
         gang.release_count = gang.release_count.saturating_add(1);
-        if gang.release_count <= immediate_retries(&pool.settings, error) {
+        if gang.release_count <= immediate_retries(&pool.settings, failure_kind) {
             return;
         }
         gang.paused_until_ms = context.now_plus_ms(exponential_backoff_ms(
@@ -129,22 +130,25 @@ impl State {
         ));
         gang.pause_count = gang.pause_count.saturating_add(1);
         let retry_at_ms = gang.paused_until_ms;
-        if error.is_none() {
+        if failure_kind.is_none() {
             pool.avoid_offering(&machine.offering, retry_at_ms);
         }
         context.emit_changed(Object::Pool(machine.pool));
     }
 }
 
-/// The class of the provider's error, if the VM could not be created.
+/// The kind of the provider's failure, if the VM could not be created.
 fn error_kind(reason: &PhaseReason) -> Option<ProviderFailureKind> {
     if let PhaseReason::CreateFailed(error) = reason { Some(error.kind) } else { None }
 }
 
-/// How often a gang is ordered again without a pause. After a provider's error, the back-off of
-/// the offering leads to the pool's other choices first.
-fn immediate_retries(settings: &ProvisioningSettings, error: Option<ProviderFailureKind>) -> u32 {
-    let choice_count = match error {
+/// How many times a gang's machines are ordered again without a pause. After a provider's error,
+/// the failed offering is in back-off, so these retries try the pool's other offerings.
+fn immediate_retries(
+    settings: &ProvisioningSettings,
+    failure_kind: Option<ProviderFailureKind>,
+) -> u32 {
+    let choice_count = match failure_kind {
         None => 0,
         // A quota applies to all zones, so count only the other shapes and capacity types.
         Some(ProviderFailureKind::Quota) => {

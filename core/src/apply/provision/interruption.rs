@@ -1,4 +1,4 @@
-//! Retry accounting when a machine is taken away: neither a scale-in nor the cloud's reclaim of a
+//! Retry accounting for machines that are removed: neither a scale-in nor the cloud's reclaim of a
 //! spot machine uses up a retry.
 //!
 //! A spot node is usually marked `Lost` before its provider reports the reclaim, and its tasks are
@@ -51,15 +51,16 @@ impl State {
         ExitCause::Cancelled
     }
 
-    /// Grants tasks a retry that does not count against their policy, if their machine was taken
-    /// away. Returns whether it did. A provisionally free retry is recorded on the machine.
+    /// Grants tasks a retry that does not count against their retry policy, if their machine was
+    /// scaled in or reclaimed. Returns whether it did. A provisionally free retry is recorded on
+    /// the machine.
     pub(in crate::apply) fn try_grant_free_retry(
         &mut self,
         allocation: AllocationId,
         job: JobId,
         tasks: TaskRange,
         cause: ExitCause,
-        tries: RetryCounts,
+        retry_counts: RetryCounts,
     ) -> bool {
         let is_planned = matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent);
         if self.machines.is_empty() || !is_planned && cause != ExitCause::NodeLost {
@@ -85,7 +86,7 @@ impl State {
                 lost_spot_machine = lost_spot_machine.or(Some(id));
             }
         }
-        let has_exceeded_retries = tries.infra > self.jobs[job].compiled.retry.infra;
+        let has_exceeded_retries = retry_counts.infra > self.jobs[job].compiled.retry.infra;
         let Some(id) = lost_spot_machine.filter(|_| !is_planned && !has_exceeded_retries) else {
             return false;
         };
@@ -116,16 +117,16 @@ impl State {
                     continue;
                 };
                 let policy = &job.compiled.retry;
-                let tries =
+                let retry_counts =
                     match decide(self.feature_level, ExitCause::NodeLost, policy, status.tries) {
-                        RetryVerdict::Retry { counts: tries, .. } => tries,
+                        RetryVerdict::Retry { counts: retry_counts, .. } => retry_counts,
                         // The task has no retry left, but may already be running again. Record the
                         // excess, so that its next loss fails it.
                         RetryVerdict::Finish(_) => {
                             RetryCounts { infra: policy.infra.saturating_add(1), ..status.tries }
                         }
                     };
-                let new_status = TaskStatus { tries, ..status };
+                let new_status = TaskStatus { tries: retry_counts, ..status };
                 self.set_task_status(context, job_id, TaskRange::one(index), new_status);
             }
         }

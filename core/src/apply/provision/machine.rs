@@ -11,7 +11,7 @@ use crate::state::{State, Timer};
 use yard_common::id::{MachineId, NodeId};
 use yard_common::state::NodeState;
 
-/// The minimum by which a restore advances a machine's drain number.
+/// The minimum by which a restore advances a machine's evacuation number.
 const RESTORE_DRAIN_SKIP_MIN: u32 = 1 << 16;
 
 impl State {
@@ -20,7 +20,7 @@ impl State {
         context: &mut Context,
         id: MachineId,
         reason: &PhaseReason,
-        running_jobs: RunningJobs,
+        drain_policy: RunningJobs,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         let node = machine.node.filter(|_| machine.phase < MachinePhase::Deleting);
@@ -28,8 +28,8 @@ impl State {
         if *reason == PhaseReason::Idle && !self.nodes[node].is_idle() {
             return Err(Rejection::InUse(Object::Machine(id), detail::machine_busy()));
         }
-        // An operator's drain keeps its reason. Otherwise the autoscaler would take it for its own,
-        // and cancel it when it needs the machine again.
+        // An operator's drain keeps its reason. Otherwise the autoscaler would mistake the drain
+        // for one of its own, and cancel it when it needs the machine again.
         let reason = match machine.reason {
             Some(PhaseReason::Operator) if machine.phase == MachinePhase::Draining => {
                 PhaseReason::Operator
@@ -45,21 +45,21 @@ impl State {
         }
         self.record_pool_error(context, id, &reason);
         self.machine_mut_and_notify(context, id).reason = Some(reason);
-        self.drain_machine_node(context, id, node, running_jobs);
+        self.drain_machine_node(context, id, node, drain_policy);
         Ok(Reply::Done)
     }
 
-    /// Closes a machine's node to new jobs, and stops its running jobs unless `running_jobs` is
+    /// Closes a machine's node to new jobs, and stops its running jobs unless `drain_policy` is
     /// `Wait`.
     fn drain_machine_node(
         &mut self,
         context: &mut Context,
         id: MachineId,
         node: NodeId,
-        running_jobs: RunningJobs,
+        drain_policy: RunningJobs,
     ) {
-        self.machine_mut_and_notify(context, id).last_drain_policy = Some(running_jobs);
-        let grace_ms = (running_jobs != RunningJobs::Wait).then_some(0);
+        self.machine_mut_and_notify(context, id).last_drain_policy = Some(drain_policy);
+        let grace_ms = (drain_policy != RunningJobs::Wait).then_some(0);
         let reason = detail::DRAIN_REASON_MACHINE_REMOVAL.into();
         self.begin_drain(context, node, &DrainSchedule { delay_ms: 0, grace_ms, reason });
     }
@@ -76,11 +76,11 @@ impl State {
         let evacuation = self.nodes[node].inventory.evacuation.as_ref();
         let evacuation =
             evacuation.filter(|evacuation| evacuation.number == machine.evacuation_number);
-        let unsaved = evacuation.and_then(|evacuation| evacuation.unsaved.clone());
-        let is_kept_for_data = unsaved.is_some() && self.feature_level >= feature::BUDGETS;
+        let unsaved_data = evacuation.and_then(|evacuation| evacuation.unsaved.clone());
+        let is_kept_for_data = unsaved_data.is_some() && self.feature_level >= feature::BUDGETS;
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         machine.reason = None;
-        machine.unsaved = unsaved;
+        machine.unsaved = unsaved_data;
         machine.deletion_postponed_since_ms =
             is_kept_for_data.then(|| machine.deletion_postponed_since_ms.unwrap_or(context.now_ms));
         machine.idle_since_ms = machine.idle_since_ms.map(|_| context.now_ms);
@@ -94,13 +94,13 @@ impl State {
         context: &mut Context,
         id: MachineId,
         reason: &PhaseReason,
-        force: bool,
+        is_forced: bool,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         if machine.phase >= MachinePhase::Deleting {
             return Ok(Reply::Done);
         }
-        if !force && !self.may_delete(machine) {
+        if !is_forced && !self.may_delete(machine) {
             let problem = detail::machine_not_drained(&machine.name);
             return Err(Rejection::InUse(Object::Machine(id), problem));
         }
@@ -131,16 +131,17 @@ impl State {
         let Some(node) = machine.node else { return };
         let machine = &self.machines[id];
         let is_vm_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
-        let running_jobs = match machine.last_drain_policy {
+        let drain_policy = match machine.last_drain_policy {
             Some(RunningJobs::Terminate) if was_draining => RunningJobs::Terminate,
             _ if is_vm_running => RunningJobs::Requeue,
-            // Its jobs end as lost, not as drained.
+            // The VM is not running, so its jobs must end as lost, not as drained.
             _ => RunningJobs::Wait,
         };
-        self.drain_machine_node(context, id, node, running_jobs);
+        self.drain_machine_node(context, id, node, drain_policy);
     }
 
-    /// Records an operator's confirmation that a VM is gone, when its provider cannot delete it.
+    /// Records an operator's confirmation that a VM no longer exists, when its provider cannot
+    /// delete it.
     pub(super) fn confirm_machine_gone(
         &mut self,
         context: &mut Context,
@@ -247,19 +248,20 @@ impl State {
         }
     }
 
-    /// Advances the drain number of each machine after a restore. An agent may hold the evacuation
-    /// result of a drain that the backup does not know. That result must match no later drain: the
-    /// node may have new outputs by then.
+    /// Advances the evacuation number of each machine after a restore. An agent may hold the result
+    /// of an evacuation that began after the backup. That result must match no later evacuation:
+    /// the node may have new outputs by then.
     pub(in crate::apply) fn skip_drain_numbers(&mut self) {
         let live_machines: Vec<_> =
             self.machine_index.live.iter().map(|((_, id), ())| *id).collect();
         for id in live_machines {
-            let drain_number = &mut self.machines[id].evacuation_number;
-            *drain_number =
-                drain_number.saturating_add(RESTORE_DRAIN_SKIP_MIN).max(self.incarnation.0);
+            let evacuation_number = &mut self.machines[id].evacuation_number;
+            *evacuation_number =
+                evacuation_number.saturating_add(RESTORE_DRAIN_SKIP_MIN).max(self.incarnation.0);
         }
     }
 
+    /// Moves a machine to `phase`, notifies watchers, and returns the machine for further changes.
     pub(super) fn enter_phase(
         &mut self,
         context: &mut Context,
@@ -286,7 +288,7 @@ impl State {
     }
 
     /// Counts a drain, reboot or deletion toward the pool's repair rate limit, if the leader
-    /// ordered it because of a fault.
+    /// initiated it because of a fault.
     fn count_machine_repair(&mut self, context: &Context, id: MachineId, reason: &PhaseReason) {
         if context.actor == Actor::Leader && reason.is_machine_fault() {
             self.machine_pool_mut(id).record_repair(context.now_ms);

@@ -14,7 +14,8 @@ use crate::state::{Node, State, Timer};
 use std::collections::BTreeMap;
 use yard_common::id::{MachineId, PoolId, WorkspaceId};
 
-/// The clocks of two leaders may differ by this much without it being taken for an outage.
+/// The wall clocks of two leaders may differ by this much before the difference counts as an
+/// outage.
 const CLOCK_SKEW_MS: u64 = 1_000;
 /// The minimum interval between reviews, per live machine. Limits the CPU time of reviews.
 const REVIEW_MS_PER_MACHINE: u64 = 5;
@@ -141,6 +142,8 @@ impl State {
         self.read_meter_until(id, context.now_ms, context.wall_ms);
     }
 
+    /// Charges the time from a meter's last reading until `now_ms`, as a period that ends at
+    /// `wall_ms`.
     fn read_meter_until(&mut self, id: MachineId, now_ms: u64, wall_ms: u64) {
         let Some(meter) = &mut self.machines[id].meter else { return };
         let elapsed_ms = now_ms - meter.read_at_ms;
@@ -168,8 +171,8 @@ impl State {
     }
 
     /// The workspaces that pay for a machine: those that use it, or else those that ordered it or
-    /// used it last. The latter pay only until the pool's idle timeout; after that, the machine
-    /// stays for the pool's own reasons.
+    /// used it last. The latter pay only until the pool's idle timeout; after that, no workspace
+    /// pays.
     fn payers_of(&self, machine: &Machine, meter: &Meter, now_ms: u64) -> Vec<Payer> {
         let node = machine.node.and_then(|id| self.nodes.get(id));
         let current_payers =

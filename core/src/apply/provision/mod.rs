@@ -3,12 +3,12 @@
 //! - `service`: services and their active instances
 //! - `pool`: the settings of a managed pool, and its orders
 //! - `machine`: drains, reboots and deletions
-//! - `observe`: what providers report about VMs and shapes
+//! - `observe`: providers' reports about VMs and shapes
 //! - `node_sync`: updates of a machine's record and its shape from its node
 //! - `failures`: errors, back-offs and the circuit breaker
 //! - `waste`, `gang_failures`: the limits on spending that gets no work done
 //! - `metering`, `budget`: costs, and the limits that operators set
-//! - `interruption`: whether an attempt uses up a retry when its machine is taken away
+//! - `interruption`: whether an attempt uses up a retry when its machine is scaled in or reclaimed
 //! - `validation`: limits of the commands' fields
 
 mod budget;
@@ -47,7 +47,7 @@ impl State {
                 new_pool_settings,
                 settings,
                 initial_count,
-                should_remeasure: remeasure,
+                should_remeasure,
             } => {
                 let reply = self.configure_pool(
                     context,
@@ -56,14 +56,14 @@ impl State {
                     settings,
                     *initial_count,
                 )?;
-                if *remeasure == Some(true) {
+                if *should_remeasure == Some(true) {
                     self.reset_measurements(context, pool);
                 }
                 Ok(reply)
             }
             ProvisionCommand::Order(order) => self.apply_order(context, order),
-            ProvisionCommand::Drain { machine, reason, drain_policy: running_jobs } => {
-                self.drain_machine(context, *machine, reason, *running_jobs)
+            ProvisionCommand::Drain { machine, reason, drain_policy } => {
+                self.drain_machine(context, *machine, reason, *drain_policy)
             }
             ProvisionCommand::CancelDrain(machine) => self.cancel_machine_drain(context, *machine),
             ProvisionCommand::Delete { machine, reason, force } => {

@@ -47,6 +47,7 @@ impl State {
         self.prune_machines(context.now_ms);
     }
 
+    /// Updates when a machine became ready, and whether it is healthy, from its node.
     fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         if self.nodes[node].state == NodeState::Up {
             // The node is reachable, so any earlier loss was not a reclaim, and its retries are
@@ -81,17 +82,20 @@ impl State {
         }
     }
 
-    /// Whether a machine's node is reachable, has all of its GPUs, and takes jobs unless it is
-    /// drained.
+    /// Whether a machine's node is reachable, has all of its GPUs, and would take jobs if it were
+    /// not drained.
     fn is_machine_healthy(&self, id: MachineId, node: &Node) -> bool {
-        let shapes = &self.managed_pools[self.machines[id].pool].shape_infos;
-        let measured =
-            self.representative_shape_index(id).and_then(|index| shapes[index].measured.as_ref());
+        let shape_infos = &self.managed_pools[self.machines[id].pool].shape_infos;
+        let measured_resources = self
+            .representative_shape_index(id)
+            .and_then(|index| shape_infos[index].measured.as_ref());
         let devices = &node.inventory.devices;
         node.state == NodeState::Up
             && !(node.is_cordoned || node.is_unhealthy || node.is_setup_due)
             && devices.iter().all(|device| device.healthy)
-            && measured.is_none_or(|measured| usize::from(measured.gpus) <= devices.len())
+            && measured_resources.is_none_or(|measured_resources| {
+                usize::from(measured_resources.gpus) <= devices.len()
+            })
     }
 
     /// The index of a machine's shape in its pool, if the pool would still order a machine like it.
@@ -101,6 +105,7 @@ impl State {
         pool.shape_index(&machine.offering.shape).filter(|_| pool.is_representative(id, machine))
     }
 
+    /// Updates since when a machine is busy or idle, from its node.
     fn sync_machine_load(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         let machine = &self.machines[id];
         let now_ms = context.now_ms;
@@ -137,36 +142,43 @@ impl State {
         let Some(shape_index) = shape_index else { return };
         let pool_id = machine.pool;
         let pool = &self.managed_pools[machine.pool];
-        let old_facts = &pool.shape_infos[shape_index];
+        let old_info = &pool.shape_infos[shape_index];
         let new_resources = MachineResources::from_inventory(&node.inventory);
         let expected_gpus =
             pool.estimated_resources(&machine.offering.shape).map_or(0, |estimate| estimate.gpus);
         let has_same_gpu_count =
-            old_facts.measured.as_ref().is_some_and(|measured| measured.gpus == new_resources.gpus);
+            old_info.measured.as_ref().is_some_and(|measured| measured.gpus == new_resources.gpus);
         // A measurement with fewer GPUs than expected expires, unless another machine confirms it.
-        let unconfirmed = if has_same_gpu_count {
-            old_facts.unconfirmed.filter(|(measured_machine, _)| *measured_machine == id)
+        let unconfirmed_measurement = if has_same_gpu_count {
+            old_info.unconfirmed.filter(|(measured_machine, _)| *measured_machine == id)
         } else {
             (new_resources.gpus < expected_gpus)
                 .then(|| (id, context.now_plus_ms(UNCONFIRMED_SHAPE_RETENTION_MS)))
         };
-        let is_unchanged = old_facts.measured.as_ref() == Some(&new_resources);
+        let is_unchanged = old_info.measured.as_ref() == Some(&new_resources);
         // The source is the newest machine that has these resources.
-        let old_source = old_facts.source.clone().filter(|source| is_unchanged && source.id >= id);
-        let records_source = self.feature_level >= feature::BUDGETS;
-        let source = old_source
-            .or_else(|| records_source.then(|| measurement_source(id, node, context.wall_ms)));
-        let described = old_facts.described.clone();
-        let new_facts = ShapeInfo { described, measured: Some(new_resources), unconfirmed, source };
-        if new_facts == *old_facts {
+        let old_source = old_info.source.clone().filter(|source| is_unchanged && source.id >= id);
+        let should_record_source = self.feature_level >= feature::BUDGETS;
+        let source = old_source.or_else(|| {
+            should_record_source.then(|| measurement_source(id, node, context.wall_ms))
+        });
+        let described_resources = old_info.described.clone();
+        let new_info = ShapeInfo {
+            described: described_resources,
+            measured: Some(new_resources),
+            unconfirmed: unconfirmed_measurement,
+            source,
+        };
+        if new_info == *old_info {
             return;
         }
-        if let Some((_, until_ms)) = unconfirmed {
+        if let Some((_, until_ms)) = unconfirmed_measurement {
             self.timers.set(until_ms, Timer::ShapeMeasurement(pool_id));
         }
-        self.managed_pools[pool_id].shape_infos[shape_index] = new_facts;
-        // Recompute the sizes only if the resources changed: that visits every node of the pool,
-        // and every new machine gets here, since it becomes the measurement's source.
+        self.managed_pools[pool_id].shape_infos[shape_index] = new_info;
+        // Recompute the sizes only if the resources changed. Recomputing visits every node of the
+        // pool, and this code runs for every new machine, since each becomes the measurement's
+        // source.
         if !is_unchanged || self.feature_level < feature::BUDGETS {
             self.recompute_pool_sizes(pool_id);
         }
@@ -176,21 +188,21 @@ impl State {
         }
     }
 
-    /// Discards the shape measurements of a pool, if it is managed: all of them with `discard_all`,
-    /// and otherwise the unconfirmed ones that have expired.
+    /// Discards the shape measurements of a pool, if it is managed: all of them with
+    /// `should_discard_all`, and otherwise the unconfirmed ones that have expired.
     pub(in crate::apply) fn discard_measurements(
         &mut self,
         context: &mut Context,
         id: PoolId,
-        discard_all: bool,
+        should_discard_all: bool,
     ) {
         let Some(pool) = self.managed_pools.get_mut(&id) else { return };
-        for shape_facts in &mut pool.shape_infos {
-            if discard_all
-                || shape_facts.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
+        for shape_info in &mut pool.shape_infos {
+            if should_discard_all
+                || shape_info.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
             {
-                *shape_facts =
-                    ShapeInfo { described: shape_facts.described.take(), ..ShapeInfo::default() };
+                *shape_info =
+                    ShapeInfo { described: shape_info.described.take(), ..ShapeInfo::default() };
             }
         }
         self.recompute_pool_sizes(id);
@@ -208,14 +220,14 @@ impl State {
     /// Drops the records of deleted machines that are too old, or too many.
     fn prune_machines(&mut self, now_ms: u64) {
         for _ in 0..REMOVALS_PER_APPLY_MAX {
-            let deleted = &mut self.machine_index.deleted;
-            let Some((&(deleted_at_ms, id), ())) = deleted.first() else { return };
+            let deleted_machines = &mut self.machine_index.deleted;
+            let Some((&(deleted_at_ms, id), ())) = deleted_machines.first() else { return };
             if now_ms < deleted_at_ms + DELETED_MACHINE_RETENTION_MS
-                && deleted.len() <= DELETED_MACHINES_MAX
+                && deleted_machines.len() <= DELETED_MACHINES_MAX
             {
                 return;
             }
-            deleted.remove(&(deleted_at_ms, id));
+            deleted_machines.remove(&(deleted_at_ms, id));
             if let Some(machine) = self.machines.remove(&id) {
                 self.machine_index.by_name.remove(&machine.name);
             }

@@ -58,12 +58,12 @@ impl State {
             Observation::CreateFailed(_, error) if phase <= MachinePhase::Booting => {
                 self.begin_deletion(context, id, PhaseReason::CreateFailed(truncated_error(error)));
             }
-            Observation::Stopped { reclaimed, .. } => {
+            Observation::Stopped { reclaimed: was_reclaimed, .. } => {
                 // Record the reason first: declaring the node dead ends its attempts, and their
                 // retries depend on the reason.
                 if phase < MachinePhase::Deleting {
                     let reason =
-                        if *reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
+                        if *was_reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
                     self.begin_deletion(context, id, reason);
                 }
                 self.declare_machine_node_dead(context, id);
@@ -106,7 +106,7 @@ impl State {
         context: &mut Context,
         service: PrincipalId,
         shape: &str,
-        result: &Result<MachineResources, ProviderError>,
+        description: &Result<MachineResources, ProviderError>,
     ) {
         let to_provider_error = |rejection: Rejection| ProviderError {
             kind: ProviderFailureKind::Invalid,
@@ -116,7 +116,7 @@ impl State {
             )
             .into(),
         };
-        let result = match result {
+        let description = match description {
             Ok(resources) => {
                 check_resources(resources).map(|()| resources.clone()).map_err(to_provider_error)
             }
@@ -126,11 +126,12 @@ impl State {
             let pool = &self.managed_pools[id];
             let Some(shape_index) = pool.shape_index(shape) else { continue };
             // An error does not replace an earlier valid description.
-            let should_replace = |old_result: &Result<_, _>| {
-                *old_result != result && (result.is_ok() || old_result.is_err())
+            let should_replace = |old_description: &Result<_, _>| {
+                *old_description != description && (description.is_ok() || old_description.is_err())
             };
             if pool.shape_infos[shape_index].described.as_ref().is_none_or(should_replace) {
-                self.managed_pools[id].shape_infos[shape_index].described = Some(result.clone());
+                self.managed_pools[id].shape_infos[shape_index].described =
+                    Some(description.clone());
                 self.recompute_pool_sizes(id);
                 context.emit_changed(Object::Pool(id));
             }
@@ -145,8 +146,8 @@ impl State {
         service: PrincipalId,
         names: &[Box<str>],
     ) {
-        // Skip known machines: the instance may have listed a VM before it received that machine's
-        // intent.
+        // Skip known machines: the provider may have listed a VM before it received that machine's
+        // record.
         let names = names.iter().filter(|name| self.machine_named(name).is_none());
         let mut names: Vec<Box<str>> =
             names.map(|name| head(name, OFFERING_NAME_BYTES_MAX).into()).collect();

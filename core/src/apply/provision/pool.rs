@@ -32,12 +32,12 @@ impl State {
             return Err(Rejection::NotFound(Object::Service(settings.provider)));
         }
         let existing_id = self.pools.find(name);
-        // Allow a count above `max` if it is the one that is still pending: a change that only
-        // lowers `max` repeats it.
-        let pending_initial = existing_id
+        // Allow an `initial_count` above `machines_max` if it equals the count that is still
+        // pending: a command that only lowers `machines_max` repeats that count.
+        let pending_initial_count = existing_id
             .and_then(|id| self.managed_pools.get(&id))
             .map(|old_pool| old_pool.initial_remaining);
-        if initial_count > settings.machines_max && pending_initial != Some(initial_count) {
+        if initial_count > settings.machines_max && pending_initial_count != Some(initial_count) {
             return Err(Rejection::invalid(
                 "initial",
                 detail::above_max(initial_count, settings.machines_max),
@@ -58,14 +58,14 @@ impl State {
             }
         };
         let old_pool = self.managed_pools.get(&id);
-        let retained_facts = |choice| {
+        let retained_info = |choice| {
             old_pool
                 .map(|old_pool| retained_shape_facts(old_pool, settings, choice))
                 .unwrap_or_default()
         };
         let pool = ManagedPool {
             settings: settings.clone(),
-            shape_infos: settings.shapes.iter().map(retained_facts).collect(),
+            shape_infos: settings.shapes.iter().map(retained_info).collect(),
             initial_remaining: initial_count.min(settings.machines_max),
             backoffs: Vec::new(),
             consecutive_failures: 0,
@@ -86,12 +86,12 @@ impl State {
     }
 
     /// Discards the measurements of a pool's shapes. Only machines that are ordered later are
-    /// measured again: the existing ones may come from a VM image that was corrected since.
+    /// measured: the existing ones may come from a VM image that has since been fixed.
     pub(super) fn reset_measurements(&mut self, context: &mut Context, pool_name: &str) {
         let id = self.pools.find(pool_name).expect("the pool was just configured");
         self.managed_pools[id].measure_after_machine = Some(MachineId(self.machine_last));
-        let discard_all = true;
-        self.discard_measurements(context, id, discard_all);
+        let should_discard_all = true;
+        self.discard_measurements(context, id, should_discard_all);
     }
 
     /// Checks that an existing pool can take these settings.
@@ -149,8 +149,8 @@ impl State {
         }
         for NewMachine { name, .. } in &order.machines {
             let machine = self.machine_named(name).map(|(id, _)| Object::Machine(id));
-            if let Some(existing) = machine.or(self.nodes.find(name).map(Object::Node)) {
-                return Err(Rejection::AlreadyExists(existing));
+            if let Some(existing_object) = machine.or(self.nodes.find(name).map(Object::Node)) {
+                return Err(Rejection::AlreadyExists(existing_object));
             }
         }
         let first_id = MachineId(self.machine_last + 1);
@@ -173,8 +173,8 @@ impl State {
     }
 }
 
-/// What is known about a shape and remains valid under new settings. A measurement is kept unless
-/// there is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
+/// The part of a shape's information that remains valid under new settings. A measurement is kept
+/// unless there is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
 fn retained_shape_facts(
     old_pool: &ManagedPool,
     new_settings: &ProvisioningSettings,
@@ -184,16 +184,16 @@ fn retained_shape_facts(
         .shape_index(&choice.name)
         .filter(|_| old_pool.settings.provider == new_settings.provider);
     let Some(shape_index) = shape_index else { return ShapeInfo::default() };
-    let facts = &old_pool.shape_infos[shape_index];
-    let is_measurement_valid = facts.unconfirmed.is_none()
+    let old_info = &old_pool.shape_infos[shape_index];
+    let is_measurement_valid = old_info.unconfirmed.is_none()
         && old_pool.consecutive_failures < BREAKER_FAILURES
         && old_pool.settings.vm_image == new_settings.vm_image
         && old_pool.settings.shapes[shape_index].resources == choice.resources;
     ShapeInfo {
-        described: facts.described.clone().filter(Result::is_ok),
-        measured: facts.measured.clone().filter(|_| is_measurement_valid),
+        described: old_info.described.clone().filter(Result::is_ok),
+        measured: old_info.measured.clone().filter(|_| is_measurement_valid),
         unconfirmed: None,
-        source: facts.source.clone().filter(|_| is_measurement_valid),
+        source: old_info.source.clone().filter(|_| is_measurement_valid),
     }
 }
 

@@ -21,8 +21,8 @@ impl State {
         check_name(self.feature_level, "name", name)?;
         let existing_portal =
             self.portal().filter(|_| kind == ServiceKind::Portal).map(|(id, _)| *id);
-        if let Some(existing) = self.service_named(name).or(existing_portal) {
-            return Err(Rejection::AlreadyExists(Object::Service(existing)));
+        if let Some(existing_id) = self.service_named(name).or(existing_portal) {
+            return Err(Rejection::AlreadyExists(Object::Service(existing_id)));
         }
         check_capacity(detail::too_many_services, self.services.len(), SERVICES_MAX)?;
         let id = self.add_principal(name, None, Vec::new())?;

@@ -16,22 +16,23 @@ use crate::provision::{
     is_valid_machine_name,
 };
 
-/// The maximum length of each field of an instance. An account may be a path.
+/// The maximum length of each field of a service instance. It is this large because `account` may
+/// be a path.
 const INSTANCE_BYTES_MAX: usize = 4_608;
 /// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;
 
 pub(super) fn check_settings(settings: &ProvisioningSettings) -> Result<(), Rejection> {
-    let ProvisioningSettings { shapes, zones, machines_min: min, machines_max: max, .. } = settings;
+    let ProvisioningSettings { shapes, zones, machines_min, machines_max, .. } = settings;
     if shapes.is_empty() {
         return Err(Rejection::invalid("shape", detail::no_shape()));
     }
     check_choices("shape", &shapes.iter().map(|shape| &*shape.name).collect::<Vec<_>>())?;
     check_choices("zone", &zones.iter().map(|zone| &**zone).collect::<Vec<_>>())?;
     shapes.iter().filter_map(|shape| shape.resources.as_ref()).try_for_each(check_resources)?;
-    check_range("max", *max as usize, 0, MACHINES_MAX)?;
-    if min > max {
-        return Err(Rejection::invalid("min", detail::above_max(min, max)));
+    check_range("max", *machines_max as usize, 0, MACHINES_MAX)?;
+    if machines_min > machines_max {
+        return Err(Rejection::invalid("min", detail::above_max(machines_min, machines_max)));
     }
     duration_between("idle_ms", settings.idle_timeout_ms, 0, DURATION_MS_MAX)?;
     duration_between(
@@ -68,8 +69,10 @@ fn check_choices(field: &str, names: &[&str]) -> Result<(), Rejection> {
 /// command-line option.
 fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rejection> {
     check_max_bytes(field, text.as_bytes(), bytes_max)?;
-    let is_plain = !text.starts_with(['-', ' ']) && !text.ends_with(' ');
-    if text.is_empty() || !is_plain || text.contains(|character: char| character.is_ascii_control())
+    let has_valid_ends = !text.starts_with(['-', ' ']) && !text.ends_with(' ');
+    if text.is_empty()
+        || !has_valid_ends
+        || text.contains(|character: char| character.is_ascii_control())
     {
         let problem = detail::invalid_identifier(detail::quote(text, QUOTED_CHARS_MAX));
         return Err(Rejection::invalid(field, problem));
@@ -99,10 +102,10 @@ pub(super) fn check_resources(resources: &MachineResources) -> Result<(), Reject
 
 pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
     check_range("machines", order.machines.len(), 1, ORDER_MACHINES_MAX)?;
-    let servers = &order.bootstrap.coordinator_addresses;
-    check_range("servers", servers.len(), 0, MEMBERS_MAX)?;
-    for server in servers {
-        check_max_bytes("servers", server.as_bytes(), LABEL_BYTES_MAX + ":65535".len())?;
+    let addresses = &order.bootstrap.coordinator_addresses;
+    check_range("servers", addresses.len(), 0, MEMBERS_MAX)?;
+    for address in addresses {
+        check_max_bytes("servers", address.as_bytes(), LABEL_BYTES_MAX + ":65535".len())?;
     }
     let mut names: Vec<&str> = order.machines.iter().map(|machine| &*machine.name).collect();
     if let Some(name) = names.iter().find(|name| !is_valid_machine_name(name)) {
@@ -131,12 +134,12 @@ pub(super) fn truncated_reason(reason: &PhaseReason) -> PhaseReason {
     PhaseReason::CreateFailed(truncated_error(error))
 }
 
-/// The first `bytes_max` bytes of a text at most, in whole characters.
+/// The start of a text: at most `bytes_max` bytes, in whole characters.
 pub(super) fn head(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// The last `bytes_max` bytes of a text at most, in whole characters.
+/// The end of a text: at most `bytes_max` bytes, in whole characters.
 pub(super) fn tail(text: &str, bytes_max: usize) -> &str {
     &text[text.ceil_char_boundary(text.len().saturating_sub(bytes_max))..]
 }

@@ -1,11 +1,11 @@
 //! Counts a pool's **waste**, its spending that gets no work done, and opens its circuit breaker.
 //!
 //! A new machine is on **probation** until it does work: an attempt on it finishes or saves a
-//! checkpoint, or it runs jobs or serves the pool's minimum for [`PROBATION_MS`]. The pool's waste
-//! is cleared when a probation ends, and not by healthy machines that only wait or by old machines
-//! that work: those would hide a loop of failing orders. Early losses are cleared only by a
-//! **survivor**: a newer machine that has done work, and then lasts for [`PROBATION_MS`] or until
-//! the pool no longer needs it.
+//! checkpoint, or for [`PROBATION_MS`] it runs jobs or is one of the pool's minimum machines. The
+//! pool's waste is cleared when a probation ends. Healthy machines that only wait, and old machines
+//! that work, do not clear it: they would hide a loop of failing orders. Early losses are cleared
+//! only by a **survivor**: a newer machine that has done work, and then lasts for [`PROBATION_MS`]
+//! or until the pool no longer needs it.
 
 use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
@@ -24,8 +24,8 @@ use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, MachineId, NodeId, PoolId};
 use yard_common::state::{AssignmentState, NodeState};
 
-/// After this many early losses, a pool with a fallback capacity tries that next, even if it has
-/// further shapes and zones. Otherwise its circuit breaker would open first.
+/// After this many early losses, a pool with a fallback capacity type tries that next, even if it
+/// has further shapes and zones. Otherwise its circuit breaker would open first.
 const LOSSES_BEFORE_FALLBACK: u32 = EARLY_LOSSES_MAX - 2;
 
 /// The activity of a pool's machines at a review of spending.
@@ -36,7 +36,7 @@ struct PoolActivity {
     runs_long_job: bool,
     /// The healthy machines that wait for jobs.
     idle_machines: Vec<MachineId>,
-    /// Whether there are machines that boot, are broken or are being removed.
+    /// Whether any machine is booting, broken or being removed.
     has_unusable_machines: bool,
     /// The machines that have been running jobs for long enough to pass their probation.
     long_busy_machines: Vec<MachineId>,
@@ -124,12 +124,12 @@ impl State {
             return;
         };
         let cost_micros = meter.time.cost_micros;
-        let job = machine.gang_job;
+        let gang_job = machine.gang_job;
         let Some(waste) = &mut self.machine_pool_mut(id).waste else { return };
         waste.machine_count = waste.machine_count.saturating_add(1);
         waste.cost_micros = waste.cost_micros.saturating_add(cost_micros);
         waste.last_active_at_ms = context.now_ms;
-        if let Some(gang) = waste.failed_gangs.iter_mut().find(|gang| Some(gang.job) == job) {
+        if let Some(gang) = waste.failed_gangs.iter_mut().find(|gang| Some(gang.job) == gang_job) {
             gang.cost_micros = gang.cost_micros.saturating_add(cost_micros);
         }
     }
@@ -153,10 +153,10 @@ impl State {
             // Machines of a failed gang order that stay for the pool's minimum must not clear that
             // failure.
             let has_failed_gang = self.waiting_failed_gangs(id).next().is_some();
-            let serving_minimum = activity.idle_machines.iter().filter(|machine| {
+            let machines_kept_for_minimum = activity.idle_machines.iter().filter(|machine| {
                 is_within_min && !has_failed_gang && activity.long_ready_machines.contains(machine)
             });
-            for machine in serving_minimum.chain(&activity.long_busy_machines) {
+            for machine in machines_kept_for_minimum.chain(&activity.long_busy_machines) {
                 self.end_probation(context, *machine);
             }
             for machine in &activity.long_ready_machines {
@@ -244,8 +244,8 @@ impl State {
         }
     }
 
-    /// Clears the waste of a pool that has been inactive for `WASTE_RETENTION_MS`, unless the pool is
-    /// stopped until an operator resets it.
+    /// Clears the waste of a pool that has been inactive for `WASTE_RETENTION_MS`, unless the pool
+    /// is paused until an operator resets it.
     fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &self.managed_pools[id];
         let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_active_at_ms > 0) else {
@@ -281,9 +281,9 @@ impl State {
             meter.has_passed_probation = true;
         }
         let pool = machine.pool;
-        let job = machine.gang_job;
+        let gang_job = machine.gang_job;
         let Some(waste) = &mut self.managed_pools[pool].waste else { return };
-        waste.failed_gangs.retain(|gang| Some(gang.job) != job);
+        waste.failed_gangs.retain(|gang| Some(gang.job) != gang_job);
         // Only a survivor clears early losses: a VM may finish short tasks, and still be lost
         // seconds after its boot.
         if waste.early_losses == 0 {
@@ -328,8 +328,8 @@ impl ManagedPool {
         waste.alarm = Some(cause);
     }
 
-    /// Makes an offering a last resort until `OFFERING_AVOIDANCE_MS` after `avoid_from_ms`. That time also
-    /// applies to the offerings that are already avoided.
+    /// Makes an offering a last resort until `OFFERING_AVOIDANCE_MS` after `avoid_from_ms`. That
+    /// time also applies to the offerings that are already avoided.
     pub(super) fn avoid_offering(&mut self, offering: &Offering, avoid_from_ms: u64) {
         let is_offered = self.settings.offerings().any(|candidate| candidate == *offering);
         let Some(waste) = self.waste.as_mut().filter(|_| is_offered) else { return };
@@ -340,8 +340,8 @@ impl ManagedPool {
     }
 }
 
-/// Whether the cloud took a machine, or the machine broke, soon after its boot. Machines
-/// that never became ready by their own fault count as failures instead.
+/// Whether a machine was reclaimed, was stopped or broke soon after its boot. Machines that never
+/// became ready by their own fault count as failures instead.
 fn is_early_loss(machine: &Machine, reason: &PhaseReason, now_ms: u64) -> bool {
     let is_lost = match reason {
         PhaseReason::Reclaimed | PhaseReason::Stopped => true,

@@ -111,12 +111,17 @@ impl State {
         Ok(())
     }
 
-    /// Adds newly allocated resources to the quota totals and the fair-share accounts of `payers`.
-    pub(super) fn charge_resources(&mut self, payers: &QuotaSubjects, added: &QuotaUsage) {
-        self.holdings.add(payers, added);
+    /// Adds newly allocated resources to the quota totals and the fair-share accounts of a job's
+    /// queue, workspace and owner.
+    pub(super) fn charge_resources(
+        &mut self,
+        quota_subjects: &QuotaSubjects,
+        added_usage: &QuotaUsage,
+    ) {
+        self.holdings.add(quota_subjects, added_usage);
         if self.feature_level >= feature::SHARING {
-            self.sharing.update_running_cost(payers, self.now_ms(), |running_cost| {
-                running_cost.wrapping_add(fair_share_cost(added))
+            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |running_cost| {
+                running_cost.wrapping_add(fair_share_cost(added_usage))
             });
         }
     }
@@ -124,13 +129,13 @@ impl State {
     /// Stops charging released resources: the reverse of [`State::charge_resources`].
     pub(super) fn stop_charging_resources(
         &mut self,
-        payers: &QuotaSubjects,
-        released: &QuotaUsage,
+        quota_subjects: &QuotaSubjects,
+        released_usage: &QuotaUsage,
     ) {
-        self.holdings.subtract(payers, released);
+        self.holdings.subtract(quota_subjects, released_usage);
         if self.feature_level >= feature::SHARING {
-            self.sharing.update_running_cost(payers, self.now_ms(), |running_cost| {
-                running_cost.wrapping_sub(fair_share_cost(released))
+            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |running_cost| {
+                running_cost.wrapping_sub(fair_share_cost(released_usage))
             });
         }
     }
@@ -140,10 +145,10 @@ impl State {
     pub(super) fn begin_fair_share(&mut self) {
         let now_ms = self.now_ms();
         for (_, allocation) in self.allocations.iter() {
-            let payers = State::quota_subjects(&self.jobs[allocation.job]);
-            let holding = allocation.quota_usage();
-            self.sharing.update_running_cost(&payers, now_ms, |running_cost| {
-                running_cost.wrapping_add(fair_share_cost(&holding))
+            let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
+            let quota_usage = allocation.quota_usage();
+            self.sharing.update_running_cost(&quota_subjects, now_ms, |running_cost| {
+                running_cost.wrapping_add(fair_share_cost(&quota_usage))
             });
         }
     }
@@ -165,10 +170,10 @@ impl State {
         let job = &self.jobs[id];
         let now_ms = self.now_ms();
         let account = self.sharing.accounts.get_mut(&(job.workspace, Some(job.owner)));
-        if let Some(UsageAccount { promoted_at_ms: promoted_ms, .. }) =
+        if let Some(UsageAccount { promoted_at_ms, .. }) =
             account.filter(|_| !mutant!("always_promoted"))
         {
-            *promoted_ms = now_ms;
+            *promoted_at_ms = now_ms;
         }
     }
 

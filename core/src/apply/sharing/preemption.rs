@@ -37,23 +37,19 @@ impl State {
         }
     }
 
-    /// Returns `Some` if the job and its nodes still exist, and the preemption rules still allow
-    /// stopping every victim.
-    pub(in crate::apply) fn check_preemption(
-        &self,
-        now_ms: u64,
-        preemption: &Preemption,
-    ) -> Option<()> {
-        let job = self.jobs.get(preemption.job)?;
+    /// Whether the job and its nodes still exist, and the preemption rules still allow stopping
+    /// every victim.
+    pub(in crate::apply) fn check_preemption(&self, now_ms: u64, preemption: &Preemption) -> bool {
+        let Some(job) = self.jobs.get(preemption.job) else { return false };
         let shape = &job.compiled.shape;
         let job_profile = job.preemption_profile();
         // The resources that the job's workspace would hold once the task has started.
         let mut workspace_total = self.holdings.get(QuotaKey::Workspace(job.workspace));
         for assignment in &preemption.assignments {
-            let node = self.nodes.get(assignment.node)?;
+            let Some(node) = self.nodes.get(assignment.node) else { return false };
             let group_index = usize::from(assignment.group_index);
-            let demand =
-                Demand::for_group(shape, shape.groups.get(group_index)?, &self.pools[node.pool]);
+            let Some(group) = shape.groups.get(group_index) else { return false };
+            let demand = Demand::for_group(shape, group, &self.pools[node.pool]);
             let amounts = demand.amounts_on(node);
             let gpu_parts = assignment.gpus.total_parts();
             workspace_total = workspace_total.plus_resources(&QuotaUsage {
@@ -78,7 +74,7 @@ impl State {
                     &victim_workspace_total,
                 )
         };
-        preemption.victims.iter().all(may_stop).then_some(())
+        preemption.victims.iter().all(may_stop)
     }
 
     /// Whether a job can use its hold number `hold_index`, counted from 0. Each hold needs a queued
@@ -97,22 +93,22 @@ impl State {
         &mut self,
         context: &mut Context,
         id: AllocationId,
-        evictor: Preemptor,
+        preemptor: Preemptor,
     ) {
         let allocation = &self.allocations[id];
-        let current_attempt =
+        let current_task =
             allocation.remaining_chain().tasks().next().filter(|_| allocation.stop_cause.is_none());
-        let Some((task, _)) = current_attempt else { return };
+        let Some((task, _)) = current_task else { return };
         self.jobs[allocation.job].last_eviction =
-            Some(Box::new(PreemptionRecord { task, preemptor: evictor }));
+            Some(Box::new(PreemptionRecord { task, preemptor }));
         context.emit_changed(Object::Job(allocation.job));
         self.begin_stop(context, id, ExitCause::Preempted);
     }
 
-    /// Removes the hold that a newly started task has used. Prefers a hold that includes the task's
+    /// Removes the hold that a newly placed task has used. Prefers a hold that includes the task's
     /// first assignment, and then one whose victims have all exited.
     pub(in crate::apply) fn consume_preemption_hold(&mut self, placement: &Placement) {
-        let mismatches = |hold: &&Preemption| {
+        let preference_key = |hold: &&Preemption| {
             let is_elsewhere = placement
                 .assignments
                 .first()
@@ -120,7 +116,7 @@ impl State {
             let has_stopping_victims = hold.hold_expires_at_ms.is_none();
             (is_elsewhere, has_stopping_victims)
         };
-        if let Some(hold) = self.preemptions_for(placement.job).min_by_key(mismatches) {
+        if let Some(hold) = self.preemptions_for(placement.job).min_by_key(preference_key) {
             let first_victim = hold.victims[0];
             let key = (hold.job, first_victim);
             self.sharing.preemptions.remove(&key);

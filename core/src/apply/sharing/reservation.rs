@@ -25,8 +25,8 @@ impl State {
         check_range("labels", request.labels.len(), 0, LABELS_MAX)?;
         let duration_ms_min = 1_000;
         duration_between("for_ms", request.duration_ms, duration_ms_min, DURATION_MS_MAX)?;
-        let from_wall_ms = request.start_wall_ms.max(context.wall_ms);
-        if from_wall_ms - context.wall_ms > DURATION_MS_MAX {
+        let start_wall_ms = request.start_wall_ms.max(context.wall_ms);
+        if start_wall_ms - context.wall_ms > DURATION_MS_MAX {
             return Err(Rejection::invalid("from", detail::reservation_too_late()));
         }
         if self.sharing.reservations.contains(&request.name) {
@@ -37,7 +37,7 @@ impl State {
             self.sharing.reservations.len(),
             RESERVATIONS_MAX,
         )?;
-        let request = NewReservation { start_wall_ms: from_wall_ms, ..request.clone() };
+        let request = NewReservation { start_wall_ms, ..request.clone() };
         let window = window_of(context, &request);
         let mut reservation = Reservation { request, window, nodes: Vec::new() };
         self.fill_reservation(&mut reservation);
@@ -60,11 +60,11 @@ impl State {
         context: &mut Context,
         name: &str,
     ) -> Result<(), Rejection> {
-        let not_found = || {
+        let not_found_rejection = || {
             let quoted_name = detail::quote(name, detail::QUOTED_CHARS_MAX);
             Rejection::invalid("name", detail::no_reservation(quoted_name))
         };
-        self.sharing.reservations.remove(&name.into()).ok_or_else(not_found)?;
+        self.sharing.reservations.remove(&name.into()).ok_or_else(not_found_rejection)?;
         context.emit_changed(Object::ConfigEntry);
         Ok(())
     }
@@ -116,10 +116,12 @@ impl State {
         }
         let is_reserved = |id: NodeId| {
             let mut node_reservations = self.reservations_of(id);
-            node_reservations
-                .any(|other| other.window.overlaps(window.starts_at_ms, window.ends_at_ms))
+            node_reservations.any(|other_reservation| {
+                other_reservation.window.overlaps(window.starts_at_ms, window.ends_at_ms)
+            })
         };
-        // Sorts first by the attempts that may not be preempted, and then by all attempts to stop.
+        // Prefer nodes with fewer non-preemptible attempts to stop, and then with fewer attempts to
+        // stop in total.
         let sort_key = |(id, node): (NodeId, &Node)| {
             let conflicting_jobs = || {
                 self.reservation_conflicts(*window, node)
@@ -183,6 +185,8 @@ impl State {
         }
     }
 
+    /// Preempts the attempts of other workspaces on a reserved node. If one of them holds a spare
+    /// there, releases the node's spares.
     fn evict_other_workspaces(
         &mut self,
         context: &mut Context,
@@ -210,10 +214,10 @@ impl State {
 /// Converts the wall-clock period of a request to cluster time.
 fn window_of(context: &Context, request: &NewReservation) -> ReservationWindow {
     let to_cluster_ms = |wall_ms: u64| context.now_plus_ms(wall_ms.saturating_sub(context.wall_ms));
-    let until_ms = to_cluster_ms(request.start_wall_ms.saturating_add(request.duration_ms));
+    let ends_at_ms = to_cluster_ms(request.start_wall_ms.saturating_add(request.duration_ms));
     ReservationWindow {
         workspace: request.workspace,
         starts_at_ms: to_cluster_ms(request.start_wall_ms),
-        ends_at_ms: until_ms,
+        ends_at_ms,
     }
 }
