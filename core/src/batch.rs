@@ -50,8 +50,8 @@ pub struct WorkGrant {
     /// The units to work on next, in order.
     #[n(1)]
     pub units: Vec<WorkUnit>,
-    /// The allocation that wrote the item list. It identifies the list, so that a replaced attempt
-    /// cannot overwrite it.
+    /// The allocation that wrote the item list. Each writer's list is stored under its own id, so
+    /// that a replaced attempt cannot overwrite the valid list.
     #[n(2)]
     pub list_writer: AllocationId,
     /// Whether the worker exits after these units.
@@ -102,6 +102,7 @@ struct Worker {
     /// The granted units that the worker has not completed, in order.
     #[n(2)]
     units: Vec<WorkUnit>,
+    /// Whether the worker has completed the merge, which counts only once its attempt succeeds.
     #[n(3)]
     has_merged: bool,
 }
@@ -120,8 +121,8 @@ impl WorkQueue {
     /// The recent rate: a number of items, and the milliseconds that they took.
     #[must_use]
     pub fn recent_rate(&self, now_ms: u64) -> (u32, u64) {
-        let [(sampled_at_ms, finished_at_sample), _] = self.rate_samples;
-        (self.finished_items - finished_at_sample, now_ms.saturating_sub(sampled_at_ms))
+        let [(sampled_at_ms, finished_items_at_sample), _] = self.rate_samples;
+        (self.finished_items - finished_items_at_sample, now_ms.saturating_sub(sampled_at_ms))
     }
 
     /// The work that is granted to a task; `None` until the task has requested work.
@@ -151,14 +152,15 @@ impl WorkQueue {
             has_merged: false,
         };
         let mut worker = self.workers.remove(&task).unwrap_or(new_worker);
-        let newly_completed =
+        let newly_completed_count =
             report.completed_units.saturating_sub(worker.last_report.completed_units) as usize;
         let old_phase = (self.list_writer, self.is_scoring_complete());
-        if (1..=worker.units.len()).contains(&newly_completed) {
-            let newly_failed = report.failed_items.saturating_sub(worker.last_report.failed_items);
-            self.failed_items = self.failed_items.saturating_add(newly_failed);
+        if (1..=worker.units.len()).contains(&newly_completed_count) {
+            let newly_failed_count =
+                report.failed_items.saturating_sub(worker.last_report.failed_items);
+            self.failed_items = self.failed_items.saturating_add(newly_failed_count);
             worker.last_report = report;
-            for unit in worker.units.drain(..newly_completed) {
+            for unit in worker.units.drain(..newly_completed_count) {
                 match unit {
                     WorkUnit::List => {
                         self.list_writer = Some(allocation);
@@ -205,9 +207,10 @@ impl WorkQueue {
     /// Grants waiting units to running workers. Returns the allocations that got any.
     pub(crate) fn dispatch(&mut self, is_running: impl Fn(TaskIndex) -> bool) -> Vec<AllocationId> {
         let mut changed_allocations = Vec::new();
-        // The first pass gives a unit to each idle worker. The second adds another unit, which
-        // hides the round trip to the leader. That pass keeps one unit per worker in reserve, since
-        // near the end it would otherwise leave some workers idle.
+        // The first pass gives a unit to each idle worker. The second gives each a further unit,
+        // which hides the round trip to the leader. The second pass leaves one unit per worker
+        // ungranted; otherwise, near the end of the job, some workers would be idle while others
+        // hold two.
         for (units_held, units_in_reserve) in [(0, 0), (1, self.workers.len())] {
             let eligible_workers = self
                 .workers

@@ -5,8 +5,8 @@
 //! continues from the old leader's time, and not from the last entry, which may be old
 //! (docs/adr/0006).
 //!
-//! **Invariant.** The clock never runs backwards, and is never ahead of the time that a leader
-//! would assign, since every time that it receives is from the past.
+//! **Invariant.** The clock never runs backwards. It is never ahead of the leader's clock either,
+//! since every time that it receives was read in the past.
 
 use crate::mutant;
 

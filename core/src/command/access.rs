@@ -99,8 +99,8 @@ pub enum AccessCommand {
         /// Name within the workspace.
         #[n(1)]
         name: String,
-        /// Encrypted with the workspace's name and the secret's name and version as associated
-        /// data.
+        /// The value, encrypted. The associated data are the workspace's name, and the secret's
+        /// name and version.
         #[n(2)]
         ciphertext: Vec<u8>,
         /// The version in the associated data: the current version plus one, or 1 for a new secret.
@@ -184,8 +184,11 @@ impl std::fmt::Debug for AccessCommand {
                 write!(f, "Revoke({serial:02x?}, {reason})")
             }
             AccessCommand::PutSecret { workspace, name, ciphertext, version } => {
-                let len = ciphertext.len();
-                write!(f, "PutSecret({workspace}, {name}, version {version}, {len} bytes)")
+                let ciphertext_len = ciphertext.len();
+                write!(
+                    f,
+                    "PutSecret({workspace}, {name}, version {version}, {ciphertext_len} bytes)"
+                )
             }
             AccessCommand::DropSecret { workspace, name } => {
                 write!(f, "DropSecret({workspace}, {name})")
@@ -201,7 +204,7 @@ impl std::fmt::Debug for AccessCommand {
     }
 }
 
-/// The purpose of a token.
+/// The purpose of a token. Each variant describes what redeeming the token does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TokenScope {
     /// One node joins this pool.

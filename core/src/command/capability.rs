@@ -28,13 +28,14 @@ pub fn is_volume_reachability(name: &str) -> bool {
     name.starts_with(VOLUME_PREFIX)
 }
 
-/// Reported by a node with several addresses in one subnet. Each subnet has a capability with one
-/// address of the node; the `details` of this capability list the other addresses.
+/// The capability that a node reports if it has several addresses in one subnet. The node also
+/// reports one capability per subnet, which holds only one address; the `details` of this
+/// capability list the other addresses.
 pub const EXTRA_ADDRESSES: &str = "network";
 
-/// Reported by a node with several interfaces in one subnet. Each subnet has a capability with one
-/// interface of the node; the `details` of this capability list the other interfaces, such as
-/// `eth1=10.0.0.7 eth2=10.0.0.8`.
+/// The capability that a node reports if it has several interfaces in one subnet. The node also
+/// reports one capability per subnet, which holds only one interface; the `details` of this
+/// capability list the other interfaces, such as `eth1=10.0.0.7 eth2=10.0.0.8`.
 pub const EXTRA_INTERFACES: &str = "interfaces";
 
 /// The volume kind of a directory that a node of the cluster serves.
@@ -62,8 +63,9 @@ pub fn is_for_job_data(name: &str) -> bool {
 }
 
 /// The feature level that a job needs if it requires a capability, because older coordinators
-/// cannot read the job fields for that capability. `None` for an unknown capability, and for one
-/// from before 0.3.0, when a version had several levels.
+/// cannot read the job fields for that capability. `None` for an unknown capability. Also `None`
+/// for a capability from before 0.3.0: those versions had several levels each, so the version does
+/// not identify a level.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version =
         AGENT_FEATURES.iter().find(|agent_feature| agent_feature.name == name)?.since;
@@ -99,9 +101,9 @@ pub enum MissingCapabilityReason {
 ///
 /// # Errors
 /// If the list is too long or not strictly sorted by name, a name is empty, or a text is too long.
-pub fn check_capabilities(reported: &[Capability]) -> Result<(), Detail> {
-    if reported.len() > CAPABILITIES_MAX
-        || !reported.is_sorted_by(|left, right| left.name < right.name)
+pub fn check_capabilities(capabilities: &[Capability]) -> Result<(), Detail> {
+    if capabilities.len() > CAPABILITIES_MAX
+        || !capabilities.is_sorted_by(|left, right| left.name < right.name)
     {
         return Err(detail::invalid_capabilities(CAPABILITIES_MAX));
     }
@@ -113,7 +115,10 @@ pub fn check_capabilities(reported: &[Capability]) -> Result<(), Detail> {
         ];
         texts.into_iter().flatten().any(|text| text.len() > LABEL_BYTES_MAX)
     };
-    match reported.iter().find(|capability| capability.name.is_empty() || is_too_long(capability)) {
+    match capabilities
+        .iter()
+        .find(|capability| capability.name.is_empty() || is_too_long(capability))
+    {
         Some(capability) => {
             let name = detail::quote(&capability.name, detail::QUOTED_CHARS_MAX);
             Err(detail::invalid_capability(name, LABEL_BYTES_MAX))
@@ -148,19 +153,19 @@ mod tests {
             check_capabilities(&[capability_named("image"), capability_named(LAUNCH)]),
             Ok(())
         );
-        let one_too_many: Vec<_> =
+        let too_many_capabilities: Vec<_> =
             (0..=CAPABILITIES_MAX).map(|index| capability_named(&format!("{index:03}"))).collect();
-        assert_eq!(check_capabilities(&one_too_many[1..]), Ok(()));
-        let too_long =
+        assert_eq!(check_capabilities(&too_many_capabilities[1..]), Ok(()));
+        let oversized_capability =
             Capability { details: "x".repeat(LABEL_BYTES_MAX + 1).into(), ..capability_named("a") };
-        for invalid in [
-            &one_too_many[..],
+        for invalid_list in [
+            &too_many_capabilities[..],
             &[capability_named("b"), capability_named("a")],
             &[capability_named("a"), capability_named("a")],
             &[capability_named("")],
-            &[too_long],
+            &[oversized_capability],
         ] {
-            assert!(check_capabilities(invalid).is_err(), "{:?}", invalid.first());
+            assert!(check_capabilities(invalid_list).is_err(), "{:?}", invalid_list.first());
         }
     }
 }

@@ -121,7 +121,7 @@ pub struct PoolMount {
 /// fields, unless a field says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct QueueConfig {
-    /// Queues of higher priority are planned first.
+    /// Queues of higher priority are scheduled first.
     #[n(0)]
     pub priority: i32,
     /// The pools that the queue's tasks may use; empty for any pool.
@@ -186,7 +186,7 @@ pub enum QuotaScope {
     /// All jobs of one owner together, in all queues.
     #[n(2)]
     Owner(#[n(0)] PrincipalId),
-    /// The jobs of one owner in a queue. The same quota applies to each owner separately.
+    /// The jobs of one owner in this queue. The same quota applies to each owner separately.
     #[n(3)]
     EachOwner(#[n(0)] QueueId),
 }
@@ -198,7 +198,7 @@ pub struct QuotaLimits {
     /// CPU, memory and disk that running tasks hold; a component that is 0 is unlimited.
     #[n(0)]
     pub amounts: Amounts,
-    /// GPUs that running tasks hold, in ten-thousandths.
+    /// GPUs that running tasks hold, in ten-thousandths of a GPU.
     #[n(1)]
     pub gpu_parts: Option<u64>,
     /// The number of tasks that hold resources.

@@ -142,7 +142,7 @@ pub struct JobSubmission {
     /// The name of the job's experiment, which is created on first use.
     #[n(2)]
     pub experiment: Option<String>,
-    /// The compiled job, on which decisions are based.
+    /// The compiled form of the job spec, which the state machine and the scheduler read.
     #[n(3)]
     pub compiled: CompiledJob,
     /// The canonical text of the job spec, which users and agents read.

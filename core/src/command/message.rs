@@ -15,7 +15,7 @@ impl Rejection {
         let display_name = |object: &Object| match object {
             Object::ConfigEntry => "the secret".into(),
             Object::Member(id) => format!("coordinator {id}"),
-            other => name_of(*other),
+            other_object => name_of(*other_object),
         };
         match self {
             Rejection::NotFound(Object::ConfigEntry) => {

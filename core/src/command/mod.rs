@@ -1,8 +1,8 @@
 //! Commands: the only inputs of [`State::apply`](crate::state::State::apply).
 //!
 //! Each command in the committed log has an [`Envelope`] with its actor, leader, time and request
-//! id. A coordinator exits when it meets a command that it cannot decode. The CBOR numbers of
-//! variants and fields are never reused.
+//! id. A coordinator exits on a command that it cannot decode. The CBOR numbers of variants and
+//! fields are never reused.
 
 mod access;
 pub mod capability;
@@ -128,8 +128,9 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command's category in the audit record. The strings are released, so they may differ
-    /// from the names of the variants: `holder` stands for configuration.
+    /// The command's category in the audit record. The strings are a released interface and cannot
+    /// change, so they may differ from the names of the variants: `holder` stands for
+    /// configuration.
     #[must_use]
     pub fn audit_category(&self) -> &'static str {
         match self {

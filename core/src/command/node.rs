@@ -71,8 +71,8 @@ pub enum NodeCommand {
     /// the next lease, to which those promises do not apply.
     #[n(10)]
     LiftLeasePromises(#[n(0)] LiftPromises),
-    /// Starts a maintenance window, for which the agent stops deliberately. Missed heartbeats are
-    /// ignored during that time.
+    /// Starts a maintenance window: a planned stop of the agent, during which missed heartbeats are
+    /// ignored.
     #[n(5)]
     Maintenance {
         /// The node. The actor is its agent or an operator.
@@ -216,7 +216,8 @@ pub struct Inventory {
     #[n(7)]
     #[cbor(default)]
     pub completed_health_check: u32,
-    /// The progress of the pool's setup since this boot; `None` if the agent has received no setup.
+    /// The progress of the pool's setup script since this boot; `None` if the agent has received no
+    /// script.
     #[n(8)]
     #[cbor(default)]
     pub setup: Option<SetupReport>,
@@ -235,22 +236,22 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Whether a health condition bars all new work from the node. Ignores the pool's setup, which
-    /// [`Node`](crate::state::Node) tracks separately.
+    /// Whether a health condition blocks all new work on the node. Ignores the pool's setup script,
+    /// which [`Node`](crate::state::Node) tracks separately.
     #[must_use]
     pub fn is_unhealthy(&self) -> bool {
-        let bars_node = |kind: ConditionKind| {
+        let blocks_node = |kind: ConditionKind| {
             kind.block_scope() == BlockScope::Node && kind != ConditionKind::Setup
         };
-        self.conditions.iter().any(|condition| bars_node(condition.kind))
+        self.conditions.iter().any(|condition| blocks_node(condition.kind))
     }
 
     /// Whether the node has the named capability.
     #[must_use]
     pub fn has_capability(&self, name: &str) -> bool {
-        let reported = self.capability(name);
-        reported.map_or(capability::is_volume_reachability(name), |reported| {
-            reported.unavailable_reason.is_none()
+        let report = self.capability(name);
+        report.map_or(capability::is_volume_reachability(name), |report| {
+            report.unavailable_reason.is_none()
         })
     }
 
@@ -258,10 +259,9 @@ impl Inventory {
     #[must_use]
     pub fn missing_capability_reason(&self, name: &str) -> Option<MissingCapabilityReason> {
         match self.capability(name) {
-            Some(reported) => reported
-                .unavailable_reason
-                .clone()
-                .map(MissingCapabilityReason::MissingPrerequisite),
+            Some(report) => {
+                report.unavailable_reason.clone().map(MissingCapabilityReason::MissingPrerequisite)
+            }
             None if capability::is_volume_reachability(name) => None,
             None => Some(MissingCapabilityReason::UnknownToAgent(self.version.as_str().into())),
         }
@@ -276,7 +276,7 @@ impl Inventory {
     /// The agent's report about the named capability.
     #[must_use]
     pub fn capability(&self, name: &str) -> Option<&Capability> {
-        self.capabilities.iter().flatten().find(|reported| *reported.name == *name)
+        self.capabilities.iter().flatten().find(|report| *report.name == *name)
     }
 
     /// Removes the fields that a cluster at this feature level must not commit. Older coordinators
@@ -287,11 +287,11 @@ impl Inventory {
         self.capabilities = self.capabilities.filter(|_| level >= feature::CAPABILITIES);
         self.evacuation = self.evacuation.filter(|_| level >= feature::PROVISIONING);
         if level < feature::POOL_VOLUMES {
-            // No job requires a capability for a volume's reachability at this level.
+            // Drop the volume reachability reports: no job requires them at this level.
             let without_volumes = |capabilities: Box<[Capability]>| {
                 let capabilities = capabilities.into_vec().into_iter();
                 capabilities
-                    .filter(|reported| !capability::is_volume_reachability(&reported.name))
+                    .filter(|report| !capability::is_volume_reachability(&report.name))
                     .collect()
             };
             self.capabilities = self.capabilities.map(without_volumes);

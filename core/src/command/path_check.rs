@@ -11,7 +11,7 @@ use yard_common::limits::{PATH_CHECK_PATH_BYTES_MAX, PATH_CHECKS_MAX};
 /// A request to check that a path exists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct PathCheck {
-    /// An absolute path, or a program name without a slash, which is searched in the same
+    /// An absolute path, or a program name without a slash. A program is searched for in the same
     /// directories as the ranks' programs.
     #[n(0)]
     pub path: Box<str>,
@@ -89,7 +89,7 @@ pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
         let absent_text_len = result
             .absent_path
             .as_ref()
-            .map_or(0, |absent| absent.path.len().max(absent.reason.len()));
+            .map_or(0, |absent_path| absent_path.path.len().max(absent_path.reason.len()));
         result.check.path.len().max(absent_text_len) > PATH_CHECK_PATH_BYTES_MAX
     };
     if results.iter().any(is_too_long) {
@@ -104,7 +104,8 @@ pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
 /// If there are too many paths, one is too long or not a normalized absolute path, or they are not
 /// strictly sorted.
 pub fn check_required_mounts(paths: &[String]) -> Result<(), Detail> {
-    // Each required path is one path check. Most checks are left for the paths that jobs miss.
+    // Each required path uses one of a node's path checks. Leave most of them for the paths that
+    // jobs do not find.
     let paths_max = PATH_CHECKS_MAX / 4;
     if paths.len() > paths_max {
         return Err(detail::too_many(paths.len(), paths_max));
@@ -116,8 +117,8 @@ pub fn check_required_mounts(paths: &[String]) -> Result<(), Detail> {
             components.all(|component| !matches!(component, "" | "." | ".."))
         });
         if !is_valid_text || !is_normalized {
-            let quoted = detail::quote(path, detail::QUOTED_CHARS_MAX);
-            return Err(detail::invalid_mount_path(quoted));
+            let quoted_path = detail::quote(path, detail::QUOTED_CHARS_MAX);
+            return Err(detail::invalid_mount_path(quoted_path));
         }
     }
     if !paths.is_sorted_by(|left, right| left < right) {
@@ -132,9 +133,9 @@ mod tests {
 
     #[test]
     fn an_absent_path_covers_the_paths_below_it() {
-        let absent = AbsentPath::not_found("/share");
-        assert!(absent.covers("/share") && absent.covers("/share/ann/run"));
-        assert!(!absent.covers("/shared") && !absent.covers("/"));
+        let absent_path = AbsentPath::not_found("/share");
+        assert!(absent_path.covers("/share") && absent_path.covers("/share/ann/run"));
+        assert!(!absent_path.covers("/shared") && !absent_path.covers("/"));
         assert!(
             AbsentPath::not_found("train").covers("train")
                 && !AbsentPath::not_found("train").covers("trainer")

@@ -17,7 +17,7 @@ pub struct Plan {
     /// Attempts to stop, so that others can start.
     #[n(1)]
     pub stops: Vec<AttemptStop>,
-    /// Resources to reserve for pending tasks. Replaces all earlier promises.
+    /// The scheduler's holds for pending tasks. Replaces all earlier promises.
     #[n(2)]
     pub promises: Vec<ResourcePromise>,
     /// Additional nodes for running attempts; `None` if there are none.
@@ -100,7 +100,7 @@ pub struct AttemptStop {
     pub cause: ExitCause,
 }
 
-/// Resources promised to a task that does not hold them yet.
+/// A hold of the scheduler: nodes that it promises to a waiting task for a later start.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ResourcePromise {
     /// The job.
@@ -112,7 +112,7 @@ pub struct ResourcePromise {
     /// The promised nodes.
     #[n(2)]
     pub nodes: Vec<NodeId>,
-    /// When the promise takes effect, in `cluster_ms`.
+    /// When the promise takes effect, in cluster time.
     #[n(3)]
     pub starts_at_ms: u64,
 }

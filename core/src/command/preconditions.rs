@@ -1,9 +1,9 @@
 //! The preconditions of each command: who may issue it, which feature level it needs, and whether
 //! it adds new work. They are in one table, so that a new command must define all three.
 //!
-//! A coordinator exits when it meets a command that it cannot decode, so no command may be written
-//! to the log before all coordinators support it. Proposers look up the required level here, and
-//! apply rejects a command that was proposed anyway (docs/adr/0014).
+//! A coordinator exits on a command that it cannot decode, so no command may be written to the log
+//! before all coordinators support it. Proposers look up the required level here, and apply rejects
+//! a command that was proposed anyway (docs/adr/0014).
 
 use super::capability;
 use super::{
@@ -130,10 +130,10 @@ pub fn preconditions(command: &Command) -> Preconditions {
             provision_preconditions(command).since_level(feature::BUDGETS)
         }
         Command::Provision(
-            command @ ProvisionCommand::Configure { new_pool_settings: create, settings, .. },
+            command @ ProvisionCommand::Configure { new_pool_settings, settings, .. },
         ) if settings.fallback_capacity_type.is_some()
             || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
-            || create.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
+            || new_pool_settings.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
         {
             provision_preconditions(command).since_level(feature::PORTAL)
         }
@@ -145,8 +145,8 @@ pub fn preconditions(command: &Command) -> Preconditions {
 
 /// Whether a command, or a field that it sets, was introduced with the feature level `BUDGETS`.
 fn needs_budgets_level(command: &ProvisionCommand) -> bool {
-    if let ProvisionCommand::Configure { settings, should_remeasure: remeasure, .. } = command {
-        return remeasure.is_some() || settings.unsaved_data_timeout_ms.is_some();
+    if let ProvisionCommand::Configure { settings, should_remeasure, .. } = command {
+        return should_remeasure.is_some() || settings.unsaved_data_timeout_ms.is_some();
     }
     if let ProvisionCommand::Order(order) = command {
         return order.workspace.is_some();
@@ -475,7 +475,7 @@ impl CompiledJob {
         self.required_paths = self.required_paths.filter(|_| level >= required_paths_level);
         self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
         // A job that requires checkpoint support keeps its checkpoint policy, so that it is
-        // rejected at this level.
+        // rejected at this level instead of running without checkpoints.
         let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
         if level < feature::RECOVERY && !capabilities.any(|name| **name == *capability::CHECKPOINT)
         {
@@ -492,10 +492,11 @@ impl CompiledJob {
         if level < feature::RESULTS {
             for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {
                 let capabilities = shape.selector.required_capabilities.take();
-                let supported =
+                let supported_capabilities =
                     capabilities.into_iter().flatten().filter(|name| is_supported(name));
-                let supported: Vec<Box<str>> = supported.collect();
-                shape.selector.required_capabilities = (!supported.is_empty()).then_some(supported);
+                let supported_capabilities: Vec<Box<str>> = supported_capabilities.collect();
+                shape.selector.required_capabilities =
+                    (!supported_capabilities.is_empty()).then_some(supported_capabilities);
             }
         }
         self
