@@ -79,11 +79,15 @@ async fn measure_proposals(handle: &Handle, client_count: usize) -> (f64, f64, f
         });
     }
     let mut all_latencies_ms: Vec<f64> = tasks.join_all().await.into_iter().flatten().collect();
-    let seconds = started_at.elapsed().as_secs_f64();
+    let elapsed_seconds = started_at.elapsed().as_secs_f64();
     all_latencies_ms.sort_by(f64::total_cmp);
     let latency_at_quantile =
         |quantile: f64| all_latencies_ms[((all_latencies_ms.len() - 1) as f64 * quantile) as usize];
-    (all_latencies_ms.len() as f64 / seconds, latency_at_quantile(0.5), latency_at_quantile(0.99))
+    (
+        all_latencies_ms.len() as f64 / elapsed_seconds,
+        latency_at_quantile(0.5),
+        latency_at_quantile(0.99),
+    )
 }
 
 async fn run_benchmarks(directory: &Path) {
@@ -107,15 +111,15 @@ async fn run_benchmarks(directory: &Path) {
     let service = Service::start(options, Arc::new(SystemEnv), Arc::new(NoPeersTransport)).await;
     let service = service.expect("the data directory is new");
     let handle = service.handle();
-    let initialise =
+    let initialize =
         ClusterCommand::Initialize { cluster, admin_name: "admin".into(), unix_login: None };
-    let init_result = handle.init_cluster(Peer::default(), &Command::Cluster(initialise)).await;
+    let init_result = handle.init_cluster(Peer::default(), &Command::Cluster(initialize)).await;
     init_result.expect("the only coordinator becomes the leader").expect("the cluster is new");
     for client_count in [1, 4, 16, 64, 256] {
-        let (rate, p50, p99) = measure_proposals(&handle, client_count).await;
-        println!("proposals_{client_count} {rate:.0} 1/s");
-        println!("proposals_{client_count}_p50 {p50:.3} ms");
-        println!("proposals_{client_count}_p99 {p99:.3} ms");
+        let (proposals_per_second, p50_ms, p99_ms) = measure_proposals(&handle, client_count).await;
+        println!("proposals_{client_count} {proposals_per_second:.0} 1/s");
+        println!("proposals_{client_count}_p50 {p50_ms:.3} ms");
+        println!("proposals_{client_count}_p99 {p99_ms:.3} ms");
     }
     handle.shutdown();
     service.wait().await.expect("no fatal error occurred");

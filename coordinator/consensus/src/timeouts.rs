@@ -42,8 +42,9 @@ impl Timeouts {
         self.scaled(1_000, 8)
     }
 
-    /// How long to try to reach a leader and get its reply. It is longer than a failover takes.
-    /// After that the request fails, since the client may reach a leader that this member cannot.
+    /// How long to try to reach a leader and get its reply. The timeout is longer than a failover
+    /// takes. When it expires the request fails, since the client may reach a leader that this
+    /// member cannot.
     pub fn leader_search(self) -> Duration {
         self.scaled(2_000, 25)
     }

@@ -43,7 +43,7 @@ impl Build {
         },
     };
 
-    /// What `yard --version` prints after the program name.
+    /// The text that `yard --version` prints after the program name.
     #[must_use]
     pub fn long_version(&self) -> String {
         let version = self.version;

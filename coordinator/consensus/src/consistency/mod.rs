@@ -74,8 +74,8 @@ struct Inner {
     equal_slice_count: AtomicU64,
     /// The number of differences of any kind.
     difference_count: AtomicU64,
-    /// A description of the latest difference, and the boot clock in milliseconds when it was
-    /// found.
+    /// A description of the latest difference, and the time at which it was found, in milliseconds
+    /// of the boot clock.
     last_difference: Mutex<Option<(String, u64)>>,
     /// Whether the warning about a member with another hash schema has been logged.
     has_warned_of_schema: AtomicBool,
@@ -87,7 +87,7 @@ struct ReceivedStatus {
     status: MemberStatus,
     /// The highest vote that the member has ever reported.
     highest_vote: Option<Vote>,
-    /// By this member's boot clock.
+    /// When the status arrived, by this member's boot clock.
     received_at_ms: u64,
 }
 
@@ -178,11 +178,14 @@ impl ConsistencyChecker {
     fn stop_if_rolled_back(&self, observer: MemberId, observed: &ObservedProgress) {
         let status = self.own_status();
         let has_lost_vote = vote_sort_key(&observed.highest_vote) > vote_sort_key(&status.vote);
-        let leader = status.vote.map(|vote| vote.leader);
+        let voted_leader = status.vote.map(|vote| vote.leader);
+        // The acknowledged entries are lost if this member's vote is now for an earlier leader, or
+        // is for the same leader and its log is shorter.
         let has_lost_entries = observed.last_ack.is_some_and(|acked| {
             let last_index = status.last_position.map_or(LogIndex(0), |position| position.index);
-            leader < Some(acked.vote.leader)
-                || (leader == Some(acked.vote.leader) && last_index < acked.last_position.index)
+            voted_leader < Some(acked.vote.leader)
+                || (voted_leader == Some(acked.vote.leader)
+                    && last_index < acked.last_position.index)
         });
         let lost_data = if has_lost_vote {
             "a vote that this coordinator cast"
@@ -212,9 +215,9 @@ impl ConsistencyChecker {
         {
             shared_state.request_scan(scan_request);
         }
-        let hashes = shared_state.hashes_at(request.index);
+        let state_hashes = shared_state.hashes_at(request.index);
         let reply = CompareReply {
-            state_hashes: hashes,
+            state_hashes,
             recent_scans: self.0.recent_scans.to_vec(),
             status: self.own_status(),
             observed_progress,
@@ -224,13 +227,13 @@ impl ConsistencyChecker {
 
     async fn send_request(
         &self,
-        to: MemberId,
+        recipient: MemberId,
         peer: Peer,
         rpc: CompareRpc,
     ) -> Option<(MemberId, CompareReply)> {
         let body = minicbor::to_vec(&rpc).expect("writing to memory does not fail").into();
         let request = OutboundRpc {
-            to,
+            to: recipient,
             peer,
             lane: Lane::Control,
             kind: RpcKind::Compare,
@@ -243,9 +246,9 @@ impl ConsistencyChecker {
             .map_err(|error| tracing::debug!(%error, "consistency check request failed"))
             .ok()?;
         let reply: CompareReply = decode_message(&reply_bytes).filter(CompareReply::is_valid)?;
-        self.record_status(to, reply.status);
-        self.stop_if_rolled_back(to, &reply.observed_progress);
-        Some((to, reply))
+        self.record_status(recipient, reply.status);
+        self.stop_if_rolled_back(recipient, &reply.observed_progress);
+        Some((recipient, reply))
     }
 
     /// Sends one request to every other member, and returns the verdict on their replies.
@@ -290,8 +293,8 @@ impl ConsistencyChecker {
         replies: &BTreeMap<MemberId, CompareReply>,
     ) -> Verdict {
         let mut overall_verdict = self.judge_state_hashes(leader, replies);
-        for own_scan in self.0.recent_scans.to_vec() {
-            let verdict = self.judge_scan(leader, replies, &own_scan);
+        for our_scan in self.0.recent_scans.to_vec() {
+            let verdict = self.judge_scan(leader, replies, &our_scan);
             if verdict != Verdict::Agreed {
                 overall_verdict = verdict;
             }
@@ -308,41 +311,49 @@ impl ConsistencyChecker {
         let mut first_difference = None;
         let mut comparisons = BTreeMap::new();
         for (member, reply) in replies {
-            let Some(theirs) = reply.state_hashes else { continue };
-            let Some(ours) = self.0.dependencies.shared_state.hashes_at(theirs.index) else {
+            let Some(their_hashes) = reply.state_hashes else { continue };
+            let Some(our_hashes) = self.0.dependencies.shared_state.hashes_at(their_hashes.index)
+            else {
                 continue;
             };
-            if !ours.is_comparable_with(&theirs) {
-                self.warn_of_schema_mismatch(*member, &ours, &theirs);
+            if !our_hashes.is_comparable_with(&their_hashes) {
+                self.warn_of_schema_mismatch(*member, &our_hashes, &their_hashes);
                 continue;
             }
-            let comparison = if ours == theirs {
+            let comparison = if our_hashes == their_hashes {
                 Comparison::Same
             } else {
-                first_difference.get_or_insert((ours, theirs, *member));
-                assign_group(&mut differing_hashes, theirs)
+                first_difference.get_or_insert((our_hashes, their_hashes, *member));
+                assign_group(&mut differing_hashes, their_hashes)
             };
             comparisons.insert(*member, comparison);
         }
-        let Some((ours, theirs, member)) = first_difference else { return Verdict::Agreed };
-        let differing_part = if ours.level != theirs.level {
+        let Some((our_hashes, their_hashes, member)) = first_difference else {
+            return Verdict::Agreed;
+        };
+        let differing_part = if our_hashes.level != their_hashes.level {
             "the feature level"
-        } else if ours.history_hash != theirs.history_hash {
+        } else if our_hashes.history_hash != their_hashes.history_hash {
             "replies and events"
         } else {
             "the digest of the records"
         };
         let description = format!("{differing_part}, compared with coordinator {member}");
-        self.handle_difference(leader, &comparisons, ours.index, description)
+        self.handle_difference(leader, &comparisons, our_hashes.index, description)
     }
 
     /// Warns once if two members use different hash schemas, since a divergence between them then
     /// goes undetected.
     fn warn_of_schema_mismatch(&self, member: MemberId, ours: &StateHashes, theirs: &StateHashes) {
-        let ours = ours.schema;
-        let theirs = theirs.schema;
-        if ours != theirs && !self.0.has_warned_of_schema.swap(true, Ordering::Relaxed) {
-            tracing::warn!(%member, ours, theirs, "these coordinator versions cannot be compared");
+        if ours.schema != theirs.schema
+            && !self.0.has_warned_of_schema.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                %member,
+                ours = ours.schema,
+                theirs = theirs.schema,
+                "these coordinator versions cannot be compared"
+            );
         }
     }
 
@@ -350,35 +361,37 @@ impl ConsistencyChecker {
         &self,
         leader: Option<MemberId>,
         replies: &BTreeMap<MemberId, CompareReply>,
-        ours: &ScanResult,
+        our_scan: &ScanResult,
     ) -> Verdict {
         let mut differing_scans = Vec::new();
         let mut first_difference = None;
         let mut comparisons = BTreeMap::new();
         for (member, reply) in replies {
-            let matching_scan = reply.recent_scans.iter().find(|scan| scan.request == ours.request);
-            let Some(theirs) = matching_scan else { continue };
-            let comparison = if ours == theirs {
-                self.0.equal_slice_count.fetch_add(ours.hashes.len() as u64, Ordering::Relaxed);
+            let matching_scan =
+                reply.recent_scans.iter().find(|scan| scan.request == our_scan.request);
+            let Some(their_scan) = matching_scan else { continue };
+            let comparison = if our_scan == their_scan {
+                self.0.equal_slice_count.fetch_add(our_scan.hashes.len() as u64, Ordering::Relaxed);
                 Comparison::Same
             } else {
-                first_difference.get_or_insert((theirs, *member));
-                assign_group(&mut differing_scans, theirs.clone())
+                first_difference.get_or_insert((their_scan, *member));
+                assign_group(&mut differing_scans, their_scan.clone())
             };
             comparisons.insert(*member, comparison);
         }
-        let Some((theirs, member)) = first_difference else { return Verdict::Agreed };
-        let slices = ours.request.first_slice..ours.request.end_slice;
-        let hash_pairs = ours.hashes.iter().zip(&theirs.hashes);
+        let Some((their_scan, member)) = first_difference else { return Verdict::Agreed };
+        let slices = our_scan.request.first_slice..our_scan.request.end_slice;
+        let hash_pairs = our_scan.hashes.iter().zip(&their_scan.hashes);
         let differing_slices =
             slices.zip(hash_pairs).filter(|(_, (our_hash, their_hash))| our_hash != their_hash);
-        let names: Vec<String> = differing_slices.map(|(slice, _)| slice_name(slice)).collect();
+        let slice_names: Vec<String> =
+            differing_slices.map(|(slice, _)| slice_name(slice)).collect();
         let description =
-            format!("the state ({}), compared with coordinator {member}", names.join(", "));
-        self.handle_difference(leader, &comparisons, ours.request.index, description)
+            format!("the state ({}), compared with coordinator {member}", slice_names.join(", "));
+        self.handle_difference(leader, &comparisons, our_scan.request.index, description)
     }
 
-    /// Records and logs a difference, and stops this member if the verdict is `Odd`.
+    /// Records and logs a difference, and stops this member if the verdict is `SelfDiverged`.
     fn handle_difference(
         &self,
         leader: Option<MemberId>,
@@ -409,11 +422,12 @@ impl ConsistencyChecker {
 /// The leader according to the highest committed vote that any member reported. Each member's own
 /// view is not used: during a leader change, two members might each take the other for the leader.
 fn elected_leader(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
-    let winners = votes.filter(|vote| vote.committed).map(|vote| vote.leader);
-    winners.max().map(|leader| leader.member)
+    let elected_leaders = votes.filter(|vote| vote.committed).map(|vote| vote.leader);
+    elected_leaders.max().map(|leader| leader.member)
 }
 
-/// Numbers a value that differs from this member's, so that equal values get the same number.
+/// Assigns a group number to a value that differs from this member's. Equal values get the same
+/// number.
 fn assign_group<T: PartialEq>(distinct_values: &mut Vec<T>, value: T) -> Comparison {
     let existing_group = distinct_values.iter().position(|other| *other == value);
     let group = existing_group.unwrap_or_else(|| {
@@ -440,13 +454,10 @@ pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
         };
         undecided_rounds = if verdict == Verdict::Undecided { undecided_rounds + 1 } else { 0 };
         if undecided_rounds >= UNDECIDED_ROUNDS_MAX {
-            let index = *checker.0.dependencies.shared_state.watch_applied_index().borrow();
+            let Dependencies { shared_state, fatal_error, .. } = &checker.0.dependencies;
+            let index = *shared_state.watch_applied_index().borrow();
             let description = "the leader disagrees, and no third coordinator is reachable".into();
-            checker
-                .0
-                .dependencies
-                .fatal_error
-                .set(FatalError::StateDiverged { index, what: description });
+            fatal_error.set(FatalError::StateDiverged { index, what: description });
         }
     }
 }
@@ -468,7 +479,7 @@ mod tests {
             let leader = LeaderId { term, member: MemberId(member) };
             Vote { leader, committed: false }
         };
-        let leader_by =
+        let leader_from_votes =
             |own_vote: Vote, peer_vote: Vote| elected_leader([own_vote, peer_vote].into_iter());
         let old_leader_vote = Vote { committed: true, ..uncommitted_vote(4, 1) };
         let candidate_vote = uncommitted_vote(5, 2);
@@ -481,8 +492,8 @@ mod tests {
             (old_leader_vote, new_leader_vote, Some(2)),
             (candidate_vote, new_leader_vote, Some(2)),
         ] {
-            assert_eq!(leader_by(first_vote, second_vote), leader.map(MemberId));
-            assert_eq!(leader_by(second_vote, first_vote), leader.map(MemberId));
+            assert_eq!(leader_from_votes(first_vote, second_vote), leader.map(MemberId));
+            assert_eq!(leader_from_votes(second_vote, first_vote), leader.map(MemberId));
         }
     }
 }

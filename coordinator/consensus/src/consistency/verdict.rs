@@ -46,8 +46,10 @@ pub(super) fn judge(
             .count()
     };
     let own_group_size = voter_count_in(Comparison::Same) + usize::from(voters.contains(&own_id));
-    let other_groups = comparisons.values().filter(|group| matches!(group, Comparison::Other(_)));
-    let Some(largest_other_size) = other_groups.map(|group| voter_count_in(*group)).max() else {
+    let differing_groups =
+        comparisons.values().filter(|group| matches!(group, Comparison::Other(_)));
+    let Some(largest_other_size) = differing_groups.map(|group| voter_count_in(*group)).max()
+    else {
         return Verdict::Agreed;
     };
     if largest_other_size != own_group_size {
@@ -62,9 +64,10 @@ pub(super) fn judge(
     let is_tied = |group: &Comparison| {
         *group == Comparison::Same || voter_count_in(*group) == largest_other_size
     };
-    let tied_peers = comparisons.iter().filter(|(id, group)| voters.contains(id) && is_tied(group));
+    let tied_peer_voters =
+        comparisons.iter().filter(|(id, group)| voters.contains(id) && is_tied(group));
     let tied_voters: BTreeSet<MemberId> =
-        tied_peers.map(|(id, _)| *id).chain(voters.get(&own_id).copied()).collect();
+        tied_peer_voters.map(|(id, _)| *id).chain(voters.get(&own_id).copied()).collect();
     let tied_leader = leader.filter(|leader| tied_voters.contains(leader));
     let tie_breaker = tied_leader.or_else(|| tied_voters.first().copied());
     let is_in_own_group =

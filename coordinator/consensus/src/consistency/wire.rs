@@ -28,7 +28,7 @@ pub(crate) struct StateHashes {
 }
 
 impl StateHashes {
-    /// Whether both are for the same entry and use the same hash schema.
+    /// Whether both sets of hashes are for the same entry and use the same hash schema.
     pub(crate) fn is_comparable_with(&self, other: &StateHashes) -> bool {
         self.index == other.index && self.schema == other.schema
     }
@@ -90,7 +90,7 @@ pub(crate) struct ObservedProgress {
     /// The highest vote that the member has ever reported.
     #[n(0)]
     pub(crate) highest_vote: Option<Vote>,
-    /// The member's latest acknowledgement to the observer as its leader.
+    /// The member's latest acknowledgement to the observer, sent while the observer was its leader.
     #[n(1)]
     pub(crate) last_ack: Option<Ack>,
 }

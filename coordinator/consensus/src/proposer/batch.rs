@@ -34,15 +34,15 @@ impl Proposal {
     }
 }
 
-/// Collects `first` and as many queued proposals as fit into one entry. A proposal that was
-/// dequeued but does not fit is stored in `carried_over`.
+/// Collects `first_proposal` and as many queued proposals as fit into one entry. A proposal that
+/// was dequeued but does not fit is stored in `carried_over`.
 pub(super) fn collect_batch(
-    first: Proposal,
+    first_proposal: Proposal,
     queue: &mut mpsc::Receiver<Proposal>,
     carried_over: &mut Option<Proposal>,
 ) -> Vec<Proposal> {
-    let mut batch_bytes = first.command.len();
-    let mut batch = vec![first];
+    let mut batch_bytes = first_proposal.command.len();
+    let mut batch = vec![first_proposal];
     while batch.len() < BATCH_COMMANDS_MAX
         && let Ok(proposal) = queue.try_recv()
     {
@@ -67,12 +67,12 @@ pub(super) fn encode_batch(
         batch.iter().map(|proposal| proposal.command.len() + envelope_bytes_estimate).sum();
     let mut bytes = Vec::with_capacity(capacity);
     let mut waiters = Vec::with_capacity(batch.len());
-    let cannot_fail = "writing to memory does not fail";
-    Encoder::new(&mut bytes).array(batch.len() as u64).expect(cannot_fail);
+    let infallible_reason = "writing to memory does not fail";
+    Encoder::new(&mut bytes).array(batch.len() as u64).expect(infallible_reason);
     for Proposal { actor, request_id, command, result_tx, permit } in batch {
         let envelope = Envelope { actor, leader, stamp, request_id };
-        Encoder::new(&mut bytes).array(2).expect(cannot_fail);
-        minicbor::encode(&envelope, &mut bytes).expect(cannot_fail);
+        Encoder::new(&mut bytes).array(2).expect(infallible_reason);
+        minicbor::encode(&envelope, &mut bytes).expect(infallible_reason);
         bytes.extend_from_slice(&command);
         waiters.push(result_tx);
         drop(permit);

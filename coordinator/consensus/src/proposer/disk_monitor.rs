@@ -48,10 +48,11 @@ impl DiskMonitor {
             let disk_space = self.disk_space.clone();
             let snapshot = self.consensus.latest_snapshot();
             let snapshot_bytes = snapshot.map_or(0, |(_, bytes)| bytes);
-            let low_space_change =
+            let pending_refresh =
                 run_blocking(&*self.env, move || disk_space.refresh(snapshot_bytes));
             let free_bytes = || self.disk_space.free_bytes();
-            match low_space_change.await {
+            match pending_refresh.await {
+                // Whether the space is low has not changed.
                 Ok(None) => {}
                 Ok(Some(is_low)) => {
                     if is_low {
@@ -121,7 +122,7 @@ pub(super) fn lacks_space_for_new_work(
     let full_voters = checker.peer_statuses().into_iter().filter(|(member, (status, age_ms))| {
         status.is_disk_full && *age_ms < STATUS_AGE_MS_MAX && voters.contains(member)
     });
-    let count_with_space = voters.len().saturating_sub(full_voters.count());
+    let voters_with_space = voters.len().saturating_sub(full_voters.count());
     let majority = voters.len() / 2 + 1;
-    count_with_space < majority && voters.len() > 1
+    voters_with_space < majority && voters.len() > 1
 }

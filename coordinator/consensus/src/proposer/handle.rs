@@ -150,9 +150,9 @@ impl Handle {
         }
         let is_new_work = preconditions(command).is_new_work;
         let encoded_command = (self.0.build.codec.encode_command)(command);
-        let bytes = encoded_command.len();
-        if bytes > COMMAND_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes });
+        let command_bytes = encoded_command.len();
+        if command_bytes > COMMAND_BYTES_MAX {
+            return Err(ProposeError::TooLarge { bytes: command_bytes });
         }
         if matches!(*self.0.leadership.borrow(), Leadership::Leader { .. })
             && is_new_work
@@ -160,7 +160,7 @@ impl Handle {
         {
             return Err(ProposeError::DiskFull);
         }
-        let size_kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
+        let size_kib = u32::try_from(command_bytes / 1024 + 1).unwrap_or(u32::MAX);
         let acquire_result =
             Arc::clone(&self.0.queue_capacity_kib).try_acquire_many_owned(size_kib);
         let permit = Some(acquire_result.map_err(|_| ProposeError::Overloaded)?);
@@ -268,7 +268,7 @@ impl Handle {
         self.0.consensus.replay(self.0.build)
     }
 
-    /// The hold that `Service::start_subscribed` has put on the log.
+    /// The hold that delays log compaction. `Service::start_subscribed` engages it.
     #[must_use]
     pub fn compaction_hold(&self) -> &CompactionHold {
         &self.0.shared_state.compaction_hold
@@ -316,8 +316,8 @@ impl Handle {
     }
 
     /// Creates a cluster with this member as its only voter, and proposes `first_command`, which
-    /// must be `Cluster::Initialize`. An interrupted call can be repeated. The cluster starts at
-    /// this program's highest feature level, since it has no older members.
+    /// must be `ClusterCommand::Initialize`. An interrupted call can be repeated. The cluster
+    /// starts at this program's highest feature level, since it has no older members.
     ///
     /// # Errors
     /// If this member already belongs to a cluster with other members, or the proposal fails. As
@@ -341,12 +341,8 @@ impl Handle {
         }
         for level in 1..=self.0.build.feature_level_max.0 {
             let version = self.0.build.version.to_string();
-            let understood_by = BTreeSet::from([self.0.consensus.own_id()]);
-            let raise = FeatureLevelRaise {
-                level: FeatureLevel(level),
-                version,
-                supported_by: understood_by,
-            };
+            let supported_by = BTreeSet::from([self.0.consensus.own_id()]);
+            let raise = FeatureLevelRaise { level: FeatureLevel(level), version, supported_by };
             let raise_command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
             if let Err(rejection) = self.propose_once_leader(&raise_command).await? {
                 return Ok(Err(rejection));
@@ -355,8 +351,8 @@ impl Handle {
         Ok(init_result)
     }
 
-    /// Waits until this member is the leader, and then proposes a command. For the first commands
-    /// of a new or restored cluster, whose only member this is.
+    /// Waits until this member is the leader, and then proposes a command. It is meant for the
+    /// first commands of a new or restored cluster, in which this member is the only one.
     ///
     /// # Errors
     /// If this member stops or loses its leadership, or the proposal fails.
@@ -445,12 +441,12 @@ impl Handle {
         self.0.consensus.change_voters(voters).await
     }
 
-    /// Asks another voter to become the leader. [`Handle::leadership`] shows whether it does.
+    /// Asks another voter to become the leader. `Handle::watch_leadership` shows whether it does.
     ///
     /// # Errors
     /// If that voter lags too far behind, or this member has stopped.
-    pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), MembershipError> {
-        self.0.consensus.transfer_leadership(to).await
+    pub async fn transfer_leadership(&self, successor: MemberId) -> Result<(), MembershipError> {
+        self.0.consensus.transfer_leadership(successor).await
     }
 
     /// The voters that could take over from this leader, the most up-to-date one first. Empty

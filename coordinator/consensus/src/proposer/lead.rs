@@ -23,8 +23,8 @@ use yard_core::command::{Actor, ClusterCommand, Command, Rejection, Stamp};
 
 /// How often a leader checks that a majority still responds to it.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// After this many consecutive failed quorum checks, the leader considers itself partitioned. They
-/// span more time than the followers' disks usually delay a response.
+/// After this many consecutive failed quorum checks, the leader considers itself partitioned. The
+/// checks span more time than a slow disk usually delays a follower's response.
 const FAILED_QUORUM_CHECKS_MAX: u32 = 8;
 /// The delay before a leader proposes its barrier again. A proposal fails until a majority has
 /// responded to the new leader. The delay is short because all writes wait for the barrier.
@@ -150,22 +150,23 @@ impl ProposerLoop {
                 }
             };
             tokio::select! {
-                            biased;
-                            () = stop.cancelled() => return,
-                            is_raft_running = self.role_watcher.changed() => if is_raft_running {
-            self.handle_role_change().await
-            } else {
-            return;
-            },
+                biased;
+                () = stop.cancelled() => return,
+                is_raft_running = self.role_watcher.changed() => {
+                    if !is_raft_running {
+                        return;
+                    }
+                    self.handle_role_change().await;
+                }
                 _ = check_timer.tick(), if should_check_quorum => {
-                                self.fail_callers_without_quorum(can_dequeue);
-                            }
-                            Some(entry) = self.in_flight.next() => self.handle_finished_entry(entry).await,
-                            proposal = next_proposal, if can_dequeue => match proposal {
-                                Some(proposal) => self.propose_batch(proposal).await,
-                                None => return,
-                            },
-                        }
+                    self.fail_callers_without_quorum(can_dequeue);
+                }
+                Some(entry) = self.in_flight.next() => self.handle_finished_entry(entry).await,
+                proposal = next_proposal, if can_dequeue => match proposal {
+                    Some(proposal) => self.propose_batch(proposal).await,
+                    None => return,
+                },
+            }
         }
     }
 
@@ -244,7 +245,7 @@ impl ProposerLoop {
         let completion = async move {
             tokio::time::sleep(delay).await;
             let outcome = match consensus.propose(leader, bytes).await {
-                Ok(proposed) => proposed.outcome().await,
+                Ok(pending_entry) => pending_entry.outcome().await,
                 Err(error) => Err(error),
             };
             FinishedEntry { leader, size_bytes: 0, waiters: None, outcome }
@@ -252,19 +253,20 @@ impl ProposerLoop {
         self.in_flight.push(completion.boxed());
     }
 
-    /// Proposes `first` together with the proposals queued behind it, or refuses it on a follower.
-    async fn propose_batch(&mut self, first: Proposal) {
+    /// Proposes `first_proposal` together with the proposals queued behind it, or refuses it on a
+    /// follower.
+    async fn propose_batch(&mut self, first_proposal: Proposal) {
         let Some(OwnLeadership { id, .. }) = &self.own_leadership else {
-            return first.refuse(ProposeError::NotLeader { hint: self.leader_hint });
+            return first_proposal.refuse(ProposeError::NotLeader { hint: self.leader_hint });
         };
         let leader = *id;
         let stamp = self.current_stamp();
         // On a nearly full disk, commands are proposed singly, so that one that does not fit does
         // not fail the others in its batch.
         let batch = if self.proposer.disk_space.is_low() {
-            vec![first]
+            vec![first_proposal]
         } else {
-            collect_batch(first, &mut self.proposer.queue, &mut self.carried_over)
+            collect_batch(first_proposal, &mut self.proposer.queue, &mut self.carried_over)
         };
         let (bytes, waiters) = encode_batch(batch, leader, stamp);
         let size_bytes = bytes.len() as u64;
@@ -272,9 +274,9 @@ impl ProposerLoop {
             return fail_waiters(waiters, ProposeError::DiskFull);
         }
         match self.proposer.consensus.propose(leader, bytes).await {
-            Ok(proposed) => {
+            Ok(pending_entry) => {
                 let completion = async move {
-                    let outcome = proposed.outcome().await;
+                    let outcome = pending_entry.outcome().await;
                     FinishedEntry { leader, size_bytes, waiters: Some(waiters), outcome }
                 };
                 self.in_flight_bytes += size_bytes;
@@ -284,17 +286,18 @@ impl ProposerLoop {
         }
     }
 
-    /// Sends the outcome of an entry to its callers, or handles that of the barrier.
+    /// Sends the outcome of an entry to its callers, or handles the outcome if the entry is the
+    /// barrier.
     async fn handle_finished_entry(&mut self, entry: FinishedEntry) {
         let FinishedEntry { leader, size_bytes, waiters, outcome } = entry;
         let leader_hint = self.leader_hint;
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(size_bytes);
         match (waiters, outcome) {
-            (Some(waiters), Ok((_, outcomes))) => {
-                assert_eq!(waiters.len(), outcomes.len(), "every command has an outcome");
-                for (waiter, outcome) in waiters.into_iter().zip(outcomes) {
+            (Some(waiters), Ok((_, replies))) => {
+                assert_eq!(waiters.len(), replies.len(), "every command has an outcome");
+                for (waiter, reply) in waiters.into_iter().zip(replies) {
                     // The caller may have stopped waiting.
-                    let _ = waiter.send(to_proposal_result(outcome, leader_hint));
+                    let _ = waiter.send(to_proposal_result(reply, leader_hint));
                 }
             }
             (Some(waiters), Err(error)) => {
@@ -315,12 +318,16 @@ impl ProposerLoop {
         let (_, state) = self.proposer.shared_state.state();
         let is_leader_in_state = state.leader == Some(leader);
         match outcome {
-            // The state decides, not the reply: this barrier is rejected if an earlier attempt was
-            // committed after all.
-            Ok((barrier, _)) if is_leader_in_state => {
+            // Success is judged by the state, not by the reply: this barrier is rejected if an
+            // earlier attempt was committed after all.
+            Ok((barrier_index, _)) if is_leader_in_state => {
                 leadership.is_ready = true;
-                tracing::info!(%leader, %barrier, "this coordinator is now the leader");
-                self.publish_leadership(Leadership::Leader { id: leader, barrier });
+                tracing::info!(
+                    %leader,
+                    barrier = %barrier_index,
+                    "this coordinator is now the leader"
+                );
+                self.publish_leadership(Leadership::Leader { id: leader, barrier: barrier_index });
             }
             Ok(_) | Err(OperationError::Stopped) => (),
             // A majority may not have responded yet. If this member was deposed instead, the role

@@ -122,8 +122,7 @@ impl Service {
     ) -> Result<Service, StartError> {
         let Options { identity, directory, disk, round_trip_ms, build } = options;
         let store = Store::open(&env, &directory, identity).await?;
-        let Store { log, snapshots, promises, reserve, writer_exit: writer, lock_guard: guard } =
-            store;
+        let Store { log, snapshots, promises, reserve, writer_exit, lock_guard } = store;
         let fatal_error = FatalErrorSlot::new();
         let stop = CancellationToken::new();
         let disk_space = DiskSpace::new(log.view(), reserve, disk.floor_bytes, disk.reserve_bytes);
@@ -180,7 +179,7 @@ impl Service {
         let mut tasks = JoinSet::new();
         spawn_request_tasks(&mut tasks, &handle, proposal_rx, leadership_tx, read_rx);
         spawn_monitoring_tasks(&mut tasks, &handle, log, disk);
-        Ok(Service { handle, tasks, writer_exit: writer, directory_lock: guard })
+        Ok(Service { handle, tasks, writer_exit, directory_lock: lock_guard })
     }
 
     /// A handle to this member.
@@ -189,8 +188,8 @@ impl Service {
         self.handle.clone()
     }
 
-    /// Waits until the member has stopped, on request or after a fatal error with which the process
-    /// should exit. Its files are then closed, unless the disk is stuck.
+    /// Waits until the member has stopped, on request or after a fatal error. Its files are then
+    /// closed, unless the disk is stuck. After a fatal error, the process should exit.
     ///
     /// # Errors
     /// The first fatal error.
@@ -279,7 +278,8 @@ fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, di
     tasks.spawn(stop_on_fatal_error(consensus.clone(), fatal_error.clone(), stop.clone()));
 }
 
-/// Returns at the first fatal error, including an exit of Raft, which stops all other tasks.
+/// Returns at the first fatal error, which includes an exit of Raft. The return stops all other
+/// tasks.
 async fn stop_on_fatal_error(
     consensus: Consensus,
     fatal_error: FatalErrorSlot,

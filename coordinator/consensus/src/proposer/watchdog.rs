@@ -31,19 +31,19 @@ enum FlushHealth {
 }
 
 impl StuckFlushDetector {
-    /// Records one check of a flush that has been running for `flushing_ms`.
+    /// Records one check of a flush that has been running for `flush_elapsed_ms`.
     ///
-    /// A process that resumes from a suspension finds a flush that looks old, but is about to
+    /// A process that resumes from a suspension finds a flush that seems old, but is about to
     /// complete. So `Fatal` also requires that the checks themselves have observed the flush as
     /// stuck for `timeout_ms`.
-    fn observe(&mut self, flushing_ms: u64, timeout_ms: u64) -> FlushHealth {
-        if flushing_ms < timeout_ms {
+    fn observe(&mut self, flush_elapsed_ms: u64, timeout_ms: u64) -> FlushHealth {
+        if flush_elapsed_ms < timeout_ms {
             self.stuck_checks = 0;
             return FlushHealth::Healthy;
         }
         let observed_stuck_ms = self.stuck_checks * CHECK_INTERVAL_MS;
         self.stuck_checks += 1;
-        if flushing_ms > 2 * timeout_ms && observed_stuck_ms >= timeout_ms {
+        if flush_elapsed_ms > 2 * timeout_ms && observed_stuck_ms >= timeout_ms {
             FlushHealth::Fatal
         } else {
             FlushHealth::Stuck
@@ -69,40 +69,40 @@ impl Watchdog {
     pub(super) async fn run(self) {
         let mut ticks = interval(Duration::from_millis(CHECK_INTERVAL_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut written_bytes_at_snapshot = 0;
+        let mut appended_bytes_at_snapshot = 0;
         // No snapshot is taken until the entries found at startup are applied: an earlier snapshot
         // would free too little of the log.
         let (_, last_position) = self.log.purged_and_last_positions();
         let startup_last_index = last_position.map_or(LogIndex(0), |position| position.index);
-        let applied_index = self.shared_state.watch_applied_index();
+        let applied_index_rx = self.shared_state.watch_applied_index();
         let mut has_requested_transfer = false;
         let mut detector = StuckFlushDetector::default();
-        let mut written_bytes_at_hold = None;
+        let mut appended_bytes_at_hold = None;
         let role_watcher = self.consensus.watch_role();
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 _ = ticks.tick() => (),
             }
-            written_bytes_at_hold = self.enforce_hold_limit(written_bytes_at_hold);
+            appended_bytes_at_hold = self.enforce_hold_limit(appended_bytes_at_hold);
             let snapshot_bytes = self.consensus.latest_snapshot().map_or(0, |(_, bytes)| bytes);
-            let has_replayed_log = *applied_index.borrow() >= startup_last_index;
+            let has_replayed_log = *applied_index_rx.borrow() >= startup_last_index;
             // On a nearly full disk, a snapshot that runs out of space can stop the member, whereas
             // the log can continue in its reserve.
             if has_replayed_log
                 && !self.disk_space.is_low()
-                && self.log.appended_bytes() - written_bytes_at_snapshot
+                && self.log.appended_bytes() - appended_bytes_at_snapshot
                     > LOG_SNAPSHOT_BYTES.max(snapshot_bytes)
             {
-                written_bytes_at_snapshot = self.log.appended_bytes();
+                appended_bytes_at_snapshot = self.log.appended_bytes();
                 if self.consensus.trigger_snapshot().await.is_err() {
                     return;
                 }
             }
-            let flushing_ms = self.log.flush_elapsed_ms();
+            let flush_elapsed_ms = self.log.flush_elapsed_ms();
             let is_leader = matches!(role_watcher.current(), Role::Leader(_));
-            let health =
-                detector.observe(if is_leader { flushing_ms } else { 0 }, self.flush_timeout_ms);
+            let health = detector
+                .observe(if is_leader { flush_elapsed_ms } else { 0 }, self.flush_timeout_ms);
             if health == FlushHealth::Healthy {
                 has_requested_transfer = false;
                 continue;
@@ -112,13 +112,13 @@ impl Watchdog {
                 continue;
             }
             if health == FlushHealth::Fatal {
-                return self.fatal_error.set(FatalError::StuckDisk(flushing_ms));
+                return self.fatal_error.set(FatalError::StuckDisk(flush_elapsed_ms));
             }
             let successor = self.consensus.successors().first().copied();
             let successor = successor.filter(|_| !has_requested_transfer);
             if let Some(successor) = successor {
                 tracing::warn!(
-                    stuck_ms = flushing_ms,
+                    stuck_ms = flush_elapsed_ms,
                     %successor,
                     "the disk is stuck; transferring leadership"
                 );
@@ -130,17 +130,17 @@ impl Watchdog {
 
     /// Overrides the compaction hold if the log threatens to fill the disk.
     ///
-    /// `written_bytes_at_hold` is the log's write counter at the first check that found the
-    /// snapshot blocked. Returns its value for the next check: `None` if no snapshot is blocked any
-    /// more.
-    fn enforce_hold_limit(&self, written_bytes_at_hold: Option<u64>) -> Option<u64> {
+    /// `appended_bytes_at_hold` is the log's count of appended bytes at the first check that found
+    /// the snapshot blocked. Returns its value for the next check: `None` if no snapshot is blocked
+    /// any more.
+    fn enforce_hold_limit(&self, appended_bytes_at_hold: Option<u64>) -> Option<u64> {
         let index = self.shared_state.compaction_hold.blocked_snapshot_index()?;
-        let written_bytes = self.log.appended_bytes();
-        let written_bytes_at_hold = written_bytes_at_hold.unwrap_or(written_bytes);
+        let appended_bytes = self.log.appended_bytes();
+        let appended_bytes_at_hold = appended_bytes_at_hold.unwrap_or(appended_bytes);
         if !self.disk_space.is_low()
-            && written_bytes - written_bytes_at_hold <= LOG_GROWTH_DURING_HOLD_BYTES_MAX
+            && appended_bytes - appended_bytes_at_hold <= LOG_GROWTH_DURING_HOLD_BYTES_MAX
         {
-            return Some(written_bytes_at_hold);
+            return Some(appended_bytes_at_hold);
         }
         tracing::warn!(%index, "compacting log entries that the history has not recorded");
         self.shared_state.compaction_hold.release_through(index);
@@ -167,7 +167,7 @@ mod tests {
     fn flush_gets_a_full_timeout_after_a_process_suspension() {
         let timeout_ms = 500;
         let mut detector = StuckFlushDetector::default();
-        let mut observe = |flushing_ms: u64| detector.observe(flushing_ms, timeout_ms);
+        let mut observe = |flush_elapsed_ms: u64| detector.observe(flush_elapsed_ms, timeout_ms);
         // The process was suspended for a minute, in the middle of a flush.
         assert_eq!(observe(60_000), FlushHealth::Stuck);
         assert_eq!(observe(60_100), FlushHealth::Stuck);

@@ -78,11 +78,11 @@ pub(super) struct LockedState {
 impl LockedState {
     /// Replaces the state with that of a snapshot.
     fn replace(&mut self, state: State, meta: SnapshotMeta) {
-        let SnapshotMeta { last_included: last, members, members_position: members_at } = meta;
+        let SnapshotMeta { last_included, members, members_position } = meta;
         self.state = state;
-        self.last_applied = Some(last);
+        self.last_applied = Some(last_included);
         self.members = members;
-        self.members_at = members_at;
+        self.members_at = members_position;
         self.recent_hashes.clear();
         self.rollback.reset_to(&self.state);
         self.record_for_consistency_check();
@@ -129,7 +129,7 @@ pub(crate) struct SharedState {
 
 impl SharedState {
     pub(crate) fn new() -> SharedState {
-        let inner = LockedState {
+        let locked_state = LockedState {
             state: State::default(),
             last_applied: None,
             members: Members::default(),
@@ -143,7 +143,7 @@ impl SharedState {
             batch: Vec::new(),
         };
         SharedState {
-            inner: Arc::new(Mutex::new(inner)),
+            inner: Arc::new(Mutex::new(locked_state)),
             published: Arc::new(Mutex::new((LogIndex(0), Arc::default()))),
             clock: Arc::default(),
             update_tx: broadcast::Sender::new(SUBSCRIBER_LAG_ENTRIES_MAX),
@@ -193,12 +193,12 @@ impl SharedState {
     /// The last applied index, the state at that index, and a receiver of all later updates. No
     /// entry is missed in between.
     pub(crate) fn subscribe(&self) -> (LogIndex, State, broadcast::Receiver<Update>) {
-        let mut inner = self.lock();
-        self.publish_batch(&mut inner);
+        let mut locked_state = self.lock();
+        self.publish_batch(&mut locked_state);
         let update_rx = self.update_tx.subscribe();
         (
-            inner.last_applied.map_or(LogIndex(0), |position| position.index),
-            inner.state.clone(),
+            locked_state.last_applied.map_or(LogIndex(0), |position| position.index),
+            locked_state.state.clone(),
             update_rx,
         )
     }
@@ -211,23 +211,23 @@ impl SharedState {
     /// The state hashes at `index`, or at the last applied entry if that is earlier. `None` if
     /// `index` is too old.
     pub(crate) fn hashes_at(&self, index: LogIndex) -> Option<StateHashes> {
-        let inner = self.lock();
-        let newest = inner.recent_hashes.back()?;
-        let oldest_index = inner.recent_hashes.front()?.index;
+        let locked_state = self.lock();
+        let newest = locked_state.recent_hashes.back()?;
+        let oldest_index = locked_state.recent_hashes.front()?.index;
         let offset = index.min(newest.index).0.checked_sub(oldest_index.0)?;
         // There is one element per entry, without gaps.
-        inner.recent_hashes.get(usize::try_from(offset).ok()?).copied()
+        locked_state.recent_hashes.get(usize::try_from(offset).ok()?).copied()
     }
 
     /// Requests a clone of the state at the scan's entry, for [`SharedState::next_ready_scan`].
     /// Replaces any pending request.
     pub(crate) fn request_scan(&self, request: ScanRequest) {
-        let mut inner = self.lock();
-        inner.pending_scan = Some(request).filter(|request| {
-            inner.last_applied.is_none_or(|position| position.index < request.index)
+        let mut locked_state = self.lock();
+        locked_state.pending_scan = Some(request).filter(|request| {
+            locked_state.last_applied.is_none_or(|position| position.index < request.index)
         });
-        if inner.last_applied.is_some_and(|position| position.index == request.index) {
-            inner.ready_scan = Some((request, inner.state.clone()));
+        if locked_state.last_applied.is_some_and(|position| position.index == request.index) {
+            locked_state.ready_scan = Some((request, locked_state.state.clone()));
             self.scan_ready.notify_one();
         }
     }
@@ -254,10 +254,10 @@ impl SharedState {
 
     /// Replaces the state with that of a snapshot, and publishes it.
     pub(super) fn install_snapshot(&self, state: State, meta: SnapshotMeta) {
-        let mut inner = self.lock();
+        let mut locked_state = self.lock();
         let index = meta.last_included.index;
-        inner.replace(state, meta);
-        self.publish(&inner, |_| Some(Update::Replaced(index)));
+        locked_state.replace(state, meta);
+        self.publish(&locked_state, |_| Some(Update::Replaced(index)));
     }
 
     /// Publishes the entries up to `index` in batches, without their [`Transition`].
@@ -266,42 +266,43 @@ impl SharedState {
     }
 
     /// Publishes the entry that was just applied, or adds it to the current batch.
-    pub(super) fn publish_entry(&self, inner: &mut LockedState, entry: AppliedEntry) {
-        if entry.index > inner.batched_through {
-            return self.publish(inner, |states| {
+    pub(super) fn publish_entry(&self, locked_state: &mut LockedState, entry: AppliedEntry) {
+        if entry.index > locked_state.batched_through {
+            return self.publish(locked_state, |states| {
                 AppliedEntry { states: Some(states), ..entry }.into_update()
             });
         }
-        let is_end_of_batching = entry.index == inner.batched_through;
-        inner.batch.push(entry);
+        let is_end_of_batching = entry.index == locked_state.batched_through;
+        locked_state.batch.push(entry);
         if is_end_of_batching {
-            self.publish_batch(inner);
+            self.publish_batch(locked_state);
         }
     }
 
-    pub(super) fn publish_batch(&self, inner: &mut LockedState) {
-        let batch = std::mem::take(&mut inner.batch);
+    /// Publishes the entries of the current batch, if there are any.
+    pub(super) fn publish_batch(&self, locked_state: &mut LockedState) {
+        let batch = std::mem::take(&mut locked_state.batch);
         if !batch.is_empty() {
-            self.publish(inner, |_| batch.into_iter().filter_map(AppliedEntry::into_update));
+            self.publish(locked_state, |_| batch.into_iter().filter_map(AppliedEntry::into_update));
         }
     }
 
     /// Makes the state visible to readers, and notifies subscribers. The caller holds the lock of
-    /// `inner`, so that updates arrive in order.
+    /// `locked_state`, so that updates arrive in order.
     fn publish<U: IntoIterator<Item = Update>>(
         &self,
-        inner: &LockedState,
+        locked_state: &LockedState,
         make_updates: impl FnOnce(Transition) -> U,
     ) {
-        let index = inner.last_applied.map_or(LogIndex(0), |position| position.index);
-        let state_after = Arc::new(inner.state.clone());
+        let index = locked_state.last_applied.map_or(LogIndex(0), |position| position.index);
+        let state_after = Arc::new(locked_state.state.clone());
         let (_, state_before) =
             std::mem::replace(&mut *self.lock_published(), (index, Arc::clone(&state_after)));
         for update in make_updates(Transition { before: state_before, after: state_after }) {
             // Sending fails only if there are no subscribers.
             let _ = self.update_tx.send(update);
         }
-        if inner.ready_scan.is_some() {
+        if locked_state.ready_scan.is_some() {
             self.scan_ready.notify_one();
         }
         self.applied_index_tx.send_replace(index);

@@ -1,4 +1,5 @@
-//! Delays log compaction until the history recorder has stored what it derives from the entries.
+//! Delays log compaction until the history recorder has stored the records that it derives from the
+//! entries.
 //!
 //! A snapshot is written as usual, but replaces the previous one only when the recorder has passed
 //! its last entry. Until then, the entries can be replayed, even after a crash. Appending and
@@ -55,14 +56,15 @@ impl CompactionHold {
         let _ = self.0.subscribe().wait_for(HoldState::is_blocking).await;
     }
 
-    /// Registers a snapshot whose last entry is `index`.
+    /// Registers a snapshot whose last entry is `index`, and requests permission to compact the log
+    /// up to that entry.
     pub(super) fn request_permit(&self, index: LogIndex) -> CompactionPermit {
         self.0.send_modify(|hold| hold.snapshot_index = index);
         CompactionPermit { hold_rx: self.0.subscribe(), snapshot_index: index }
     }
 }
 
-/// The pending permission for one snapshot.
+/// The pending permission for one snapshot to replace the previous one.
 pub(super) struct CompactionPermit {
     hold_rx: watch::Receiver<HoldState>,
     snapshot_index: LogIndex,

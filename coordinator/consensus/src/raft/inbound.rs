@@ -201,13 +201,13 @@ impl SnapshotReceiver {
         let vote = rpc.vote;
         let is_last_chunk = rpc.is_last_chunk;
         let snapshots = self.snapshots.clone();
-        let mut slot = self.partial_snapshot.lock().await;
+        let mut partial_slot = self.partial_snapshot.lock().await;
         let continues_transfer = |partial: &PartialSnapshot| {
             partial.vote == vote
                 && partial.meta == rpc.meta
                 && partial.next_chunk_index == rpc.chunk_index
         };
-        let partial = slot.take().filter(continues_transfer);
+        let partial = partial_slot.take().filter(continues_transfer);
         if partial.is_none() && rpc.chunk_index != 0 {
             return Ok(encode_message(&SnapshotReply::Restart));
         }
@@ -231,13 +231,13 @@ impl SnapshotReceiver {
         let partial =
             run_blocking(&**self.snapshots.env(), write_chunk).await.map_err(stopped_error)?;
         if !is_last_chunk {
-            *slot = Some(partial);
+            *partial_slot = Some(partial);
             return Ok(encode_message(&SnapshotReply::SendNext));
         }
-        let finish = move || partial.writer.finish();
+        let finish_writing = move || partial.writer.finish();
         let snapshot =
-            run_blocking(&**self.snapshots.env(), finish).await.map_err(stopped_error)?;
-        drop(slot);
+            run_blocking(&**self.snapshots.env(), finish_writing).await.map_err(stopped_error)?;
+        drop(partial_slot);
         let snapshot = state_machine::snapshot_to_raft(snapshot);
         let install_result = raft.install_full_snapshot(vote_to_raft(vote), snapshot).await;
         let own_vote = vote_to_ours(&install_result.map_err(stopped_error)?.vote);

@@ -90,18 +90,21 @@ impl Consensus {
     /// From then on, openraft accepts no writes and sends no heartbeats until there is a new
     /// leader. A member that lags far behind cannot win the election, so a transfer to it is
     /// refused.
-    pub(crate) async fn transfer_leadership(&self, to: MemberId) -> Result<(), MembershipError> {
+    pub(crate) async fn transfer_leadership(
+        &self,
+        successor: MemberId,
+    ) -> Result<(), MembershipError> {
         if let Some(view) = self.leader_view()
-            && !view.membership.caught_up.contains(&to)
+            && !view.membership.caught_up.contains(&successor)
         {
-            let match_index = view.match_indexes.get(&to).map_or(0, |index| index.0);
-            let lag = view.last_index.0.saturating_sub(match_index);
+            let match_index = view.match_indexes.get(&successor).map_or(0, |index| index.0);
+            let lag_entries = view.last_index.0.saturating_sub(match_index);
             return Err(MembershipError::Refused(format!(
-                "coordinator {to} is {lag} log entries behind; try again when `yard \
+                "coordinator {successor} is {lag_entries} log entries behind; try again when `yard \
                  cluster status` shows it 0 behind"
             )));
         }
-        self.raft.trigger().transfer_leader(to.0).await.map_err(|_| MembershipError::Stopped)
+        self.raft.trigger().transfer_leader(successor.0).await.map_err(|_| MembershipError::Stopped)
     }
 
     /// The other voters that could take over, the most up-to-date one first. They must be

@@ -5,7 +5,7 @@
 //! - openraft's types stay inside this module, so that the library can be replaced in one place.
 //! - A leader's id is (term, member), because two leaders may share a term.
 //! - An entry is applied atomically, and all of its commands share its index.
-//! - Every member applies a membership entry as the command `Members`, at that entry's index.
+//! - Every member applies a membership entry as the command `SetVoters`, at that entry's index.
 
 mod acks;
 mod applied;
@@ -142,7 +142,7 @@ impl PendingEntry {
     /// Waits until the entry is applied. Returns its index, and the outcome of each command.
     pub(crate) async fn outcome(self) -> Result<(LogIndex, Outcomes), OperationError> {
         match self.result_rx.await {
-            Ok(Ok(written)) => Ok((types::index_to_ours(written.log_id.index), written.data)),
+            Ok(Ok(response)) => Ok((types::index_to_ours(response.log_id.index), response.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
                 Err(not_leader_error(&forward, self.own_id))
             }
@@ -163,9 +163,9 @@ fn not_leader_error(forward: &ForwardToLeader<Config>, own_id: MemberId) -> Oper
 
 /// The openraft settings for a network with this round-trip time.
 ///
-/// The heartbeat interval must exceed the round trip. A later reply counts as lost, and a leader
-/// without replies has no lease and commits nothing. Likewise, a vote request must be answered
-/// within the shortest election timeout.
+/// The heartbeat interval must exceed the round trip: a reply that takes longer than the interval
+/// counts as lost, and a leader without replies has no lease and commits nothing. Likewise, a vote
+/// request must be answered within the shortest election timeout.
 fn raft_config(round_trip_ms: u64) -> openraft::Config {
     let heartbeat_ms = Timeouts::new(round_trip_ms).heartbeat_interval_ms();
     openraft::Config {
@@ -225,7 +225,7 @@ impl Consensus {
         };
         let network = Network { transport, env: Arc::clone(&env), own_id, acks };
         let fsync_latency = FsyncLatency::new();
-        let gauge = log.view();
+        let log_view = log.view();
         let log_store = LogStore { log, fatal_error, fsync_latency: fsync_latency.clone() };
         let config =
             raft_config(round_trip_ms).validate().expect("the settings are checked by a test");
@@ -245,7 +245,7 @@ impl Consensus {
             own_id,
             snapshot_receiver,
             fsync_latency,
-            log: gauge,
+            log: log_view,
             current_snapshot,
         })
     }
@@ -255,9 +255,9 @@ impl Consensus {
         RoleWatcher { metrics: self.raft.server_metrics(), own_id: self.own_id }
     }
 
-    /// Pauses Raft's timer while this member is the leader and the only member: it has no
-    /// heartbeats to send and no election to start. Call it after each change that [`RoleWatcher`]
-    /// reports, which includes membership changes.
+    /// Pauses Raft's timer while this member is the leader and the only member, since it then has
+    /// no heartbeats to send and no election to start. Resumes the timer otherwise. Call it after
+    /// each change that [`RoleWatcher`] reports, which includes membership changes.
     pub(crate) fn adjust_ticks(&self) {
         let is_leader = matches!(self.watch_role().current(), Role::Leader(_));
         let is_sole_leader = is_leader && self.peers().into_keys().eq([self.own_id]);
@@ -416,8 +416,8 @@ impl Consensus {
 
     /// Waits until the Raft task has exited, and returns the reason.
     pub(crate) async fn wait_for_exit(&self) -> String {
-        // The channel closes when the task exits. The full metrics would do too, but they change
-        // with every log entry.
+        // The channel closes when the task exits. The channel of the full metrics closes too, but
+        // would wake this loop for every log entry.
         let mut server_metrics = self.raft.server_metrics();
         while server_metrics.changed().await.is_ok() {}
         match &self.raft.metrics().borrow_watched().running_state {

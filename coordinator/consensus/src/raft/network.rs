@@ -34,7 +34,7 @@ use std::time::Duration;
 use yard_common::id::MemberId;
 
 /// How long a follower may take to flush entries. openraft's own timeout is the heartbeat interval,
-/// with which a follower on a slow disk would receive every entry many times.
+/// which is so short that a follower on a slow disk would receive every entry many times.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for each snapshot chunk except the last.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -222,7 +222,10 @@ impl RaftNetworkV2<Config> for Link {
             AppendReply::Conflict
                 if previous_ack.is_some_and(|ack| ack.covers(rpc.vote, rpc.previous_position)) =>
             {
-                tracing::error!(member = %self.target, "peer lost acknowledged entries: rolled back?");
+                tracing::error!(
+                    member = %self.target,
+                    "peer lost acknowledged entries: rolled back?"
+                );
                 let message =
                     format!("coordinator {} lacks log entries that it acknowledged", self.target);
                 return Err(RPCError::Unreachable(Unreachable::from_string(message)));

@@ -63,10 +63,10 @@ pub async fn load_offline_state(
             state_machine.apply_entry(entry_to_raft(entry))?;
         }
     }
-    let inner = shared_state.lock();
+    let locked_state = shared_state.lock();
     Ok(OfflineState {
-        state: inner.state.clone(),
-        last_applied: inner.last_applied,
-        members: inner.members.clone(),
+        state: locked_state.state.clone(),
+        last_applied: locked_state.last_applied,
+        members: locked_state.members.clone(),
     })
 }

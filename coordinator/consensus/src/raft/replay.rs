@@ -53,7 +53,8 @@ impl Replay {
     }
 
     /// Applies the next entry, or loads the snapshot that has replaced it. Blocks. `applied_index`
-    /// is the index of an entry after the cursor that this member has applied.
+    /// limits the read-ahead: it must be after the cursor, and this member must have applied that
+    /// entry.
     ///
     /// # Errors
     /// If the log or the snapshot cannot be read.
@@ -62,8 +63,9 @@ impl Replay {
             let next_index = LogIndex(self.index.0 + 1);
             let read_result =
                 self.log.read(next_index, LogIndex(applied_index.0 + 1), ENTRIES_READ_BYTES_MAX);
-            // Checked after the read, because a new snapshot may purge the log at any time. Entries
-            // that a leader's snapshot has replaced may never have been committed.
+            // The snapshot is checked after the read, because a new one may purge the log at any
+            // time. If it covers the next entry, the read is discarded: entries that a leader's
+            // snapshot has replaced may never have been committed.
             let snapshot =
                 self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
             if let Some(snapshot) =
@@ -81,8 +83,8 @@ impl Replay {
         let decoded = decode_commands(&self.build, entry);
         let commands = commands_to_apply(&self.build, &self.state, entry, decoded)?;
         let mut state = State::clone(&self.state);
-        let records_outcomes = true;
-        let (_, outcomes) = apply_all(commands, records_outcomes, |envelope, command| {
+        let should_record_outcomes = true;
+        let (_, outcomes) = apply_all(commands, should_record_outcomes, |envelope, command| {
             let (applied, _) = state.apply_or_refuse(index, envelope, command);
             applied
         });

@@ -58,13 +58,15 @@ fn record_fatal_error(slot: &FatalErrorSlot, error: FatalError) -> io::Error {
     io::Error::other(message)
 }
 
-/// The results of an entry: the replies for its proposers, and the full outcomes for subscribers.
+/// The results of an entry: the replies for its proposers, and for subscribers each command with
+/// its envelope and its outcome.
 type EntryResults = (Outcomes, Vec<(Envelope, Command, Applied)>);
 
-/// Applies the commands of one entry. Without `records_outcomes`, only the replies are collected.
+/// Applies the commands of one entry. Without `should_record_outcomes`, only the replies are
+/// collected.
 pub(super) fn apply_all(
     commands: Commands,
-    records_outcomes: bool,
+    should_record_outcomes: bool,
     mut apply: impl FnMut(&Envelope, &Command) -> Applied,
 ) -> EntryResults {
     let mut replies = Vec::with_capacity(commands.len());
@@ -72,7 +74,7 @@ pub(super) fn apply_all(
     for (envelope, command) in commands {
         let applied = apply(&envelope, &command);
         replies.push(applied.reply.clone());
-        if records_outcomes {
+        if should_record_outcomes {
             outcomes.push((envelope, command, applied));
         }
     }
@@ -86,8 +88,8 @@ fn members_command(state: &State, position: Position, members: &Members) -> (Env
     let leader = position.leader;
     let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
     let voters = members.voters.clone();
-    let joint = members.joint.clone();
-    (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: joint }))
+    let next_voters = members.joint.clone();
+    (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }))
 }
 
 /// Fails if the state's feature level is above this program's, since the state and later entries
@@ -157,36 +159,37 @@ impl StateMachine {
     /// the entry again: the offending commands are rejected, and the others take effect.
     fn roll_back_and_reapply(
         &self,
-        inner: &mut LockedState,
+        locked_state: &mut LockedState,
         entry: &Entry,
-        records_outcomes: bool,
+        should_record_outcomes: bool,
     ) -> Result<EntryResults, FatalError> {
         let reapply = |mut state: State, entry: &Entry| {
             let commands =
                 commands_to_apply(&self.build, &state, entry, decode_commands(&self.build, entry))?;
             let index = entry.position.index;
             // Subscribers have already received the outcomes of these entries.
-            let records_earlier_outcomes = false;
-            apply_all(commands, records_earlier_outcomes, |envelope, command| {
+            let should_record_earlier_outcomes = false;
+            apply_all(commands, should_record_earlier_outcomes, |envelope, command| {
                 state.apply(index, envelope, command)
             });
             Ok::<_, FatalError>(state)
         };
-        inner.state = inner.rollback.rebuild_state(reapply)?;
+        locked_state.state = locked_state.rollback.rebuild_state(reapply)?;
         let index = entry.position.index;
         let decoded = decode_commands(&self.build, entry);
-        let commands = commands_to_apply(&self.build, &inner.state, entry, decoded)?;
-        let results = apply_all(commands, records_outcomes, |envelope, command| {
-            let (applied, violated_rule) = inner.state.apply_or_refuse(index, envelope, command);
+        let commands = commands_to_apply(&self.build, &locked_state.state, entry, decoded)?;
+        let results = apply_all(commands, should_record_outcomes, |envelope, command| {
+            let (applied, violated_rule) =
+                locked_state.state.apply_or_refuse(index, envelope, command);
             if let Some(rule) = violated_rule {
                 tracing::error!(%index, rule, reply = ?applied.reply, "a log entry breaks a rule");
-                inner.last_rule_violation = Some((index, rule));
+                locked_state.last_rule_violation = Some((index, rule));
             }
             applied
         });
         // A later rollback must not replay this entry, because a plain `apply` would not reject the
         // offending commands.
-        inner.rollback.reset_to(&inner.state);
+        locked_state.rollback.reset_to(&locked_state.state);
         Ok(results)
     }
 
@@ -198,13 +201,13 @@ impl StateMachine {
         // Decode before taking the lock, so that no reader waits for the decoding.
         let decoded = decode_commands(&self.build, &entry);
         let has_subscribers = self.shared_state.has_subscribers();
-        let mut inner = self.shared_state.lock();
-        let commands = commands_to_apply(&self.build, &inner.state, &entry, decoded)?;
+        let mut locked_state = self.shared_state.lock();
+        let commands = commands_to_apply(&self.build, &locked_state.state, &entry, decoded)?;
         if let Payload::Members(members) = &entry.payload {
-            inner.members = members.clone();
-            inner.members_at = Some(position);
+            locked_state.members = members.clone();
+            locked_state.members_at = Some(position);
         }
-        let state = &mut inner.state;
+        let state = &mut locked_state.state;
         let apply = AssertUnwindSafe(|| {
             apply_all(commands, has_subscribers, |envelope, command| {
                 state.apply(index, envelope, command)
@@ -214,19 +217,20 @@ impl StateMachine {
             Ok(results) => results,
             Err(_) => {
                 let recover = AssertUnwindSafe(|| {
-                    self.roll_back_and_reapply(&mut inner, &entry, has_subscribers)
+                    self.roll_back_and_reapply(&mut locked_state, &entry, has_subscribers)
                 });
                 catch_unwind(recover).map_err(|_| FatalError::UnrecoverableEntry { index })??
             }
         };
         // Checked before publishing: if the entry raised the feature level beyond this program's,
         // it may have been only partly understood.
-        check_feature_level(&self.build, &inner.state)?;
-        inner.last_applied = Some(position);
-        inner.record_applied(entry);
+        check_feature_level(&self.build, &locked_state.state)?;
+        locked_state.last_applied = Some(position);
+        locked_state.record_applied(entry);
         self.shared_state
-            .observe_applied_time(inner.state.now_ms(), self.snapshots.env().boot_ms());
-        self.shared_state.publish_entry(&mut inner, AppliedEntry { index, outcomes, states: None });
+            .observe_applied_time(locked_state.state.now_ms(), self.snapshots.env().boot_ms());
+        self.shared_state
+            .publish_entry(&mut locked_state, AppliedEntry { index, outcomes, states: None });
         Ok(replies)
     }
 
@@ -283,9 +287,9 @@ impl RaftStateMachine<Config> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogIdOf<Config>>, StoredMembershipOf<Config>), io::Error> {
-        let inner = self.shared_state.lock();
-        let members = stored_membership_to_raft(&inner.members, inner.members_at);
-        Ok((inner.last_applied.map(position_to_raft), members))
+        let locked_state = self.shared_state.lock();
+        let members = stored_membership_to_raft(&locked_state.members, locked_state.members_at);
+        Ok((locked_state.last_applied.map(position_to_raft), members))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -294,12 +298,12 @@ impl RaftStateMachine<Config> for StateMachine {
     {
         let mut applied_count = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
-            let outcomes = self
+            let replies = self
                 .apply_entry(entry)
                 .map_err(|error| record_fatal_error(&self.fatal_error, error))?;
             if let Some(responder) = responder {
                 self.shared_state.publish_batch(&mut self.shared_state.lock());
-                responder.send(outcomes);
+                responder.send(replies);
             }
             applied_count += 1;
             if applied_count % ENTRIES_PER_YIELD == 0 {
@@ -312,14 +316,14 @@ impl RaftStateMachine<Config> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let inner = self.shared_state.lock();
+        let locked_state = self.shared_state.lock();
         let meta = SnapshotMeta {
-            last_included: inner.last_applied.unwrap_or(LOG_START),
-            members: inner.members.clone(),
-            members_position: inner.members_at,
+            last_included: locked_state.last_applied.unwrap_or(LOG_START),
+            members: locked_state.members.clone(),
+            members_position: locked_state.members_at,
         };
         SnapshotBuilder {
-            state: inner.state.clone(),
+            state: locked_state.state.clone(),
             permit: self.shared_state.compaction_hold.request_permit(meta.last_included.index),
             meta,
             snapshots: self.snapshots.clone(),
@@ -354,14 +358,14 @@ impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
         // The state is freed before the wait for the permit.
         let state = std::mem::take(&mut self.state);
         let snapshots = self.snapshots.clone();
-        let write = move || {
+        let write_snapshot = move || {
             let mut writer = snapshots.create(meta)?;
             match minicbor::encode(&state, &mut writer) {
                 Ok(()) => writer.finish(),
                 Err(error) => Err(error.into_write().expect("encoding fails only on write errors")),
             }
         };
-        let write_result = run_blocking(&**self.snapshots.env(), write).await;
+        let write_result = run_blocking(&**self.snapshots.env(), write_snapshot).await;
         if write_result.is_ok() && !self.permit.wait_until_granted().await {
             return Err(io::Error::other("the coordinator has stopped"));
         }

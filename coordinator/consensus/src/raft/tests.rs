@@ -32,7 +32,7 @@ impl StoreBuilder<Config, LogStore, StateMachine, DirectoryLock> for TestStoreBu
         let snapshots = store.snapshots;
         let log = store.log;
         let build = crate::version::Build::CURRENT;
-        let machine = StateMachine {
+        let state_machine = StateMachine {
             shared_state,
             snapshots,
             current_snapshot,
@@ -42,7 +42,7 @@ impl StoreBuilder<Config, LogStore, StateMachine, DirectoryLock> for TestStoreBu
         Ok((
             DirectoryLock(store.lock_guard),
             LogStore { log, fatal_error, fsync_latency: FsyncLatency::new() },
-            machine,
+            state_machine,
         ))
     }
 }
@@ -118,60 +118,60 @@ fn entry(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
 
 #[tokio::test]
 async fn rule_violation_rejects_only_the_offending_command() {
-    let (_lock, _, machine) = TestStoreBuilder.build().await.unwrap();
+    let (_lock, _, state_machine) = TestStoreBuilder.build().await.unwrap();
     let cluster = ClusterId::from_u128(7);
-    let admin = "ann".to_string();
+    let admin_name = "ann".to_string();
     let user = Actor::User(PrincipalId(0));
     let add_workspace =
         |name: &str| (user, Command::Config(ConfigCommand::AddWorkspace(name.into())));
     let leader_command = |command| (Actor::Leader, Command::Cluster(command));
-    let initialise =
-        leader_command(ClusterCommand::Initialize { cluster, admin_name: admin, unix_login: None });
+    let initialize =
+        leader_command(ClusterCommand::Initialize { cluster, admin_name, unix_login: None });
     let first_entry = entry(
         1,
         vec![
             leader_command(ClusterCommand::LeaderStarted),
-            initialise,
+            initialize,
             add_workspace("a"),
             add_workspace("b"),
         ],
     );
-    assert!(machine.apply_entry(first_entry).unwrap().iter().all(Result::is_ok));
+    assert!(state_machine.apply_entry(first_entry).unwrap().iter().all(Result::is_ok));
     {
         // Corrupt the state: rename a workspace without updating the name index.
-        let mut inner = machine.shared_state.lock();
-        inner.state.workspaces[WorkspaceId(1)].name = "c".into();
-        let state = inner.state.clone();
-        inner.rollback.reset_to(&state);
+        let mut locked_state = state_machine.shared_state.lock();
+        locked_state.state.workspaces[WorkspaceId(1)].name = "c".into();
+        let state = locked_state.state.clone();
+        locked_state.rollback.reset_to(&state);
     }
-    machine.apply_entry(entry(2, vec![add_workspace("d")])).unwrap();
+    state_machine.apply_entry(entry(2, vec![add_workspace("d")])).unwrap();
     let remove_workspace =
         |id| (user, Command::Config(ConfigCommand::RemoveWorkspace(WorkspaceId(id))));
-    let replies = machine
+    let replies = state_machine
         .apply_entry(entry(3, vec![remove_workspace(1), remove_workspace(2), add_workspace("e")]))
         .unwrap();
     assert_eq!(replies[0], Err(Rejection::BreaksInvariant));
     assert!(replies[1..].iter().all(Result::is_ok), "{replies:?}");
-    let (index, state) = machine.shared_state.state();
+    let (index, state) = state_machine.shared_state.state();
     let names: Vec<_> = state.workspaces.iter().map(|(_, workspace)| &*workspace.name).collect();
     assert_eq!((index, names.join(" ")), (LogIndex(3), "default c d e".into()));
-    let (index, rule) = machine.shared_state.last_rule_violation().unwrap();
+    let (index, rule) = state_machine.shared_state.last_rule_violation().unwrap();
     assert_eq!((index, &*rule), (LogIndex(3), "name c did not belong to 1"));
 }
 
 #[tokio::test]
 async fn a_batched_replay_delivers_every_entry_and_exact_states_afterwards() {
-    let (_lock, _, machine) = TestStoreBuilder.build().await.unwrap();
+    let (_lock, _, state_machine) = TestStoreBuilder.build().await.unwrap();
     let apply = |index| {
         let tick = (Actor::Leader, Command::Cluster(ClusterCommand::Tick));
-        machine.apply_entry(entry(index, vec![tick])).unwrap();
+        state_machine.apply_entry(entry(index, vec![tick])).unwrap();
     };
-    let (_, _, early_rx) = machine.shared_state.subscribe();
-    machine.shared_state.batch_updates_through(LogIndex(4));
+    let (_, _, early_rx) = state_machine.shared_state.subscribe();
+    state_machine.shared_state.batch_updates_through(LogIndex(4));
     (1..=2).for_each(apply);
-    let (published_index, _) = machine.shared_state.state();
+    let (published_index, _) = state_machine.shared_state.state();
     assert_eq!(published_index, LogIndex(0));
-    let (index, state, late_rx) = machine.shared_state.subscribe();
+    let (index, state, late_rx) = state_machine.shared_state.subscribe();
     assert_eq!((index, state.applied), (LogIndex(2), LogIndex(2)));
     (3..=6).for_each(apply);
 

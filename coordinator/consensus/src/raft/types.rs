@@ -19,7 +19,7 @@ use yard_core::command::{Rejection, Reply};
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct EncodedCommands(pub(crate) Bytes);
 
-/// The result of each command of an entry, in order.
+/// The reply or rejection for each command of an entry, in order.
 pub(crate) type Outcomes = Vec<Result<Reply, Rejection>>;
 
 openraft::declare_raft_types!(
