@@ -2,7 +2,7 @@
 //!
 //! - [`bundles`]: the code of jobs, and copies of their outputs.
 //! - [`log_replicas`]: the head and tail of each rank's logs, in case its node is lost.
-//! - [`attempts`]: where attempts ran, and how they ended.
+//! - [`attempts`]: where attempts ran, and how they finished.
 //! - [`backup`]: the state of a cluster and all of the above in one file.
 //! - [`limits`]: the size and retention limits of these files.
 //!

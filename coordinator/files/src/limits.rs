@@ -57,8 +57,8 @@ pub const BUNDLES_PER_OWNER_MAX: usize = BUNDLES_MAX / 4;
 pub const BUNDLED_FILES_MAX: usize = 4_000_000;
 /// One owner's quota: a quarter of [`BUNDLED_FILES_MAX`].
 pub const BUNDLED_FILES_PER_OWNER_MAX: usize = BUNDLED_FILES_MAX / 4;
-/// The fallback target of eviction: free disk space that it restores for the Raft log if it cannot
-/// reach the normal minimum, such as [`BUNDLES_FREE_BYTES_MIN`].
+/// The free disk space that eviction restores for the Raft log if it cannot reach its normal
+/// target, such as [`BUNDLES_FREE_BYTES_MIN`].
 pub const FALLBACK_FREE_BYTES_MIN: u64 = 256 << 20;
 /// Size up to which a file without block checksums is hashed before any part of it is served.
 /// Larger files exist only in evacuated copies from before data format 13, and only the background

@@ -88,6 +88,7 @@ impl AttemptJournal {
         let (records_by_id, valid_len) = decode_records(&bytes);
         // Records appended after damage could never be read, so a damaged file must be rewritten.
         if valid_len == bytes.len() {
+            // The size of the current records is not known here, so assume half of the file.
             let len = valid_len as u64;
             self.open_file =
                 Some(OpenFile { directory, file, len, rewrite_at_len: rewrite_threshold(len / 2) });
@@ -188,8 +189,8 @@ fn check_free_space(directory: &dyn DirectoryHandle) -> io::Result<()> {
 
 fn encode_record(entry: &AllocationEntry) -> io::Result<Vec<u8>> {
     let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
-    let len = u32::try_from(body.len()).map_err(io::Error::other)?;
-    let mut encoded = len.to_le_bytes().to_vec();
+    let body_len = u32::try_from(body.len()).map_err(io::Error::other)?;
+    let mut encoded = body_len.to_le_bytes().to_vec();
     encoded.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
     encoded.extend_from_slice(&body);
     Ok(encoded)
@@ -216,10 +217,10 @@ fn decode_record_at(
     offset: usize,
 ) -> Option<(AllocationId, AllocationRecord, usize)> {
     let header = bytes.get(offset..offset.checked_add(RECORD_HEADER_BYTES)?)?;
-    let (len, checksum) = header.split_first_chunk::<4>()?;
-    let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
+    let (body_len, checksum) = header.split_first_chunk::<4>()?;
+    let body_len = usize::try_from(u32::from_le_bytes(*body_len)).ok()?;
     let body_offset = offset + RECORD_HEADER_BYTES;
-    let end_offset = body_offset.checked_add(len)?;
+    let end_offset = body_offset.checked_add(body_len)?;
     let body = bytes.get(body_offset..end_offset)?;
     if crc32fast::hash(body).to_le_bytes()[..] != *checksum {
         return None;
@@ -235,9 +236,9 @@ mod tests {
     use yard_common::id::{JobId, NodeId};
     use yard_core::command::Stamp;
 
-    fn test_entry(allocation: u64, job: u64) -> AllocationEntry {
+    fn test_entry(allocation_id: u64, job_id: u64) -> AllocationEntry {
         let record = AllocationRecord {
-            job: JobId(job),
+            job: JobId(job_id),
             links: Vec::new(),
             assignments: vec![(NodeId(4), 0)],
             granted_at: Stamp { cluster_ms: 5, wall_ms: 6 },
@@ -248,7 +249,7 @@ mod tests {
             node_names: Default::default(),
             network: None,
         };
-        (AllocationId(allocation), record)
+        (AllocationId(allocation_id), record)
     }
 
     fn open_journal(disk: &MemoryDisk) -> (AttemptJournal, Vec<AllocationEntry>) {
@@ -261,7 +262,7 @@ mod tests {
         records
     }
 
-    /// For a write that must append, and not rewrite the file.
+    /// Supplies `all_records` for a write that must append, and not rewrite the file.
     fn panic_on_rewrite() -> Vec<AllocationEntry> {
         panic!("the file must not be rewritten")
     }

@@ -39,7 +39,8 @@ struct HistoryTables {
     records: BTreeMap<AllocationId, AllocationRecord>,
     /// Each job's allocations, in ascending order.
     allocations_by_job: BTreeMap<JobId, Vec<AllocationId>>,
-    /// Allocations whose jobs save no files. They are dropped first, down to half of the limit.
+    /// Allocations whose jobs save no files. Eviction takes them first, as long as they fill more
+    /// than half of the record limit.
     expendable_ids: BTreeSet<AllocationId>,
     /// Allocations whose records have changed since they were last taken for the journal.
     changed_ids: BTreeSet<AllocationId>,
@@ -107,17 +108,17 @@ impl AttemptHistory {
     /// are taken to be the later ones.
     pub fn merge_entries(&self, entries: Vec<AllocationEntry>) {
         let mut tables = self.lock();
-        for (id, theirs) in entries {
-            let ours = tables.records.get(&id).cloned();
-            match ours {
-                Some(ours) if ours.job != theirs.job => {}
-                Some(ours) => {
-                    let merged = ours.clone().merge(theirs);
-                    if merged != ours {
+        for (id, their_record) in entries {
+            let our_record = tables.records.get(&id).cloned();
+            match our_record {
+                Some(our_record) if our_record.job != their_record.job => {}
+                Some(our_record) => {
+                    let merged = our_record.clone().merge(their_record);
+                    if merged != our_record {
                         tables.insert(id, merged);
                     }
                 }
-                None => tables.insert(id, theirs),
+                None => tables.insert(id, their_record),
             }
         }
     }
@@ -181,7 +182,7 @@ impl AttemptHistory {
     }
 
     /// Records that the other coordinators were queried after
-    /// [`AttemptHistory::latest_missing_names`] returned `id`.
+    /// `AttemptHistory::latest_with_missing_names` returned `id`.
     pub fn mark_names_fetched(&self, id: AllocationId) {
         self.lock().latest_missing_names.take_if(|latest| *latest == id);
     }
@@ -317,8 +318,8 @@ impl HistoryTables {
         self.records.insert(id, record);
         self.changed_ids.insert(id);
         while self.records.len() > ATTEMPT_RECORDS_MAX {
-            let evicts_expendable = self.expendable_ids.len() > ATTEMPT_RECORDS_MAX / 2;
-            let oldest_id = if evicts_expendable {
+            let should_evict_expendable = self.expendable_ids.len() > ATTEMPT_RECORDS_MAX / 2;
+            let oldest_id = if should_evict_expendable {
                 self.expendable_ids.first()
             } else {
                 self.records.keys().next()
@@ -434,11 +435,11 @@ impl HistoryTables {
                     self.changed_ids.insert(*allocation);
                 }
             }
-            Event::Spares { allocation, group_index: group, nodes } => {
+            Event::Spares { allocation, group_index, nodes } => {
                 if let Some(record) = self.records.get_mut(allocation) {
-                    record
-                        .assignments
-                        .retain(|(node, node_group)| node_group != group || !nodes.contains(node));
+                    record.assignments.retain(|(node, assignment_group)| {
+                        assignment_group != group_index || !nodes.contains(node)
+                    });
                 }
             }
         }
@@ -513,8 +514,8 @@ mod tests {
         history.record_applied(&envelope, &command, &Applied { reply: Ok(reply), events, audit });
     }
 
-    /// Grants allocation `id` to tasks 0 to 3 of `JOB`, in a plan whose placement of job 9 is
-    /// refused.
+    /// Grants allocation `id` to tasks 0 to 3 of `JOB`. The same plan has a refused placement of
+    /// job 9.
     fn grant(history: &AttemptHistory, id: u64, attempt: u32) {
         let assignment = AssignmentChoice { node: NODE, group_index: 0, gpus: GpuGrant::NONE };
         let tasks = TaskRange { first: 0, len: 4 };
@@ -761,14 +762,14 @@ mod tests {
             cause: ExitCause::Exited(3),
             ended_at: stamp(cluster_ms),
         };
-        let theirs = AllocationRecord {
+        let their_record = AllocationRecord {
             links: vec![link(0), link(1)],
             starts: vec![start(0, 10), start(1, 20)],
             ends: vec![end(0, 15)],
             ..record_with_nodes(1)
         };
         // This coordinator began from a snapshot, which lacks the start of task 1.
-        let ours = AllocationRecord {
+        let our_record = AllocationRecord {
             links: vec![link(1), link(2)],
             starts: vec![start(2, 30)],
             ends: vec![end(1, 25)],
@@ -782,10 +783,10 @@ mod tests {
             ..record_with_nodes(1)
         };
         let history = AttemptHistory::default();
-        history.load_entries(vec![(AllocationId(1), ours)]);
-        history.merge_entries(vec![(AllocationId(1), theirs.clone())]);
+        history.load_entries(vec![(AllocationId(1), our_record)]);
+        history.merge_entries(vec![(AllocationId(1), their_record.clone())]);
         assert_eq!(history.take_changed(), [(AllocationId(1), merged.clone())]);
-        history.merge_entries(vec![(AllocationId(1), theirs)]);
+        history.merge_entries(vec![(AllocationId(1), their_record)]);
         assert_eq!(history.take_changed(), [], "a repeated merge changes nothing");
         let other_jobs_record = AllocationRecord { job: JobId(9), ..record_with_nodes(3) };
         history.merge_entries(vec![(AllocationId(1), other_jobs_record)]);

@@ -25,14 +25,14 @@ pub struct AllocationRecord {
     /// When the allocation was granted.
     #[n(3)]
     pub granted_at: Stamp,
-    /// When each attempt was first reported as started, in that order. A coordinator that joined
+    /// When each attempt was first reported as started, oldest first. A coordinator that joined
     /// later lacks the starts from before it joined.
     #[n(4)]
     pub starts: Vec<AttemptStart>,
-    /// How the attempts finished, in that order.
+    /// How each attempt finished, oldest first.
     #[n(5)]
     pub ends: Vec<AttemptEnd>,
-    /// The unsuccessful exits that nodes reported, in that order. There is one per assignment and
+    /// The unsuccessful exits that nodes reported, oldest first. There is one per assignment and
     /// attempt.
     #[n(6)]
     pub failures: Vec<AssignmentFailure>,
@@ -153,14 +153,15 @@ impl AllocationRecord {
     }
 
     /// The global rank of an assignment's first rank. `None` if the job has left the state.
-    pub fn first_rank(&self, state: &State, node: NodeId, group: u8) -> Option<u32> {
+    pub fn first_rank(&self, state: &State, node: NodeId, group_index: u8) -> Option<u32> {
         let shape = &state.jobs.get(self.job)?.compiled.shape;
         let mut first_rank = 0u32;
-        for &(assignment_node, assignment_group) in &self.assignments {
-            if (assignment_node, assignment_group) == (node, group) {
+        for &(assignment_node, assignment_group_index) in &self.assignments {
+            if (assignment_node, assignment_group_index) == (node, group_index) {
                 return Some(first_rank);
             }
-            let ranks_per_node = shape.groups.get(usize::from(assignment_group))?.ranks_per_node;
+            let ranks_per_node =
+                shape.groups.get(usize::from(assignment_group_index))?.ranks_per_node;
             first_rank = first_rank.saturating_add(ranks_per_node);
         }
         None
@@ -210,7 +211,7 @@ impl AllocationRecord {
 
     /// Merges this record into another coordinator's record of the same allocation. Events that
     /// only this record has are the later ones, so they are appended.
-    pub(super) fn merge(self, mut theirs: AllocationRecord) -> AllocationRecord {
+    pub(super) fn merge(self, mut their_record: AllocationRecord) -> AllocationRecord {
         let AllocationRecord {
             links,
             starts,
@@ -221,24 +222,27 @@ impl AllocationRecord {
             network,
             ..
         } = self;
-        theirs.node_names.0.extend(node_names.0);
-        theirs.saves_files |= saves_files;
-        theirs.network = theirs.network.or(network);
-        let is_in_theirs = |start: &AttemptStart| {
+        their_record.node_names.0.extend(node_names.0);
+        their_record.saves_files |= saves_files;
+        their_record.network = their_record.network.or(network);
+        let is_in_their_record = |start: &AttemptStart| {
             let first_task = start.link.tasks.first;
-            theirs.starts.iter().any(|their_start| their_start.link.tasks.contains(first_task))
+            their_record
+                .starts
+                .iter()
+                .any(|their_start| their_start.link.tasks.contains(first_task))
         };
         let new_starts: Vec<AttemptStart> =
-            starts.into_iter().filter(|start| !is_in_theirs(start)).collect();
-        theirs.starts.extend(new_starts);
-        extend_unique(&mut theirs.links, links, |their_link, link| their_link == link);
-        extend_unique(&mut theirs.ends, ends, AttemptEnd::is_same_attempt);
+            starts.into_iter().filter(|start| !is_in_their_record(start)).collect();
+        their_record.starts.extend(new_starts);
+        extend_unique(&mut their_record.links, links, |their_link, link| their_link == link);
+        extend_unique(&mut their_record.ends, ends, AttemptEnd::is_same_attempt);
         extend_unique(
-            &mut theirs.failures,
+            &mut their_record.failures,
             failures,
             AssignmentFailure::is_same_assignment_and_attempt,
         );
-        theirs
+        their_record
     }
 
     /// Records a `NodeLost` failure for each assignment on a lost node, which cannot report an
@@ -246,12 +250,12 @@ impl AllocationRecord {
     pub(super) fn record_node_loss(&mut self, node: NodeId) {
         let assignments_on_node =
             self.assignments.iter().filter(|(assignment_node, _)| *assignment_node == node);
-        for &(_, group) in assignments_on_node {
+        for &(_, group_index) in assignments_on_node {
             for link in &self.links {
                 let failure = AssignmentFailure {
                     link: *link,
                     node,
-                    group,
+                    group: group_index,
                     local_rank: None,
                     cause: ExitCause::NodeLost,
                 };

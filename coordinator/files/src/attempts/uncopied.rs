@@ -33,9 +33,9 @@ pub struct UncopiedScope {
 /// knows whether the files exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncopiedData {
-    /// Identifies the item. For logs, the label's name is [`EVACUATED_LOGS`].
+    /// Identifies the output or the logs. For logs, the label's name is [`EVACUATED_LOGS`].
     pub label: CopyLabel,
-    /// Whether the item has copies, all of which are damaged.
+    /// Whether the data has copies, all of which are damaged.
     pub is_damaged: bool,
     /// Whether the attempt ran before the cluster was restored.
     pub predates_restore: bool,
@@ -46,7 +46,7 @@ pub struct UncopiedData {
 }
 
 impl UncopiedData {
-    /// Whether the item is an attempt's logs, and not an output.
+    /// Whether the data is an attempt's logs, and not an output.
     #[must_use]
     pub fn is_logs(&self) -> bool {
         self.label.name == EVACUATED_LOGS
@@ -66,7 +66,7 @@ impl UncopiedData {
     }
 }
 
-/// The stored outputs that a job declares, and how long nodes retain its files.
+/// The names of a job's outputs that nodes store, and how long nodes retain the job's files.
 struct JobRetention {
     output_names: Vec<String>,
     retention_ms: u64,
@@ -76,7 +76,7 @@ struct JobRetention {
 type Candidate = (AllocationRecord, bool);
 
 impl AttemptHistory {
-    /// The items, grouped by node, that have no intact copy and have not expired. Blocks.
+    /// The outputs and logs that have no intact copy and have not expired, grouped by node. Blocks.
     pub fn find_uncopied(
         &self,
         state: &State,
@@ -154,9 +154,9 @@ fn find_uncopied_among(
                     labels.retain(|label| scope.node.is_none_or(|node| node == label.node));
                     for label in labels {
                         if name == EVACUATED_LOGS {
-                            let count = log_count_by_node.entry(label.node).or_default();
-                            *count += 1;
-                            if *count > UNCOPIED_LOGS_MAX {
+                            let log_count = log_count_by_node.entry(label.node).or_default();
+                            *log_count += 1;
+                            if *log_count > UNCOPIED_LOGS_MAX {
                                 continue;
                             }
                         }
@@ -215,8 +215,8 @@ mod tests {
         CopyLabel { job: JobId(7), task, attempt: ATTEMPT, node: NodeId(node), name: name.into() }
     }
 
-    /// The label of each uncopied item on node 1, whether it may have files, and whether it likely
-    /// has.
+    /// The label of each uncopied item on node 1, with the results of `may_have_files` and
+    /// `likely_has_files`.
     fn uncopied_on_node_1(
         candidates: &[Candidate],
         copies: &Copies,
@@ -232,10 +232,10 @@ mod tests {
             scope,
             now_wall_ms,
         );
-        let row = |item: UncopiedData| {
+        let to_row = |item: UncopiedData| {
             (item.label.clone(), item.may_have_files(), item.likely_has_files())
         };
-        items_by_node.into_values().flatten().map(row).collect()
+        items_by_node.into_values().flatten().map(to_row).collect()
     }
 
     #[test]
@@ -243,8 +243,12 @@ mod tests {
         let predates_restore = false;
         let candidates = [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)]
             .map(|(task, exit_code)| candidate(task, exit_code, predates_restore));
-        let outputs = [label(0, 0, "m"), label(0, 1, "m"), label(1, 0, "m")].into();
-        let copies = Copies { outputs, damaged: [label(4, 1, "m")].into(), ..Copies::default() };
+        let intact_copies = [label(0, 0, "m"), label(0, 1, "m"), label(1, 0, "m")].into();
+        let copies = Copies {
+            outputs: intact_copies,
+            damaged: [label(4, 1, "m")].into(),
+            ..Copies::default()
+        };
         let expected = [(1, true, false), (2, true, true), (3, false, false), (4, true, true)];
         let expected = expected.map(|(task, may_have_files, likely_has_files)| {
             (label(task, 1, "m"), may_have_files, likely_has_files)
@@ -260,8 +264,12 @@ mod tests {
     fn missing_logs_are_reported_after_their_arrival_time_or_a_restore() {
         let candidates = [(0, false), (1, true), (2, true)]
             .map(|(task, predates_restore)| candidate(task, 0, predates_restore));
-        let outputs = (0..3).map(|task| label(task, 1, "m")).collect();
-        let copies = Copies { outputs, logs: [(JobId(7), 2, ATTEMPT)].into(), ..Copies::default() };
+        let intact_copies = (0..3).map(|task| label(task, 1, "m")).collect();
+        let copies = Copies {
+            outputs: intact_copies,
+            logs: [(JobId(7), 2, ATTEMPT)].into(),
+            ..Copies::default()
+        };
         let log_row =
             |task, expects_files| (label(task, 1, EVACUATED_LOGS), expects_files, expects_files);
         assert_eq!(uncopied_on_node_1(&candidates, &copies, 0), [log_row(1, true)]);

@@ -25,14 +25,15 @@ pub struct ScannedDirectory {
     code_locations: BTreeMap<(PrincipalId, Hash), (usize, u64, u64)>,
     /// Each output copy, with the path and the table of contents of its bundle file.
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleTable)>,
+    /// Each log replica, with the path of its file.
     pub(super) logs: Vec<(StreamId, PathBuf)>,
     /// The files and directories that cannot be read or identified, each with the cause.
     pub unreadable: Vec<String>,
 }
 
 impl ScannedDirectory {
-    /// Scans the subdirectories for code, outputs and logs. One that does not exist counts as
-    /// empty. Blocks.
+    /// Scans the subdirectories for code, outputs and logs. A subdirectory that does not exist
+    /// counts as empty. Blocks.
     #[must_use]
     pub fn scan(code_dir: &Path, outputs_dir: &Path, logs_dir: &Path) -> ScannedDirectory {
         let mut scanned = ScannedDirectory::default();
@@ -52,7 +53,7 @@ impl ScannedDirectory {
         // and then the copies of the latest jobs.
         scanned
             .copies
-            .sort_by_key(|(label, _, table)| (table.pin.is_none(), u64::MAX - label.job.0));
+            .sort_by_key(|(label, _, table)| (table.pin.is_none(), std::cmp::Reverse(label.job.0)));
         for path in scanned.scan_files(logs_dir) {
             let stream = path.file_name().and_then(|name| name.to_str()?.parse().ok());
             scanned.logs.extend(stream.map(|stream| (stream, path)));
@@ -67,7 +68,8 @@ impl ScannedDirectory {
         self.copies.iter().map(|(label, ..)| label.job).chain(jobs_with_logs).collect()
     }
 
-    /// Sends those of these code trees that the receiver does not have yet.
+    /// Sends each of these code trees (the files of one upload), unless the receiver already has
+    /// it.
     pub async fn send_code(&self, receiver: &mut ItemReceiver, trees: &[TreeId]) {
         for (owner, tree) in trees.iter().copied() {
             let key = ItemKey::Code(owner, tree);
@@ -79,7 +81,8 @@ impl ScannedDirectory {
         }
     }
 
-    /// Sends the output copies that the receiver lacks, and all log replicas, of the wanted jobs.
+    /// For the jobs that `is_wanted` selects, sends all log replicas, and the output copies that
+    /// the receiver lacks.
     pub async fn send_copies(
         &self,
         receiver: &mut ItemReceiver,
@@ -185,14 +188,14 @@ async fn send_ranges(
 ) -> io::Result<()> {
     let mut batch = Vec::new();
     for (path, mut offset, len) in ranges {
-        let read_error = |error| cannot_read(path, &error);
-        let file = fs::File::open(path).map_err(read_error)?;
+        let to_read_error = |error| cannot_read(path, &error);
+        let file = fs::File::open(path).map_err(to_read_error)?;
         let end_offset = offset.saturating_add(len);
         while offset < end_offset && receiver.is_receiving() {
             let batch_len = batch.len();
             let read_len = (end_offset - offset).min(LOG_READ_BYTES_MAX as u64);
             batch.resize(batch_len + read_len as usize, 0);
-            file.read_exact_at(&mut batch[batch_len..], offset).map_err(read_error)?;
+            file.read_exact_at(&mut batch[batch_len..], offset).map_err(to_read_error)?;
             offset += read_len;
             if batch.len() >= LOG_READ_BYTES_MAX {
                 receiver.receive_bundle_data(std::mem::take(&mut batch).into()).await;

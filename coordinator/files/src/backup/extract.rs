@@ -23,7 +23,7 @@ pub struct ExtractionReport {
 }
 
 impl ScannedDirectory {
-    /// Writes the files of the wanted jobs into an empty directory. Blocks.
+    /// Writes the files of the jobs that `is_wanted` selects into an empty directory. Blocks.
     ///
     /// Below `JOB/TASK.ATTEMPT/`, the paths are `node-ID/outputs/NAME/`, `node-ID/logs/` for
     /// evacuated logs, and `RANK.out` and `RANK.err` for log replicas.
@@ -82,14 +82,15 @@ fn extract_copy(
     table: &BundleTable,
     destination: &Path,
 ) -> Result<(), Box<dyn Error>> {
+    // The first content is the file list.
     let (list_content, list_offset) =
         *table.content_offsets.first().ok_or("the copy has no file list")?;
     let archive_header = Manifest::stream_prefix(&read_file_list(path, list_offset, list_content)?);
     let mut file = fs::File::open(path)?;
     file.seek(SeekFrom::Start(list_offset + list_content.len))?;
-    let files = &table.content_offsets[1..];
+    let file_contents = &table.content_offsets[1..];
     let contents_len =
-        files.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
+        file_contents.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
     unpack(
         archive_header.as_slice().chain(BufReader::new(file).take(contents_len)),
         destination,
@@ -99,11 +100,11 @@ fn extract_copy(
 }
 
 fn extract_log(path: &Path, stream: StreamId, target: &Path) -> io::Result<()> {
-    let StreamId { job, task, attempt, rank, is_stderr: is_err } = stream;
+    let StreamId { job, task, attempt, rank, is_stderr } = stream;
     let pieces = read_replica_file(path)?.pieces;
     let directory = target.join(format!("{}/{task}.{}", job.0, attempt.0));
     fs::create_dir_all(&directory)?;
-    let name = format!("{rank}.{}", if is_err { "err" } else { "out" });
+    let name = format!("{rank}.{}", if is_stderr { "err" } else { "out" });
     let mut file = fs::File::create_new(directory.join(name))?;
     let mut expected_offset = 0;
     for (offset, data) in pieces {

@@ -16,13 +16,14 @@ pub const FORMAT_PLAIN: u8 = 1;
 pub const FORMAT_WITH_CODE: u8 = 2;
 /// The format with sealing keys, and possibly code.
 pub const FORMAT_WITH_KEYS: u8 = 3;
-/// The current format.
+/// The current format, which adds marks, a summary, output copies, logs and the history.
 pub const FORMAT: u8 = 4;
 
 /// A part's header: its kind (1 byte), the length of its body (4), and a CRC (4) over the previous
 /// part's CRC, the kind, the length and the body.
 const HEADER_BYTES: usize = 9;
-/// The size of a mark, whose body is its own offset in the file.
+/// The size of a mark: a part at which a reader can resume after damage. Its body is its own offset
+/// in the file.
 const MARK_BYTES: usize = HEADER_BYTES + 8;
 /// The minimum size of a read from the file.
 const READ_BYTES_MIN: usize = 64 * 1024;
@@ -363,8 +364,8 @@ impl<R: Read> Reader<R> {
         while self.fill_buffer(MARK_BYTES)? {
             let bytes = &self.buffer[self.buffer_position..self.buffer_position + MARK_BYTES];
             let (kind_byte, body_len, crc) = parse_header(bytes);
-            // Comparing the offset rules out the marks of another backup that a job has saved as
-            // its output.
+            // Comparing the offset rules out marks that are only data, because a job has saved
+            // another backup as its output.
             let is_mark = kind_byte == PartKind::Mark as u8
                 && body_len as usize == MARK_BYTES - HEADER_BYTES
                 && bytes[HEADER_BYTES..] == self.offset.to_le_bytes();

@@ -1,4 +1,4 @@
-//! The head of a backup, which describes it; its keys; and the errors of reading a backup.
+//! The head that describes a backup, the keys in a backup, and the errors of reading one.
 
 use super::frame::FORMAT;
 use minicbor::{Decode, Encode};
@@ -95,7 +95,7 @@ pub(super) struct CaKeys {
 /// The cluster's sealing keys, encrypted with a key that is derived from a passphrase.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SealedKeys {
-    /// The key derivation parameters, as the text of a [`Recipe`].
+    /// The key derivation parameters, as the text form of [`KdfParams`].
     #[n(0)]
     key_derivation: String,
     #[cbor(n(1), with = "minicbor::bytes")]

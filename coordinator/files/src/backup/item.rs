@@ -47,7 +47,7 @@ impl ItemKey {
     }
 }
 
-/// The writer's account of a backup's contents. Readers compare it with the items that they find.
+/// The writer's record of a backup's contents. Readers compare it with the items that they find.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Summary {
     /// The items that were written completely.
@@ -109,7 +109,7 @@ pub(super) struct LogPart {
     pub(super) end: Option<StreamEnd>,
 }
 
-/// Verifies the hashes of contents whose bytes arrive in order.
+/// Verifies the hashes of contents (the data of one file each) whose bytes arrive in order.
 pub(super) struct ContentVerifier {
     pending_contents: VecDeque<Content>,
     /// How many bytes of the first pending content have arrived.

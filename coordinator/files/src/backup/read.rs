@@ -144,9 +144,9 @@ pub async fn verify(
 }
 
 impl Preamble {
-    /// Decodes the CAs and the state, and checks that they match the head. If `after_state` is
-    /// damage or truncation, a decoding error is attributed to that: part of the state may be
-    /// missing.
+    /// Decodes the CAs and the state, and checks that they match the head. `after_state` is the
+    /// first read result after the state's parts. If it reports damage or truncation, part of the
+    /// state may be missing, so a decoding error is reported as that damage.
     fn decode(&self, after_state: &ReadOutcome) -> Result<(Authority, State), BackupError> {
         let Preamble { head, ca_keys, .. } = self;
         let state = State::from_bytes(&self.state_bytes).map_err(|error| match after_state {
@@ -170,14 +170,14 @@ impl Preamble {
 
 impl<R: Read> ItemReader<R> {
     fn open(source: R, path: &Path) -> Result<(Preamble, ItemReader<R>), BackupError> {
-        let read_error = |error| BackupError::Io(path.into(), "read", error);
+        let to_read_error = |error| BackupError::Io(path.into(), "read", error);
         let mut reader = Reader::open(source).map_err(|error| match error {
-            OpenError::Io(error) => read_error(error),
+            OpenError::Io(error) => to_read_error(error),
             OpenError::NotABackup => BackupError::NotABackup,
             OpenError::Truncated => BackupError::Truncated { part: "the first bytes".into() },
-            OpenError::UnknownFormat(found) => BackupError::UnsupportedFormat { found },
+            OpenError::UnknownFormat(format) => BackupError::UnsupportedFormat { found: format },
         })?;
-        let mut next_part = || reader.next_part().map_err(read_error);
+        let mut next_part = || reader.next_part().map_err(to_read_error);
         let head = decode_part(next_part()?, PartKind::Head, "the head")?;
         let ca_keys = decode_part(next_part()?, PartKind::CaKeys, "the keys")?;
         let mut preamble = Preamble {
@@ -277,7 +277,7 @@ where
             let body = Zeroizing::new(body);
             minicbor::decode(&body).map_err(|_| BackupError::Damaged { part: part_name.into() })
         }
-        other => Err(damage_error(&other, part_name)),
+        unexpected_outcome => Err(damage_error(&unexpected_outcome, part_name)),
     }
 }
 

@@ -23,7 +23,8 @@ pub struct Stores {
     pub outputs: BundleStore,
     /// The store for log replicas.
     pub logs: LogReplicas,
-    /// The time at which the retention periods of code and of non-evacuated copies restart.
+    /// When the restore ran. The retention periods of code and of non-evacuated copies restart at
+    /// this time.
     pub restored_wall_ms: u64,
 }
 
@@ -57,7 +58,7 @@ pub struct ItemReceiver {
     pub outcomes: ItemOutcomes,
 }
 
-/// A code bundle or an output copy of which some bytes have yet to arrive.
+/// A code bundle or an output copy that is still being received.
 struct IncomingBundle {
     key: ItemKey,
     header: BundleHeader,
@@ -197,8 +198,8 @@ impl ItemReceiver {
             let valid_pieces = pieces.into_iter().filter(|(offset, _)| *offset <= u64::MAX / 2);
             let pieces =
                 valid_pieces.map(|(offset, data)| Piece { stream, offset, data }).collect();
-            let was_stored = stores.logs.store_without_owners(pieces).await;
-            if was_stored.contains(&false) {
+            let is_piece_stored = stores.logs.store_without_owners(pieces).await;
+            if is_piece_stored.contains(&false) {
                 let cause = "cannot write to the data directory; its disk may be nearly full";
                 self.outcomes.failed_items.insert(key, cause.into());
                 return;
@@ -243,8 +244,8 @@ impl IncomingBundle {
     }
 }
 
-/// Describes a store error for a restore. The messages of [`BundleError`] do not fit, since they
-/// address a user who uploads code.
+/// Describes a store error for a restore. The messages of [`BundleError`] are unsuitable, since
+/// they address a user who uploads code.
 fn describe_store_error(error: &BundleError) -> String {
     match error {
         BundleError::Disk(error) => format!("cannot write to the data directory: {error}"),

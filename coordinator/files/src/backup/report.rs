@@ -28,7 +28,7 @@ pub struct Report {
     /// Data that should be present but is not. If there is any, the backup or restore is
     /// incomplete.
     pub missing: Losses,
-    /// Data that was left out on request or by an earlier format.
+    /// Data that was left out on request, or because the backup has an earlier format.
     pub omitted: Losses,
     /// Whether `omitted` has data that the client or a coordinator was too old to save.
     pub is_limited_by_version: bool,
@@ -56,18 +56,18 @@ pub struct CodeUsers {
     pub finished: Vec<JobId>,
 }
 
-/// The code bundles of all jobs, with their users. Bundles of unfinished jobs come first, and then
-/// those of the most recent finished jobs.
+/// The code bundles of all jobs, each with the jobs that use it. Bundles of unfinished jobs come
+/// first, and then those of the most recent finished jobs.
 pub fn code_bundles_by_priority(state: &State) -> Vec<(TreeId, CodeUsers)> {
-    let mut users_by_bundle: BTreeMap<TreeId, CodeUsers> = BTreeMap::new();
+    let mut jobs_by_bundle: BTreeMap<TreeId, CodeUsers> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
         let Some(code) = job.compiled.code.as_ref() else { continue };
-        let users = users_by_bundle.entry((job.owner, code.manifest_sha256)).or_default();
-        if job.state.is_terminal() { users.finished.push(id) } else { users.unfinished.push(id) }
+        let jobs = jobs_by_bundle.entry((job.owner, code.manifest_sha256)).or_default();
+        if job.state.is_terminal() { jobs.finished.push(id) } else { jobs.unfinished.push(id) }
     }
-    let mut bundles: Vec<_> = users_by_bundle.into_iter().collect();
-    bundles.sort_by_key(|(_, users)| {
-        (users.unfinished.is_empty(), std::cmp::Reverse(users.finished.last().copied()))
+    let mut bundles: Vec<_> = jobs_by_bundle.into_iter().collect();
+    bundles.sort_by_key(|(_, jobs)| {
+        (jobs.unfinished.is_empty(), std::cmp::Reverse(jobs.finished.last().copied()))
     });
     bundles
 }

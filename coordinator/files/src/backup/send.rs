@@ -72,8 +72,8 @@ pub(super) struct ItemWriter<'a> {
     pub(super) summary: Summary,
 }
 
-/// The result of copying an item from one coordinator. The inner error fails only that try, and the
-/// outer error fails the backup.
+/// The result of copying an item from one coordinator. After the inner error, another coordinator
+/// can be tried. The outer error fails the backup.
 type CopyResult = io::Result<Result<(), FetchError>>;
 
 impl<'a> ItemWriter<'a> {
@@ -149,14 +149,14 @@ impl<'a> ItemWriter<'a> {
         item: &PlannedItem,
         source: MemberId,
     ) -> CopyResult {
-        let mut stream = ArchiveReader {
+        let mut archive_reader = ArchiveReader {
             fetch: &mut *self.fetch,
             key: &item.key,
             source,
             offset: 0,
             buffered: Bytes::new(),
         };
-        let (file_list, all_contents) = match stream.read_file_list() {
+        let (file_list, all_contents) = match archive_reader.read_file_list() {
             Ok(list_and_contents) => list_and_contents,
             Err(error) => return Ok(Err(error)),
         };
@@ -187,12 +187,12 @@ impl<'a> ItemWriter<'a> {
         let mut batch = Vec::new();
         for content in &all_contents {
             if !is_new(content) {
-                stream.skip(content.len);
+                archive_reader.skip(content.len);
                 continue;
             }
-            let end_offset = stream.offset.saturating_add(content.len);
-            while stream.offset < end_offset {
-                match stream.read(end_offset - stream.offset) {
+            let end_offset = archive_reader.offset.saturating_add(content.len);
+            while archive_reader.offset < end_offset {
+                match archive_reader.read(end_offset - archive_reader.offset) {
                     Ok(data) if verifier.verify_next(&data) => batch.extend_from_slice(&data),
                     Ok(_) => return Ok(Err(FetchError::Damaged)),
                     Err(error) => return Ok(Err(error)),
@@ -210,8 +210,8 @@ impl<'a> ItemWriter<'a> {
         Ok(Ok(()))
     }
 
-    /// Writes a log replica, and returns the same as `write_bundle`. Replicas of one stream can
-    /// differ in length, so the longest one is written.
+    /// Writes a log replica. Returns `None` on success, and otherwise the error of each
+    /// coordinator. Replicas of one stream can differ in length, so the longest one is written.
     fn write_log(
         &mut self,
         writer: &mut Writer<'_>,
@@ -289,16 +289,18 @@ impl ArchiveReader<'_, '_> {
     /// Reads the encoded file list, and returns it with the hash and the length of each file.
     fn read_file_list(&mut self) -> Result<(Vec<u8>, Vec<Content>), FetchError> {
         let mut prefix = Vec::new();
-        let range = loop {
+        let list_range = loop {
             match manifest_byte_range(&prefix, EVACUATED_LIST_BYTES_MAX)
                 .map_err(|_| FetchError::Damaged)?
             {
-                Some(range) if range.end <= prefix.len() => break range,
-                Some(range) => prefix.extend(self.read((range.end - prefix.len()) as u64)?),
+                Some(list_range) if list_range.end <= prefix.len() => break list_range,
+                Some(list_range) => {
+                    prefix.extend(self.read((list_range.end - prefix.len()) as u64)?)
+                }
                 None => prefix.extend(self.read(1)?),
             }
         };
-        let file_list = prefix.split_off(range.start);
+        let file_list = prefix.split_off(list_range.start);
         if matches!(self.key, ItemKey::Code(_, tree) if *tree != Manifest::hash_of(&file_list)) {
             return Err(FetchError::Damaged);
         }

@@ -82,7 +82,7 @@ impl FakeCluster {
     /// Flips a bit in the first file of one coordinator's copy of an item.
     fn damage(&mut self, item_index: usize, coordinator: MemberId) {
         let stream = self.streams.get_mut(&(self.keys[item_index].clone(), coordinator)).unwrap();
-        // The files of each bundle end the stream, and take at least 700 bytes.
+        // The stream of a bundle ends with its files, which take at least 700 bytes.
         let offset = stream.len() - 700;
         stream[offset] ^= 1;
     }

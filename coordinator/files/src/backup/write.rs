@@ -36,7 +36,7 @@ pub struct BackupPlan {
     pub unreachable_coordinators: BTreeSet<MemberId>,
 }
 
-/// Everything that goes into a backup.
+/// The contents of a backup that is about to be written.
 pub struct Backup<'a> {
     /// Describes the backup.
     pub head: &'a BackupHead,

@@ -31,7 +31,7 @@ pub(crate) struct BundleTable {
 }
 
 impl BundleTable {
-    /// Returns `None` if the table is damaged.
+    /// Reads the table from a bundle file. Returns `None` if the table is damaged.
     pub(crate) fn read(file: &dyn File) -> io::Result<Option<BundleTable>> {
         let Some((table, _)) = format::read_table_and_last_use(file)? else { return Ok(None) };
         let content_offsets = table

@@ -53,7 +53,7 @@ pub(super) struct BundleFile {
 /// The contents that [`BundleFile::verify_unless_recent`] has found intact.
 #[derive(Default)]
 struct VerificationCache {
-    /// The modification time of the file when the cache was created.
+    /// The file's modification time, as it was when this cache was created.
     modified_at_ns: i128,
     created_at_ms: u64,
     /// The file offset of each verified content.
@@ -108,9 +108,9 @@ impl BundleFile {
         if !self.has_checksums {
             return contents.iter().try_for_each(|(hash, range)| check_hash(&*file, *hash, *range));
         }
-        let non_empty = contents.iter().filter(|(_, range)| range.len > 0);
+        let non_empty_contents = contents.iter().filter(|(_, range)| range.len > 0);
         let blocks: BTreeSet<u64> =
-            non_empty.flat_map(|(_, range)| block_indexes(*range)).collect();
+            non_empty_contents.flat_map(|(_, range)| block_indexes(*range)).collect();
         blocks.into_iter().try_for_each(|block| {
             // Reading one byte verifies its whole block.
             self.read_blocks(
@@ -144,11 +144,12 @@ impl BundleFile {
                 offsets: BTreeSet::new(),
             };
         }
-        let mut unverified = contents.to_vec();
-        unverified.retain(|(_, range)| range.len > 0 && !cache.offsets.contains(&range.offset));
-        if !unverified.is_empty() {
-            self.verify(&unverified)?;
-            cache.offsets.extend(unverified.iter().map(|(_, range)| range.offset));
+        let mut unverified_contents = contents.to_vec();
+        unverified_contents
+            .retain(|(_, range)| range.len > 0 && !cache.offsets.contains(&range.offset));
+        if !unverified_contents.is_empty() {
+            self.verify(&unverified_contents)?;
+            cache.offsets.extend(unverified_contents.iter().map(|(_, range)| range.offset));
         }
         Ok(())
     }
@@ -165,12 +166,12 @@ impl BundleFile {
             len: (blocks.end - blocks.start) * CHECKSUM_BYTES,
         };
         let checksums = read_exact(file, checksum_range)?;
-        let damaged_index = data
+        let damaged_block_index = data
             .chunks(BLOCK_BYTES as usize)
             .zip(checksums.chunks(CHECKSUM_BYTES as usize))
             .position(|(block, checksum)| crc32fast::hash(block).to_le_bytes() != checksum);
-        if let Some(damaged_index) = damaged_index {
-            let offset = blocks_start + damaged_index as u64 * BLOCK_BYTES;
+        if let Some(damaged_block_index) = damaged_block_index {
+            let offset = blocks_start + damaged_block_index as u64 * BLOCK_BYTES;
             return Err(ReadFault::Damaged(format!(
                 "the block at offset {offset} has a wrong checksum"
             )));
@@ -188,19 +189,23 @@ impl BundleFile {
         let mut guard = lock(&self.unhashed_contents);
         if guard.is_none() {
             let (table, _) = format::read_table_and_last_use(file)?.ok_or_else(damaged_table)?;
-            let should_hash =
-                |content: &ByteRange| (1..=HASHED_ON_READ_BYTES_MAX).contains(&content.len);
-            let contents = table.content_ranges().filter(|(_, content)| should_hash(content));
-            let by_end =
-                contents.map(|(hash, content)| (content.offset + content.len, (hash, content)));
-            *guard = Some(by_end.collect());
+            let should_hash = |content_range: &ByteRange| {
+                (1..=HASHED_ON_READ_BYTES_MAX).contains(&content_range.len)
+            };
+            let contents =
+                table.content_ranges().filter(|(_, content_range)| should_hash(content_range));
+            let contents_by_end = contents.map(|(hash, content_range)| {
+                (content_range.offset + content_range.len, (hash, content_range))
+            });
+            *guard = Some(contents_by_end.collect());
         }
-        let unhashed = guard.get_or_insert_default();
-        while let Some((&end, &(hash, content))) = unhashed.range(range.offset + 1..).next()
-            && content.offset < range.offset + range.len
+        let unhashed_contents = guard.get_or_insert_default();
+        while let Some((&end, &(hash, content_range))) =
+            unhashed_contents.range(range.offset + 1..).next()
+            && content_range.offset < range.offset + range.len
         {
-            check_hash(file, hash, content)?;
-            unhashed.remove(&end);
+            check_hash(file, hash, content_range)?;
+            unhashed_contents.remove(&end);
         }
         Ok(())
     }

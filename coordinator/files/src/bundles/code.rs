@@ -32,8 +32,8 @@ enum VerifyMode {
 }
 
 impl BundleStore {
-    /// Returns the indexes in `contents` of those that the owner lacks or that are damaged. The
-    /// others are marked as used, which protects them from eviction for an hour.
+    /// Returns the indexes in `contents` of the contents that are damaged, or not stored for this
+    /// owner. The others are marked as used, which protects them from eviction for an hour.
     pub async fn verify_and_find_missing(
         &self,
         owner: PrincipalId,
@@ -72,13 +72,13 @@ impl BundleStore {
         trees: BTreeSet<TreeId>,
     ) -> Result<Vec<(TreeId, u64)>, BundleError> {
         self.on_blocking_thread(move |store| {
-            let mut complete = Vec::new();
+            let mut complete_trees = Vec::new();
             for tree in trees {
                 if let Some(used_at_ms) = store.last_use_if_complete(tree)? {
-                    complete.push((tree, used_at_ms));
+                    complete_trees.push((tree, used_at_ms));
                 }
             }
-            Ok(complete)
+            Ok(complete_trees)
         })
         .await
     }
@@ -119,19 +119,19 @@ impl BundleStore {
     pub async fn open_tree(&self, tree: TreeId) -> Result<Option<ContentReader>, BundleError> {
         self.on_blocking_thread(move |store| {
             let (owner, _) = tree;
-            let mut tree_layout = store.with_index(|index, _| index.cached_layout(tree, None))?;
-            if tree_layout.is_none()
+            let mut known_layout = store.with_index(|index, _| index.cached_layout(tree, None))?;
+            if known_layout.is_none()
                 && let Some((list, contents)) = store.read_tree_list(tree)?
             {
-                let head = Manifest::stream_prefix(&list);
-                tree_layout = store.with_index(|index, _| {
+                let prefix = Manifest::stream_prefix(&list);
+                known_layout = store.with_index(|index, _| {
                     let bundle_numbers = bundles_of_tree(index, tree, &contents)?;
-                    let layout = build_layout(index, owner, head, &contents)?;
+                    let layout = build_layout(index, owner, prefix, &contents)?;
                     index.cache_layout(tree, bundle_numbers, &layout);
                     Some(layout)
                 })?;
             }
-            Ok(tree_layout.map(|layout| ContentReader { store: store.clone(), layout }))
+            Ok(known_layout.map(|layout| ContentReader { store: store.clone(), layout }))
         })
         .await
     }
@@ -146,14 +146,14 @@ impl BundleStore {
             .await
     }
 
-    /// Like [`BundleStore::open_contents`], but the stream begins with `head`. Blocks.
+    /// Like [`BundleStore::open_contents`], but the stream begins with `prefix`. Blocks.
     pub(super) fn open_reader(
         &self,
         owner: PrincipalId,
-        head: Vec<u8>,
+        prefix: Vec<u8>,
         contents: &[Content],
     ) -> io::Result<Option<ContentReader>> {
-        let layout = self.with_index(|index, _| build_layout(index, owner, head, contents))?;
+        let layout = self.with_index(|index, _| build_layout(index, owner, prefix, contents))?;
         Ok(layout.map(|layout| ContentReader { store: self.clone(), layout }))
     }
 
@@ -227,7 +227,7 @@ impl BundleStore {
         })
     }
 
-    /// Verifies the stored ones among `contents`, and discards those that are damaged.
+    /// Verifies those of `contents` that are stored, and discards the damaged ones.
     fn verify_contents(
         &self,
         owner: PrincipalId,
@@ -235,21 +235,21 @@ impl BundleStore {
         mode: VerifyMode,
     ) -> io::Result<()> {
         for _ in 0..READ_TRIES_MAX {
-            let by_bundle = self.with_index(|index, _| {
-                let mut by_bundle = ContentsByBundle::new();
+            let contents_by_bundle = self.with_index(|index, _| {
+                let mut contents_by_bundle = ContentsByBundle::new();
                 for content in contents {
                     let Some((bundle, range)) = index.find_content(owner, content) else {
                         continue;
                     };
-                    let (_, ranges) = by_bundle
+                    let (_, ranges) = contents_by_bundle
                         .entry(bundle.number)
                         .or_insert_with(|| (Arc::clone(bundle), Vec::new()));
                     ranges.push((content.sha256, range));
                 }
-                by_bundle
+                contents_by_bundle
             })?;
             let mut is_intact = true;
-            for (bundle, ranges) in by_bundle.values() {
+            for (bundle, ranges) in contents_by_bundle.values() {
                 let result = match mode {
                     VerifyMode::SkipRecentlyVerified => {
                         bundle.verify_unless_recent(ranges, self.env.wall_ms())
@@ -266,11 +266,11 @@ impl BundleStore {
     }
 }
 
-/// The indexes in `contents` of those that no bundle of the owner has.
+/// The indexes in `contents` of the contents that no bundle of the owner has.
 fn missing_indexes(index: &Index, owner: PrincipalId, contents: &[Content]) -> Vec<u32> {
-    let missing =
+    let missing_contents =
         (0..).zip(contents).filter(|(_, content)| index.find_content(owner, content).is_none());
-    missing.map(|(content_index, _)| content_index).collect()
+    missing_contents.map(|(content_index, _)| content_index).collect()
 }
 
 /// The numbers of the bundles from which a tree is read. Returns `None` if the tree is incomplete.
@@ -284,10 +284,10 @@ fn bundles_of_tree(index: &Index, tree: TreeId, contents: &[Content]) -> Option<
 fn build_layout(
     index: &Index,
     owner: PrincipalId,
-    head: Vec<u8>,
+    prefix: Vec<u8>,
     contents: &[Content],
 ) -> Option<Arc<Layout>> {
-    let mut layout = Layout::new(head);
+    let mut layout = Layout::new(prefix);
     for content in contents.iter().filter(|content| content.len > 0) {
         let (bundle, range) = index.find_content(owner, content)?;
         layout.push(bundle, range);

@@ -64,18 +64,18 @@ impl Index {
         &self,
         start: Bound<CopyLabel>,
     ) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
-        let numbers =
+        let bundle_numbers =
             self.copies_by_label.range((start, Bound::Unbounded)).map(|(_, number)| number);
-        let bundles = numbers.filter_map(|number| self.bundles.get(number));
+        let bundles = bundle_numbers.filter_map(|number| self.bundles.get(number));
         bundles.filter_map(|bundle| Some((bundle, bundle.copy.as_ref()?)))
     }
 
-    /// The output copies of the attempt and node in `first`, from that label on. Excludes evacuated
-    /// logs.
-    fn outputs_of(&self, first: &CopyLabel) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
+    /// The output copies of the attempt and node in `first_label`, from that label on. Excludes
+    /// evacuated logs.
+    fn outputs_of(&self, first_label: &CopyLabel) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
         let assignment_of = |label: &CopyLabel| (label.job, label.task, label.attempt, label.node);
-        let assignment = assignment_of(first);
-        self.copies_from(Bound::Included(first.clone()))
+        let assignment = assignment_of(first_label);
+        self.copies_from(Bound::Included(first_label.clone()))
             .take_while(move |(_, copy)| assignment_of(&copy.label) == assignment)
             .filter(|(_, copy)| copy.label.name != yard_proto::EVACUATED_LOGS)
     }
@@ -124,12 +124,12 @@ impl BundleStore {
     }
 
     /// Returns whether this version of an evacuated copy is already stored. If it is not, removes
-    /// expired copies, and fails unless a copy of `bytes` would fit.
+    /// expired copies, and fails unless a copy of `copy_bytes` would fit.
     pub async fn probe_evacuated(
         &self,
         owner: PrincipalId,
         (label, version): (CopyLabel, Hash),
-        bytes: u64,
+        copy_bytes: u64,
         share: EvacuationShare,
     ) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
@@ -139,8 +139,10 @@ impl BundleStore {
                     return Ok(true);
                 }
                 index.remove_expired(store.env.wall_ms());
-                let required = Usage { bundles: 1, contents: 1, bytes };
-                index.check_evacuated_fits(&**directory, owner, required, share).map(|()| false)
+                let required_usage = Usage { bundles: 1, contents: 1, bytes: copy_bytes };
+                index
+                    .check_evacuated_fits(&**directory, owner, required_usage, share)
+                    .map(|()| false)
             })?
         })
         .await
@@ -151,12 +153,12 @@ impl BundleStore {
         self.on_blocking_thread(|store| {
             let mut inventory: Vec<StoredCopy> = Vec::new();
             loop {
-                let after_label = inventory.last().map(|last| last.label.clone());
+                let after_label = inventory.last().map(|last_copy| last_copy.label.clone());
                 let page: Vec<StoredCopy> = store.with_index(|index, _| {
                     let copies =
                         index.copies_from(after_label.map_or(Bound::Unbounded, Bound::Excluded));
-                    let intact = copies.filter(|(_, copy)| !copy.is_damaged);
-                    intact
+                    let intact_copies = copies.filter(|(_, copy)| !copy.is_damaged);
+                    intact_copies
                         .take(SCAN_BATCH_LEN)
                         .map(|(bundle, copy)| inventory_entry(bundle, copy))
                         .collect()
@@ -201,12 +203,13 @@ impl BundleStore {
     /// Lists one page of the intact evacuated copies, in label order. An empty page marks the end.
     pub async fn list_evacuated(
         &self,
-        after: Option<CopyLabel>,
+        after_label: Option<CopyLabel>,
     ) -> Result<Vec<EvacuatedCopy>, BundleError> {
         let read_page = move |index: &Index| {
             let mut page = Vec::new();
             let mut page_bytes = 0;
-            for (bundle, copy) in index.copies_from(after.map_or(Bound::Unbounded, Bound::Excluded))
+            for (bundle, copy) in
+                index.copies_from(after_label.map_or(Bound::Unbounded, Bound::Excluded))
             {
                 let Some(pin) = copy.pin.clone().filter(|_| !copy.is_damaged) else { continue };
                 // 256 bytes is an upper bound on the size of the other fields.
@@ -222,18 +225,19 @@ impl BundleStore {
             .await
     }
 
-    /// Returns the output listing that `label.node` evacuated for an attempt. For attempt 0,
-    /// returns only the rows that need a warning, from all attempts of the job. Returns `None` if
-    /// the node evacuated no such listing to this coordinator.
+    /// Returns the listing of an attempt's outputs that `label.node` uploaded with its evacuated
+    /// logs. Attempt number 0 selects all attempts of the job, and returns only the rows that need
+    /// a warning. Returns `None` if this coordinator has no such listing.
     pub async fn evacuated_listing(
         &self,
         label: CopyLabel,
     ) -> Result<Option<OutputSizes>, BundleError> {
         let find_listing = move |index: &Index| {
             let is_whole_job = label.attempt == AttemptNumber(0);
-            let is_requested = |other: &CopyLabel| {
-                other.job == label.job
-                    && (is_whole_job || (other.task, other.attempt) == (label.task, label.attempt))
+            let is_requested = |other_label: &CopyLabel| {
+                other_label.job == label.job
+                    && (is_whole_job
+                        || (other_label.task, other_label.attempt) == (label.task, label.attempt))
             };
             let first_label = CopyLabel { name: String::new(), ..label.clone() };
             let copies = index.copies_from(Bound::Included(first_label)).map(|(_, copy)| copy);
@@ -299,11 +303,11 @@ impl BundleStore {
         .await
     }
 
-    /// Removes the copies of the jobs for which `is_forgotten` returns true. Releases the lock
+    /// Removes the copies of the jobs for which `should_remove` returns true. Releases the lock
     /// between batches, so that other calls can proceed.
     pub async fn remove_forgotten(
         &self,
-        is_forgotten: impl Fn(JobId) -> bool + Send + 'static,
+        should_remove: impl Fn(JobId) -> bool + Send + 'static,
     ) -> Result<(), BundleError> {
         self.on_blocking_thread(move |store| {
             let mut start: Bound<CopyLabel> = Bound::Unbounded;
@@ -315,9 +319,11 @@ impl BundleStore {
                         .take(SCAN_BATCH_LEN)
                         .collect();
                     let last_label = batch.last().map(|(label, _)| (*label).clone());
-                    let forgotten = batch.into_iter().filter(|(label, _)| is_forgotten(label.job));
-                    let forgotten: Vec<u64> = forgotten.map(|(_, number)| *number).collect();
-                    forgotten.into_iter().for_each(|number| index.remove_bundle(number));
+                    let selected_copies =
+                        batch.into_iter().filter(|(label, _)| should_remove(label.job));
+                    let bundle_numbers: Vec<u64> =
+                        selected_copies.map(|(_, number)| *number).collect();
+                    bundle_numbers.into_iter().for_each(|number| index.remove_bundle(number));
                     last_label
                 })?;
                 let Some(last_label) = last_label else { return Ok(()) };

@@ -20,6 +20,7 @@ pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
     let files_len = bundle.file.data_end.saturating_sub(DATA_OFFSET + copy.list.len);
     let table = Table {
         owner: bundle.owner,
+        // The placeholder's hash is never checked.
         contents: vec![copy.list, Content { sha256: [0; 32], len: files_len }],
         label: Some(copy.label.clone()),
         pin: copy.pin.clone(),

@@ -62,7 +62,8 @@ pub(super) struct Table {
     pub(super) pin: Option<EvacuationPin>,
 }
 
-/// Marks an evacuated copy, which is never evicted because its node is deleted.
+/// Marks an evacuated copy, which is never evicted because its node is about to be deleted, or
+/// already is.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EvacuationPin {
     /// When the copy expires, in milliseconds since 1970.
@@ -169,7 +170,8 @@ pub(super) fn read_table_and_last_use(file: &dyn File) -> io::Result<Option<(Tab
     Ok(read_metadata(file)?.map(|metadata| (metadata.table, metadata.used_at_ms)))
 }
 
-/// Returns `None` if the file is not a bundle, or its table is damaged.
+/// Reads the header and the table of a bundle. Returns `None` if the file is not a bundle, or its
+/// table is damaged.
 pub(super) fn read_metadata(file: &dyn File) -> io::Result<Option<Metadata>> {
     let Some((table_offset, bytes)) = read_table_bytes(file)? else { return Ok(None) };
     let Ok(table) = minicbor::decode::<Table>(&bytes) else { return Ok(None) };
@@ -341,11 +343,11 @@ impl Writer {
         if !self.written_bytes.is_multiple_of(BLOCK_BYTES) {
             self.finish_block();
         }
-        let table = minicbor::to_vec(&self.table).map_err(io::Error::other)?;
-        let table_len = table.len() as u32;
-        let checksum = crc32fast::hash(&table);
+        let table_bytes = minicbor::to_vec(&self.table).map_err(io::Error::other)?;
+        let table_len = table_bytes.len() as u32;
+        let checksum = crc32fast::hash(&table_bytes);
         let mut bytes = self.checksums;
-        bytes.extend_from_slice(&table);
+        bytes.extend_from_slice(&table_bytes);
         bytes.extend_from_slice(&table_len.to_le_bytes());
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&MAGIC.to_le_bytes());

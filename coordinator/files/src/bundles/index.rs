@@ -77,6 +77,7 @@ pub(super) struct Reservation {
     pub(super) usage: Usage,
 }
 
+/// The index of one store's directory, with the space accounting of its owners.
 pub(super) struct Index {
     path: PathBuf,
     /// Opened on first use, so that a coordinator can start even if the directory is unusable.
@@ -180,8 +181,8 @@ impl Index {
                 self.trash.push(name);
                 continue;
             }
-            // The bundle may already be loaded: through its damage record, or by a scan that
-            // failed.
+            // The bundle may already be loaded: through its damage record, or by an earlier scan
+            // that failed partway.
             if !self.bundles.contains_key(&number) {
                 self.load_bundle(&directory, number)?;
             }
@@ -234,12 +235,15 @@ impl Index {
         table: Table,
         used_at_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
-        let required = Usage::of_table(&table);
+        let required_usage = Usage::of_table(&table);
         match table.pin {
-            Some(_) => {
-                self.check_evacuated_fits(directory, table.owner, required, EvacuationShare::All)?
-            }
-            None => self.check_fits(directory, table.owner, required)?,
+            Some(_) => self.check_evacuated_fits(
+                directory,
+                table.owner,
+                required_usage,
+                EvacuationShare::All,
+            )?,
+            None => self.check_fits(directory, table.owner, required_usage)?,
         }
         self.create(directory, table, used_at_ms)
     }
@@ -344,12 +348,12 @@ impl Index {
             (copy.map(|copy| (!copy.is_damaged, copy.pin.is_some())), number)
         };
         match self.copies_by_label.get(&label).copied() {
-            Some(existing) if preference(existing) > preference(number) => {
+            Some(existing_number) if preference(existing_number) > preference(number) => {
                 self.remove_bundle(number)
             }
-            existing => {
-                if let Some(existing) = existing {
-                    self.remove_bundle(existing);
+            existing_number => {
+                if let Some(existing_number) = existing_number {
+                    self.remove_bundle(existing_number);
                 }
                 self.copies_by_label.insert(label, number);
             }

@@ -107,8 +107,9 @@ pub const CODE_LIMITS: StoreLimits = StoreLimits {
     free_bytes_min: BUNDLES_FREE_BYTES_MIN,
     evacuated_bytes_max: 0,
 };
-/// The limits of the store for output copies. Copies share no contents, so the oldest is evicted
-/// for a new one, unless its node no longer serves the output.
+/// The limits of the store for output copies. Copies share no contents, so the oldest copy is
+/// evicted to make space for a new one. A copy whose node no longer serves the output is not
+/// evicted.
 pub const OUTPUT_LIMITS: StoreLimits = StoreLimits {
     file_prefix: "output",
     is_code: false,
@@ -146,8 +147,8 @@ pub struct BundleStore {
     /// Held while bundles are rewritten, so that each is rewritten only once.
     rewrite_lock: Arc<Mutex<()>>,
     damage_signal: Arc<Notify>,
-    /// The parsed file lists of the trees that clients read recently, whichever coordinator stores
-    /// them.
+    /// The parsed file lists of the trees that clients read recently, including trees that another
+    /// coordinator stores.
     pub file_lists: FileListCache,
     /// Decides where each node downloads from when many nodes need the same code concurrently.
     pub sources: DownloadSources,

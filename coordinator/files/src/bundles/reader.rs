@@ -15,7 +15,7 @@ pub struct ContentReader {
     pub(super) layout: Arc<Layout>,
 }
 
-/// Maps a stream to storage: a head in memory, followed by ranges of bundles.
+/// Maps a stream to storage: a prefix in memory, followed by ranges of bundles.
 pub(super) struct Layout {
     head: Bytes,
     parts: Vec<Part>,
@@ -31,8 +31,8 @@ struct Part {
 }
 
 impl Layout {
-    pub(super) fn new(head: Vec<u8>) -> Layout {
-        Layout { len: head.len() as u64, head: head.into(), parts: Vec::new() }
+    pub(super) fn new(prefix: Vec<u8>) -> Layout {
+        Layout { len: prefix.len() as u64, head: prefix.into(), parts: Vec::new() }
     }
 
     /// Appends a range of a bundle to the stream.
@@ -94,13 +94,13 @@ impl ContentReader {
         result.map_err(|fault| self.store.handle_read_fault(&part.bundle, fault))
     }
 
-    /// Serves a read that needs no disk access: in the head, or at the end of the stream.
+    /// Serves a read that needs no disk access: in the prefix, or at the end of the stream.
     fn read_from_memory(&self, offset: u64) -> Option<Bytes> {
         if offset >= self.len() {
             return Some(Bytes::new());
         }
-        let head = &self.layout.head;
-        let start = usize::try_from(offset).ok().filter(|start| *start < head.len())?;
-        Some(head.slice(start..head.len().min(start + LOG_READ_BYTES_MAX)))
+        let prefix = &self.layout.head;
+        let start = usize::try_from(offset).ok().filter(|start| *start < prefix.len())?;
+        Some(prefix.slice(start..prefix.len().min(start + LOG_READ_BYTES_MAX)))
     }
 }

@@ -42,15 +42,15 @@ impl BundleStore {
     /// Marks the needed trees as used: new ones immediately, and all of them every few minutes.
     fn refresh_needed_trees(&self, needed_trees: BTreeSet<TreeId>) -> io::Result<()> {
         let now_wall_ms = self.env.wall_ms();
-        let (is_full_refresh_due, trees) = self.with_index(|index, _| {
+        let (is_full_refresh_due, trees_to_touch) = self.with_index(|index, _| {
             let is_full_refresh_due = index.refreshed_at_ms == 0
                 || index.refreshed_at_ms.abs_diff(now_wall_ms) >= USE_PERSIST_INTERVAL_MS;
-            let trees = needed_trees
+            let trees_to_touch = needed_trees
                 .iter()
                 .filter(|tree| is_full_refresh_due || !index.needed_trees.contains(tree));
-            (is_full_refresh_due, trees.copied().collect::<Vec<TreeId>>())
+            (is_full_refresh_due, trees_to_touch.copied().collect::<Vec<TreeId>>())
         })?;
-        for tree in trees {
+        for tree in trees_to_touch {
             self.touch_tree(tree)?;
         }
         self.with_index(|index, _| {
@@ -67,75 +67,78 @@ impl BundleStore {
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, _| {
             index.remove_expired(now_wall_ms);
-            let expired = index.bundles.iter().filter(|(_, bundle)| {
+            let expired_bundles = index.bundles.iter().filter(|(_, bundle)| {
                 bundle.pin().is_none()
                     && bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms
             });
-            let expired: Vec<u64> = expired.map(|(number, _)| *number).collect();
-            expired.into_iter().for_each(|number| index.remove_bundle(number));
+            let expired_numbers: Vec<u64> = expired_bundles.map(|(number, _)| *number).collect();
+            expired_numbers.into_iter().for_each(|number| index.remove_bundle(number));
         })?;
-        let (to_compact, since_wall_ms) = self.with_index(|index, directory| {
-            let since_wall_ms = index.protected_since_wall_ms(now_wall_ms);
+        let (to_compact, cutoff_wall_ms) = self.with_index(|index, directory| {
+            let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
             // An empty request on behalf of no user: it only restores the disk's free space.
             let request =
                 index.space_request(&**directory, PrincipalId(u32::MAX), Usage::default())?;
             let fallback_request =
                 SpaceRequest { free_bytes_min: FALLBACK_FREE_BYTES_MIN, ..request };
             let plan = index
-                .plan_eviction(request, since_wall_ms)
-                .or_else(|_| index.plan_eviction(fallback_request, since_wall_ms));
+                .plan_eviction(request, cutoff_wall_ms)
+                .or_else(|_| index.plan_eviction(fallback_request, cutoff_wall_ms));
             let plan = plan.unwrap_or_default();
             plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
-            Ok::<_, io::Error>((plan.to_compact, since_wall_ms))
+            Ok::<_, io::Error>((plan.to_compact, cutoff_wall_ms))
         })??;
-        self.compact(&to_compact, since_wall_ms)
+        self.compact(&to_compact, cutoff_wall_ms)
     }
 
     /// Evicts and compacts bundles until a new one fits, and begins to write it. Blocks.
     pub(super) fn evict_and_create(&self, table: Table) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
-        let required = Usage::of_table(&table);
+        let required_usage = Usage::of_table(&table);
         let mut pending_table = Some(table);
         for _ in 0..COMPACTIONS_MAX {
             let now_wall_ms = self.env.wall_ms();
-            let (created, to_compact, since_wall_ms) = self.with_index(|index, directory| {
-                let request = index.space_request(&**directory, owner, required)?;
-                let since_wall_ms = index.protected_since_wall_ms(now_wall_ms);
-                let plan =
-                    index.plan_eviction(request, since_wall_ms).map_err(BundleError::Full)?;
-                plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
-                // Create the bundle under the same lock, so that no other upload takes the space.
-                let table = pending_table.take_if(|_| plan.to_compact.is_empty());
-                let created = table.map(|table| index.create(&**directory, table, now_wall_ms));
-                Ok::<_, BundleError>((created, plan.to_compact, since_wall_ms))
-            })??;
-            if let Some(created) = created {
-                return created;
+            let (creation_result, to_compact, cutoff_wall_ms) =
+                self.with_index(|index, directory| {
+                    let request = index.space_request(&**directory, owner, required_usage)?;
+                    let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
+                    let plan =
+                        index.plan_eviction(request, cutoff_wall_ms).map_err(BundleError::Full)?;
+                    plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
+                    // Create the bundle under the same lock, so that no other upload takes the
+                    // space.
+                    let table = pending_table.take_if(|_| plan.to_compact.is_empty());
+                    let creation_result =
+                        table.map(|table| index.create(&**directory, table, now_wall_ms));
+                    Ok::<_, BundleError>((creation_result, plan.to_compact, cutoff_wall_ms))
+                })??;
+            if let Some(creation_result) = creation_result {
+                return creation_result;
             }
-            self.compact(&to_compact, since_wall_ms)?;
+            self.compact(&to_compact, cutoff_wall_ms)?;
         }
         let table = pending_table.ok_or(BundleError::LengthMismatch)?;
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, directory| index.create_if_fits(&**directory, table, now_wall_ms))?
     }
 
-    /// Replaces code bundles with new ones that have only the contents used since the given time.
-    fn compact(&self, numbers: &[u64], since_wall_ms: u64) -> Result<(), BundleError> {
-        if numbers.is_empty() {
+    /// Replaces code bundles with new ones that have only the contents used since `cutoff_wall_ms`.
+    fn compact(&self, bundle_numbers: &[u64], cutoff_wall_ms: u64) -> Result<(), BundleError> {
+        if bundle_numbers.is_empty() {
             return Ok(());
         }
         let _rewrite_guard = lock(&self.rewrite_lock);
         let mut batches: BTreeMap<PrincipalId, (Usage, Vec<RewriteSource>)> = BTreeMap::new();
-        for number in numbers {
-            let owned_source =
-                self.with_index(|index, _| rewrite_source(index, *number, since_wall_ms))?;
-            let Some((owner, source)) = owned_source else { continue };
+        for number in bundle_numbers {
+            let owner_and_source =
+                self.with_index(|index, _| rewrite_source(index, *number, cutoff_wall_ms))?;
+            let Some((owner, source)) = owner_and_source else { continue };
             let bytes = source.live_contents.iter().map(|(_, range)| range.len).sum();
             let source_usage = Usage { bundles: 0, contents: source.live_contents.len(), bytes };
             let (batch_usage, batch) = batches.entry(owner).or_default();
-            let total = *batch_usage + source_usage;
-            if total.contents > CODE_FILES_MAX || total.bytes > CODE_BYTES_MAX {
-                self.rewrite(owner, std::mem::take(batch), since_wall_ms)?;
+            let merged_usage = *batch_usage + source_usage;
+            if merged_usage.contents > CODE_FILES_MAX || merged_usage.bytes > CODE_BYTES_MAX {
+                self.rewrite(owner, std::mem::take(batch), cutoff_wall_ms)?;
                 *batch_usage = Usage::default();
             }
             *batch_usage += source_usage;
@@ -143,7 +146,7 @@ impl BundleStore {
         }
         batches
             .into_iter()
-            .try_for_each(|(owner, (_, batch))| self.rewrite(owner, batch, since_wall_ms))
+            .try_for_each(|(owner, (_, batch))| self.rewrite(owner, batch, cutoff_wall_ms))
     }
 
     /// Copies the intact live contents of `sources` to one new bundle, and removes the sources.
@@ -151,7 +154,7 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         mut sources: Vec<RewriteSource>,
-        since_wall_ms: u64,
+        cutoff_wall_ms: u64,
     ) -> Result<(), BundleError> {
         let live_contents = sources.iter().flat_map(|source| &source.live_contents);
         let handled_hashes: BTreeSet<Hash> = live_contents.map(|(hash, _)| *hash).collect();
@@ -183,7 +186,7 @@ impl BundleStore {
                 // meantime.
                 let is_replaced = index.bundles.get(&number).is_some_and(|bundle| {
                     index
-                        .live_contents(bundle, since_wall_ms)
+                        .live_contents(bundle, cutoff_wall_ms)
                         .all(|(hash, _)| handled_hashes.contains(&hash))
                 });
                 if is_replaced {
@@ -204,11 +207,11 @@ impl BundleStore {
             ReadFault::Transient(error) => return error,
         };
         match self.handle_damage(bundle, &cause) {
-            Ok(true) => {
+            Ok(was_stored) if was_stored => {
                 let message = format!("{} is damaged: {cause}", bundle.name);
                 io::Error::new(io::ErrorKind::InvalidData, message)
             }
-            Ok(false) => io::Error::new(io::ErrorKind::NotFound, "the files were just removed"),
+            Ok(_) => io::Error::new(io::ErrorKind::NotFound, "the files were just removed"),
             Err(error) => error,
         }
     }
@@ -223,8 +226,8 @@ impl BundleStore {
             return self.mark_copy_damaged(file, cause);
         }
         // With a cutoff time of 0, all contents count as in use.
-        let owned_source = self.with_index(|index, _| rewrite_source(index, number, 0))?;
-        let Some((owner, source)) = owned_source else { return Ok(false) };
+        let owner_and_source = self.with_index(|index, _| rewrite_source(index, number, 0))?;
+        let Some((owner, source)) = owner_and_source else { return Ok(false) };
         tracing::error!(name, cause, "discarding a damaged code bundle");
         // Keep the intact contents, which may be all that other jobs need.
         if let Err(error) = self.rewrite(owner, vec![source], 0) {
@@ -274,14 +277,16 @@ impl BundleStore {
     }
 }
 
+/// Prepares the rewrite of a bundle, and returns it with the bundle's owner. Returns `None` if the
+/// bundle was removed.
 fn rewrite_source(
     index: &Index,
     number: u64,
-    since_wall_ms: u64,
+    cutoff_wall_ms: u64,
 ) -> Option<(PrincipalId, RewriteSource)> {
     let bundle = index.bundles.get(&number)?;
     let file = Arc::clone(&bundle.file);
-    let live_contents = index.live_contents(bundle, since_wall_ms).collect();
+    let live_contents = index.live_contents(bundle, cutoff_wall_ms).collect();
     Some((bundle.owner, RewriteSource { file, used_at_ms: bundle.used_at_ms, live_contents }))
 }
 

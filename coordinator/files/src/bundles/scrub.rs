@@ -30,10 +30,10 @@ impl BundleStore {
 
     /// Makes one pass over the bundles that currently exist.
     async fn scrub_once(&self) -> Result<(), BundleError> {
-        let list_numbers = |store: &BundleStore| {
+        let list_bundle_numbers = |store: &BundleStore| {
             Ok(store.with_index(|index, _| index.bundles.keys().copied().collect::<Vec<u64>>())?)
         };
-        for number in self.on_blocking_thread(list_numbers).await? {
+        for number in self.on_blocking_thread(list_bundle_numbers).await? {
             let mut scan = None;
             loop {
                 let step_result =

@@ -33,7 +33,8 @@ pub struct RequestingNode {
     pub node: NodeId,
     /// Its pool.
     pub pool: PoolId,
-    /// The address at which other nodes can read from this one; `None` if it serves none.
+    /// The address at which other nodes can read from this one; `None` if it does not serve other
+    /// nodes.
     pub peer_address: Option<TreeSource>,
     /// Whether this node can read from another node.
     pub can_read_from_peers: bool,
@@ -44,7 +45,8 @@ pub struct RequestingNode {
 struct Reader {
     node: NodeId,
     pool: PoolId,
-    /// Identifies the gRPC call, so that the late end of an old call does not end the node's next.
+    /// Identifies the gRPC call, so that the late end of an old call does not end the node's next
+    /// call.
     call_id: u64,
     /// The address at which other nodes can read from this one; `None` if they must not.
     peer_address: Option<TreeSource>,
@@ -80,14 +82,15 @@ impl DownloadTree {
         let mut child_count = 0;
         if let Some(position) = self.readers.iter().position(|reader| reader.node == node) {
             self.end_reader_at(position, now_ms);
-            let previous = self.readers.remove(position);
-            child_count = previous.child_count;
+            let previous_reader = self.readers.remove(position);
+            child_count = previous_reader.child_count;
             // A repeated request means that the previous source failed, so stop using that source.
-            if let Some(failed_source) = previous.source_node.and_then(|node| self.reader_mut(node))
+            if let Some(failed_source) =
+                previous_reader.source_node.and_then(|node| self.reader_mut(node))
             {
                 failed_source.peer_address = None;
             }
-            peer_address = peer_address.filter(|_| previous.peer_address.is_some());
+            peer_address = peer_address.filter(|_| previous_reader.peer_address.is_some());
             // Serve the node directly: any other source might itself be reading from this node.
             can_read_from_peers = false;
         }
@@ -257,7 +260,8 @@ impl Drop for DownloadCall {
 mod tests {
     use super::*;
 
-    /// The downloads of one content. A call's id is its node's id, and each hundred ids is a pool.
+    /// The downloads of one content. A call's id is its node's id. Nodes 0 to 99 are in pool 0,
+    /// nodes 100 to 199 in pool 1, and so on.
     #[derive(Default)]
     struct Fixture {
         tree: DownloadTree,

@@ -103,14 +103,14 @@ impl Usage {
         Usage { bundles: 1, contents: table.contents.len(), bytes: table.charged_bytes() }
     }
 
-    /// The first limit in `max` that these totals exceed.
-    fn exceeded_limit(self, max: Usage) -> Option<Limit> {
-        if self.bytes > max.bytes {
-            Some(Limit::Bytes(max.bytes))
-        } else if self.bundles > max.bundles {
-            Some(Limit::Bundles(max.bundles))
+    /// The first of `limits` that these totals exceed.
+    fn exceeded_limit(self, limits: Usage) -> Option<Limit> {
+        if self.bytes > limits.bytes {
+            Some(Limit::Bytes(limits.bytes))
+        } else if self.bundles > limits.bundles {
+            Some(Limit::Bundles(limits.bundles))
         } else {
-            (self.contents > max.contents).then_some(Limit::Files(max.contents))
+            (self.contents > limits.contents).then_some(Limit::Files(limits.contents))
         }
     }
 
@@ -153,22 +153,22 @@ impl SubAssign for Usage {
 impl Index {
     /// The free space of the disk, minus the space reserved by uploads in progress.
     pub(super) fn free_bytes(&self, directory: &dyn DirectoryHandle) -> io::Result<u64> {
-        let reserved = self
+        let reserved_usage = self
             .reservations
             .values()
             .fold(Usage::default(), |sum, reservation| sum + reservation.usage);
-        Ok(directory.free_bytes()?.saturating_sub(reserved.bytes))
+        Ok(directory.free_bytes()?.saturating_sub(reserved_usage.bytes))
     }
 
     pub(super) fn space_request(
         &self,
         directory: &dyn DirectoryHandle,
         owner: PrincipalId,
-        required: Usage,
+        required_usage: Usage,
     ) -> io::Result<SpaceRequest> {
         let free_bytes = self.free_bytes(directory)?;
         let free_bytes_min = self.limits.free_bytes_min;
-        Ok(SpaceRequest { owner, required, free_bytes, free_bytes_min })
+        Ok(SpaceRequest { owner, required: required_usage, free_bytes, free_bytes_min })
     }
 
     /// Checks that a bundle fits without eviction.
@@ -176,9 +176,9 @@ impl Index {
         &self,
         directory: &dyn DirectoryHandle,
         owner: PrincipalId,
-        required: Usage,
+        required_usage: Usage,
     ) -> Result<(), BundleError> {
-        let request = self.space_request(directory, owner, required)?;
+        let request = self.space_request(directory, owner, required_usage)?;
         let shortage = find_shortage(&self.limits, &self.usage_after(&request), &request);
         shortage.map_or(Ok(()), |shortage| Err(BundleError::Full(shortage)))
     }
@@ -188,51 +188,58 @@ impl Index {
         &self,
         directory: &dyn DirectoryHandle,
         owner: PrincipalId,
-        required: Usage,
+        required_usage: Usage,
         share: EvacuationShare,
     ) -> Result<(), BundleError> {
-        let used = self
+        let total_usage = self
             .accounts
             .values()
             .fold(Usage::default(), |sum, account| sum + account.evacuated_usage);
-        let owner_used =
+        let owner_usage =
             self.accounts.get(&owner).map(|account| account.evacuated_usage).unwrap_or_default();
-        let contents = self.limits.total_max.contents;
-        let bytes = self.limits.evacuated_bytes_max;
-        let max = Usage { bundles: EVACUATED_COPIES_MAX, contents, bytes };
-        let half_max = Usage { bundles: max.bundles / 2, contents: contents / 2, bytes: bytes / 2 };
-        let exceeded_share = (owner_used + required)
-            .exceeded_limit(half_max)
-            .filter(|_| share == EvacuationShare::Half);
-        let shortage = match ((used + required).exceeded_limit(max), exceeded_share) {
-            (Some(Limit::Bytes(bytes_max)), _) => {
-                Shortage::EvacuatedBytes { used_bytes: used.bytes, bytes_max }
-            }
-            (Some(Limit::Bundles(_) | Limit::Files(_)), _) => Shortage::EvacuatedFiles,
-            (None, Some(limit)) => Shortage::EvacuatedShare(limit),
-            (None, None) => {
-                if self.free_bytes(directory)?.saturating_sub(required.bytes)
-                    >= EVACUATED_FREE_BYTES_MIN
-                {
-                    return Ok(());
-                }
-                Shortage::Disk(EVACUATED_FREE_BYTES_MIN)
-            }
+        let contents_max = self.limits.total_max.contents;
+        let total_bytes_max = self.limits.evacuated_bytes_max;
+        let usage_max =
+            Usage { bundles: EVACUATED_COPIES_MAX, contents: contents_max, bytes: total_bytes_max };
+        let half_usage_max = Usage {
+            bundles: usage_max.bundles / 2,
+            contents: contents_max / 2,
+            bytes: total_bytes_max / 2,
         };
+        let exceeded_share = (owner_usage + required_usage)
+            .exceeded_limit(half_usage_max)
+            .filter(|_| share == EvacuationShare::Half);
+        let shortage =
+            match ((total_usage + required_usage).exceeded_limit(usage_max), exceeded_share) {
+                (Some(Limit::Bytes(bytes_max)), _) => {
+                    Shortage::EvacuatedBytes { used_bytes: total_usage.bytes, bytes_max }
+                }
+                (Some(Limit::Bundles(_) | Limit::Files(_)), _) => Shortage::EvacuatedFiles,
+                (None, Some(limit)) => Shortage::EvacuatedShare(limit),
+                (None, None) => {
+                    if self.free_bytes(directory)?.saturating_sub(required_usage.bytes)
+                        >= EVACUATED_FREE_BYTES_MIN
+                    {
+                        return Ok(());
+                    }
+                    Shortage::Disk(EVACUATED_FREE_BYTES_MIN)
+                }
+            };
         Err(BundleError::Full(shortage))
     }
 
     /// Returns the cutoff for eviction: contents used at or after this time are protected.
     ///
-    /// The code of unfinished jobs is marked as used periodically, so the cutoff is never after the
-    /// last such refresh. Otherwise it is not before the directory was scanned: a bundle's file
-    /// records only one time of use, which would protect all of its contents after a restart.
+    /// The code of unfinished jobs is marked as used periodically, so for code the cutoff is never
+    /// after the last such refresh. Subject to that, the cutoff is not before the directory was
+    /// scanned: a bundle's file records only one time of use, which would protect all of its
+    /// contents after a restart.
     pub(super) fn protected_since_wall_ms(&self, now_wall_ms: u64) -> u64 {
-        let since_wall_ms = now_wall_ms
+        let cutoff_wall_ms = now_wall_ms
             .saturating_sub(self.limits.eviction_grace_ms)
             .max(self.opened_at_ms)
             .min(now_wall_ms);
-        if self.limits.is_code { since_wall_ms.min(self.refreshed_at_ms) } else { since_wall_ms }
+        if self.limits.is_code { cutoff_wall_ms.min(self.refreshed_at_ms) } else { cutoff_wall_ms }
     }
 
     /// Chooses bundles to evict until the request fits. Fails, so that nothing is evicted, if the
@@ -240,13 +247,13 @@ impl Index {
     pub(super) fn plan_eviction(
         &self,
         mut request: SpaceRequest,
-        since_wall_ms: u64,
+        cutoff_wall_ms: u64,
     ) -> Result<EvictionPlan, Shortage> {
-        let mut usage = self.usage_after(&request);
+        let mut usage_by_owner = self.usage_after(&request);
         let mut plan = EvictionPlan::default();
         let mut candidates_by_owner = BTreeMap::new();
         let mut compacting_owners = BTreeSet::new();
-        while let Some(shortage) = find_shortage(&self.limits, &usage, &request) {
+        while let Some(shortage) = find_shortage(&self.limits, &usage_by_owner, &request) {
             let should_merge = matches!(
                 shortage,
                 Shortage::Owner { limit: Limit::Bundles(_), .. }
@@ -254,35 +261,36 @@ impl Index {
             );
             let next_candidate = |owner: PrincipalId| {
                 let candidates = candidates_by_owner.entry(owner).or_insert_with(|| {
-                    self.eviction_candidates(owner, since_wall_ms, should_merge)
+                    self.eviction_candidates(owner, cutoff_wall_ms, should_merge)
                 });
                 Some((owner, candidates.next()?))
             };
-            let victim_owners = eviction_victims(&self.limits, &usage, request.owner, shortage);
+            let victim_owners =
+                eviction_victims(&self.limits, &usage_by_owner, request.owner, shortage);
             let (owner, (number, live_usage)) =
                 victim_owners.into_iter().find_map(next_candidate).ok_or(shortage)?;
-            let mut freed =
+            let mut freed_usage =
                 self.bundles.get(&number).map(|bundle| bundle.usage).unwrap_or_default();
-            freed -= live_usage;
+            freed_usage -= live_usage;
             if live_usage.contents == 0 {
                 plan.to_remove.push(number);
             } else {
                 plan.to_compact.push(number);
                 // All of an owner's compacted contents are counted as one new bundle.
-                freed.bundles -= usize::from(compacting_owners.insert(owner));
+                freed_usage.bundles -= usize::from(compacting_owners.insert(owner));
             }
-            *usage.entry(owner).or_default() -= freed;
-            request.free_bytes = request.free_bytes.saturating_add(freed.bytes);
+            *usage_by_owner.entry(owner).or_default() -= freed_usage;
+            request.free_bytes = request.free_bytes.saturating_add(freed_usage.bytes);
         }
         Ok(plan)
     }
 
     /// The usage of each owner after the request is granted.
     fn usage_after(&self, request: &SpaceRequest) -> BTreeMap<PrincipalId, Usage> {
-        let current = self.accounts.iter().map(|(owner, account)| (*owner, account.usage));
-        let mut usage: BTreeMap<PrincipalId, Usage> = current.collect();
-        *usage.entry(request.owner).or_default() += request.required;
-        usage
+        let current_usages = self.accounts.iter().map(|(owner, account)| (*owner, account.usage));
+        let mut usage_by_owner: BTreeMap<PrincipalId, Usage> = current_usages.collect();
+        *usage_by_owner.entry(request.owner).or_default() += request.required;
+        usage_by_owner
     }
 
     /// An owner's bundles in eviction order: first the unused ones, oldest first; then the partly
@@ -291,7 +299,7 @@ impl Index {
     fn eviction_candidates(
         &self,
         owner: PrincipalId,
-        since_wall_ms: u64,
+        cutoff_wall_ms: u64,
         should_merge: bool,
     ) -> impl Iterator<Item = EvictionCandidate> {
         let owner_bundles = move || {
@@ -301,16 +309,16 @@ impl Index {
         };
         let is_unused = move |bundle: &&Bundle| match &bundle.copy {
             Some(copy) => {
-                bundle.used_at_ms < since_wall_ms && self.serving_nodes.contains(&copy.label.node)
+                bundle.used_at_ms < cutoff_wall_ms && self.serving_nodes.contains(&copy.label.node)
             }
-            None => self.live_contents(bundle, since_wall_ms).next().is_none(),
+            None => self.live_contents(bundle, cutoff_wall_ms).next().is_none(),
         };
-        let unused =
+        let unused_candidates =
             owner_bundles().filter(is_unused).map(|bundle| (bundle.file.number, Usage::default()));
-        let partly_used = move || {
+        let partly_used_candidates = move || {
             let mut candidates = Vec::new();
             for bundle in owner_bundles() {
-                let live_usage = self.live_contents(bundle, since_wall_ms).fold(
+                let live_usage = self.live_contents(bundle, cutoff_wall_ms).fold(
                     Usage::default(),
                     |sum, (_, range)| {
                         sum + Usage {
@@ -331,22 +339,23 @@ impl Index {
             candidates.sort_by_key(|(live_per_mille, ..)| *live_per_mille);
             candidates.into_iter().map(|(_, number, live_usage)| (number, live_usage))
         };
-        unused.chain(std::iter::once_with(partly_used).flatten())
+        unused_candidates.chain(std::iter::once_with(partly_used_candidates).flatten())
     }
 
-    /// The contents that are read from this bundle and were used since the given time. A content
+    /// The contents that are read from this bundle and were used since `cutoff_wall_ms`. A content
     /// that is stored twice is read from only one bundle.
     pub(super) fn live_contents<'a>(
         &'a self,
         bundle: &'a Bundle,
-        since_wall_ms: u64,
+        cutoff_wall_ms: u64,
     ) -> impl Iterator<Item = (Hash, ByteRange)> {
         bundle.hashes.iter().filter_map(move |hash| {
             let mut entries = self.content_entries(bundle.owner, *hash);
-            let (_, first) = entries.next().filter(|(number, _)| *number == bundle.file.number)?;
-            let is_used = first.used_at_ms >= since_wall_ms
-                || entries.any(|(_, other)| other.used_at_ms >= since_wall_ms);
-            is_used.then_some((*hash, first.range))
+            let (_, first_entry) =
+                entries.next().filter(|(number, _)| *number == bundle.file.number)?;
+            let is_used = first_entry.used_at_ms >= cutoff_wall_ms
+                || entries.any(|(_, other_entry)| other_entry.used_at_ms >= cutoff_wall_ms);
+            is_used.then_some((*hash, first_entry.range))
         })
     }
 }
@@ -354,17 +363,18 @@ impl Index {
 /// The first limit that this usage exceeds.
 fn find_shortage(
     limits: &StoreLimits,
-    usage: &BTreeMap<PrincipalId, Usage>,
+    usage_by_owner: &BTreeMap<PrincipalId, Usage>,
     request: &SpaceRequest,
 ) -> Option<Shortage> {
     let is_code = limits.is_code;
-    if let Some(limit) = usage
+    if let Some(limit) = usage_by_owner
         .get(&request.owner)
         .and_then(|owner_usage| owner_usage.exceeded_limit(limits.per_owner_max))
     {
         return Some(Shortage::Owner { limit, is_code });
     }
-    let total = usage.values().fold(Usage::default(), |sum, owner_usage| sum + *owner_usage);
+    let total =
+        usage_by_owner.values().fold(Usage::default(), |sum, owner_usage| sum + *owner_usage);
     if let Some(limit) = total.exceeded_limit(limits.total_max) {
         return Some(Shortage::Total { limit, is_code });
     }
@@ -376,7 +386,7 @@ fn find_shortage(
 /// The owners whose bundles may be evicted, starting with the one who stores the most.
 fn eviction_victims(
     limits: &StoreLimits,
-    usage: &BTreeMap<PrincipalId, Usage>,
+    usage_by_owner: &BTreeMap<PrincipalId, Usage>,
     requester: PrincipalId,
     shortage: Shortage,
 ) -> Vec<PrincipalId> {
@@ -384,9 +394,9 @@ fn eviction_victims(
         return vec![requester];
     }
     let stored_amount = |owner: &PrincipalId| {
-        usage.get(owner).map_or(0, |owner_usage| owner_usage.relevant_total(shortage))
+        usage_by_owner.get(owner).map_or(0, |owner_usage| owner_usage.relevant_total(shortage))
     };
-    let mut owners: Vec<PrincipalId> = usage.keys().copied().collect();
+    let mut owners: Vec<PrincipalId> = usage_by_owner.keys().copied().collect();
     // Any owner's unused code may be evicted, since it can be uploaded again. Another user's output
     // copies are evicted only if that user stores more than the requester.
     owners.retain(|owner| {

@@ -50,7 +50,7 @@ fn tree_id(owner: PrincipalId, names: &[&str]) -> TreeId {
     (owner, Manifest::hash_of(&manifest_of(names).to_bytes()))
 }
 
-/// Uploads the missing ones of the named files, and returns how many were missing.
+/// Uploads those of the named files that the store lacks, and returns their number.
 async fn upload_files(
     store: &BundleStore,
     owner: PrincipalId,
@@ -59,20 +59,21 @@ async fn upload_files(
     let manifest = manifest_of(names);
     let contents = manifest.contents();
     let missing_indexes = store.verify_and_find_missing(owner, contents.clone()).await?;
-    let missing: Vec<Content> =
+    let missing_contents: Vec<Content> =
         missing_indexes.iter().map(|index| contents[*index as usize]).collect();
     let text_of = |missing_content: &Content| {
         let name = names.iter().find(|name| content_of(name) == *missing_content).unwrap();
         file_text(name).to_string()
     };
-    let data: String = missing.iter().map(text_of).collect();
-    let count = missing.len();
-    let mut upload = store.begin_upload(owner, manifest.to_bytes().into(), missing, None).await?;
+    let data: String = missing_contents.iter().map(text_of).collect();
+    let missing_count = missing_contents.len();
+    let mut upload =
+        store.begin_upload(owner, manifest.to_bytes().into(), missing_contents, None).await?;
     for byte in data.into_bytes() {
         upload.write(vec![byte].into()).await?;
     }
     upload.finish().await?;
-    Ok(count)
+    Ok(missing_count)
 }
 
 /// Reads the whole stream of a tree in overlapping pieces. Returns `None` if it is incomplete.
@@ -90,7 +91,7 @@ async fn read_tree_stream(store: &BundleStore, tree: TreeId) -> Option<Vec<u8>> 
     }
 }
 
-/// Whether the tree of these files is complete. Also marks it as used.
+/// Marks the tree of these files as used, and returns whether it is complete.
 async fn has_files(store: &BundleStore, owner: PrincipalId, names: &[&str]) -> bool {
     store.touch_and_read_list(tree_id(owner, names)).await.unwrap().is_some()
 }
@@ -102,10 +103,13 @@ fn change_limits(store: &BundleStore, change: impl FnOnce(&mut StoreLimits)) {
 #[tokio::test]
 async fn second_upload_sends_only_new_files() {
     let disk = MemoryDisk::default();
-    let before_restart = open_code_store(&disk);
-    assert_eq!(upload_files(&before_restart, ANN, &["a", "b", "empty", "c"]).await.unwrap(), 4);
-    assert_eq!(upload_files(&before_restart, ANN, &["a", "c", "d"]).await.unwrap(), 1);
-    for store in [before_restart, open_code_store(&disk)] {
+    let store_before_restart = open_code_store(&disk);
+    assert_eq!(
+        upload_files(&store_before_restart, ANN, &["a", "b", "empty", "c"]).await.unwrap(),
+        4
+    );
+    assert_eq!(upload_files(&store_before_restart, ANN, &["a", "c", "d"]).await.unwrap(), 1);
+    for store in [store_before_restart, open_code_store(&disk)] {
         for names in [&["a", "b", "empty", "c"][..], &["a", "c", "d"]] {
             let (owner, list_hash) = tree_id(ANN, names);
             let bytes = read_tree_stream(&store, (owner, list_hash)).await.unwrap();
@@ -157,14 +161,14 @@ async fn acknowledged_upload_survives_a_crash_at_any_step() {
         disk.fail_from_step(disk.step_count() + step);
         let upload_result = upload_files(&open_code_store(&disk), ANN, &["a", "b"]).await;
         disk.crash(Crash::LoseUnflushed);
-        let after_crash = open_code_store(&disk);
-        assert!(has_files(&after_crash, ANN, &["a"]).await, "step {step}");
+        let store_after_crash = open_code_store(&disk);
+        assert!(has_files(&store_after_crash, ANN, &["a"]).await, "step {step}");
         assert!(
-            upload_result.is_err() || has_files(&after_crash, ANN, &["a", "b"]).await,
+            upload_result.is_err() || has_files(&store_after_crash, ANN, &["a", "b"]).await,
             "step {step}"
         );
         assert_eq!(
-            upload_files(&after_crash, ANN, &["a", "b"]).await.unwrap(),
+            upload_files(&store_after_crash, ANN, &["a", "b"]).await.unwrap(),
             usize::from(upload_result.is_err())
         );
         if upload_result.is_ok() {
@@ -221,7 +225,10 @@ async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
     let table_byte_index = bytes.len() - 20;
     bytes[table_byte_index] ^= 1;
     disk.write(&file_name, &bytes);
-    assert!(!has_files(&self::open_code_store(&disk), ANN, &["a"]).await, "damaged");
+    assert!(
+        !has_files(&open_code_store(&disk), ANN, &["a"]).await,
+        "a bundle with a damaged table is discarded"
+    );
 }
 
 fn open_output_store(disk: &MemoryDisk, evacuated_bytes_max: u64) -> BundleStore {
@@ -248,8 +255,8 @@ async fn store_copy(
     let list = manifest_of(&[name]).to_bytes().into();
     let contents = vec![content_of(name)];
     let version = content_of(name).sha256;
-    let pin = expires_wall_ms.map(|until_wall_ms| EvacuationPin {
-        expires_wall_ms: until_wall_ms,
+    let pin = expires_wall_ms.map(|expires_wall_ms| EvacuationPin {
+        expires_wall_ms,
         version,
         listing: Vec::new(),
     });
@@ -312,10 +319,12 @@ async fn evacuated_copy_is_replaced_only_by_another_evacuated_copy() {
     let disk = MemoryDisk::default();
     let store = open_output_store(&disk, 1 << 20);
     let steps = [("a", None, "a"), ("b", Some(u64::MAX), "b"), ("c", None, "b")];
-    for (name, expires_wall_ms, expected) in steps.into_iter().chain([("d", Some(u64::MAX), "d")]) {
+    for (name, expires_wall_ms, expected_name) in
+        steps.into_iter().chain([("d", Some(u64::MAX), "d")])
+    {
         store_copy(&store, 1, name, expires_wall_ms).await.unwrap();
         let (list_hash, _) = store.open_copy(label(1)).await.unwrap().unwrap();
-        let (_, expected_hash) = tree_id(ANN, &[expected]);
+        let (_, expected_hash) = tree_id(ANN, &[expected_name]);
         assert_eq!((list_hash, disk.names().len()), (expected_hash, 1), "after {name}");
     }
     disk.set_capacity(Some(EVACUATED_FREE_BYTES_MIN));
@@ -341,8 +350,8 @@ fn manifest_of_texts(texts: &[&str]) -> Manifest {
     Manifest::new(texts.iter().enumerate().map(entry).collect()).unwrap()
 }
 
-/// Uploads the missing ones of the files with these texts, which may be large. Returns the tree's
-/// id, and how many files were missing.
+/// Uploads those of the files with these texts that the store lacks. The texts may be large.
+/// Returns the tree's id, and the number of uploaded files.
 async fn upload_texts(store: &BundleStore, texts: &[&str]) -> Result<(TreeId, usize), BundleError> {
     let list = manifest_of_texts(texts).to_bytes();
     let contents = manifest_of_texts(texts).contents();

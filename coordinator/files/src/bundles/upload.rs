@@ -24,8 +24,8 @@ pub struct Upload {
 /// How an upload gets its space.
 #[derive(Clone, Copy)]
 enum Admission {
-    /// New data. Other bundles are evicted for it, unless it is an evacuated copy, which must
-    /// instead fit into this share.
+    /// New data. Other bundles are evicted for it, unless it is an evacuated copy. Such a copy
+    /// evicts nothing, and must fit into this share.
     New(EvacuationShare),
     /// A replica of another coordinator's bundle, with its time of last use. Nothing is evicted.
     Replica(u64),
@@ -67,10 +67,10 @@ impl BundleStore {
         contents: Vec<Content>,
         label: Option<CopyLabel>,
         pin: Option<EvacuationPin>,
-        used_wall_ms: u64,
+        used_at_ms: u64,
     ) -> Result<Upload, BundleError> {
         let table = Table { owner, contents, label, pin };
-        self.begin_with_admission(table, list, Admission::Replica(used_wall_ms)).await
+        self.begin_with_admission(table, list, Admission::Replica(used_at_ms)).await
     }
 
     async fn begin_with_admission(
@@ -92,11 +92,10 @@ impl BundleStore {
                 Admission::New(_) => None,
                 Admission::Replica(used_at_ms) => Some(used_at_ms),
             };
-            let number = Some(number);
             let writer = Some(writer);
             Ok(Upload {
                 store: store.clone(),
-                bundle_number: number,
+                bundle_number: Some(number),
                 is_evacuated,
                 used_at_ms,
                 writer,
@@ -159,8 +158,8 @@ impl Upload {
         } else {
             None
         };
-        let work = move || writer.write(&data).map(|()| writer);
-        self.writer = Some(run_blocking(&*self.store.env, work).await?);
+        let write_data = move || writer.write(&data).map(|()| writer);
+        self.writer = Some(run_blocking(&*self.store.env, write_data).await?);
         Ok(())
     }
 

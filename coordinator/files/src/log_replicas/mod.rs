@@ -155,7 +155,7 @@ type Owner = Option<PrincipalId>;
 #[derive(Default)]
 struct OwnerUsage {
     bytes: u64,
-    /// (Time of the last write, stream), oldest first.
+    /// Each stream with the time of its last write, oldest first.
     by_age: BTreeSet<(u64, StreamId)>,
 }
 
@@ -225,17 +225,17 @@ impl LogReplicas {
     ) -> Vec<bool> {
         let now_wall_ms = self.env.wall_ms();
         let piece_count = pieces.len();
-        let store_future = self.with_index(move |index, directory| {
+        let pending_store = self.with_index(move |index, directory| {
             assign_owners(index);
             index.ensure_free_space(&**directory, now_wall_ms)?;
             let store_piece =
                 |piece: &Piece| index.write_piece(&**directory, piece, written_wall_ms).is_ok();
-            let results: Vec<bool> = pieces.iter().map(store_piece).collect();
+            let is_piece_stored: Vec<bool> = pieces.iter().map(store_piece).collect();
             assign_owners(index);
             index.enforce_limits(&**directory, now_wall_ms);
-            Ok(results)
+            Ok(is_piece_stored)
         });
-        store_future.await.unwrap_or_else(|error| {
+        pending_store.await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot store log replicas");
             vec![false; piece_count]
         })
@@ -245,7 +245,7 @@ impl LogReplicas {
     /// bytes are empty at the end of the replica. Returns `None` if there is no intact replica.
     pub async fn read(&self, stream: StreamId, offset: u64) -> Option<(u64, Bytes)> {
         let damage_signal = self.damage_signal();
-        let read_future = self.with_index(move |index, directory| {
+        let pending_read = self.with_index(move |index, directory| {
             let Some((extent, _)) = index.streams.get(&stream).copied() else { return Ok(None) };
             let file = directory.open(&stream.to_string());
             match file.and_then(|file| extent.read_piece(&*file, offset, LOG_READ_BYTES_MAX)) {
@@ -259,7 +259,7 @@ impl LogReplicas {
                 Err(error) => Err(error),
             }
         });
-        read_future.await.unwrap_or_else(|error| {
+        pending_read.await.unwrap_or_else(|error| {
             tracing::warn!(%stream, %error, "cannot read a log replica");
             None
         })
@@ -298,7 +298,7 @@ impl LogReplicas {
     /// stream, whether its end was recorded.
     pub async fn record_ends(&self, ends: Vec<(StreamId, StreamEnd)>) -> Vec<bool> {
         let stream_count = ends.len();
-        let record_future = self.with_index(move |index, directory| {
+        let pending_results = self.with_index(move |index, directory| {
             let record_end = |(stream, end): (StreamId, StreamEnd)| {
                 index
                     .streams
@@ -311,19 +311,19 @@ impl LogReplicas {
             };
             Ok(ends.into_iter().map(record_end).collect())
         });
-        record_future.await.unwrap_or_else(|_| vec![false; stream_count])
+        pending_results.await.unwrap_or_else(|_| vec![false; stream_count])
     }
 
     /// The recorded end of a stream, if its replica is known to have reached it.
     pub async fn stream_end(&self, stream: StreamId) -> Option<StreamEnd> {
-        let read_future =
+        let pending_read =
             self.with_index(move |index, directory| match index.streams.get(&stream) {
                 Some((extent, _)) => {
                     StreamEnd::read(&*directory.open(&stream.to_string())?, extent.end_offset())
                 }
                 None => Ok(None),
             });
-        read_future.await.unwrap_or_default()
+        pending_read.await.unwrap_or_default()
     }
 
     /// Describes all replicas, ordered by stream id.
@@ -338,22 +338,22 @@ impl LogReplicas {
         self.with_index(move |index, _| Ok(index.streams.iter().map(describe).collect())).await
     }
 
-    /// Removes the replicas of the jobs for which `is_forgotten` returns true.
-    pub async fn remove_forgotten(&self, is_forgotten: impl Fn(JobId) -> bool + Send + 'static) {
-        let unindex_future = self.with_index(move |index, directory| {
-            let streams = index.streams.keys().filter(|stream| is_forgotten(stream.job));
+    /// Removes the replicas of the jobs for which `should_remove` returns true.
+    pub async fn remove_forgotten(&self, should_remove: impl Fn(JobId) -> bool + Send + 'static) {
+        let pending_removal = self.with_index(move |index, directory| {
+            let streams = index.streams.keys().filter(|stream| should_remove(stream.job));
             let streams: Vec<StreamId> = streams.copied().collect();
             streams.iter().for_each(|stream| index.remove_entry(*stream));
             Ok((Arc::clone(directory), streams))
         });
-        let delete_result = match unindex_future.await {
+        let delete_result = match pending_removal.await {
             // Delete the files without the lock, so that the logs of other jobs do not wait.
             Ok((directory, streams)) => {
-                let work = move || {
+                let delete_files = move || {
                     streams.into_iter().for_each(|stream| delete_file(&*directory, stream));
                     Ok(())
                 };
-                run_blocking(&*self.env, work).await
+                run_blocking(&*self.env, delete_files).await
             }
             Err(error) => Err(error),
         };
@@ -388,8 +388,9 @@ impl ReplicaIndex {
 
     /// Looks up the owners that are not known yet.
     fn assign_owners(&mut self, owner_of: &impl Fn(JobId) -> Option<PrincipalId>) {
-        let unassigned = self.usage_by_owner.get(&None).into_iter().flat_map(|usage| &usage.by_age);
-        for stream in unassigned.map(|(_, stream)| *stream).collect::<Vec<StreamId>>() {
+        let unassigned_streams =
+            self.usage_by_owner.get(&None).into_iter().flat_map(|usage| &usage.by_age);
+        for stream in unassigned_streams.map(|(_, stream)| *stream).collect::<Vec<StreamId>>() {
             let Some((extent, _)) = self.streams.get(&stream).copied() else { continue };
             self.insert_entry(
                 stream,
@@ -449,16 +450,16 @@ impl ReplicaIndex {
         delete_file(directory, stream);
     }
 
-    /// Removes the oldest replica of the owner with the largest `measure`. Returns false if there
-    /// is no replica.
+    /// Removes the oldest replica of the owner with the largest `usage_metric`. Returns false if
+    /// there is no replica.
     fn evict_one(
         &mut self,
         directory: &dyn DirectoryHandle,
-        measure: fn(&OwnerUsage) -> u64,
+        usage_metric: fn(&OwnerUsage) -> u64,
     ) -> bool {
-        let largest_usage = self.usage_by_owner.values().max_by_key(|usage| measure(usage));
-        let oldest = largest_usage.and_then(|usage| usage.by_age.first().copied());
-        let Some((_, stream)) = oldest else { return false };
+        let largest_usage = self.usage_by_owner.values().max_by_key(|usage| usage_metric(usage));
+        let oldest_entry = largest_usage.and_then(|usage| usage.by_age.first().copied());
+        let Some((_, stream)) = oldest_entry else { return false };
         self.remove_replica(directory, stream);
         true
     }
@@ -475,10 +476,12 @@ impl ReplicaIndex {
         let mut free_bytes = directory.free_bytes()?;
         let free_bytes_min = self.limits.free_bytes_min;
         let reachable_free_bytes = free_bytes.saturating_add(self.total_bytes);
-        let targets = [free_bytes_min, free_bytes_min.min(FALLBACK_FREE_BYTES_MIN)];
-        let target =
-            targets.into_iter().find(|target| *target <= reachable_free_bytes).unwrap_or(0);
-        while free_bytes < target && self.evict_one(directory, |usage| usage.bytes) {
+        let free_space_targets = [free_bytes_min, free_bytes_min.min(FALLBACK_FREE_BYTES_MIN)];
+        let target_free_bytes = free_space_targets
+            .into_iter()
+            .find(|target_free_bytes| *target_free_bytes <= reachable_free_bytes)
+            .unwrap_or(0);
+        while free_bytes < target_free_bytes && self.evict_one(directory, |usage| usage.bytes) {
             free_bytes = directory.free_bytes()?;
         }
         if free_bytes < free_bytes_min { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
@@ -490,12 +493,12 @@ impl ReplicaIndex {
         let is_expired = |(written_wall_ms, _): &&(u64, StreamId)| {
             written_wall_ms.saturating_add(retention_ms) < now_wall_ms
         };
-        let expired = self
+        let expired_entries = self
             .usage_by_owner
             .values()
             .flat_map(|usage| usage.by_age.iter().take_while(is_expired));
-        let expired: Vec<StreamId> = expired.map(|(_, stream)| *stream).collect();
-        expired.into_iter().for_each(|stream| self.remove_replica(directory, stream));
+        let expired_streams: Vec<StreamId> = expired_entries.map(|(_, stream)| *stream).collect();
+        expired_streams.into_iter().for_each(|stream| self.remove_replica(directory, stream));
         while self.total_bytes > bytes_max && self.evict_one(directory, |usage| usage.bytes) {}
         while self.streams.len() > streams_max
             && self.evict_one(directory, |usage| usage.by_age.len() as u64)

@@ -91,7 +91,7 @@ impl Extent {
         if file.read_at(0, &mut bytes)? < EXTENT_RECORD_BYTES {
             return Ok(None);
         }
-        let (record, inverse) = bytes.split_at(EXTENT_RECORD_BYTES);
+        let (record, format_marker) = bytes.split_at(EXTENT_RECORD_BYTES);
         let Some((field_bytes, checksum)) = record.split_last_chunk::<4>() else { return Ok(None) };
         if u32::from_le_bytes(*checksum) != crc32fast::hash(field_bytes) {
             return Ok(None);
@@ -103,7 +103,8 @@ impl Extent {
         let [magic, head_len, tail_start, tail_end, written_wall_ms] = fields;
         let is_valid =
             magic == MAGIC && head_len <= LOG_REPLICA_HEAD_BYTES && tail_start <= tail_end;
-        let is_legacy_format = inverse != checksum.map(|byte| !byte).as_slice();
+        // The format marker is the inverse of the checksum if the text has checksums.
+        let is_legacy_format = format_marker != checksum.map(|byte| !byte).as_slice();
         Ok(is_valid.then_some(Extent {
             head_len,
             tail_start,
@@ -193,8 +194,8 @@ impl Extent {
         } else {
             let offset = offset.max(self.tail_start);
             let ring_offset = offset % LOG_REPLICA_TAIL_BYTES;
-            let lap_end = (offset - ring_offset).saturating_add(LOG_REPLICA_TAIL_BYTES);
-            (offset, RING_OFFSET + ring_offset, self.tail_end.min(lap_end))
+            let ring_wrap_offset = (offset - ring_offset).saturating_add(LOG_REPLICA_TAIL_BYTES);
+            (offset, RING_OFFSET + ring_offset, self.tail_end.min(ring_wrap_offset))
         };
         let len = usize::try_from(end_offset.saturating_sub(offset)).unwrap_or(usize::MAX);
         if !self.is_legacy_format {

@@ -46,15 +46,15 @@ fn stream_ids_round_trip_as_file_names() {
 #[tokio::test]
 async fn stored_pieces_are_readable_after_a_restart() {
     let env = test_env(&MemoryDisk::default());
-    let before_restart = open_replicas(&env);
-    assert_eq!(read_text(&before_restart, 8, 0).await, None);
-    let results = before_restart.store_without_owners(vec![
+    let replicas_before_restart = open_replicas(&env);
+    assert_eq!(read_text(&replicas_before_restart, 8, 0).await, None);
+    let pending_results = replicas_before_restart.store_without_owners(vec![
         piece(8, 0, "abc"),
         piece(9, 0, "x"),
         piece(8, 3, "de"),
     ]);
-    assert_eq!(results.await, [true, true, true]);
-    for replicas in [before_restart, open_replicas(&env)] {
+    assert_eq!(pending_results.await, [true, true, true]);
+    for replicas in [replicas_before_restart, open_replicas(&env)] {
         assert_eq!(read_text(&replicas, 8, 1).await, Some((1, "bcde".into())));
         assert_eq!(read_text(&replicas, 8, 5).await, Some((5, String::new())));
         assert_eq!(read_text(&replicas, 7, 0).await, None);
@@ -124,6 +124,7 @@ async fn the_user_with_the_most_replicas_is_evicted_first_even_after_a_restart()
     change_limits(&replicas, |limits| limits.streams_max = 3);
     for job in 2..8 {
         advance_clock(1_000).await;
+        // Job 1 belongs to one user, and all later jobs to another.
         let owner_of = |job: JobId| Some(PrincipalId(u32::from(job > JobId(1))));
         replicas.store_with_owners(vec![piece(job, 0, "abc")], owner_of).await;
     }
@@ -134,19 +135,19 @@ async fn the_user_with_the_most_replicas_is_evicted_first_even_after_a_restart()
 #[tokio::test]
 async fn a_replica_is_complete_only_at_the_final_size_of_its_stream() {
     let env = test_env(&MemoryDisk::default());
-    let store = open_replicas(&env);
-    let id = stream_id(8, 0);
+    let replicas = open_replicas(&env);
+    let stream = stream_id(8, 0);
     let end = StreamEnd { size: 5, is_other_stream_empty: true };
-    store.store_without_owners(vec![piece(8, 0, "abc")]).await;
+    replicas.store_without_owners(vec![piece(8, 0, "abc")]).await;
     assert_eq!(
-        (store.record_ends(vec![(id, end)]).await, store.stream_end(id).await),
+        (replicas.record_ends(vec![(stream, end)]).await, replicas.stream_end(stream).await),
         (vec![false], None)
     );
-    store.store_without_owners(vec![piece(8, 3, "de")]).await;
-    assert_eq!(store.record_ends(vec![(id, end)]).await, [true]);
-    assert_eq!(open_replicas(&env).stream_end(id).await, Some(end));
-    store.store_without_owners(vec![piece(8, 5, "f")]).await;
-    assert_eq!(store.stream_end(id).await, None);
+    replicas.store_without_owners(vec![piece(8, 3, "de")]).await;
+    assert_eq!(replicas.record_ends(vec![(stream, end)]).await, [true]);
+    assert_eq!(open_replicas(&env).stream_end(stream).await, Some(end));
+    replicas.store_without_owners(vec![piece(8, 5, "f")]).await;
+    assert_eq!(replicas.stream_end(stream).await, None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -35,25 +35,26 @@ fn large_text() -> String {
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_file_is_never_served_and_a_new_upload_repairs_it() {
-    let large = large_text();
+    let large_file_text = large_text();
     for has_checksums in [true, false] {
         let disk = MemoryDisk::default();
-        let (tree, _) = upload_texts(&open_code_store(&disk), &["small", &large]).await.unwrap();
+        let (tree, _) =
+            upload_texts(&open_code_store(&disk), &["small", &large_file_text]).await.unwrap();
         if !has_checksums {
             strip_checksums(&disk);
         }
         let intact_stream = read_tree_stream(&open_code_store(&disk), tree).await.unwrap();
-        assert!(intact_stream.ends_with(large.as_bytes()));
+        assert!(intact_stream.ends_with(large_file_text.as_bytes()));
         corrupt(&disk, "marker");
         let store = open_code_store(&disk);
         let reader = store.open_tree(tree).await.unwrap().unwrap();
         let error = reader.read_piece_blocking(reader.len() - 10).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
         assert!(was_damage_signalled(&store).await);
-        for store in [&store, &self::open_code_store(&disk)] {
+        for store in [&store, &open_code_store(&disk)] {
             assert!(store.open_tree(tree).await.unwrap().is_none());
         }
-        let (_, uploaded_count) = upload_texts(&store, &["small", &large]).await.unwrap();
+        let (_, uploaded_count) = upload_texts(&store, &["small", &large_file_text]).await.unwrap();
         assert_eq!(uploaded_count, 1, "the intact file was kept");
         assert_eq!(read_tree_stream(&store, tree).await.unwrap(), intact_stream);
     }
@@ -61,7 +62,8 @@ async fn a_damaged_file_is_never_served_and_a_new_upload_repairs_it() {
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_and_a_verification_find_each_kind_of_damage() {
-    // Damage to a file, to the file list (which has the path `0000`), and to the whole bundle.
+    // Damage to a file, to the file list (which has the path `0000`), and to the whole bundle:
+    // truncation and deletion.
     let damage_kinds: [fn(&MemoryDisk); 4] = [
         |disk| corrupt(disk, "content"),
         |disk| corrupt(disk, "0000"),
@@ -158,19 +160,19 @@ async fn a_copy_that_cannot_be_identified_stays_on_the_disk_until_it_expires() {
 #[tokio::test]
 async fn a_damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_readable() {
     let disk = MemoryDisk::default();
-    let large = large_text();
+    let large_file_text = large_text();
     let store = open_output_store(&disk, 1 << 20);
     // The start of the first file is more than one read away from the damage.
     let first_text = "y".repeat(300_000);
-    let list = manifest_of_texts(&[&first_text, &large]);
+    let manifest = manifest_of_texts(&[&first_text, &large_file_text]);
     let pin = EvacuationPin { expires_wall_ms: u64::MAX, version: [7; 32], listing: Vec::new() };
-    let list_bytes = list.to_bytes().into();
-    let contents = list.contents();
+    let list_bytes = manifest.to_bytes().into();
+    let contents = manifest.contents();
     let mut upload = store
         .begin_evacuated(ANN, list_bytes, contents, (label(1), pin), EvacuationShare::All)
         .await
         .unwrap();
-    upload.write(format!("{first_text}{large}").into()).await.unwrap();
+    upload.write(format!("{first_text}{large_file_text}").into()).await.unwrap();
     upload.finish().await.unwrap();
     corrupt(&disk, "marker");
     assert!(!store.verify_copy(label(1)).await.unwrap());
@@ -187,7 +189,7 @@ async fn a_damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_rea
         );
         assert_eq!(store.output_names(label(1)).await.unwrap(), ["model"]);
         let (_, reader) = store.open_copy(label(1)).await.unwrap().unwrap();
-        let first_file_offset = reader.len() - (first_text.len() + large.len()) as u64;
+        let first_file_offset = reader.len() - (first_text.len() + large_file_text.len()) as u64;
         assert!(reader.read_piece_blocking(first_file_offset).unwrap().starts_with(b"yyy"));
         reader.read_piece_blocking(reader.len() - 1).unwrap_err();
     }

@@ -6,20 +6,20 @@ const CAT: PrincipalId = PrincipalId(3);
 
 /// Opens an output store in which node 2 still serves its outputs, so its copies are evictable.
 async fn open_evictable_store(disk: &MemoryDisk) -> BundleStore {
-    let bundle_store = open_output_store(disk, 1 << 20);
-    bundle_store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
-    bundle_store
+    let store = open_output_store(disk, 1 << 20);
+    store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
+    store
 }
 
 /// Stores a small output copy, and advances the clock so that the next copy is newer.
 async fn store_small_copy(
-    bundle_store: &BundleStore,
+    store: &BundleStore,
     owner: PrincipalId,
     label: CopyLabel,
 ) -> Result<(), BundleError> {
     let list = manifest_of(&["a"]).to_bytes().into();
     let contents = vec![content_of("a")];
-    let mut upload = bundle_store.begin_upload(owner, list, contents, Some(label)).await?;
+    let mut upload = store.begin_upload(owner, list, contents, Some(label)).await?;
     upload.write("a".into()).await?;
     upload.finish().await?;
     advance_clock(10).await;
@@ -32,70 +32,69 @@ fn label_on_lost_node(job: u64) -> CopyLabel {
 
 #[tokio::test(start_paused = true)]
 async fn an_array_evicts_its_own_oldest_copies_and_not_another_users_model() {
-    let bundle_store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&bundle_store, |limits| limits.total_max.bundles = 4);
-    store_small_copy(&bundle_store, ANN, label(1)).await.unwrap();
+    let store = open_evictable_store(&MemoryDisk::default()).await;
+    change_limits(&store, |limits| limits.total_max.bundles = 4);
+    store_small_copy(&store, ANN, label(1)).await.unwrap();
     for job in 10..20 {
-        store_small_copy(&bundle_store, BEN, label(job)).await.unwrap();
+        store_small_copy(&store, BEN, label(job)).await.unwrap();
     }
-    assert_eq!(jobs_with_copies(&bundle_store).await, [1, 17, 18, 19]);
-    store_small_copy(&bundle_store, CAT, label(2)).await.unwrap();
+    assert_eq!(jobs_with_copies(&store).await, [1, 17, 18, 19]);
+    store_small_copy(&store, CAT, label(2)).await.unwrap();
     assert_eq!(
-        jobs_with_copies(&bundle_store).await,
+        jobs_with_copies(&store).await,
         [1, 2, 18, 19],
-        "the largest user makes space for others"
+        "the user who stores the most is evicted for others"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn copies_from_a_lost_node_stay_and_do_not_displace_a_smaller_user() {
-    let bundle_store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&bundle_store, |limits| limits.total_max.bundles = 3);
-    store_small_copy(&bundle_store, ANN, label(1)).await.unwrap();
+    let store = open_evictable_store(&MemoryDisk::default()).await;
+    change_limits(&store, |limits| limits.total_max.bundles = 3);
+    store_small_copy(&store, ANN, label(1)).await.unwrap();
     for job in [10, 11] {
-        store_small_copy(&bundle_store, BEN, label_on_lost_node(job)).await.unwrap();
+        store_small_copy(&store, BEN, label_on_lost_node(job)).await.unwrap();
     }
-    let error = store_small_copy(&bundle_store, BEN, label(12)).await.unwrap_err();
+    let error = store_small_copy(&store, BEN, label(12)).await.unwrap_err();
     assert!(error.to_string().contains("output copies fill"), "{error}");
-    assert_eq!(jobs_with_copies(&bundle_store).await, [1, 10, 11]);
+    assert_eq!(jobs_with_copies(&store).await, [1, 10, 11]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_running_upload_is_not_evicted() {
-    let bundle_store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&bundle_store, |limits| limits.total_max.bundles = 1);
+    let store = open_evictable_store(&MemoryDisk::default()).await;
+    change_limits(&store, |limits| limits.total_max.bundles = 1);
     let list = manifest_of(&["a"]).to_bytes().into();
     let contents = vec![content_of("a")];
-    let mut running_upload =
-        bundle_store.begin_upload(ANN, list, contents, Some(label(1))).await.unwrap();
+    let mut running_upload = store.begin_upload(ANN, list, contents, Some(label(1))).await.unwrap();
     advance_clock(10).await;
-    store_small_copy(&bundle_store, ANN, label(2)).await.unwrap_err();
+    store_small_copy(&store, ANN, label(2)).await.unwrap_err();
     running_upload.write("a".into()).await.unwrap();
     running_upload.finish().await.unwrap();
-    assert_eq!(jobs_with_copies(&bundle_store).await, [1]);
+    assert_eq!(jobs_with_copies(&store).await, [1]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_evicts_only_if_that_frees_enough() {
     let disk = MemoryDisk::default();
-    let bundle_store = open_evictable_store(&disk).await;
+    let store = open_evictable_store(&disk).await;
     for job in 1..4 {
-        store_small_copy(&bundle_store, ANN, label(job)).await.unwrap();
+        store_small_copy(&store, ANN, label(job)).await.unwrap();
     }
     let set_free_bytes = |bytes: u64| disk.set_capacity(Some(disk.used_bytes() + bytes));
     for free_bytes in [BUNDLES_FREE_BYTES_MIN / 2, FALLBACK_FREE_BYTES_MIN / 2] {
         set_free_bytes(free_bytes);
-        bundle_store.collect_garbage(BTreeSet::new()).await.unwrap();
-        let error = store_small_copy(&bundle_store, ANN, label(4)).await.unwrap_err();
+        store.collect_garbage(BTreeSet::new()).await.unwrap();
+        let error = store_small_copy(&store, ANN, label(4)).await.unwrap_err();
         assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
-        assert_eq!(jobs_with_copies(&bundle_store).await, [1, 2, 3]);
+        assert_eq!(jobs_with_copies(&store).await, [1, 2, 3]);
     }
     for (free_bytes, expected) in
         [(BUNDLES_FREE_BYTES_MIN, &[2, 3][..]), (FALLBACK_FREE_BYTES_MIN, &[3])]
     {
         set_free_bytes(free_bytes - 1);
-        bundle_store.collect_garbage(BTreeSet::new()).await.unwrap();
-        assert_eq!(jobs_with_copies(&bundle_store).await, expected);
+        store.collect_garbage(BTreeSet::new()).await.unwrap();
+        assert_eq!(jobs_with_copies(&store).await, expected);
     }
 }
 
@@ -106,19 +105,19 @@ async fn old_versions_of_a_large_file_do_not_lock_a_user_out() {
         [|limits| limits.per_owner_max.bytes = 50_000, |limits| limits.per_owner_max.bundles = 4];
     for set_limit in limit_setters {
         let disk = MemoryDisk::default();
-        let bundle_store = open_code_store(&disk);
-        change_limits(&bundle_store, set_limit);
+        let store = open_code_store(&disk);
+        change_limits(&store, set_limit);
         let mut texts = vec![String::new()];
         for run in 0..12 {
             texts[0] = format!("{run:10000}");
             texts.push(format!("run {run}"));
             let text_refs: Vec<&str> = texts.iter().map(String::as_str).collect();
-            let (tree, uploaded_count) = upload_texts(&bundle_store, &text_refs).await.unwrap();
+            let (tree, uploaded_count) = upload_texts(&store, &text_refs).await.unwrap();
             assert_eq!(uploaded_count, 2, "run {run}: the small files are kept");
             // The job is unfinished during the next upload.
             advance_clock(BUNDLE_EVICTION_GRACE_MS + 1).await;
-            bundle_store.collect_garbage([tree].into()).await.unwrap();
-            assert!(self::open_code_store(&disk).verify_tree(tree).await.unwrap(), "run {run}");
+            store.collect_garbage([tree].into()).await.unwrap();
+            assert!(open_code_store(&disk).verify_tree(tree).await.unwrap(), "run {run}");
         }
         assert!(disk.used_bytes() < 50_000, "{}", disk.used_bytes());
     }
@@ -126,22 +125,19 @@ async fn old_versions_of_a_large_file_do_not_lock_a_user_out() {
 
 #[tokio::test(start_paused = true)]
 async fn whatever_step_of_a_compaction_fails_needed_code_survives_a_crash() {
-    let large = "x".repeat(2_000);
+    let large_text = "x".repeat(2_000);
     for step in 1.. {
         let disk = MemoryDisk::default();
-        let bundle_store = open_code_store(&disk);
-        upload_texts(&bundle_store, &["small", &large]).await.unwrap();
-        let (needed_tree, _) = upload_texts(&bundle_store, &["small"]).await.unwrap();
+        let store = open_code_store(&disk);
+        upload_texts(&store, &["small", &large_text]).await.unwrap();
+        let (needed_tree, _) = upload_texts(&store, &["small"]).await.unwrap();
         advance_clock(BUNDLE_EVICTION_GRACE_MS + 1).await;
-        bundle_store.collect_garbage([needed_tree].into()).await.unwrap();
-        change_limits(&bundle_store, |limits| limits.per_owner_max.bytes = 2_000);
+        store.collect_garbage([needed_tree].into()).await.unwrap();
+        change_limits(&store, |limits| limits.per_owner_max.bytes = 2_000);
         disk.fail_from_step(disk.step_count() + step);
-        let upload_result = upload_texts(&bundle_store, &["other"]).await;
+        let upload_result = upload_texts(&store, &["other"]).await;
         disk.crash(Crash::LoseUnflushed);
-        assert!(
-            self::open_code_store(&disk).verify_tree(needed_tree).await.unwrap(),
-            "step {step}"
-        );
+        assert!(open_code_store(&disk).verify_tree(needed_tree).await.unwrap(), "step {step}");
         if upload_result.is_ok() {
             assert!(step > 10, "nothing was compacted");
             break;
@@ -155,56 +151,48 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
     let disk = MemoryDisk::default();
     let env: Arc<dyn Env> = Arc::new(TestEnv::new(disk, 1, START_WALL_MS));
     let open_store = || BundleStore::new("/packs".into(), Arc::clone(&env), CODE_LIMITS);
-    let before_restart = open_store();
+    let store_before_restart = open_store();
     for name in ["a", "b"] {
-        upload_files(&before_restart, ANN, &[name]).await.unwrap();
+        upload_files(&store_before_restart, ANN, &[name]).await.unwrap();
     }
     advance_clock(2 * BUNDLE_EVICTION_GRACE_MS).await;
-    let bundle_store = open_store();
-    change_limits(&bundle_store, |limits| limits.per_owner_max.contents = 4);
-    upload_files(&bundle_store, ANN, &["c"]).await.unwrap_err();
-    bundle_store.collect_garbage([tree_id(ANN, &["b"])].into()).await.unwrap();
-    upload_files(&bundle_store, ANN, &["c"]).await.unwrap();
-    assert!(
-        !has_files(&bundle_store, ANN, &["a"]).await && has_files(&bundle_store, ANN, &["b"]).await
-    );
+    let store = open_store();
+    change_limits(&store, |limits| limits.per_owner_max.contents = 4);
+    upload_files(&store, ANN, &["c"]).await.unwrap_err();
+    store.collect_garbage([tree_id(ANN, &["b"])].into()).await.unwrap();
+    upload_files(&store, ANN, &["c"]).await.unwrap();
+    assert!(!has_files(&store, ANN, &["a"]).await && has_files(&store, ANN, &["b"]).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_keeps_its_age_and_evicts_nothing() {
-    let bundle_store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&bundle_store, |limits| limits.total_max.bundles = 1);
-    let begin = |job| {
+    let store = open_evictable_store(&MemoryDisk::default()).await;
+    change_limits(&store, |limits| limits.total_max.bundles = 1);
+    // Each replica inherits the time of last use 5.
+    let begin_replica = |job| {
         let list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        bundle_store.begin_replica(ANN, list, contents, Some(label(job)), None, 5)
+        store.begin_replica(ANN, list, contents, Some(label(job)), None, 5)
     };
-    begin(1).await.unwrap().finish().await.unwrap();
-    assert!(matches!(begin(2).await, Err(BundleError::Full(_))));
-    assert_eq!(bundle_store.describe_copy(label(1)).await.unwrap(), Some((ANN, None, 5)));
+    begin_replica(1).await.unwrap().finish().await.unwrap();
+    assert!(matches!(begin_replica(2).await, Err(BundleError::Full(_))));
+    assert_eq!(store.describe_copy(label(1)).await.unwrap(), Some((ANN, None, 5)));
 }
 
 #[tokio::test]
 async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
-    let bundle_store = open_output_store(&MemoryDisk::default(), 1_200);
+    let store = open_output_store(&MemoryDisk::default(), 1_200);
     let evacuate = async |owner: PrincipalId, job: u64, share: EvacuationShare| {
         let list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
         let pin =
             EvacuationPin { expires_wall_ms: u64::MAX, version: [0; 32], listing: Vec::new() };
-        bundle_store
-            .begin_evacuated(owner, list, contents, (label(job), pin), share)
-            .await?
-            .finish()
-            .await
+        store.begin_evacuated(owner, list, contents, (label(job), pin), share).await?.finish().await
     };
     evacuate(ANN, 1, EvacuationShare::Half).await.unwrap();
     let error = evacuate(ANN, 2, EvacuationShare::Half).await.unwrap_err();
     assert!(error.to_string().contains("half of evacuated_mib"), "{error}");
-    bundle_store
-        .probe_evacuated(ANN, (label(2), [0; 32]), 400, EvacuationShare::Half)
-        .await
-        .unwrap_err();
+    store.probe_evacuated(ANN, (label(2), [0; 32]), 400, EvacuationShare::Half).await.unwrap_err();
     evacuate(BEN, 3, EvacuationShare::Half).await.unwrap();
     evacuate(ANN, 2, EvacuationShare::All).await.unwrap();
 }
@@ -213,23 +201,23 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
 #[tokio::test(start_paused = true)]
 async fn a_large_job_is_removed_in_batches_and_its_space_is_free_again() {
     let disk = MemoryDisk::default();
-    let bundle_store = open_evictable_store(&disk).await;
+    let store = open_evictable_store(&disk).await;
     for task in 0..300 {
-        store_small_copy(&bundle_store, ANN, CopyLabel { task, ..label(1) }).await.unwrap();
+        store_small_copy(&store, ANN, CopyLabel { task, ..label(1) }).await.unwrap();
     }
-    store_small_copy(&bundle_store, ANN, label(2)).await.unwrap();
+    store_small_copy(&store, ANN, label(2)).await.unwrap();
     // The number of files on the disk when the scan reaches job 2, in its last batch.
     let file_count = Arc::new(Mutex::new(0));
     let observed_disk = disk.clone();
     let shared_file_count = Arc::clone(&file_count);
-    let is_forgotten = move |job: JobId| {
+    let should_remove = move |job: JobId| {
         if job == JobId(2) {
             *lock(&shared_file_count) = observed_disk.names().len();
         }
         job == JobId(1)
     };
-    bundle_store.remove_forgotten(is_forgotten).await.unwrap();
+    store.remove_forgotten(should_remove).await.unwrap();
     assert!((2..300).contains(&*lock(&file_count)), "{file_count:?}");
-    assert_eq!((jobs_with_copies(&bundle_store).await, disk.names().len()), (vec![2], 1));
-    assert_eq!(lock(&bundle_store.index).accounts[&ANN].usage.bundles, 1);
+    assert_eq!((jobs_with_copies(&store).await, disk.names().len()), (vec![2], 1));
+    assert_eq!(lock(&store.index).accounts[&ANN].usage.bundles, 1);
 }
