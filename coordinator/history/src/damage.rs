@@ -104,7 +104,7 @@ impl Reader<'_> {
     /// The damaged rows whose body is intact, so that only their other columns or their index
     /// entries are wrong. Returns (sequence number, record) pairs.
     pub fn misindexed_records(&self) -> Result<Vec<(i64, HistoryRecord)>> {
-        let mut misindexed = Vec::new();
+        let mut misindexed_records = Vec::new();
         for seq in self.damaged_rows.snapshot() {
             let sql = "SELECT body FROM records WHERE seq = ? AND recording IS NULL";
             let record = self.query_rows(sql, [seq], |row| Ok(decode_record(row)))?.pop().flatten();
@@ -113,22 +113,27 @@ impl Reader<'_> {
             // lost.
             let sql = "SELECT 1 FROM records WHERE key = ? AND seq != ?";
             if !self.exists(sql, params![record.key, seq])? {
-                misindexed.push((seq, record));
+                misindexed_records.push((seq, record));
             }
         }
-        Ok(misindexed)
+        Ok(misindexed_records)
     }
 
-    /// Whether the record in a row of `body, seq, key` is intact, and matches the columns by which
-    /// queries find it.
+    /// Whether the record in a row is intact, and matches the columns by which queries find it. The
+    /// row starts with the columns `body, seq, key`.
     fn verify_row(&self, row: &Row<'_>) -> Result<bool> {
         let Some(record) = self.decode_or_mark_damaged(row)? else { return Ok(false) };
         let seq: i64 = row.get(1)?;
         let is_indexed = match &record.what {
             Some(What::Metrics(_)) => return Ok(true),
-            Some(What::Audit(entry)) => self.exists(
+            Some(What::Audit(audit_record)) => self.exists(
                 "SELECT 1 FROM audit WHERE (seq, position, user, object) = (?, ?, ?, ?)",
-                params![seq, audit::page_key(entry.wall_ms, &record.key), entry.user, entry.object],
+                params![
+                    seq,
+                    audit::page_key(audit_record.wall_ms, &record.key),
+                    audit_record.user,
+                    audit_record.object
+                ],
             )?,
             Some(What::Job(job_record)) => {
                 let Some(job) = jobs::summary(job_record) else { return Ok(true) };
@@ -186,7 +191,7 @@ impl Writer<'_> {
     ) -> Result<()> {
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
         match &copy.what {
-            // The daily sums still include the damaged record, so subtract it.
+            // The daily sums still include the damaged record, so add it again with the sign -1.
             Some(What::Usage(record)) if damaged_version == copy.version => {
                 self.update_usage_sums(record, -1)
             }

@@ -87,8 +87,8 @@ impl<'a> Deref for Writer<'a> {
 
 impl Database {
     /// Opens the database in an existing directory, or in memory if `directory` is `None`. A new
-    /// database is identified by `id`, which must be random.
-    pub fn open(directory: Option<&Path>, id: u64, quotas: Quotas) -> Result<Database> {
+    /// database is identified by `database_id`, which must be random.
+    pub fn open(directory: Option<&Path>, database_id: u64, quotas: Quotas) -> Result<Database> {
         let path = directory.map(|directory| directory.join(FILE_NAME));
         if let Some(path) = path.as_ref().filter(|path| !path.exists()) {
             // Create the file here to restrict its mode. SQLite gives its other files the same
@@ -105,7 +105,7 @@ impl Database {
         let database = Database::new(path, writer, quotas);
         // Write only if needed, so that a database locked by another process can still be opened.
         if !database.reader(&lock(&database.writer)).is_schema_current()? {
-            database.write(|db| db.migrate(id))?;
+            database.write(|transaction| transaction.migrate(database_id))?;
         }
         Ok(database)
     }
@@ -118,7 +118,7 @@ impl Database {
         }
         let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
         let database = Database::new(None, connection, Quotas::default());
-        let has_schema = database.read(|db| db.schema_version())? > 0;
+        let has_schema = database.read(|transaction| transaction.schema_version())? > 0;
         Ok(has_schema.then_some(database))
     }
 
@@ -220,13 +220,14 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    fn migrate(&self, id: u64) -> Result<()> {
+    fn migrate(&self, database_id: u64) -> Result<()> {
         if self.schema_version()? == 0 {
             self.connection.execute_batch(include_str!("schema.sql"))?;
         }
         self.connection.execute_batch(include_str!("extension.sql"))?;
-        // The cursor of member 0 stores the id of this database.
-        self.execute("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [id.cast_signed()])
+        // The table `cursors` has a row for each coordinator. The row with the id 0 stores the id
+        // of this database instead.
+        self.execute("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [database_id.cast_signed()])
     }
 
     pub(crate) fn execute(&self, sql: &str, params: impl Params) -> Result<()> {

@@ -84,16 +84,19 @@ impl Reader<'_> {
         &self,
         scopes: &Scopes,
         owner: &str,
-        ended_wall_ms: Range<u64>,
+        ended_wall_ms_range: Range<u64>,
     ) -> Result<Option<u64>> {
         let sql = "SELECT scope, last_ended_ms FROM evicted_periods
                    WHERE ? IN ('', owner) AND last_ended_ms >= ? AND first_ended_ms < ?";
-        let values =
-            params![owner, saturating_i64(ended_wall_ms.start), saturating_i64(ended_wall_ms.end)];
+        let values = params![
+            owner,
+            saturating_i64(ended_wall_ms_range.start),
+            saturating_i64(ended_wall_ms_range.end)
+        ];
         let periods: Vec<(String, u64)> =
             self.query_rows(sql, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let visible = periods.iter().filter(|(scope, _)| scopes.contains(scope));
-        Ok(visible.map(|(_, last_ended_wall_ms)| *last_ended_wall_ms).max())
+        let visible_periods = periods.iter().filter(|(scope, _)| scopes.contains(scope));
+        Ok(visible_periods.map(|(_, last_ended_wall_ms)| *last_ended_wall_ms).max())
     }
 
     /// The tombstone of a job's record, if the record was evicted.
@@ -112,7 +115,8 @@ impl Reader<'_> {
             >= Some(saturating_i64(record.cluster_ms)))
     }
 
-    /// Whether a job's metrics from this cluster time were evicted. Later ones are stored again.
+    /// Whether a job's metrics with the timestamp `cluster_ms` were evicted. Metrics from after the
+    /// eviction are stored as usual.
     pub(crate) fn are_evicted_metrics(&self, job: JobId, cluster_ms: u64) -> Result<bool> {
         Ok(self.record_version(&metrics_tombstone_key(job))? >= Some(saturating_i64(cluster_ms)))
     }
@@ -122,6 +126,7 @@ impl Reader<'_> {
         let Some(evicted_at_ms) = self.record_version(&metrics_tombstone_key(job))? else {
             return Ok(false);
         };
+        // The unary `+` keeps SQLite from using an index on `cluster_ms`.
         let sql = "SELECT 1 FROM recordings WHERE job = ? AND +cluster_ms <= ?";
         Ok(self.query_value::<bool>(sql, [saturating_i64(job.0), evicted_at_ms])?.is_none())
     }
@@ -139,7 +144,7 @@ impl Writer<'_> {
                 break;
             }
             let Some(owner) = self.query_value::<String>(&largest_owner_sql, [])? else { break };
-            let Some(evicted) = self.evict_oldest(&owner, now_ms)? else {
+            let Some(evicted_counts) = self.evict_oldest(&owner, now_ms)? else {
                 // The owner has nothing left, so its byte sums are wrong: damage changed the length
                 // of a record. Reset the sums.
                 self.execute("DELETE FROM job_bytes WHERE owner = ?", [&owner])?;
@@ -149,11 +154,12 @@ impl Writer<'_> {
             self.execute(
                 "UPDATE evictions
                  SET jobs = jobs + ?, metrics = metrics + ?, cluster_ms = ?, bytes_max = ?",
-                [evicted.jobs, evicted.metrics, now_ms, bytes_max].map(saturating_i64),
+                [evicted_counts.jobs, evicted_counts.metrics, now_ms, bytes_max]
+                    .map(saturating_i64),
             )?;
             let owner_counts = counts_by_owner.entry(owner).or_default();
-            owner_counts.jobs += evicted.jobs;
-            owner_counts.metrics += evicted.metrics;
+            owner_counts.jobs += evicted_counts.jobs;
+            owner_counts.metrics += evicted_counts.metrics;
         }
         Ok(counts_by_owner)
     }
@@ -188,13 +194,13 @@ impl Writer<'_> {
             self.query_rows(sql, [job.0], parse_row)?.pop();
         let Some((scope, ended_wall_ms, ended_at_ms, seq)) = job_row else { return Ok(None) };
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
-        let evicted = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
+        let evicted_job = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
         // Index here too: `put_one` does nothing if another coordinator's tombstone is already
         // stored.
-        self.index_evicted_job(&evicted, now_ms)?;
+        self.index_evicted_job(&evicted_job, now_ms)?;
         self.put_one(&tombstone(
             job_tombstone_key(job),
-            What::EvictedJob(evicted),
+            What::EvictedJob(evicted_job),
             now_ms.max(ended_at_ms),
         ))?;
         Ok(Some(EvictionCounts { jobs: 1, metrics: 0 }))

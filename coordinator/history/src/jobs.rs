@@ -12,7 +12,8 @@ use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
-/// The version of a removal record. It is the highest, so it replaces any record of its job.
+/// The version of a removal record. It is the highest possible version, so a removal replaces any
+/// other record of its job.
 pub(crate) const REMOVAL_VERSION: i64 = i64::MAX;
 
 /// The workspaces that a query covers, as named by [`workspace_scope`]. `None` covers all
@@ -75,14 +76,14 @@ pub fn record_key(job: JobId) -> String {
 /// Builds the history record of a finished job. If a restore makes the job run again, the record
 /// with the later finish time wins.
 #[must_use]
-pub fn finished_record(job: JobRecord) -> HistoryRecord {
+pub fn finished_record(job_record: JobRecord) -> HistoryRecord {
     let (id, ended_at) =
-        summary(&job).map(|job| (job.id, job.ended.unwrap_or_default())).unwrap_or_default();
+        summary(&job_record).map(|job| (job.id, job.ended.unwrap_or_default())).unwrap_or_default();
     HistoryRecord {
         key: record_key(JobId(id)),
         version: saturating_i64(ended_at.wall_ms),
         cluster_ms: ended_at.cluster_ms,
-        what: Some(What::Job(job)),
+        what: Some(What::Job(job_record)),
     }
 }
 
@@ -134,8 +135,8 @@ impl Writer<'_> {
 impl Reader<'_> {
     /// The record of a job, if it is in one of these workspaces.
     pub fn job(&self, id: JobId, scopes: &Scopes) -> Result<Option<JobRecord>> {
-        let job = self.record(&record_key(id))?.and_then(into_job_record);
-        Ok(job.filter(|job| scopes.contains(&job.scope)))
+        let job_record = self.record(&record_key(id))?.and_then(into_job_record);
+        Ok(job_record.filter(|job_record| scopes.contains(&job_record.scope)))
     }
 
     /// Why [`Reader::job`] found no record. Returns `None` if the job is unknown, was removed, or
@@ -216,8 +217,8 @@ impl Reader<'_> {
 
 /// Builds the SQL of a search from constant fragments, and appends the filters' values to `values`.
 ///
-/// The filter that is usually the most selective chooses the index. Each index is ordered by id
-/// within a value, so a page needs no sorting.
+/// The index is that of the first filter with a single value; the usually most selective filters
+/// come first. Each index is ordered by id within a value, so a page needs no sorting.
 fn search_sql(JobSearch { request, scopes, .. }: &JobSearch, values: &mut Vec<Value>) -> String {
     let text_filter = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
     let states: BTreeSet<i32> = request.states.iter().copied().collect();
@@ -261,7 +262,7 @@ fn search_sql(JobSearch { request, scopes, .. }: &JobSearch, values: &mut Vec<Va
 
 fn into_job_record(record: HistoryRecord) -> Option<JobRecord> {
     match record.what {
-        Some(What::Job(job)) => Some(job),
+        Some(What::Job(job_record)) => Some(job_record),
         _ => None,
     }
 }

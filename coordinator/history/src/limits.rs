@@ -1,15 +1,16 @@
 //! The limits of the history database.
 
-/// The default retention period of the history.
+/// The default retention period of the history, in days.
 pub const HISTORY_DAYS: u64 = 366;
 /// The default size at which the history database evicts metrics and job records.
 pub const HISTORY_BYTES_MAX: u64 = 64 << 30;
 /// Free disk space below which the history database evicts instead of growing.
 pub const HISTORY_EVICT_BELOW_FREE_BYTES: u64 = 256 << 20;
-/// The size to which the history database may grow even when disk space is that low.
+/// The size to which the history database may grow even when free disk space is below
+/// [`HISTORY_EVICT_BELOW_FREE_BYTES`].
 pub const HISTORY_LOW_DISK_BYTES: u64 = 16 << 20;
 /// Free disk space below which the history database refuses to grow. The cluster refuses new work
-/// before that, so each accepted change still gets its audit record.
+/// at a higher threshold, so each accepted change still gets its audit record.
 pub const HISTORY_FLOOR_BYTES: u64 = 32 << 20;
 /// Bytes of records after which the recorder stores them, before it derives more.
 pub const HISTORY_BATCH_BYTES_MAX: usize = 4 << 20;
@@ -17,7 +18,7 @@ pub const HISTORY_BATCH_BYTES_MAX: usize = 4 << 20;
 pub const HISTORY_BATCH_ENTRIES_MAX: usize = 2_000;
 /// Bytes of a job's attempts in the history. The oldest attempts are left out.
 pub const HISTORY_JOB_BYTES_MAX: usize = 256 << 10;
-/// Ranges of tasks with the same result that the history keeps of a job.
+/// Ranges of consecutive tasks with the same result that the history keeps per job.
 pub const HISTORY_TASK_RUNS_MAX: usize = 100_000;
 /// Bytes of one job's metrics. Above this, the job's oldest series are downsampled further.
 pub const JOB_METRIC_BYTES_MAX: u64 = 256 << 20;

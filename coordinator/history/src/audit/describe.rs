@@ -81,9 +81,10 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
         |action, job: &JobId, detail: &str| new_record(action, &format!("job {job}"), detail);
     match command {
         JobCommand::Submit(submission) => {
-            match (reply, format!("name: {}", submission.compiled.name)) {
-                (Some(Reply::Job(job)), name) => job_record("submit", job, &name),
-                (_, name) => new_record("submit", "job", &name),
+            let detail = format!("name: {}", submission.compiled.name);
+            match reply {
+                Some(Reply::Job(job)) => job_record("submit", job, &detail),
+                _ => new_record("submit", "job", &detail),
             }
         }
         JobCommand::Replace { job, .. } => job_record("replace", job, ""),
@@ -119,20 +120,22 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
     }
 }
 
-fn roles_detail(state: &State, grants: &[Grant], unix_account: Option<&str>) -> String {
+fn roles_detail(state: &State, grants: &[Grant], unix_login: Option<&str>) -> String {
     let describe_grant = |grant: &Grant| {
-        let name = match grant.role {
+        let role_name = match grant.role {
             Role::Viewer => "viewer",
             Role::User => "user",
             Role::Operator => "operator",
             Role::Admin => "admin",
         };
-        grant.workspace.map_or(name.into(), |id| format!("{name} {}", in_workspace(state, id)))
+        grant
+            .workspace
+            .map_or(role_name.into(), |id| format!("{role_name} {}", in_workspace(state, id)))
     };
-    let account_suffix =
-        unix_account.map(|account| format!("; Unix account: {account}")).unwrap_or_default();
+    let login_suffix =
+        unix_login.map(|login| format!("; Unix account: {login}")).unwrap_or_default();
     format!(
-        "roles: {}{account_suffix}",
+        "roles: {}{login_suffix}",
         grants.iter().map(describe_grant).collect::<Vec<String>>().join(", ")
     )
 }
@@ -157,12 +160,12 @@ fn describe_portal_command(
                 }
                 _ => &user.name,
             };
-            let link =
-                user.link_token.as_ref().map(|link| format!("; linked by token {}", link.id));
+            let link_suffix =
+                user.link_token.as_ref().map(|token| format!("; linked by token {}", token.id));
             Some(new_record(
                 "sign-in",
                 &format!("user {name}"),
-                &(detail + &link.unwrap_or_default()),
+                &(detail + &link_suffix.unwrap_or_default()),
             ))
         }
         PortalCommand::LinkSubject(user, subject, role_source) => {
@@ -188,16 +191,18 @@ fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecor
     let object_record =
         |action, object, detail: &str| new_record(action, &state.name_of(object), detail);
     match command {
-        AccessCommand::AddUser { name, unix_login: unix, grants } => new_record(
+        AccessCommand::AddUser { name, unix_login, grants } => new_record(
             "create",
             &format!("user {name}"),
-            &roles_detail(state, grants, unix.as_deref()),
+            &roles_detail(state, grants, unix_login.as_deref()),
         ),
-        AccessCommand::SetUser { user, unix_login: unix, grants } => {
-            object_record("set", Object::User(*user), &roles_detail(state, grants, unix.as_deref()))
-        }
-        AccessCommand::DisableUser { user, is_disabled: disabled } => {
-            object_record(if *disabled { "disable" } else { "enable" }, Object::User(*user), "")
+        AccessCommand::SetUser { user, unix_login, grants } => object_record(
+            "set",
+            Object::User(*user),
+            &roles_detail(state, grants, unix_login.as_deref()),
+        ),
+        AccessCommand::DisableUser { user, is_disabled } => {
+            object_record(if *is_disabled { "disable" } else { "enable" }, Object::User(*user), "")
         }
         AccessCommand::RevokeUser(user) => object_record("revoke", Object::User(*user), ""),
         AccessCommand::AddToken { token, scope, .. } => {
@@ -276,15 +281,15 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
             node_record("start-maintenance", *node, "")
         }
         NodeCommand::AgentBack(node) => node_record("end-maintenance", *node, ""),
-        NodeCommand::Drain { node, schedule: plan } => {
-            node_record("drain", *node, &reason_detail(&plan.reason))
+        NodeCommand::Drain { node, schedule } => {
+            node_record("drain", *node, &reason_detail(&schedule.reason))
         }
-        NodeCommand::DrainGpu { node, gpu_uuid: gpu, .. } => {
-            node_record("drain", *node, &format!("GPU {gpu}"))
+        NodeCommand::DrainGpu { node, gpu_uuid, .. } => {
+            node_record("drain", *node, &format!("GPU {gpu_uuid}"))
         }
         NodeCommand::Undrain(node) => node_record("undrain", *node, ""),
-        NodeCommand::UndrainGpu { node, gpu_uuid: gpu } => {
-            node_record("undrain", *node, &format!("GPU {gpu}"))
+        NodeCommand::UndrainGpu { node, gpu_uuid } => {
+            node_record("undrain", *node, &format!("GPU {gpu_uuid}"))
         }
         NodeCommand::ConfirmDead(node) => node_record("confirm-dead", *node, ""),
         NodeCommand::Remove(node) => node_record("remove", *node, ""),
@@ -325,8 +330,8 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
             new_record("create", &format!("service {name}"), "")
         }
         ProvisionCommand::RemoveService(id) => object_record("remove", Object::Service(*id)),
-        ProvisionCommand::Configure { pool, new_pool_settings: create, settings, .. } => {
-            let action = if create.is_some() { "create" } else { "set" };
+        ProvisionCommand::Configure { pool, new_pool_settings, settings, .. } => {
+            let action = if new_pool_settings.is_some() { "create" } else { "set" };
             new_record(
                 action,
                 &format!("pool {pool}"),
@@ -374,8 +379,8 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
 fn describe_sharing_command(state: &State, command: &SharingCommand) -> Option<AuditRecord> {
     Some(match command {
         SharingCommand::Configure(_) => new_record("set", "scheduler", ""),
-        SharingCommand::SetEntitlement(id, share) => {
-            let detail = format!("weight: {}", share.weight);
+        SharingCommand::SetEntitlement(id, entitlement) => {
+            let detail = format!("weight: {}", entitlement.weight);
             new_record("set-share", &state.name_of(Object::Workspace(*id)), &detail)
         }
         SharingCommand::Reserve(reservation) => {

@@ -1,4 +1,4 @@
-//! Audit records: who changed what.
+//! Audit records: which user changed which object, and when.
 
 mod describe;
 
@@ -52,7 +52,7 @@ impl Reader<'_> {
             params![request.object, request.user, start_key, end_key],
             rows_max,
         )?;
-        let with_page_key = |HistoryRecord { key, what, .. }| match what {
+        let with_page_key = |HistoryRecord { key, what: payload, .. }| match payload {
             Some(What::Audit(record)) => Some((page_key(record.wall_ms, &key), record)),
             _ => None,
         };

@@ -62,18 +62,18 @@ impl Reader<'_> {
         Ok(merged)
     }
 
-    /// The last point of each series of a recording, from a row that starts with the columns
+    /// The latest point of each series of a recording, from a row that starts with the columns
     /// `latest, id`. If `latest` is damaged, recomputes the points from the batches.
     fn latest_points(&self, row: &Row<'_>) -> Result<Recording> {
-        if let Some(latest) = verified_blob(row).and_then(Recording::from_bytes) {
-            return Ok(latest);
+        if let Some(latest_points) = verified_blob(row).and_then(Recording::from_bytes) {
+            return Ok(latest_points);
         }
-        let mut latest = self.merge_batches(row.get(1)?, 0)?.recording;
-        latest.keep_last_points();
-        Ok(latest)
+        let mut latest_points = self.merge_batches(row.get(1)?, 0)?.recording;
+        latest_points.keep_last_points();
+        Ok(latest_points)
     }
 
-    /// The last points and the id of the recording to which a batch belongs.
+    /// The latest points and the id of the recording to which a batch belongs.
     fn find_recording(&self, batch: &MetricBatch) -> Result<Option<(Recording, i64)>> {
         let sql = "SELECT latest, id FROM recordings
                    WHERE (job, task, attempt, rank, is_system) = (?, ?, ?, ?, ?)";
@@ -85,11 +85,14 @@ impl Reader<'_> {
 impl Writer<'_> {
     pub(crate) fn add_metrics(&self, record: &HistoryRecord, batch: &MetricBatch) -> Result<()> {
         // Ignore an undecodable batch: a node that lost power may have left an incomplete file.
-        let Some(incoming) = Recording::from_bytes(&batch.recording) else { return Ok(()) };
-        let key = params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
-        let (mut latest, recording_id) = match self.find_recording(batch)? {
-            Some((latest, _)) if latest.covers(&incoming) => return Ok(()),
-            Some(existing) => existing,
+        let Some(incoming_recording) = Recording::from_bytes(&batch.recording) else {
+            return Ok(());
+        };
+        let recording_key =
+            params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
+        let (mut latest_points, recording_id) = match self.find_recording(batch)? {
+            Some((latest_points, _)) if latest_points.covers(&incoming_recording) => return Ok(()),
+            Some(existing_recording) => existing_recording,
             None if self.are_evicted_metrics(JobId(batch.job_id), record.cluster_ms)? => {
                 return Ok(());
             }
@@ -100,25 +103,27 @@ impl Writer<'_> {
                            VALUES (?, ?, ?, ?, ?, ?, ?)";
                 self.execute(
                     sql,
-                    &*[key, params![batch.owner, saturating_i64(record.cluster_ms)]].concat(),
+                    &*[recording_key, params![batch.owner, saturating_i64(record.cluster_ms)]]
+                        .concat(),
                 )?;
                 (Recording::default(), self.connection.last_insert_rowid())
             }
         };
-        latest.merge(incoming);
-        latest.keep_last_points();
+        latest_points.merge(incoming_recording);
+        latest_points.keep_last_points();
         let body = append_checksum(record.encode_to_vec());
         self.execute(
             "INSERT INTO records (recording, body) VALUES (?, ?)",
             params![recording_id, body],
         )?;
+        // Updates the recording's sizes, and returns whether its tail is due for compaction.
         let sql = "UPDATE recordings SET latest = ?2, tail_batches = tail_batches + 1,
                    tail_bytes = tail_bytes + ?3,
                    bytes = bytes + ?3 + length(?2) - coalesce(length(latest), -?4) WHERE id = ?1
                    RETURNING tail_bytes >= ?5 OR tail_batches >= ?6 AND 4 * tail_bytes >= bytes";
         let values = params![
             recording_id,
-            append_checksum(latest.to_bytes()),
+            append_checksum(latest_points.to_bytes()),
             body.len(),
             RECORDING_OVERHEAD_BYTES,
             COMPACTION_TAIL_BYTES,
@@ -148,11 +153,11 @@ impl Writer<'_> {
             "INSERT OR IGNORE INTO quotas (holder) VALUES (?), (?)",
             params![batch.job_id, batch.owner],
         )?;
-        let fits = self.enforce_quotas(batch)?;
-        if !fits {
+        let is_within_quotas = self.enforce_quotas(batch)?;
+        if !is_within_quotas {
             self.execute("UPDATE quotas SET has_dropped = 1 WHERE holder = ?", [batch.job_id])?;
         }
-        Ok(fits)
+        Ok(is_within_quotas)
     }
 
     /// Downsamples old recordings while a quota is exceeded. Returns false if a quota is still

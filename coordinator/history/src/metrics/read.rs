@@ -28,7 +28,7 @@ struct SeriesSource {
     last_point: Point,
 }
 
-/// A task's metrics as far as they are known without reading its full series.
+/// The data about a task's metrics that is available without reading its full series.
 #[derive(Default)]
 struct TaskOverview {
     /// The series of the lowest rank, for each (metric name, attempt).
@@ -48,7 +48,7 @@ impl Reader<'_> {
         tasks_max: usize,
     ) -> Result<(v1::ReadMetricsResponse, Option<u32>)> {
         let job = request.job_id;
-        let head = self.head_cursor()?;
+        let head_cursor = self.head_cursor()?;
         let after_cursor =
             self.resolve_cursor(parse_cursor(&request.cursor).unwrap_or_default())?;
         let task_range = request.tasks.unwrap_or(v1::TaskRange { first: 0, len: u32::MAX });
@@ -78,7 +78,7 @@ impl Reader<'_> {
         }
         let warnings =
             self.loss_warnings(job)?.into_iter().chain(warnings).take(2 * WARNINGS_MAX).collect();
-        let cursor = format!("{}.{}", head.database_id, head.sequence);
+        let cursor = format!("{}.{}", head_cursor.database_id, head_cursor.sequence);
         Ok((v1::ReadMetricsResponse { series, warnings, cursor, ..Default::default() }, next_task))
     }
 
@@ -94,21 +94,23 @@ impl Reader<'_> {
         let mut task_count = 0;
         for &job in jobs.range(first_task.job..) {
             response.warnings.extend(self.loss_warnings(job)?);
-            let start = if job == first_task.job { first_task } else { TaskKey { job, task: 0 } };
-            for task in self.tasks_with_metrics(start, tasks_max + 1)? {
+            let start_key =
+                if job == first_task.job { first_task } else { TaskKey { job, task: 0 } };
+            for task in self.tasks_with_metrics(start_key, tasks_max + 1)? {
                 let key = TaskKey { job, task };
                 if task_count == tasks_max || value_count >= PAGE_VALUES_MAX {
                     return Ok((response, Some(key)));
                 }
-                let latest = self
+                let task_metrics = self
                     .task_overview(key, &v1::ReadMetricsRequest::default())?
                     .into_task_metrics(key);
-                let entry_count =
-                    latest.values.len() + latest.warnings.len() + latest.packages.len();
+                let entry_count = task_metrics.values.len()
+                    + task_metrics.warnings.len()
+                    + task_metrics.packages.len();
                 task_count += 1;
                 value_count += entry_count;
                 if entry_count > 0 {
-                    response.tasks.push(latest);
+                    response.tasks.push(task_metrics);
                 }
             }
         }
@@ -116,10 +118,10 @@ impl Reader<'_> {
     }
 
     /// The indexes of a job's tasks that have metrics, from `start` on.
-    fn tasks_with_metrics(&self, start: TaskKey, limit: usize) -> Result<Vec<u32>> {
+    fn tasks_with_metrics(&self, start: TaskKey, tasks_max: usize) -> Result<Vec<u32>> {
         let sql =
             "SELECT DISTINCT task FROM recordings WHERE job = ? AND task >= ? ORDER BY 1 LIMIT ?";
-        self.query_rows(sql, params![saturating_i64(start.job), start.task, limit], |row| {
+        self.query_rows(sql, params![saturating_i64(start.job), start.task, tasks_max], |row| {
             Ok(row.get(0)?)
         })
     }
@@ -157,10 +159,10 @@ impl Reader<'_> {
             sql,
             params![key.job, key.task, request.attempt, !request.names.is_empty()],
             |row| {
-                let latest = self.latest_points(row)?;
+                let latest_points = self.latest_points(row)?;
                 let recording_id = row.get(1)?;
                 let attempt = row.get(2)?;
-                for (series_key, series) in latest.series {
+                for (series_key, series) in latest_points.series {
                     let Some(&last_point) =
                         series.points.last().filter(|_| is_requested(request, &series_key))
                     else {
@@ -181,12 +183,12 @@ impl Reader<'_> {
                         ));
                     }
                 }
-                overview.total_steps = latest.total_steps.or(overview.total_steps);
+                overview.total_steps = latest_points.total_steps.or(overview.total_steps);
                 if overview.warnings.len() < WARNINGS_MAX {
-                    overview.warnings.extend(latest.warnings);
+                    overview.warnings.extend(latest_points.warnings);
                 }
-                if !latest.packages.is_empty() {
-                    overview.packages = latest.packages;
+                if !latest_points.packages.is_empty() {
+                    overview.packages = latest_points.packages;
                 }
                 Ok(())
             },
@@ -203,12 +205,12 @@ impl Reader<'_> {
     ) -> Result<Vec<v1::MetricSeries>> {
         let mut sources: Vec<_> = overview.sources.iter().collect();
         sources.sort_by_key(|(_, source)| source.recording_id);
-        let by_recording =
+        let sources_by_recording =
             || sources.chunk_by(|(_, left), (_, right)| left.recording_id == right.recording_id);
-        let points_per_recording_max = PAGE_POINTS_MAX / by_recording().count().max(1);
+        let points_per_recording_max = PAGE_POINTS_MAX / sources_by_recording().count().max(1);
         // By metric name, then by (attempt, rank).
-        let mut by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
-        for sources in by_recording() {
+        let mut series_by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
+        for sources in sources_by_recording() {
             let (_, first_source) = sources[0];
             let merged = self.merge_batches(first_source.recording_id, after_seq)?;
             if !merged.damaged_seqs.is_empty() {
@@ -219,25 +221,25 @@ impl Reader<'_> {
             let keys = sources
                 .iter()
                 .map(|((name, _), source)| SeriesKey { name: name.clone(), rank: source.rank });
-            let selected: Vec<Series> =
+            let selected_series: Vec<Series> =
                 keys.map(|key| recording.series.remove(&key).unwrap_or_default()).collect();
-            let point_count: usize = selected.iter().map(|series| series.points.len()).sum();
+            let point_count: usize = selected_series.iter().map(|series| series.points.len()).sum();
             let points_per_series_max = if point_count <= points_per_recording_max {
                 usize::MAX
             } else {
                 SERIES_POINTS_MAX.min(points_per_recording_max / sources.len())
             };
-            for (((name, attempt), source), mut series) in sources.iter().zip(selected) {
+            for (((name, attempt), source), mut series) in sources.iter().zip(selected_series) {
                 series.downsample(points_per_series_max);
-                by_name.entry(name).or_default().insert((*attempt, source.rank), series);
+                series_by_name.entry(name).or_default().insert((*attempt, source.rank), series);
             }
             overview.warnings.extend(recording.warnings);
         }
         let steps = request.first_step..=request.last_step.unwrap_or(u64::MAX);
         let mut all_series = Vec::new();
-        for (name, mut attempts) in by_name {
-            drop_superseded(attempts.values_mut());
-            for ((attempt, rank), mut series) in attempts {
+        for (name, mut series_by_attempt) in series_by_name {
+            drop_superseded(series_by_attempt.values_mut());
+            for ((attempt, rank), mut series) in series_by_attempt {
                 series.points.retain(|point| steps.contains(&point.step));
                 if request.points_max > 0 {
                     series.downsample(request.points_max as usize);
@@ -248,7 +250,7 @@ impl Reader<'_> {
                     wall_ms,
                     value,
                 };
-                let downsampled = series.is_downsampled;
+                let is_downsampled = series.is_downsampled;
                 let points = series.points.into_iter().map(to_proto).collect();
                 all_series.push(v1::MetricSeries {
                     task: 0,
@@ -256,7 +258,7 @@ impl Reader<'_> {
                     rank,
                     name: name.into(),
                     points,
-                    downsampled,
+                    downsampled: is_downsampled,
                 });
             }
         }
@@ -281,8 +283,9 @@ impl TaskOverview {
                 attempt,
             });
         }
-        let ahead_of_attempt = values.iter().filter(|value| value.step > step).take(WARNINGS_MAX);
-        for v1::MetricValue { name, step, attempt, .. } in ahead_of_attempt {
+        let values_ahead_of_newest_attempt =
+            values.iter().filter(|value| value.step > step).take(WARNINGS_MAX);
+        for v1::MetricValue { name, step, attempt, .. } in values_ahead_of_newest_attempt {
             self.warnings.insert(format!(
                 "{name} of {job}[{task}] is from step {step} of attempt {attempt}, which attempt \
                  {newest_attempt} has not reached"
@@ -303,12 +306,12 @@ impl TaskOverview {
 }
 
 fn is_requested(request: &v1::ReadMetricsRequest, SeriesKey { name, rank }: &SeriesKey) -> bool {
-    let matches = |pattern: &String| {
+    let matches_pattern = |pattern: &String| {
         pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
     };
     let is_named = match &request.names[..] {
         [] => !name.starts_with(SYSTEM_PREFIX),
-        names => names.iter().any(matches),
+        names => names.iter().any(matches_pattern),
     };
     is_named && request.rank.is_none_or(|requested_rank| requested_rank == *rank)
 }

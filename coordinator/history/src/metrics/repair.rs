@@ -44,18 +44,19 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Replaces the damaged batches of a recording with `copy`, the batch in `record`. Does nothing
-    /// unless the copy and the intact batches together cover the recording's latest points.
+    /// Replaces the damaged batches of a recording with `copy`, which is the batch inside `record`.
+    /// Does nothing unless the copy and the intact batches together cover the recording's latest
+    /// points.
     pub(crate) fn repair_recording(
         &self,
         record: &HistoryRecord,
         copy: &MetricBatch,
     ) -> Result<()> {
-        let Some((latest, recording_id)) = self.find_recording(copy)? else { return Ok(()) };
+        let Some((latest_points, recording_id)) = self.find_recording(copy)? else { return Ok(()) };
         let MergedBatches { mut recording, damaged_seqs, .. } =
             self.merge_batches(recording_id, 0)?;
         recording.merge(Recording::from_bytes(&copy.recording).unwrap_or_default());
-        if damaged_seqs.is_empty() || !recording.covers(&latest) {
+        if damaged_seqs.is_empty() || !recording.covers(&latest_points) {
             return Ok(());
         }
         damaged_seqs
@@ -67,10 +68,10 @@ impl Writer<'_> {
             params![recording_id, body],
         )?;
         recording.keep_last_points();
-        let latest = append_checksum(recording.to_bytes());
+        let encoded_latest_points = append_checksum(recording.to_bytes());
         self.execute(
             "UPDATE recordings SET latest = ? WHERE id = ?",
-            params![latest, recording_id],
+            params![encoded_latest_points, recording_id],
         )?;
         self.compact(recording_id)
     }
