@@ -8,8 +8,8 @@ use std::path::Path;
 use yard_agent_sys::Identity;
 
 /// The UID and GID that own the public input copies: cached inputs that all accounts may read. No
-/// account has this id, so it has only world permissions. systemd and distributions leave it
-/// unassigned.
+/// account has this id, so a process with it can access only files that are open to all users.
+/// systemd and distributions leave it unassigned.
 pub const PUBLIC_CACHE_ID: u32 = 65_533;
 
 /// A Unix account, resolved through the node's name service.
@@ -27,7 +27,7 @@ pub struct Account {
     pub gid: u32,
     /// The identity that a process must switch to; `None` if no switch is needed.
     pub identity: Option<Identity>,
-    /// The account's groups that its processes do not get.
+    /// The groups that the account is a member of, but that are withheld from its job processes.
     pub dropped_groups: Vec<String>,
 }
 
@@ -78,7 +78,7 @@ pub struct AccountPolicyRef<'a> {
     pub allows_agent_account: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: &'a [String],
-    /// Names or GIDs of the groups that jobs do not get.
+    /// Names or GIDs of the groups that are withheld from jobs.
     pub dropped_groups: &'a [String],
 }
 
@@ -92,11 +92,11 @@ pub struct AccountPolicy {
     pub allows_agent_account: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
-    /// Names or GIDs of the groups that jobs do not get.
+    /// Names or GIDs of the groups that are withheld from jobs.
     pub dropped_groups: Vec<String>,
 }
 
-/// Resolves the account that a job of this login would run as, for callers that start no job.
+/// Like [`resolve`], but takes the owned form of the policy.
 ///
 /// # Errors
 /// If the account does not exist, or jobs may not run as it.
@@ -137,8 +137,8 @@ pub fn resolve(
             node: node.to_string(),
         });
     }
-    let is_agent_account = allows_agent_account && user.uid == agent_uid;
-    if user.uid.is_root() && !is_agent_account && !root_logins.contains(&user.name) {
+    let is_allowed_agent_account = allows_agent_account && user.uid == agent_uid;
+    if user.uid.is_root() && !is_allowed_agent_account && !root_logins.contains(&user.name) {
         return Err(PrepareError::RootAccount { login: user.name, node: node.to_string() });
     }
     // Refuse reserved ids. System calls interpret `u32::MAX` as "no change", and a job that ran as
@@ -146,22 +146,19 @@ pub fn resolve(
     if [u32::MAX, PUBLIC_CACHE_ID].contains(&user.uid.as_raw()) || user.gid.as_raw() == u32::MAX {
         return Err(PrepareError::NoAccount { login: user.name, node: node.to_string() });
     }
-    let (identity, dropped_groups) = if agent_uid.is_root() && !user.uid.is_root() {
+    let (identity, removed_groups) = if agent_uid.is_root() && !user.uid.is_root() {
         let mut membership = GroupMembership {
             primary_gid: user.gid.as_raw(),
             supplementary_gids: group_ids_of(&user)?,
         };
         let lookup_error = |errno| PrepareError::AccountLookup { login: user.name.clone(), errno };
         let removed_groups = membership.remove(dropped_groups).map_err(lookup_error)?;
-        let uid = user.uid.as_raw();
-        (
-            Some(Identity {
-                uid,
-                gid: membership.primary_gid,
-                groups: membership.supplementary_gids,
-            }),
-            removed_groups,
-        )
+        let identity = Identity {
+            uid: user.uid.as_raw(),
+            gid: membership.primary_gid,
+            groups: membership.supplementary_gids,
+        };
+        (Some(identity), removed_groups)
     } else {
         (None, Vec::new())
     };
@@ -172,7 +169,7 @@ pub fn resolve(
         gid: identity.as_ref().map_or(user.gid.as_raw(), |identity| identity.gid),
         name: user.name,
         identity,
-        dropped_groups,
+        dropped_groups: removed_groups,
     })
 }
 
@@ -186,6 +183,7 @@ pub fn identity_of(
     dropped_groups: &[String],
 ) -> Result<Option<Identity>, PrepareError> {
     let policy = AccountPolicyRef {
+        // The node's name appears only in error messages.
         node: "this",
         allows_agent_account: true,
         root_logins: &[login.to_string()],

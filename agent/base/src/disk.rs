@@ -29,8 +29,9 @@ impl std::fmt::Display for Shortage {
     }
 }
 
-/// The resource of which less than `DISK_RESERVE_PERCENT` is free, in which case the disk must
-/// accept no new data. `None` if there is no shortage, or if the disk cannot be queried.
+/// The resource, space or inodes, of which less than `DISK_RESERVE_PERCENT` is free. A disk with
+/// such a shortage must accept no new data. `None` if there is no shortage, or if the disk cannot
+/// be queried.
 pub fn shortage(path: &Path) -> Option<Shortage> {
     shortage_below(path, DISK_RESERVE_PERCENT)
 }
@@ -113,15 +114,15 @@ mod tests {
         assert_eq!(usage(root, u64::MAX), 0);
         fs::create_dir_all(root.join("a/b")).unwrap();
         fs::write(root.join("a/b/file"), vec![1; 100_000]).unwrap();
-        let bytes_before = usage(root, u64::MAX);
-        assert!((100_000..200_000).contains(&bytes_before), "{bytes_before}");
+        let initial_bytes = usage(root, u64::MAX);
+        assert!((100_000..200_000).contains(&initial_bytes), "{initial_bytes}");
         std::os::unix::fs::symlink("/usr", root.join("link")).unwrap();
         std::os::unix::fs::symlink("..", root.join("a/b/up")).unwrap();
         fs::File::create(root.join("hole")).unwrap().set_len(1 << 40).unwrap();
-        let bytes_after = usage(root, u64::MAX);
+        let bytes_with_links = usage(root, u64::MAX);
         assert!(
-            (bytes_before..bytes_before + 3 * 8_192).contains(&bytes_after),
-            "{bytes_after} after {bytes_before}"
+            (initial_bytes..initial_bytes + 3 * 8_192).contains(&bytes_with_links),
+            "{bytes_with_links} after {initial_bytes}"
         );
         assert_eq!(usage(&root.join("link"), u64::MAX), 0);
         assert_eq!(usage(&root.join("missing"), u64::MAX), 0);

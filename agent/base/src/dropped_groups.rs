@@ -1,4 +1,4 @@
-//! The groups that a job's processes do not get, although their account is a member.
+//! The groups that are withheld from a job's processes, although their account is a member.
 //!
 //! Some groups are equivalent to root. `no_new_privs` blocks `sudo`, but does not stop a job whose
 //! groups let it open Docker's socket or a raw disk.
@@ -55,7 +55,7 @@ impl GroupMembership {
     /// Returns whether the process was a member of the group.
     fn remove_gid(&mut self, gid: u32) -> bool {
         let was_member = self.supplementary_gids.contains(&gid);
-        self.supplementary_gids.retain(|other| *other != gid);
+        self.supplementary_gids.retain(|member_gid| *member_gid != gid);
         if self.primary_gid == gid {
             self.primary_gid = NOGROUP_GID;
         }

@@ -65,6 +65,7 @@ struct ElfFile(File);
 struct Field {
     /// The field's offset from the start of the structure.
     offset: u64,
+    /// The field's size in bytes.
     bytes: usize,
 }
 
@@ -101,6 +102,7 @@ struct Segment {
     kind: u64,
     file_offset: u64,
     virtual_address: u64,
+    /// The segment's size in the file.
     bytes: u64,
 }
 
@@ -150,11 +152,12 @@ impl ElfFile {
             return None;
         }
         let segments = self.segments()?;
-        let dynamic = segments.iter().find(|segment| segment.kind == PT_DYNAMIC)?;
+        let dynamic_segment = segments.iter().find(|segment| segment.kind == PT_DYNAMIC)?;
         let mut string_offsets = Vec::new();
         let mut string_table_address = None;
-        for index in 0..(dynamic.bytes / DYNAMIC_ENTRY_BYTES).min(TABLE_ENTRIES_MAX) {
-            let entry_offset = dynamic.file_offset.checked_add(index * DYNAMIC_ENTRY_BYTES)?;
+        for index in 0..(dynamic_segment.bytes / DYNAMIC_ENTRY_BYTES).min(TABLE_ENTRIES_MAX) {
+            let entry_offset =
+                dynamic_segment.file_offset.checked_add(index * DYNAMIC_ENTRY_BYTES)?;
             let value = self.read_field(entry_offset, D_VAL)?;
             match self.read_field(entry_offset, D_TAG)? {
                 DT_NULL => break,

@@ -24,7 +24,8 @@ pub enum FrameError {
     InvalidHeader,
     /// The file was written by a newer release.
     #[error(
-        "the file has format version {file_version}, but this release supports only up to {version_max}"
+        "the file has format version {file_version}, but this release supports only up to \
+         {version_max}"
     )]
     UnsupportedVersion {
         /// The version of the file.
@@ -34,14 +35,14 @@ pub enum FrameError {
     },
 }
 
-/// How a file ends.
+/// The condition of a file's end, which is where parsing stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileEnd {
-    /// With a complete frame.
+    /// The file ends with a complete frame.
     Clean,
-    /// In the middle of a frame: the writer or the machine crashed.
+    /// The file ends in the middle of a frame: the writer or the machine crashed.
     Torn,
-    /// With an invalid frame that is followed by a valid one.
+    /// Parsing stopped at an invalid frame that is followed by a valid one.
     Damaged,
 }
 
@@ -100,7 +101,7 @@ pub fn parse_file(
     version_max: u32,
 ) -> Result<ParsedFile, FrameError> {
     let file_header = bytes.get(..FILE_HEADER_LEN).ok_or(FrameError::InvalidHeader)?;
-    let file_version = u32_at(file_header, 8).ok_or(FrameError::InvalidHeader)?;
+    let file_version = u32_at(file_header, magic.len()).ok_or(FrameError::InvalidHeader)?;
     let (expected_header, mut chain) = encode_header(magic, file_version);
     if file_header != expected_header {
         return Err(FrameError::InvalidHeader);
@@ -130,12 +131,13 @@ pub fn parse_file(
 /// is valid.
 fn frame_at(bytes: &[u8], offset: usize, chain: ChecksumChain) -> Option<(u16, Range<usize>, u32)> {
     let (len, kind, crc) = frame_header_at(bytes, offset)?;
-    let body = offset + FRAME_HEADER_LEN..offset + FRAME_HEADER_LEN + len;
-    let content = bytes.get(body.clone())?;
-    (checksum(chain.0, len as u32, kind, content) == crc).then_some((kind, body, crc))
+    let body_range = offset + FRAME_HEADER_LEN..offset + FRAME_HEADER_LEN + len;
+    let body = bytes.get(body_range.clone())?;
+    (checksum(chain.0, len as u32, kind, body) == crc).then_some((kind, body_range, crc))
 }
 
-/// Whether a valid frame follows the invalid one at `offset`, judging by the latter's length field.
+/// Whether a valid frame follows the invalid frame at `offset`. Locates the next frame by the
+/// invalid frame's length field.
 fn is_followed_by_valid_frame(bytes: &[u8], offset: usize) -> bool {
     let Some((len, _, crc)) = frame_header_at(bytes, offset) else { return false };
     frame_at(bytes, offset + FRAME_HEADER_LEN + len, ChecksumChain(crc)).is_some()

@@ -20,7 +20,8 @@ const FILE_BYTES: usize = 64;
 const GRACE_OFFSET: usize = 56;
 /// The offset of the 4-byte checksum of all earlier bytes.
 const CHECKSUM_OFFSET: usize = FILE_BYTES - 4;
-/// The most tries of a read that overlaps a write. A write takes microseconds.
+/// How many times a read is tried while concurrent writes invalidate the checksum. A write takes
+/// microseconds.
 const READ_TRIES: usize = 1_000;
 
 /// An open lease file, for reading or writing.
@@ -59,8 +60,8 @@ impl LeaseFile {
         None
     }
 
-    /// Merges new deadlines with the stored ones by the rules of [`LeaseDeadlines`], under which a late
-    /// reply shortens no deadline. Writes and returns the result.
+    /// Merges new deadlines with the stored ones by [`LeaseDeadlines::merged_with`], under which a
+    /// late reply shortens no deadline. Writes and returns the result.
     ///
     /// # Errors
     /// If an I/O operation fails.
@@ -153,14 +154,14 @@ mod tests {
         file.merge_and_write(late_reply).unwrap();
         let reader = LeaseFile::open_or_create(&path, boot).unwrap();
         assert_eq!(reader.read(), Some(LeaseDeadlines { fenced_until_ms: 61_000, ..lease }));
-        // A newer renewal may shorten the `fenced` deadline, as happens when more coordinators
-        // grant it.
+        // A newer renewal may shorten the `fenced` deadline, which is shorter in a cluster with
+        // several coordinators than with one.
         let newer_renewal =
             LeaseDeadlines { strict_until_ms: 3_500, fenced_until_ms: 60_500, ..lease };
         file.merge_and_write(newer_renewal).unwrap();
         assert_eq!(reader.read(), Some(newer_renewal));
-        let next_boot = LeaseFile::open_or_create(&path, BootId::from_u128(8)).unwrap();
-        assert_eq!(next_boot.read(), None);
+        let reader_after_reboot = LeaseFile::open_or_create(&path, BootId::from_u128(8)).unwrap();
+        assert_eq!(reader_after_reboot.read(), None);
     }
 
     #[test]

@@ -34,9 +34,11 @@ pub(crate) const LOG_GUARANTEED_DISK_PERCENT: u64 = 1;
 pub(crate) const LOG_REMOVAL_BATCH_MAX: usize = 4_096;
 /// The smallest size limit of a rank's log file. A lower limit in a job is raised to this.
 pub(crate) const LOG_LIMIT_BYTES_MIN: u64 = 64 * 1024;
-/// The most marks (`logs::timestamps`) per stream. Beyond that, the older ones are thinned out.
+/// The most timestamp marks (see `logs::timestamps`) per stream. Beyond that, the older ones are
+/// thinned out.
 pub(crate) const LOG_MARKS_MAX: usize = 4_096;
-/// The most turns (`logs::write_order`) per attempt. Beyond that, the older ones are thinned out.
+/// The most write turns (see `logs::write_order`) per attempt. Beyond that, the older ones are
+/// thinned out.
 pub(crate) const LOG_TURNS_MAX: usize = 16_384;
 
 // --- Results of jobs -------------------------------------------------------------------------
@@ -46,8 +48,8 @@ pub(crate) const RESULT_PATHS_MAX: usize = 256;
 
 // --- Cache -----------------------------------------------------------------------------------
 
-/// The size from which a cache entry is reported to the leader. Fetching a smaller one takes a
-/// second or two at most.
+/// The minimum size of a cache entry that is reported to the leader. Fetching a smaller one takes a
+/// second or two at most, so its location does not matter for scheduling.
 pub(crate) const LOCALITY_BYTES_MIN: u64 = 64 << 20;
 
 const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_BACKLOG_BYTES_MAX);

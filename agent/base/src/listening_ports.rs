@@ -61,14 +61,14 @@ fn parse_listening_sockets(table: &str) -> Vec<(SocketAddr, u64)> {
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
-    let word = |index: usize| {
+    let word_at = |index: usize| {
         let word = u32::from_str_radix(ip.get(8 * index..8 * index + 8)?, 16).ok()?;
         Some(word.to_ne_bytes())
     };
     let ip = match ip.len() {
-        8 => IpAddr::from(word(0)?),
+        8 => IpAddr::from(word_at(0)?),
         32 => {
-            let words: Option<Vec<[u8; 4]>> = (0..4).map(word).collect();
+            let words: Option<Vec<[u8; 4]>> = (0..4).map(word_at).collect();
             IpAddr::from(<[u8; 16]>::try_from(words?.concat()).ok()?)
         }
         _ => return None,

@@ -44,9 +44,9 @@ use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
-/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). It is not a
-/// stream, so users do not see it in the logs: a finding on a single node may not justify a
-/// warning.
+/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). The file is
+/// not listed as a stream, so users do not see it in the logs, because one node's finding alone may
+/// not justify a warning.
 pub const FINDINGS_FILE: &str = "findings";
 
 /// Identifies the writer of a stream.
@@ -197,7 +197,7 @@ impl AttemptLogs {
     }
 
     /// Records that the job truncated a stream which had reached `known_size` bytes. The file's
-    /// contents then continue the stream at that offset.
+    /// first byte then has the stream offset `known_size`.
     pub fn record_truncation(&self, stream: StreamInfo, known_size: u64) -> io::Result<()> {
         record_truncation(&self.path(stream.writer, stream.kind), known_size)
     }
@@ -364,7 +364,7 @@ fn parse_stream_file_name(name: &str) -> Option<(WriterId, StreamKind)> {
         "prepare" => WriterId::Prepare,
         rank => WriterId::Rank(rank.parse().ok()?),
     };
-    (self::stream_file_name(writer, kind) == name).then_some((writer, kind))
+    (stream_file_name(writer, kind) == name).then_some((writer, kind))
 }
 
 #[cfg(test)]
@@ -425,16 +425,16 @@ mod tests {
     fn dropped_bytes_are_a_gap_and_offsets_stay_valid() {
         let (_directory, logs) = empty_attempt_logs();
         let path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
-        let text: Vec<u8> = (0..1_000_000u32).flat_map(|offset| offset.to_le_bytes()).collect();
-        std::fs::write(&path, &text).unwrap();
+        let content: Vec<u8> = (0..1_000_000u32).flat_map(|offset| offset.to_le_bytes()).collect();
+        std::fs::write(&path, &content).unwrap();
         let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
         assert!(enforce_size_limit(&path, 1 << 20).unwrap());
         let mut offset = 0;
         let mut gaps = Vec::new();
-        while offset < text.len() {
+        while offset < content.len() {
             match reader.read(offset as u64, 100_000).unwrap() {
                 LogPiece::Bytes(bytes) => {
-                    assert_eq!(bytes, text[offset..offset + bytes.len()], "at {offset}");
+                    assert_eq!(bytes, content[offset..offset + bytes.len()], "at {offset}");
                     offset += bytes.len();
                 }
                 LogPiece::Gap { resume_offset, .. } => {
@@ -445,9 +445,9 @@ mod tests {
         }
         // The head keeps a quarter of the limit and the tail half of it, rounded to a block.
         let gap_start = 1 << 18;
-        let gap_end = (text.len() as u64 - (1 << 19)) / 4_096 * 4_096;
+        let gap_end = (content.len() as u64 - (1 << 19)) / 4_096 * 4_096;
         assert_eq!(gaps, [(gap_start, gap_end)]);
-        assert_eq!(reader.size().unwrap(), text.len() as u64);
+        assert_eq!(reader.size().unwrap(), content.len() as u64);
     }
 
     #[test]

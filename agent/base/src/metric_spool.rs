@@ -36,7 +36,8 @@ impl SpoolFile {
         Ok(files)
     }
 
-    /// Parses a file name; `None` if it is not that of a complete file.
+    /// Parses a file name; `None` for any other name, such as that of a file that is still being
+    /// written.
     #[must_use]
     pub fn parse(name: &str) -> Option<SpoolFile> {
         let parts: Vec<&str> = name.split('.').collect();

@@ -8,9 +8,9 @@
 //!   node           the node's identity; written last, so it marks a completed join
 //!   members        the addresses of the coordinators
 //!   lease          the id of the lease that the node renews
-//!   arbiters       the arbiter terms: which arbiters to ask, and which nodes not to vouch for
+//!   arbiters       this node's arbiters, and the promises that it has made as an arbiter
 //!   inventory      the last reported inventory
-//!   check          the number of the last requested self-check
+//!   check          the number of the last requested health check
 //!   setup          the pool's required setup, and its progress
 //!   heard          the position up to which the kernel log was scanned for driver errors
 //!   boot           a replacement boot id, if the agent had to reset its state during this boot
@@ -62,7 +62,8 @@ pub struct NodeIdentityFile {
     /// The id of the join token.
     #[n(7)]
     pub token: TokenId,
-    /// The addresses used for joining: the fallback if no coordinator is at its last known address.
+    /// The coordinator addresses that the node used to join. They are the fallback if no
+    /// coordinator is reachable at its last known address.
     #[n(8)]
     pub addresses: Vec<String>,
     /// Whether the machine belongs to a managed pool, whose provider created it.
@@ -98,7 +99,7 @@ pub struct JoinFile {
 /// The addresses of the coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MembersFile {
-    /// The Raft log index of this list.
+    /// The Raft log index at which this list was current.
     #[n(0)]
     pub log_index: u64,
     /// The id and `host:port` of each coordinator.
@@ -256,12 +257,12 @@ impl NodeFiles {
         self.write("inventory", inventory)
     }
 
-    /// The number of the last self-check that was requested; 0 if there was none.
+    /// The number of the last health check that was requested of this node; 0 if there was none.
     pub fn read_requested_check(&self) -> Result<u32, NodeFilesError> {
         Ok(self.read("check")?.unwrap_or(0))
     }
 
-    /// Stores the number of the last self-check that was requested.
+    /// Stores the number of the last health check that was requested of this node.
     pub fn save_requested_check(&self, check_number: u32) -> Result<(), NodeFilesError> {
         self.write("check", &check_number)
     }
@@ -345,9 +346,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(&directory.path().join("agent")).unwrap();
         assert_eq!(node_files.read_members().unwrap(), None);
-        let members = MembersFile { log_index: 7, members: vec![(3, "a:1".into())] };
-        node_files.save_members(&members).unwrap();
-        assert_eq!(node_files.read_members().unwrap(), Some(members));
+        let coordinators_file = MembersFile { log_index: 7, members: vec![(3, "a:1".into())] };
+        node_files.save_members(&coordinators_file).unwrap();
+        assert_eq!(node_files.read_members().unwrap(), Some(coordinators_file));
         let path = node_files.directory().join("members");
         let mut bytes = std::fs::read(&path).unwrap();
         let last_index = bytes.len() - 1;

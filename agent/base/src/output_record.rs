@@ -15,7 +15,7 @@ const FILE_NAME: &str = ".outputs";
 const LOCK_TRIES: u32 = 100;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The outputs that a node keeps of one attempt.
+/// The outputs of one attempt that are stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputRecord {
     /// Until when the attempt's directory is guaranteed to stay, in milliseconds since 1970.

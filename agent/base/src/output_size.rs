@@ -12,7 +12,7 @@ use yard_common::limits::{FILE_ENTRIES_SCAN_MAX, FILES_DEPTH_MAX};
 pub enum EntryKind {
     /// A directory.
     Directory,
-    /// Anything else. Only regular files have a size.
+    /// Any entry that is not a directory. Only regular files have a size.
     File,
 }
 

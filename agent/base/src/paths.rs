@@ -2,20 +2,20 @@
 //!
 //! ```text
 //! state/           the data directory: 0711, owned by the agent
-//!   store          the automaton's persistent state (a checksummed log)
+//!   store          the state log: the persistent state of the agent's automaton
 //!   store.spare    replaces `store` when the disk is full
 //!   lease          the deadlines of the lease, shared with the shims
 //!   shims/57-0/    the shim's files for one assignment, see `shim_dir`
 //!   jobs/812/57-0/ the assignment's scratch directory, owned by the job's user
 //!   logs/812/3.1/  the logs of job 812, task 3, attempt 1
 //!   copy-queue/    attempts whose outputs still lack copies on coordinators
-//!   receipts/      attempts whose outputs and logs the coordinators have in full
+//!   receipts/      attempts whose outputs and logs are completely copied to the coordinators
 //!   metrics/       metrics that no coordinator has stored yet, see `metric_spool`
 //!   bin/           a link named `yard`, for the `PATH` of jobs
 //!   trees/         downloaded code bundles
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      the locality keys of the cache entries
-//!   images/        resolved image references, and the pool's images, see `images`
+//!   images/        resolved image references, and the pool's images, see `yard_agent_images`
 //!   setup/         files written by runs of the pool's setup
 //!   volumes/       data that volume clients have not uploaded yet
 //!   file-server/   the file server's configuration, log and record of client locks
@@ -91,19 +91,20 @@ impl Paths {
         self.root.join("logs")
     }
 
-    /// The attempts whose outputs still lack copies on coordinators.
+    /// The directory that lists the attempts whose outputs still lack copies on coordinators.
     #[must_use]
     pub fn copy_queue(&self) -> PathBuf {
         self.root.join("copy-queue")
     }
 
-    /// The attempts whose outputs and logs the coordinators have in full.
+    /// The directory that lists the attempts whose outputs and logs are completely copied to the
+    /// coordinators.
     #[must_use]
     pub fn receipts(&self) -> PathBuf {
         self.root.join("receipts")
     }
 
-    /// Metrics that no coordinator has stored yet.
+    /// The directory of metrics that no coordinator has stored yet.
     #[must_use]
     pub fn metric_spool(&self) -> PathBuf {
         self.root.join("metrics")
@@ -115,13 +116,13 @@ impl Paths {
         self.root.join("bin")
     }
 
-    /// Directories that are waiting to be removed.
+    /// The directory of trees that are waiting to be removed.
     #[must_use]
     pub fn trash(&self) -> PathBuf {
         self.root.join("trash")
     }
 
-    /// Downloaded code bundles.
+    /// The directory of downloaded code bundles.
     #[must_use]
     pub fn code_bundles(&self) -> PathBuf {
         self.root.join("trees")
@@ -133,37 +134,37 @@ impl Paths {
         self.root.join("cache")
     }
 
-    /// The locality keys of the cache entries.
+    /// The directory of the cache entries' locality keys.
     #[must_use]
     pub fn locality(&self) -> PathBuf {
         self.root.join("locality")
     }
 
-    /// Image metadata. The layers are in the cache.
+    /// The directory of image metadata. The layers are in the cache.
     #[must_use]
     pub fn images(&self) -> PathBuf {
         self.root.join("images")
     }
 
-    /// Files written by runs of the pool's setup.
+    /// The directory of files written by runs of the pool's setup.
     #[must_use]
     pub fn setup(&self) -> PathBuf {
         self.root.join("setup")
     }
 
-    /// Data that volume clients have not uploaded yet.
+    /// The directory of data that volume clients have not uploaded yet.
     #[must_use]
     pub fn volume_caches(&self) -> PathBuf {
         self.root.join("volumes")
     }
 
-    /// The state of this node's file server.
+    /// The directory with the state of this node's file server.
     #[must_use]
     pub fn file_server(&self) -> PathBuf {
         self.root.join("file-server")
     }
 
-    /// The mount points of volumes. The directory is in memory, so a reboot clears it.
+    /// The parent of the volumes' mount points. The directory is in memory, so a reboot clears it.
     #[must_use]
     pub fn volume_mounts(&self) -> PathBuf {
         let mut hash = Sha256::default();
@@ -204,7 +205,7 @@ pub fn parse_assignment_tag(tag: &str) -> Option<AssignmentId> {
         allocation: AllocationId(allocation.parse().ok()?),
         group: group.parse().ok()?,
     };
-    (self::assignment_tag(id) == tag).then_some(id)
+    (assignment_tag(id) == tag).then_some(id)
 }
 
 #[cfg(test)]

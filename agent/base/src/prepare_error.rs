@@ -18,14 +18,15 @@ pub enum PrepareError {
     UnsupportedSpec(String),
     /// The assignment's node or group does not match the job spec.
     #[error(
-        "the assignment (node {node_rank} of {node_count}, group {group}) does not match the job spec"
+        "the assignment (node {node_rank} of {node_count}, group {group}) does not match the job \
+         spec"
     )]
     AssignmentMismatch {
         /// The node's position in the gang.
         node_rank: u32,
         /// The number of nodes in the gang.
         node_count: usize,
-        /// The assignment's group.
+        /// The index of the assignment's group in the job spec.
         group: u8,
     },
     /// The job's owner has no Unix login.
@@ -156,8 +157,7 @@ pub enum PrepareError {
         /// Why the interface is unusable on that node.
         reason: String,
     },
-    /// The program uses a different MPI implementation than the one that its ranks are launched
-    /// for.
+    /// The program uses a different MPI library than the one that its ranks are launched for.
     #[error(transparent)]
     Mpi(#[from] MpiError),
     /// The server through which Open MPI ranks find each other is unavailable.
@@ -232,10 +232,10 @@ impl PrepareError {
 /// A mismatch between a program's MPI library and its launcher.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MpiError {
-    /// The job or its launcher uses a different MPI implementation than the program.
+    /// The program's MPI implementation differs from the one that its ranks are launched for.
     #[error(
-        "{program} uses {linked_mpi} ({library}), but its ranks are started for {launched_mpi}: set \
-         launch_options.mpi: {option_value}"
+        "{program} uses {linked_mpi} ({library}), but its ranks are started for {launched_mpi}: \
+         set launch_options.mpi: {option_value}"
     )]
     WrongImplementation {
         /// The program.
@@ -253,7 +253,8 @@ pub enum MpiError {
     /// its peers.
     #[error(
         "{program} uses the Open MPI in {loaded_library}, but its ranks are started for the one in \
-         {detected_library}: set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
+         {detected_library}: set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with \
+         launch: custom"
     )]
     WrongInstallation {
         /// The program.
@@ -265,6 +266,7 @@ pub enum MpiError {
     },
 }
 
-/// The exit code of a prepare step's program if the job refers to something that is missing or that
-/// its user may not access. Another node would fail in the same way.
+/// The exit code with which a prepare step's program reports that the job is at fault: the job
+/// refers to something that is missing, or that its user may not access. Another node would fail in
+/// the same way.
 pub const EXIT_JOB_ERROR: u8 = 65;

@@ -125,11 +125,12 @@ pub fn usage(pid: i32) -> Option<ProcessUsage> {
     })
 }
 
-/// The value of the first of these environment variables that a process was started with.
+/// The value of the first variable in `names` that is set in a process's initial environment.
 pub fn environment_variable(pid: i32, names: &[&str]) -> Option<String> {
-    let (_, bytes) = may_hang::read_each(&[pid], read_environment).pop()?;
-    let bytes = bytes?;
-    let entries = || bytes.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
+    let (_, environment) = may_hang::read_each(&[pid], read_environment).pop()?;
+    let environment = environment?;
+    let entries =
+        || environment.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
     let value_of = |name: &&str| {
         entries().find_map(|entry| entry.strip_prefix(*name)?.strip_prefix('=').map(str::to_string))
     };
@@ -231,16 +232,16 @@ pub fn find_marked_with_prefix(prefix: &str) -> Vec<i32> {
 fn find_by_environment(
     is_marker: impl Fn(&[u8]) -> bool + Clone + Send + 'static,
 ) -> MarkerSearchResult {
-    let mut unchecked = all_processes();
-    unchecked.retain(|_, stat| !stat.is_zombie);
+    let mut unchecked_processes = all_processes();
+    unchecked_processes.retain(|_, stat| !stat.is_zombie);
     let has_marker = move |pid: i32| {
         let bytes = read_environment(pid).unwrap_or_default();
         bytes.split(|byte| *byte == 0).any(&is_marker)
     };
-    let pids: Vec<i32> = unchecked.keys().copied().collect();
+    let pids: Vec<i32> = unchecked_processes.keys().copied().collect();
     let mut search_result = MarkerSearchResult::default();
     for (pid, is_marked) in may_hang::read_each(&pids, has_marker) {
-        if let Some(stat) = unchecked.remove(&pid)
+        if let Some(stat) = unchecked_processes.remove(&pid)
             && is_marked
         {
             search_result.marked.push((pid, stat.start_ticks));
@@ -248,7 +249,7 @@ fn find_by_environment(
     }
     search_result
         .unreadable
-        .extend(unchecked.into_iter().map(|(pid, stat)| (pid, stat.start_ticks)));
+        .extend(unchecked_processes.into_iter().map(|(pid, stat)| (pid, stat.start_ticks)));
     search_result
 }
 
@@ -269,9 +270,10 @@ pub fn command_line_start(path: &Path) -> Vec<u8> {
 
 /// Whether the first argument of a process is `subcommand`.
 pub fn has_subcommand(pid: i32, subcommand: &str) -> bool {
-    let read = |pid: i32| command_line_start(Path::new(&format!("/proc/{pid}/cmdline")));
-    let result = may_hang::read_each(&[pid], read).pop();
-    result.is_some_and(|(_, command_line)| {
+    let read_command_line =
+        |pid: i32| command_line_start(Path::new(&format!("/proc/{pid}/cmdline")));
+    let read_result = may_hang::read_each(&[pid], read_command_line).pop();
+    read_result.is_some_and(|(_, command_line)| {
         command_line.split(|byte| *byte == 0).nth(1) == Some(subcommand.as_bytes())
     })
 }
@@ -296,7 +298,7 @@ fn read_environment(pid: i32) -> Option<Vec<u8>> {
 }
 
 /// Whether a process is in the middle of an `exec`, and has no arguments or environment yet. The
-/// parent's `spawn` can return at this point, so a search for the marker must wait.
+/// parent's `spawn` may already have returned, so a reader of the environment must wait.
 fn is_in_exec(pid: i32) -> bool {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let Some((_, after_name)) = text.rsplit_once(") ") else { return false };
@@ -320,7 +322,7 @@ pub fn describe(pids: &[i32]) -> String {
     pids.sort_unstable();
     pids.dedup();
     let describe_process = |pid: &i32| {
-        let read = |file: &str| {
+        let read_field = |file: &str| {
             let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
             let printable = text.trim().chars().filter(|character| !character.is_control());
             printable.take(32).collect::<String>()
@@ -328,7 +330,7 @@ pub fn describe(pids: &[i32]) -> String {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let state = stat.rsplit_once(") ").and_then(|(_, after_name)| after_name.chars().next());
         let state = state.unwrap_or('?');
-        format!("{} ({pid}) in state {state}, {}", read("comm"), read("wchan"))
+        format!("{} ({pid}) in state {state}, {}", read_field("comm"), read_field("wchan"))
     };
     let descriptions: Vec<String> =
         pids.iter().take(PROCESSES_SHOWN_MAX).map(describe_process).collect();

@@ -7,8 +7,9 @@
 //! ```
 //!
 //! The agent writes `values`, and the shim passes that file to a program that writes the files as
-//! the job's user. A job with a private `/dev/shm` cannot see the node's. The program then creates
-//! the same path in the private one, which disappears with the job's last process.
+//! the job's user. A job with a private `/dev/shm` cannot see the node's `/dev/shm`. The program
+//! then creates the same path in the job's private one, which disappears with the job's last
+//! process.
 //!
 //! **Invariant:** no secret is written before `statfs` has confirmed an in-memory file system.
 
@@ -32,7 +33,7 @@ const LOG_TARGET: &str = "yard_agent::secret_files";
 const MOUNT_POINTS: [&str; 2] = ["/run", "/dev/shm"];
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of Linux.
 const IN_MEMORY_MAGICS: [u64; 2] = [0x0102_1994, 0x8584_58f6];
-/// The most tries to create a directory whose parent is removed concurrently.
+/// How many times creating a directory is tried while its parent keeps being removed.
 const CREATE_TRIES: u32 = 100;
 /// The file in which the agent stores all values.
 const VALUES_FILE: &str = "values";
@@ -173,7 +174,7 @@ fn is_protected_directory(path: &Path) -> io::Result<bool> {
 
 /// Removes the secrets of an assignment.
 pub fn remove(data_dir: &Path, id: AssignmentId) {
-    sweep(data_dir, |other| other != id);
+    sweep(data_dir, |stored_id| stored_id != id);
 }
 
 /// Removes the secrets of all assignments except those for which `should_keep` is true. This is

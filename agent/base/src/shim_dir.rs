@@ -5,7 +5,7 @@ use std::io::Write;
 /// The file with the shim's input: the encoded details of the assignment.
 pub const SHIM_INPUT_FILE: &str = "detail";
 
-/// The shim's journal of starts and exits.
+/// The shim's record: an append-only file of the starts and exits of its processes.
 pub const RECORD_FILE: &str = "record";
 
 /// The socket on which the shim accepts connections from its agent.
@@ -43,7 +43,8 @@ pub const WRITABLE_LAYER: &str = "top";
 /// The directory with one subdirectory per input that comes from another job's output.
 pub const JOB_INPUTS_DIR: &str = "job-inputs";
 
-/// The file with the agent's notes on those inputs, which the shim copies to the preparation log.
+/// The file with the agent's notes on the inputs in [`JOB_INPUTS_DIR`]. The shim copies them to the
+/// preparation log.
 pub const JOB_INPUT_NOTES_FILE: &str = "job-input-notes";
 
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.

@@ -1,9 +1,10 @@
 //! The durable state of the agent's automaton: an append-only log of changes, compacted when it has
 //! grown.
 //!
-//! Format 1: see [`crate::frames`]; the magic is `yardkept`. The first frame, of kind 1, is the
-//! base state without records and reports. A batch of changes is any number of frames of kind 2
-//! followed by one of kind 3. A batch without its last frame is ignored.
+//! The file format is that of [`crate::frames`], in version 1, with the magic `yardkept`. The first
+//! frame, a `BASE_FRAME`, is the base state without assignment records and reports. A batch of
+//! changes is any number of `CONTINUED_FRAME`s followed by one `FINAL_FRAME`. A batch without its
+//! final frame is ignored.
 //!
 //! On a full disk, the state is written over the preallocated *spare file*, `store.spare`, which is
 //! then swapped with the log. Both files have space for further changes, and the compacted state is
@@ -99,9 +100,9 @@ pub struct Store {
     growth_bytes: u64,
     /// The growth at which the log is compacted again.
     growth_bytes_max: u64,
-    /// Whether the log is a former spare file, which is padded with zeros and does not grow. A
-    /// power loss could then keep a later frame and lose an earlier one, so each write is flushed
-    /// immediately.
+    /// Whether the log is a former spare file, which is padded with zeros and is overwritten in
+    /// place. In such a file, a power loss could keep a later frame and lose an earlier one, so
+    /// each write is flushed immediately.
     is_former_spare: bool,
 }
 
@@ -150,7 +151,7 @@ impl Store {
         Ok((Store::compact(path, &state)?, state))
     }
 
-    /// Replaces the file on disk, even a damaged one, with this state.
+    /// Replaces the log at `path`, even a damaged one, with a snapshot of `state`.
     ///
     /// # Errors
     /// If an I/O operation fails. The old file then remains.
@@ -412,10 +413,11 @@ mod tests {
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         for round in 1..20 {
             persist(&mut store, &mut state, &[fence_change(round), report_change(round)]);
-            let (reopened, loaded) = Store::open(&path, || panic!("the log must exist")).unwrap();
+            let (reopened_store, loaded_state) =
+                Store::open(&path, || panic!("the log must exist")).unwrap();
             state.mark_unconfirmed();
-            assert_eq!(loaded, state, "round {round}");
-            store = reopened;
+            assert_eq!(loaded_state, state, "round {round}");
+            store = reopened_store;
         }
         persist(&mut store, &mut state, &[StateChange::Acknowledged(Sequence(19))]);
         state.mark_unconfirmed();
@@ -474,9 +476,9 @@ mod tests {
             len_max = len_max.max(len);
             assert!(len_max < 2 * STATE_LOG_GROWTH_BYTES_MAX);
         }
-        let (_, loaded) = Store::open(&path, initial_state).unwrap();
+        let (_, loaded_state) = Store::open(&path, initial_state).unwrap();
         state.mark_unconfirmed();
-        assert_eq!(loaded, state);
+        assert_eq!(loaded_state, state);
     }
 
     /// A 4 MiB tmpfs.
@@ -534,10 +536,11 @@ mod tests {
                     &[StateChange::Acknowledged(Sequence(sequence - 10))],
                 );
             }
-            let (reopened, loaded) = Store::open(&path, || panic!("the log must exist")).unwrap();
+            let (reopened_store, loaded_state) =
+                Store::open(&path, || panic!("the log must exist")).unwrap();
             state.mark_unconfirmed();
-            assert_eq!(loaded, state, "round {round}");
-            store = reopened;
+            assert_eq!(loaded_state, state, "round {round}");
+            store = reopened_store;
         }
         assert!(store.is_former_spare);
         disk.remove_filler();
@@ -568,9 +571,9 @@ mod tests {
         std::fs::write(&placeholder, vec![0; 64 * 1024]).unwrap();
         disk.fill();
         std::fs::remove_file(placeholder).unwrap();
-        let (mut store, loaded) = Store::open(&path, initial_state).unwrap();
+        let (mut store, loaded_state) = Store::open(&path, initial_state).unwrap();
         state.mark_unconfirmed();
-        assert_eq!(loaded, state);
+        assert_eq!(loaded_state, state);
         for generation in 2..1_000 {
             persist(&mut store, &mut state, &[fence_change(generation)]);
         }

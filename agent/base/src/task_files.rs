@@ -26,9 +26,9 @@ pub fn create_task_logs(
 ) -> Result<TaskLogFiles, PrepareError> {
     create_log_directory(&directory)?;
     if nix::unistd::geteuid().is_root() {
-        let share_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
+        let grant_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
             .and_then(|()| fs::set_permissions(&directory, fs::Permissions::from_mode(0o750)));
-        share_result
+        grant_result
             .map_err(|source| PrepareError::CreatePath { path: directory.clone(), source })?;
     }
     Ok(TaskLogFiles { directory })
@@ -56,7 +56,8 @@ pub fn write_prepare_error(directory: &Path, reason: &str) {
 }
 
 impl TaskLogFiles {
-    /// Appends notes for the user to `prepare.err`, about features that the task does not get.
+    /// Appends notes for the user to `prepare.err`, about features that are unavailable to the
+    /// task.
     pub fn append_notes(&self, notes: &[String], account: &Account) {
         if notes.is_empty() {
             return;

@@ -1,5 +1,5 @@
-//! Length-prefixed CBOR messages over Unix sockets. [`Wire`] never blocks, since both peers run
-//! event loops.
+//! Length-prefixed CBOR messages over Unix sockets. A [`FramedConnection`] never blocks, since both
+//! peers run event loops.
 
 use crate::limits::{SHIM_BACKLOG_BYTES_MAX, SHIM_MESSAGE_BYTES_MAX};
 use minicbor::{Decode, Encode};
@@ -63,7 +63,7 @@ pub struct Wire {
     receive_bytes_max: usize,
     /// The size limit of a sent message.
     send_bytes_max: usize,
-    /// The size limit of the send queue, `output`.
+    /// The size limit of `send_queue`.
     send_queue_bytes_max: usize,
     input: Vec<u8>,
     output: Vec<u8>,

@@ -14,7 +14,7 @@ pub const COMPLETE_MARKER: &str = "whole";
 /// How often a lock is polled while waiting for it with a deadline.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The non-blocking and the blocking function that acquire one kind of lock.
+/// The two functions that acquire one kind of lock: the first does not block, and the second does.
 type LockFunctions<'a> =
     (fn(&File) -> Result<(), fs::TryLockError>, &'a dyn Fn(&File) -> io::Result<()>);
 
@@ -34,7 +34,7 @@ impl LockedEntry {
         LockedEntry::create_and_lock(directory, key, (File::try_lock, &File::lock), on_wait)
     }
 
-    /// Like [`LockedEntry::locked_directory`], but fails with `TimedOut` if the lock is still held at
+    /// Like [`LockedEntry::lock`], but fails with `TimedOut` if the lock is still held at
     /// `deadline`.
     pub fn lock_until(
         directory: &Path,
@@ -57,7 +57,7 @@ impl LockedEntry {
         LockedEntry::create_and_lock(directory, key, (File::try_lock, &poll_lock), on_wait)
     }
 
-    /// Like [`LockedEntry::locked_directory`], but with a shared lock, for entries that several processes may
+    /// Like [`LockedEntry::lock`], but with a shared lock, for entries that several processes may
     /// fill concurrently.
     pub fn lock_shared(directory: &Path, key: &str) -> io::Result<LockedEntry> {
         LockedEntry::create_and_lock(

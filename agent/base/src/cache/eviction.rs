@@ -43,7 +43,7 @@ pub struct CacheManager {
     contents_tx: watch::Sender<Vec<CacheEntry>>,
 }
 
-/// The results of earlier scans, which spare later scans some work.
+/// The results of earlier scans, which let later scans skip work.
 #[derive(Debug, Default)]
 struct ScanState {
     /// The measured sizes of the complete entries, by path.
@@ -113,8 +113,8 @@ impl CacheManager {
 
     /// The disk usage of an entry, in bytes. Blocks.
     pub fn entry_bytes(&self, path: &Path) -> u64 {
-        let mut state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.scan_entry(path.into()).map_or(0, |entry| entry.bytes)
+        let mut scan_state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
+        scan_state.scan_entry(path.into()).map_or(0, |entry| entry.bytes)
     }
 
     /// Evicts entries other than `protected_paths` while the cache exceeds its budget or the disk
@@ -124,25 +124,25 @@ impl CacheManager {
         protected_paths: &dyn Fn() -> Vec<PathBuf>,
         should_continue: &dyn Fn() -> bool,
     ) {
-        let mut state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut scan_state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
         // The cache may be on a separate disk.
         let cache_dir = self.paths.cache();
         let is_low_on_space = || disk::has_less_free_than(&cache_dir, CACHE_FREE_DISK_PERCENT_MIN);
         let locality_mtime =
             || fs::metadata(self.paths.locality()).and_then(|metadata| metadata.modified()).ok();
         let is_scan_due =
-            state.last_scan_at.is_none_or(|scanned_at| scanned_at.elapsed() >= SCAN_INTERVAL)
-                || state.last_locality_mtime != locality_mtime();
+            scan_state.last_scan_at.is_none_or(|scanned_at| scanned_at.elapsed() >= SCAN_INTERVAL)
+                || scan_state.last_locality_mtime != locality_mtime();
         if !(is_scan_due || (cache_dir.exists() && is_low_on_space())) {
             return;
         }
-        state.last_scan_at = Some(Instant::now());
-        // Read the keys before the entries: a key recorded later may refer to an entry that the
-        // scan missed, and would be discarded.
+        scan_state.last_scan_at = Some(Instant::now());
+        // Read the keys before scanning the entries. In the other order, a new key could refer to
+        // an entry that the scan missed, and would be deleted as stale.
         let recorded_keys = locality::read_recorded_keys(&self.paths);
-        let entries = state.scan_entries(&cache_dir);
+        let entries = scan_state.scan_entries(&cache_dir);
         self.publish_locality(recorded_keys, &entries);
-        state.last_locality_mtime = locality_mtime();
+        scan_state.last_locality_mtime = locality_mtime();
         if entries.is_empty() {
             return;
         }
@@ -178,7 +178,7 @@ impl CacheManager {
         });
         let large_bundles = bundles.filter(|bundle| bundle.bytes >= LOCALITY_BYTES_MIN);
         contents.extend(large_bundles.take(LOCALITY_KEYS_MAX - contents.len()));
-        contents.sort_unstable_by_key(|item| item.key);
+        contents.sort_unstable_by_key(|entry| entry.key);
         self.contents_tx.send_if_modified(|published| {
             let has_changed = *published != contents;
             *published = contents;
@@ -186,8 +186,8 @@ impl CacheManager {
         });
     }
 
-    /// Evicts unused entries, least recently used first, while `must_evict` holds for the remaining
-    /// bytes.
+    /// Evicts unused entries, least recently used first, while `must_evict` returns true for the
+    /// total size of the remaining entries.
     fn evict_while(
         &self,
         mut entries: Vec<ScannedEntry>,
@@ -272,13 +272,14 @@ impl ScanState {
             statx(&entry_fd, COMPLETE_MARKER, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
         let last_used_at_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
         let inode = fstat(&entry_fd).ok()?.st_ino;
-        // A complete entry that is named by a key is immutable. Others may grow with each use.
+        // A complete entry that is named by a key is immutable. Others, such as the installers'
+        // download cache, may grow with each use.
         let is_immutable = path.file_name().is_some_and(|name| is_key(&name.to_string_lossy()));
         let version = (inode, if is_immutable { 0 } else { last_used_at_s });
         let is_complete = last_used_at_s > 0;
         let known_size =
-            self.sizes.get(&path).filter(|known| known.version == version && is_complete);
-        let bytes = known_size.map_or_else(|| disk_usage(entry_fd), |known| known.bytes);
+            self.sizes.get(&path).filter(|measured| measured.version == version && is_complete);
+        let bytes = known_size.map_or_else(|| disk_usage(entry_fd), |measured| measured.bytes);
         if is_complete {
             self.sizes.insert(path.clone(), MeasuredSize { version, bytes });
         }
@@ -345,8 +346,10 @@ mod tests {
             marker.set_modified(last_used_at).unwrap();
         }
         // An assignment uses the first entry, and another process has locked the second.
+        let dummy_request = 1u8;
         let mut response_file =
-            write_request(&paths.shim_dir(assignment_id(57)), CacheKind::Packages, &1u8).unwrap();
+            write_request(&paths.shim_dir(assignment_id(57)), CacheKind::Packages, &dummy_request)
+                .unwrap();
         response_file.rewind().unwrap();
         response_file.write_all(format!("{}\n", keys[0]).as_bytes()).unwrap();
         let locked_entry = LockedEntry::lock(&account_dir, &keys[1], || {}).unwrap();
@@ -387,9 +390,11 @@ mod tests {
         entry.mark_complete().unwrap();
         drop(entry);
         assert!(manager.entry_bytes(&path) >= 100_000);
-        manager.enforce_budget(&|| vec![path.clone()], &|| true);
+        let protect_entry = || vec![path.clone()];
+        manager.enforce_budget(&protect_entry, &|| true);
         assert!(path.exists());
-        CacheManager::new(&paths, Some(0)).enforce_budget(&Vec::new, &|| true);
+        let protect_nothing = Vec::new;
+        CacheManager::new(&paths, Some(0)).enforce_budget(&protect_nothing, &|| true);
         assert!(!path.exists());
     }
 

@@ -13,7 +13,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// The size limit for reading a response; far more than one key per input needs.
+/// The size limit for reading a response. A response has one key per input, so it is far smaller.
 const RESPONSE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Writes a request into a shim's directory. Returns the file for the program's standard input.
@@ -44,7 +44,7 @@ pub fn read_request<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, ResponseWrite
 #[derive(Debug)]
 pub struct ResponseWriter {
     file: File,
-    /// Whether no line has been written yet, so that the file still contains the request.
+    /// Whether the file still contains the request, because no line has been written yet.
     is_first_line: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Selects exclusive CPUs for jobs.
 //!
-//! If one NUMA node has enough free CPUs, all are taken from the node with the tightest fit. Whole
-//! cores are preferred to single hardware threads.
+//! If possible, all of a job's CPUs come from one NUMA node: the one with the fewest free CPUs that
+//! still has enough. Whole cores are preferred to single hardware threads.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -77,8 +77,8 @@ impl fmt::Display for CpuList {
         let mut separator = "";
         while let Some(first) = cpus.next() {
             let mut last = first;
-            while let Some(next) = cpus.next_if(|next| *next == last + 1) {
-                last = next;
+            while let Some(adjacent) = cpus.next_if(|adjacent| *adjacent == last + 1) {
+                last = adjacent;
             }
             if first == last {
                 write!(f, "{separator}{first}")?;

@@ -11,7 +11,8 @@ use yard_common::limits::NODE_DEVICES_MAX;
 /// Where to find the GPU driver's mapping from GPUs to device files.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GpuDeviceFiles {
-    /// Has one subdirectory per GPU, whose `information` file gives the UUID and the minor number.
+    /// The directory with one subdirectory per GPU, whose `information` file gives the UUID and the
+    /// minor number.
     #[n(0)]
     pub directory: String,
     /// The major number of the GPU device files.
@@ -68,11 +69,10 @@ impl GpuDeviceFiles {
                 .find(|physical| physical.uuid == granted_gpu.uuid)
                 .map(|physical| physical.minor)
         };
-        let mut allowed = granted.iter().map(minor_of).collect::<Option<Vec<u32>>>()?;
-        allowed.extend(&self.control_minors);
-        let present = physical_gpus.iter().map(|physical| physical.minor).collect();
-        let rule =
-            DeviceRule { major: self.major, allowed_minors: allowed, present_minors: present };
+        let mut allowed_minors = granted.iter().map(minor_of).collect::<Option<Vec<u32>>>()?;
+        allowed_minors.extend(&self.control_minors);
+        let present_minors = physical_gpus.iter().map(|physical| physical.minor).collect();
+        let rule = DeviceRule { major: self.major, allowed_minors, present_minors };
         (!physical_gpus.is_empty()).then_some(rule)
     }
 }

@@ -75,8 +75,8 @@ impl Cgroup {
             write_control_file(path, bytes)?;
             // With swap, a job over its limit would keep running slowly, and slow down other jobs.
             self.v2_file("memory.swap.max").map_or(Ok(()), |path| write_control_file(path, 0))?;
-            // Kill the whole cgroup on OOM. Ranks that lose one process would hang, or report a
-            // misleading error.
+            // Kill the whole cgroup on OOM. If only one process were killed, the other ranks would
+            // hang, or report a misleading error.
             return self
                 .v2_file("memory.oom.group")
                 .map_or(Ok(()), |path| write_control_file(path, 1));
@@ -193,27 +193,23 @@ mod tests {
         for (cpu_milli, expected) in
             [(500, "50000 100000"), (2_500, "250000 100000"), (1, "1000 100000")]
         {
-            let cpus = CpuLimit::Quota;
             let limits = CgroupLimits {
                 cpu_milli: Some(cpu_milli),
-                cpu_limit: cpus,
+                cpu_limit: CpuLimit::Quota,
                 ..CgroupLimits::default()
             };
-            assert_eq!(
-                apply_to_fake_cgroup(&["cpu.max", "cpuset.cpus"], &limits)("cpu.max"),
-                expected
-            );
+            let read = apply_to_fake_cgroup(&["cpu.max", "cpuset.cpus"], &limits);
+            assert_eq!(read("cpu.max"), expected);
         }
     }
 
     #[test]
     fn limits_without_a_controller_are_skipped() {
-        let cpus = CpuLimit::Pinned("0".parse().unwrap());
         let limits = CgroupLimits {
             memory_bytes: Some(1),
             pids: Some(1),
             cpu_milli: Some(1),
-            cpu_limit: cpus,
+            cpu_limit: CpuLimit::Pinned("0".parse().unwrap()),
         };
         let read = apply_to_fake_cgroup(&["memory.max"], &limits);
         assert_eq!(read("memory.max"), "1");

@@ -75,7 +75,9 @@ impl Cgroup {
         // Cgroup v1 does not count limit hits (`memory.failcnt` stays 0 on newer kernels), so use
         // the peak usage. If in doubt, blame the cgroup's own limit: a peak within 1/64 of it
         // counts as a hit.
-        let read_bytes = |file: &str| parse_field(&read(path.join(file)), "").unwrap_or(0);
+        let no_field_name = "";
+        let read_bytes =
+            |file: &str| parse_field(&read(path.join(file)), no_field_name).unwrap_or(0);
         let peak_bytes = read_bytes("memory.max_usage_in_bytes");
         let limit_bytes = read_bytes("memory.limit_in_bytes");
         let was_at_limit = peak_bytes.saturating_add(limit_bytes / 64) >= limit_bytes;
@@ -105,8 +107,8 @@ mod tests {
     #[test]
     fn cgroup_v1_distinguishes_the_same_oom_causes() {
         let directory = tempfile::tempdir().unwrap();
-        let v1 = vec![("memory".to_string(), directory.path().to_path_buf())];
-        let support = CgroupSupport { v1_roots: v1, ..CgroupSupport::none() };
+        let v1_roots = vec![("memory".to_string(), directory.path().to_path_buf())];
+        let support = CgroupSupport { v1_roots, ..CgroupSupport::none() };
         let cgroup = directory.path().join("57-0");
         fs::create_dir(&cgroup).unwrap();
         for (file, text) in [

@@ -88,14 +88,14 @@ pub struct CgroupUsage {
 }
 
 impl CgroupSupport {
-    /// No cgroups are used: processes are found through `/proc`.
+    /// The value for a node that uses no cgroups. Processes are then found through `/proc`.
     #[must_use]
     pub fn none() -> CgroupSupport {
         CgroupSupport::default()
     }
 
-    /// Detects the mounted, writable cgroup hierarchies, and creates a parent cgroup in each. Its
-    /// `name` separates this agent's cgroups from those of other agents on the machine.
+    /// Detects the mounted, writable cgroup hierarchies, and creates a parent cgroup called `name`
+    /// in each. The name separates this agent's cgroups from those of other agents on the machine.
     #[must_use]
     pub fn detect(name: &str) -> CgroupSupport {
         let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -140,9 +140,9 @@ impl CgroupSupport {
     }
 
     fn disable_v1_controller(&mut self, controller: &str) {
-        let disabled = self.v1_roots.extract_if(.., |(name, _)| name == controller);
+        let disabled_roots = self.v1_roots.extract_if(.., |(name, _)| name == controller);
         // The removal fails harmlessly if the cgroup is in use by another agent that shares it.
-        disabled.for_each(|(_, root)| drop(fs::remove_dir(root)));
+        disabled_roots.for_each(|(_, root)| drop(fs::remove_dir(root)));
     }
 
     /// Blocks these addresses for all cgroups of this agent. Replaces any earlier blocklist.
@@ -295,10 +295,11 @@ fn enable_controllers(mount_point: &Path, agent_root: &Path) -> Vec<String> {
     };
     enable(mount_point);
     enable(agent_root);
-    let enabled = fs::read_to_string(agent_root.join("cgroup.subtree_control")).unwrap_or_default();
-    let enabled: Vec<&str> = enabled.split_whitespace().collect();
-    let enabled = CONTROLLERS.iter().filter(|name| enabled.contains(*name));
-    enabled.map(|name| (*name).to_string()).collect()
+    let subtree_control =
+        fs::read_to_string(agent_root.join("cgroup.subtree_control")).unwrap_or_default();
+    let enabled_names: Vec<&str> = subtree_control.split_whitespace().collect();
+    let enabled_controllers = CONTROLLERS.iter().filter(|name| enabled_names.contains(*name));
+    enabled_controllers.map(|name| (*name).to_string()).collect()
 }
 
 /// Copies the parent's CPUs and memory nodes to a v1 cpuset, and makes its children inherit them.
@@ -324,6 +325,7 @@ fn sum_fields(text: &str, name: &str) -> u64 {
 /// Moves this process into a cgroup.
 pub fn enter(cgroup: &Path) -> Result<(), CgroupError> {
     let path = cgroup.join("cgroup.procs");
+    // PID 0 stands for the writing process.
     fs::write(&path, "0").map_err(|source| CgroupError { path, operation: "enter", source })
 }
 
@@ -337,8 +339,8 @@ fn create_cgroup_directory(path: &Path) -> Result<(), CgroupError> {
 }
 
 impl Cgroup {
-    /// The v1 cgroup directories. The shim enters them itself, because its children inherit them at
-    /// no cost, while moving each child would take milliseconds.
+    /// The v1 cgroup directories. The shim moves itself into these cgroups, because its children
+    /// then inherit them at no cost, while moving each child would take milliseconds.
     pub fn v1_directories(&self) -> impl Iterator<Item = &PathBuf> {
         self.v1_paths.iter().map(|(_, path)| path)
     }
@@ -472,7 +474,8 @@ mod tests {
 
     #[test]
     fn the_description_lists_the_features_in_use() {
-        let v1 = vec![("memory".to_string(), PathBuf::from("/m")), ("pids".into(), "/p".into())];
+        let v1_roots =
+            vec![("memory".to_string(), PathBuf::from("/m")), ("pids".into(), "/p".into())];
         let cases = [
             (
                 CgroupSupport::none(),
@@ -480,7 +483,7 @@ mod tests {
             ),
             (
                 CgroupSupport {
-                    v1_roots: v1.clone(),
+                    v1_roots: v1_roots.clone(),
                     blocks_addresses: true,
                     ..CgroupSupport::none()
                 },
@@ -488,7 +491,7 @@ mod tests {
             ),
             (
                 CgroupSupport {
-                    v1_roots: v1,
+                    v1_roots,
                     v2_root: Some("/c".into()),
                     has_device_bpf: true,
                     ..CgroupSupport::none()

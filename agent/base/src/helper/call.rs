@@ -225,6 +225,7 @@ fn decode_reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
     Some((exit_code, message_bytes.map(|message| String::from_utf8_lossy(message).into())))
 }
 
+/// Sends a request to the socket at `path`, and returns the reply's exit code and error message.
 fn send_request(path: &Path, request: &[u8]) -> io::Result<(u8, Option<String>)> {
     exchange(connect(path)?, request)
 }

@@ -13,12 +13,15 @@ const REPLY_BYTES_MAX: u64 = 64 * 1024;
 /// # Errors
 /// If an argument is invalid, the process is not part of a job, or a value is rejected.
 pub fn report(
-    pairs: &[String],
+    metric_arguments: &[String],
     step: Option<u64>,
     total_steps: Option<u64>,
 ) -> Result<(), ReportError> {
-    let mut fields = pairs.iter().map(|pair| to_json_field(pair)).collect::<Result<Vec<_>, _>>()?;
-    // Prefer `RANK`, since a launcher such as torchrun numbers the processes that it starts itself.
+    let mut fields = metric_arguments
+        .iter()
+        .map(|argument| to_json_field(argument))
+        .collect::<Result<Vec<_>, _>>()?;
+    // Prefer `RANK`, which a launcher such as torchrun sets for each process that it starts.
     let rank = ["RANK", "YARD_RANK"].iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
     for (key, number) in [("step", step), ("total_steps", total_steps), ("_rank", rank)] {
         fields.extend(number.map(|number| format!("\"{key}\":{number}")));

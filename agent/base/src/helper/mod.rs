@@ -2,8 +2,8 @@
 //! `ssh`, and the batch worker.
 //!
 //! On a node, these are subcommands of `yard` itself. Inside an image, a small statically linked
-//! program provides them. `build.rs` compiles that program from `main.rs` and the same modules, so
-//! [`call`] and the others that it includes may use only the standard library.
+//! program provides them. `build.rs` compiles that program from `main.rs`, [`batch`], [`call`],
+//! [`metrics`] and [`record`], so these modules may use only the standard library.
 
 pub mod batch;
 pub mod call;
@@ -85,7 +85,7 @@ mod tests {
                 .success()
         );
         assert_eq!(crate::elf::needed_libraries(&path), Vec::<String>::new());
-        let run = |arguments: &[&str]| {
+        let run_for_exit_code = |arguments: &[&str]| {
             let mut command = std::process::Command::new(&path);
             command.env("YARD_SOCKET", "/none/sock").env("YARD_CHECKPOINT_DIR", directory.path());
             command.args(arguments).output().unwrap().status.code()
@@ -99,7 +99,7 @@ mod tests {
             (&["report", "--checkpoint", "yard"], ReportError::USAGE),
             (&["ls"], ReportError::USAGE),
         ] {
-            assert_eq!(run(arguments), Some(exit_code.into()), "{arguments:?}");
+            assert_eq!(run_for_exit_code(arguments), Some(exit_code.into()), "{arguments:?}");
         }
     }
 }

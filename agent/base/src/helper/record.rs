@@ -79,8 +79,8 @@ pub fn records_directory<'a>(checkpoint_dir: &'a Path, attempt: &str) -> &'a Pat
     checkpoint_dir.parent().filter(|_| is_per_attempt).unwrap_or(checkpoint_dir)
 }
 
-/// The file name prefix of the records of `task`, which is given as `JOB.INDEX`. A file name ends
-/// with the attempt's allocation id, which increases even across restores.
+/// The file name prefix of the records of `task`, which is given as `JOB.INDEX`. The rest of a file
+/// name is the attempt's allocation id, which increases even across restores.
 #[must_use]
 pub fn file_name_prefix(task: &str) -> String {
     format!(".yard-report-{task}-")

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use yard_common::limits::LOG_EXPORT_RECORD_BYTES_MAX;
 use yard_runtime::files;
 
-/// The start of a contiguous range of a stream in the exported file.
+/// The point at which the last contiguous range of a stream starts in the exported file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ExportOffset {
     /// The offset of the range in the stream.

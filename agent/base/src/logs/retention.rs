@@ -95,15 +95,15 @@ impl Retention {
     pub fn remove_expired(&self, now: SystemTime) -> io::Result<RemovalTotals> {
         let mut freed = RemovalTotals::default();
         for job_dir in self.finished_job_dirs()? {
-            // Outputs are guaranteed only while the cluster remembers the job, since `yard rm`
-            // fails afterwards. If `logs.keep` is longer, they stay for the excess too, but may be
-            // removed early when the disk fills up.
-            let unguaranteed_ms =
+            // Outputs are guaranteed to stay only as long as the cluster keeps the finished job,
+            // because `yard rm` cannot delete them afterwards. If `logs.keep` is longer than that,
+            // they stay for the extra time too, but may be removed early when the disk fills up.
+            let extra_retention_ms =
                 read_retention_ms(&job_dir).saturating_sub(FINISHED_JOB_RETENTION_MS);
             for attempt_dir in attempt_dirs_of(&job_dir) {
                 let record = OutputRecord::read(&attempt_dir);
                 let guarantee_end_wall_ms = guaranteed_until_wall_ms(&attempt_dir, record.as_ref());
-                if guarantee_end_wall_ms.saturating_add(unguaranteed_ms) < wall_ms(now) {
+                if guarantee_end_wall_ms.saturating_add(extra_retention_ms) < wall_ms(now) {
                     self.remove_attempt(&scan_attempt(attempt_dir), &mut freed);
                 } else if let Some(undeclared) = record.and_then(|record| record.undeclared)
                     && undeclared.expiry_wall_ms < wall_ms(now)
@@ -146,25 +146,25 @@ impl Retention {
         })
     }
 
-    /// Removes the oldest logs, one attempt at a time, until `is_enough` returns true or no
+    /// Removes the oldest logs, one attempt at a time, until `has_freed_enough` returns true or no
     /// removable logs remain. For disks that are nearly full.
     ///
     /// # Errors
-    /// If the log directory cannot be listed, or `is_enough` fails.
+    /// If the log directory cannot be listed, or `has_freed_enough` fails.
     pub fn remove_oldest_until(
         &self,
-        mut is_enough: impl FnMut(RemovalTotals) -> io::Result<bool>,
+        mut has_freed_enough: impl FnMut(RemovalTotals) -> io::Result<bool>,
     ) -> io::Result<RemovalTotals> {
         let mut freed = RemovalTotals::default();
-        while !is_enough(freed)? {
-            let freed_before = freed;
+        while !has_freed_enough(freed)? {
+            let freed_before_batch = freed;
             for attempt in self.oldest_removable_attempts()? {
-                if is_enough(freed)? {
+                if has_freed_enough(freed)? {
                     return Ok(freed);
                 }
                 self.remove_attempt(&attempt, &mut freed);
             }
-            if freed == freed_before {
+            if freed == freed_before_batch {
                 break;
             }
         }
@@ -358,8 +358,7 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
     let mut inodes = 1;
     let mut count_entry = |TreeEntry { parent, name }: TreeEntry<'_>, event| {
         let fields = StatxFlags::BLOCKS | StatxFlags::MTIME;
-        // A directory, such as that of a stream's segments, counts once, in addition to its
-        // contents.
+        // A directory, such as that of a stream's segments, also takes blocks and an inode itself.
         if matches!(event, WalkEvent::Directory | WalkEvent::NonDirectory)
             && let Ok(stat) = stat_at(parent, name, fields)
         {
@@ -455,7 +454,8 @@ impl DiskCapacity {
         })
     }
 
-    /// Whether the disk is too full, and logs that use this much of it are worth removing.
+    /// Whether the disk is too full, and the logs, which use `log_bytes` and `log_inodes`, exceed
+    /// their guaranteed part of it.
     fn needs_cleanup(self, log_bytes: u64, log_inodes: u64) -> bool {
         let is_over_limit = |total: u64, free: u64, used_by_logs: u64| {
             used_percent(total, free) > LOG_DISK_PERCENT_MAX
@@ -529,12 +529,12 @@ mod tests {
     #[test]
     fn a_job_can_set_its_retention_time() {
         let node = test_node();
-        let short_retention = node.create_logs(8, 1, 2 * DAY);
-        let default_retention = node.create_logs(9, 1, 2 * DAY);
+        let short_retention_dir = node.create_logs(8, 1, 2 * DAY);
+        let default_retention_dir = node.create_logs(9, 1, 2 * DAY);
         node.retention.record_retention_time(JobId(8), DAY.as_millis() as u64).unwrap();
         node.retention.record_retention_time(JobId(9), Logs::DEFAULT.keep.ms()).unwrap();
         node.retention.remove_expired(node.now).unwrap();
-        assert_eq!((short_retention.exists(), default_retention.exists()), (false, true));
+        assert_eq!((short_retention_dir.exists(), default_retention_dir.exists()), (false, true));
     }
 
     #[test]
@@ -586,16 +586,14 @@ mod tests {
         let [model, workdir] = ["model", "workdir"].map(|name| path.join("outputs").join(name));
         [&model, &workdir].iter().for_each(|path| fs::create_dir_all(path.join("a")).unwrap());
         let in_days = |days: u32| node.now + days * DAY;
-        let name = "workdir".into();
-        let note = String::new();
         let record = OutputRecord {
             guaranteed_until_wall_ms: wall_ms(in_days(20)),
             assignment: AssignmentId { allocation: AllocationId(7), group: 0 },
             login: None,
             outputs: Vec::new(),
             undeclared: Some(UndeclaredFiles {
-                name,
-                collection_error: note,
+                name: "workdir".into(),
+                collection_error: String::new(),
                 expiry_wall_ms: wall_ms(in_days(3)),
             }),
         };

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 pub(super) const DIRECTORY_SUFFIX: &str = ".parts";
 /// The number of tail segments that are kept.
 const TAIL_SEGMENTS_MAX: usize = 2;
-/// The most tries of a read whose segment is deleted concurrently.
+/// How many times a read is tried while the writer keeps deleting the segment to be read.
 const READ_TRIES: u32 = 100;
 
 /// Writes a segmented stream.
@@ -188,9 +188,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let logs = AttemptLogs::new(&paths, JobId(8), 3, AttemptNumber(1));
-        let path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        TestNode { _directory: directory, logs, stream_path: path }
+        let stream_path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
+        fs::create_dir_all(stream_path.parent().unwrap()).unwrap();
+        TestNode { _directory: directory, logs, stream_path }
     }
 
     fn own_ids() -> (u32, u32) {
@@ -238,11 +238,11 @@ mod tests {
         let mut writer = SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_ids()).unwrap();
         assert_eq!(node.present_ranges(), []);
         let mut len = 0;
-        let write_bytes = 33_333;
+        let chunk_bytes = 33_333;
         let mut grow_to = |len_min: u64| {
             while len < len_min {
-                writer.write(&stream_bytes(len, len + write_bytes));
-                len += write_bytes;
+                writer.write(&stream_bytes(len, len + chunk_bytes));
+                len += chunk_bytes;
             }
             len
         };

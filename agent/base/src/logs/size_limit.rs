@@ -73,7 +73,8 @@ fn punch_hole(stream_path: &Path, bytes_max: u64, exported_offset: u64) -> io::R
 }
 
 /// The size limit of `streams[index]`. A rank's two streams, which are adjacent in the sorted list,
-/// share the per-rank limit `bytes_max`: each may use what the other leaves, and at least half.
+/// share the per-rank limit `bytes_max`: each may use the part that the other does not, and at
+/// least half.
 pub fn stream_size_limit(streams: &[StreamInfo], index: usize, bytes_max: u64) -> u64 {
     let neighbor_indexes = [index.checked_sub(1), index.checked_add(1)];
     let neighbors = neighbor_indexes.iter().flatten().filter_map(|index| streams.get(*index));
@@ -171,20 +172,27 @@ mod tests {
     fn head_and_tail_are_kept_and_holes_only_grow() {
         let no_hole = StreamLayout::default();
         assert_eq!(layout_without_export(no_hole, LIMIT_BYTES, LIMIT_BYTES), None);
-        let first = layout_without_export(no_hole, LIMIT_BYTES + 1, LIMIT_BYTES).unwrap();
-        assert_eq!((first.hole_start, first.hole_end), (LIMIT_BYTES / 4, LIMIT_BYTES / 2));
-        // A quarter of the limit is free again.
-        assert_eq!(layout_without_export(first, LIMIT_BYTES + LIMIT_BYTES / 4, LIMIT_BYTES), None);
-        let second =
-            layout_without_export(first, LIMIT_BYTES + LIMIT_BYTES / 4 + 1, LIMIT_BYTES).unwrap();
-        assert_eq!(second.hole_start, first.hole_start);
+        let first_layout = layout_without_export(no_hole, LIMIT_BYTES + 1, LIMIT_BYTES).unwrap();
         assert_eq!(
-            second.hole_end,
+            (first_layout.hole_start, first_layout.hole_end),
+            (LIMIT_BYTES / 4, LIMIT_BYTES / 2)
+        );
+        // A quarter of the limit is free again.
+        assert_eq!(
+            layout_without_export(first_layout, LIMIT_BYTES + LIMIT_BYTES / 4, LIMIT_BYTES),
+            None
+        );
+        let second_layout =
+            layout_without_export(first_layout, LIMIT_BYTES + LIMIT_BYTES / 4 + 1, LIMIT_BYTES)
+                .unwrap();
+        assert_eq!(second_layout.hole_start, first_layout.hole_start);
+        assert_eq!(
+            second_layout.hole_end,
             (LIMIT_BYTES / 4 + LIMIT_BYTES / 2 + 1) / BLOCK_BYTES * BLOCK_BYTES
         );
-        let retained_bytes = 100 * LIMIT_BYTES
-            - (layout_without_export(second, 100 * LIMIT_BYTES, LIMIT_BYTES).unwrap().hole_end
-                - second.hole_start);
+        let file_bytes = 100 * LIMIT_BYTES;
+        let third_layout = layout_without_export(second_layout, file_bytes, LIMIT_BYTES).unwrap();
+        let retained_bytes = file_bytes - (third_layout.hole_end - second_layout.hole_start);
         assert!(retained_bytes <= LIMIT_BYTES, "{retained_bytes}");
     }
 

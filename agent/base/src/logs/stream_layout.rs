@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 /// The size of the sidecar's record: three `u64` values and their checksum.
 const RECORD_BYTES: usize = 28;
 const CHECKSUM_OFFSET: usize = RECORD_BYTES - 4;
-/// The most tries of a read that overlaps a write.
+/// How many times a read is tried while concurrent writes invalidate the checksum.
 const READ_TRIES: u32 = 100;
 
 /// The missing ranges of one log file.
@@ -88,7 +88,8 @@ impl StreamLayout {
         change: impl FnOnce(StreamLayout) -> Option<StreamLayout>,
     ) -> io::Result<StreamLayout> {
         let mut options = OpenOptions::new();
-        // World-readable: it holds only offsets, which the job's metrics reader needs.
+        // The sidecar is world-readable: the job's metrics reader needs it, and it holds only
+        // offsets.
         options.read(true).write(true).create(true).truncate(false).mode(0o644);
         let file = options.custom_flags(nix::libc::O_NOFOLLOW).open(sidecar_path(stream_path))?;
         // The lock is released when the file is closed.

@@ -43,7 +43,7 @@ impl StreamTimestamps {
                 wall_ms: u64::from_le_bytes(*time_bytes),
             };
             // Skip out-of-order marks, which an interrupted write may leave.
-            if marks.last().is_none_or(|last| is_in_order(last, &mark)) {
+            if marks.last().is_none_or(|last_mark| is_in_order(last_mark, &mark)) {
                 marks.push(mark);
             }
         }
@@ -64,13 +64,15 @@ impl StreamTimestamps {
     /// # Errors
     /// If a file operation fails.
     pub fn record(&mut self, stream_path: &Path, stream_len: u64, wall_ms: u64) -> io::Result<()> {
-        let last = self.0.last();
-        if stream_len <= last.map_or(0, |last| last.stream_len) {
+        let last_mark = self.0.last();
+        if stream_len <= last_mark.map_or(0, |last_mark| last_mark.stream_len) {
             return Ok(());
         }
         // Keep the times monotonic even if the clock is set back.
-        let mark =
-            Mark { stream_len, wall_ms: last.map_or(wall_ms, |last| last.wall_ms.max(wall_ms)) };
+        let mark = Mark {
+            stream_len,
+            wall_ms: last_mark.map_or(wall_ms, |last_mark| last_mark.wall_ms.max(wall_ms)),
+        };
         self.0.push(mark);
         let options = || {
             let mut options = OpenOptions::new();
@@ -93,6 +95,7 @@ impl StreamTimestamps {
         std::fs::rename(temporary, sidecar_path(stream_path))
     }
 
+    /// Drops every second mark of the older half.
     fn thin_out(&mut self) {
         let older_count = self.0.len() / 2;
         let mut position = 0;
@@ -128,8 +131,8 @@ impl StreamTimestamps {
     }
 }
 
-fn is_in_order(last: &Mark, next: &Mark) -> bool {
-    next.stream_len > last.stream_len && next.wall_ms >= last.wall_ms
+fn is_in_order(earlier: &Mark, later: &Mark) -> bool {
+    later.stream_len > earlier.stream_len && later.wall_ms >= earlier.wall_ms
 }
 
 fn encode_marks(marks: &[Mark]) -> Vec<u8> {
@@ -178,15 +181,15 @@ mod tests {
         let stream_path = directory.path().join("0.out");
         let count = 3 * LOG_MARKS_MAX as u64;
         let mut timestamps = StreamTimestamps::default();
-        for length in 1..=count {
-            timestamps.record(&stream_path, length, 1_000 * length).unwrap();
+        for stream_len in 1..=count {
+            timestamps.record(&stream_path, stream_len, 1_000 * stream_len).unwrap();
             assert!(timestamps.0.len() <= LOG_MARKS_MAX);
         }
         assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
-        let newest: Vec<u64> =
+        let newest_lens: Vec<u64> =
             timestamps.0.iter().rev().take(LOG_MARKS_MAX / 4).map(|mark| mark.stream_len).collect();
-        let expected = (0..newest.len() as u64).map(|age_index| count - age_index);
-        assert!(newest.into_iter().eq(expected), "none of the newest marks is dropped");
+        let expected_lens = (0..newest_lens.len() as u64).map(|age_index| count - age_index);
+        assert!(newest_lens.into_iter().eq(expected_lens), "none of the newest marks is dropped");
         assert!(
             timestamps.mark_at(0).is_some_and(|mark| mark.stream_len < count / 2),
             "old bytes have a mark too"

@@ -82,7 +82,7 @@ impl WriteOrder {
         let mut turns: Vec<WriteTurn> = Vec::new();
         for turn in records.iter().map(WriteTurn::decode) {
             // Skip out-of-order records, which an interrupted write may leave.
-            if turns.last().is_none_or(|last| last.end_wall_ms < turn.end_wall_ms) {
+            if turns.last().is_none_or(|last_turn| last_turn.end_wall_ms < turn.end_wall_ms) {
                 turns.push(turn);
             }
         }
@@ -116,6 +116,7 @@ impl WriteOrder {
         if self.0.len() <= LOG_TURNS_MAX {
             return options().append(true).open(path)?.write_all(&encode_turns(new_turns));
         }
+        // Drop every second turn of the older half.
         let older_count = self.0.len() / 2;
         let mut position = 0;
         self.0.retain(|_| {
@@ -133,7 +134,7 @@ impl WriteOrder {
         if self.0.iter().all(|turn| turn.stream != stream) {
             return marks;
         }
-        let mut refined: Vec<Mark> = Vec::new();
+        let mut refined_marks: Vec<Mark> = Vec::new();
         let mut marks = marks.into_iter().peekable();
         let mut previous_end_wall_ms = 0;
         for turn in &self.0 {
@@ -143,17 +144,17 @@ impl WriteOrder {
                 while let Some(mark) = marks.next_if(|mark| mark.stream_len <= turn.stream_len) {
                     let wall_ms = mark.wall_ms.clamp(previous_end_wall_ms + 1, turn.end_wall_ms);
                     if mark.stream_len < turn.stream_len {
-                        refined.push(Mark { wall_ms, ..mark });
+                        refined_marks.push(Mark { wall_ms, ..mark });
                     }
                 }
-                refined.push(Mark { stream_len: turn.stream_len, wall_ms: turn.end_wall_ms });
+                refined_marks.push(Mark { stream_len: turn.stream_len, wall_ms: turn.end_wall_ms });
             }
             previous_end_wall_ms = turn.end_wall_ms;
         }
         let marks_after_last_turn =
             marks.map(|mark| Mark { wall_ms: mark.wall_ms.max(previous_end_wall_ms + 1), ..mark });
-        refined.extend(marks_after_last_turn);
-        refined
+        refined_marks.extend(marks_after_last_turn);
+        refined_marks
     }
 }
 
@@ -194,8 +195,11 @@ mod tests {
         ];
         write_order.append(directory.path(), &first_turns).unwrap();
         assert_eq!(WriteOrder::read(directory.path()), WriteOrder(first_turns.into()));
-        for time in 10..10 + LOG_TURNS_MAX as u64 {
-            write_order.append(directory.path(), &[turn(RANK_STDOUT, time, time)]).unwrap();
+        for end_wall_ms in 10..10 + LOG_TURNS_MAX as u64 {
+            let stream_len = end_wall_ms;
+            write_order
+                .append(directory.path(), &[turn(RANK_STDOUT, stream_len, end_wall_ms)])
+                .unwrap();
         }
         assert!(write_order.0.len() <= LOG_TURNS_MAX && write_order.0.len() > LOG_TURNS_MAX / 2);
         assert_eq!(WriteOrder::read(directory.path()), write_order);
@@ -214,7 +218,7 @@ mod tests {
         let expected = [mark(10, 100), mark(20, 111), mark(30, 200), mark(40, 201)];
         assert_eq!(write_order.refine(RANK_STDOUT, marks), expected);
         assert_eq!(write_order.refine(RANK_STDERR, Vec::new()), [mark(5, 110)]);
-        let unrefined = vec![mark(10, 105)];
-        assert_eq!(WriteOrder::default().refine(RANK_STDOUT, unrefined.clone()), unrefined);
+        let coarse_marks = vec![mark(10, 105)];
+        assert_eq!(WriteOrder::default().refine(RANK_STDOUT, coarse_marks.clone()), coarse_marks);
     }
 }

@@ -39,24 +39,24 @@ pub(super) fn read_each<T: Send + 'static>(
     read: impl Fn(i32) -> T + Clone + Send + 'static,
 ) -> Vec<(i32, T)> {
     // In reverse order, so that the last PID is the next to be read.
-    let mut pending = pids.to_vec();
-    pending.reverse();
+    let mut pending_pids = pids.to_vec();
+    pending_pids.reverse();
     let mut results = Vec::new();
     loop {
         let is_below_limit = with_hanging_pids(|hanging_pids| {
-            pending.retain(|pid| !hanging_pids.contains(pid));
+            pending_pids.retain(|pid| !hanging_pids.contains(pid));
             hanging_pids.len() < HANGING_THREADS_MAX
         });
-        if pending.is_empty() || !is_below_limit {
+        if pending_pids.is_empty() || !is_below_limit {
             return results;
         }
-        // A rendezvous channel: after a timeout, no result can be left in a buffer, so the thread's
-        // send fails and it clears its entry in `HANGING_PIDS`.
+        // The channel has no buffer. So if a read returns after its timeout, the thread's send
+        // fails, and the thread removes that PID from `HANGING_PIDS`.
         let (result_tx, result_rx) = sync_channel(0);
-        let pids = pending.clone();
+        let thread_pids = pending_pids.clone();
         let read = read.clone();
         let read_pending = move || {
-            for pid in pids.into_iter().rev() {
+            for pid in thread_pids.into_iter().rev() {
                 if result_tx.send((pid, read(pid))).is_err() {
                     with_hanging_pids(|hanging_pids| hanging_pids.remove(&pid));
                     return;
@@ -69,14 +69,14 @@ pub(super) fn read_each<T: Send + 'static>(
         loop {
             match result_rx.recv_timeout(READ_TIMEOUT) {
                 Ok(result) => {
-                    pending.pop();
+                    pending_pids.pop();
                     results.push(result);
                 }
                 Err(RecvTimeoutError::Disconnected) => return results,
                 Err(RecvTimeoutError::Timeout) => break,
             }
         }
-        if let Some(pid) = pending.pop() {
+        if let Some(pid) = pending_pids.pop() {
             with_hanging_pids(|hanging_pids| hanging_pids.insert(pid));
         }
     }
@@ -97,11 +97,11 @@ mod tests {
     fn a_hanging_read_does_not_block_other_reads() {
         let (unblock_tx, unblock_rx) = channel::<()>();
         let unblock_rx = Arc::new(Mutex::new(unblock_rx));
-        let read_pids = Arc::new(Mutex::new(Vec::new()));
+        let attempted_pids = Arc::new(Mutex::new(Vec::new()));
         let read = {
-            let read_pids = read_pids.clone();
+            let attempted_pids = attempted_pids.clone();
             move |pid: i32| {
-                read_pids.lock().unwrap().push(pid);
+                attempted_pids.lock().unwrap().push(pid);
                 if pid == BLOCKED_PID {
                     let _ = unblock_rx.lock().unwrap().recv();
                 }
@@ -114,7 +114,7 @@ mod tests {
         let second_results = read_each(&PIDS, read.clone());
         assert!(pids_of(second_results).eq(RESPONSIVE_PIDS));
         let blocked_read_count =
-            read_pids.lock().unwrap().iter().filter(|pid| **pid == BLOCKED_PID).count();
+            attempted_pids.lock().unwrap().iter().filter(|pid| **pid == BLOCKED_PID).count();
         assert_eq!(blocked_read_count, 1, "a process is not read again while its read hangs");
         drop(unblock_tx);
         while with_hanging_pids(|hanging_pids| hanging_pids.contains(&BLOCKED_PID)) {

@@ -50,6 +50,7 @@ pub enum WalkEvent {
     /// A directory that is too deep to be entered.
     TooDeep,
     /// A directory that cannot be opened or read completely. `XDEV` means that it is a mount point.
+    /// If a read fails, the entry is named `.`, and the directory's `DirectoryEnd` still follows.
     Unreadable(Errno),
 }
 
@@ -128,7 +129,7 @@ pub fn stat_at(parent: BorrowedFd<'_>, name: impl Arg, fields: StatxFlags) -> Re
 }
 
 /// Visits every entry below an open directory, until `visit` breaks. At most `depth_max`
-/// directories are open at a time. Entries that cannot be read are skipped.
+/// directories are open at a time. Directories that cannot be read are reported and then skipped.
 pub fn walk(
     root: OwnedFd,
     depth_max: usize,

@@ -16,8 +16,9 @@ use thiserror::Error;
 /// The most directories that are open at a time.
 const DEPTH_MAX: usize = 64;
 
-/// The limit on passes that move no subtree to the root and still leave entries behind. A process
-/// may keep writing, and some file systems keep a deleted file under another name while it is open.
+/// The most extra passes for entries that remain although no subtree was moved to the root. Entries
+/// can remain because a process keeps writing, or because some file systems keep a deleted file
+/// under another name while it is open.
 const RETRIES_MAX: u32 = 8;
 
 /// The outcome of a removal.
@@ -100,14 +101,15 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
 /// # Errors
 /// If an entry cannot be removed. All other entries are still removed.
 pub fn remove_data_directory(directory: &Path) -> Result<(), RemoveError> {
-    let failed = |error| RemoveError::Io(directory.to_path_buf(), error);
+    let io_error = |error| RemoveError::Io(directory.to_path_buf(), error);
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(failed)?,
+        entries => entries.map_err(io_error)?,
     };
     let mut first_failure = None;
     for entry in entries {
-        if let RemoveOutcome::Failed(reason) = remove(&entry.map_err(failed)?.path(), &mut || true)
+        if let RemoveOutcome::Failed(reason) =
+            remove(&entry.map_err(io_error)?.path(), &mut || true)
         {
             first_failure.get_or_insert(reason);
         }
@@ -117,7 +119,7 @@ pub fn remove_data_directory(directory: &Path) -> Result<(), RemoveError> {
     }
     match std::fs::remove_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
-        removed => removed.map_err(failed),
+        remove_result => remove_result.map_err(io_error),
     }
 }
 
@@ -167,7 +169,7 @@ fn make_accessible(entry: TreeEntry<'_>) {
     let mode = stat.map_or(0, |stat| stat.stx_mode.into());
     let lacks_permissions = !Mode::from_raw_mode(mode).contains(Mode::RWXU);
     if FileType::from_raw_mode(mode) == FileType::Directory && lacks_permissions {
-        // Swapping in a symlink here gains a job nothing, since it already runs under this
+        // If a job swaps in a symlink here, it gains nothing, since it already runs under this
         // process's account.
         let _ = chmodat(entry.parent, entry.name, Mode::RWXU, AtFlags::empty());
     }

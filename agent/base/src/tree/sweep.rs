@@ -142,9 +142,9 @@ mod tests {
         sweep(trash.path(), &mut stdout).unwrap();
         // A slow machine may print heartbeats.
         assert_eq!(String::from_utf8(stdout).unwrap().trim(), "");
-        let remaining = std::fs::read_dir(trash.path()).unwrap().flatten();
-        let mut remaining: Vec<_> = remaining.map(|entry| entry.file_name()).collect();
-        remaining.sort();
-        assert_eq!(remaining, ["3.aside", "4.now"]);
+        let entries = std::fs::read_dir(trash.path()).unwrap().flatten();
+        let mut remaining_names: Vec<_> = entries.map(|entry| entry.file_name()).collect();
+        remaining_names.sort();
+        assert_eq!(remaining_names, ["3.aside", "4.now"]);
     }
 }

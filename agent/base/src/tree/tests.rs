@@ -44,8 +44,8 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     }),
     ("directories without permissions", |path, _| {
         fs::create_dir_all(path.join("a/b/c")).unwrap();
-        for relative in ["a/b/c", "a/b", "a"] {
-            set_mode(&path.join(relative), 0);
+        for relative_path in ["a/b/c", "a/b", "a"] {
+            set_mode(&path.join(relative_path), 0);
         }
     }),
     ("read-only directories", |path, _| {
@@ -147,9 +147,9 @@ impl Fixture {
 
 #[test]
 fn unusual_trees_are_removed() {
-    for (case, build) in UNUSUAL_TREES {
+    for (case, build_tree) in UNUSUAL_TREES {
         let fixture = Fixture::new();
-        build(&fixture.path("tree"), &fixture.path("other"));
+        build_tree(&fixture.path("tree"), &fixture.path("other"));
         assert_eq!(remove(&fixture.path("tree"), &mut || true), RemoveOutcome::Complete, "{case}");
         assert!(!fixture.path("tree").exists(), "{case}");
         fixture.assert_sibling_intact(case);
@@ -187,7 +187,7 @@ impl Drop for BindMount<'_> {
     }
 }
 
-/// The bind mounts come from the same disk, so only the mount id identifies them.
+/// The bind mounts are on the same device as the tree, so only their mount id distinguishes them.
 #[test]
 fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -273,13 +273,13 @@ fn a_walk_stops_at_its_depth_limit() {
 fn an_unreadable_directory_is_reported() {
     let fixture = Fixture::new();
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let unreadable = openat(CWD, fixture.path("tree"), flags, Mode::empty()).unwrap();
+    let unreadable_fd = openat(CWD, fixture.path("tree"), flags, Mode::empty()).unwrap();
     let mut events = Vec::new();
     let mut visit = |_: super::TreeEntry<'_>, event| {
         events.push(event);
         ControlFlow::Continue(())
     };
-    assert!(walk(unreadable, 2, &mut visit).is_continue());
+    assert!(walk(unreadable_fd, 2, &mut visit).is_continue());
     assert_eq!(events, [super::WalkEvent::Unreadable(rustix::io::Errno::BADF)]);
 }
 
@@ -294,9 +294,9 @@ fn removing_a_data_directory_keeps_only_its_mount_points_as_root() {
     fs::create_dir(&mount_point).unwrap();
     let bind_mount = BindMount::new(&fixture.path("other"), &mount_point);
     assert!(remove_data_directory(&tree).is_err());
-    let remaining: Vec<_> =
+    let remaining_paths: Vec<_> =
         fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert_eq!(remaining, std::slice::from_ref(&mount_point));
+    assert_eq!(remaining_paths, std::slice::from_ref(&mount_point));
     fixture.assert_sibling_intact("the source of a bind mount");
     remove_data_directory(&mount_point).unwrap();
     assert!(!fixture.path("other/kept").exists() && mount_point.exists(), "the disk is emptied");

@@ -23,9 +23,9 @@ pub(super) struct Glob<'a> {
 }
 
 impl Glob<'_> {
-    /// Searches a directory. `positions` are the indexes of the pattern components that its entries
-    /// may match; with `**` there can be several. Each directory is read once, so no file is found
-    /// twice.
+    /// Searches a directory. `positions` are the indexes of the pattern components that the
+    /// directory's entries may match; with `**` there can be several. Each directory is read once,
+    /// so no file is found twice.
     pub(super) fn search(
         &mut self,
         directory: &Path,

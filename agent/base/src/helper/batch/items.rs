@@ -68,8 +68,8 @@ fn read_manifest(path: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
     let mut bytes = Vec::new();
     for line_number in 1..u64::MAX {
         bytes.clear();
-        let len = (&mut reader).take(ITEM_BYTES_MAX + 1).read_until(b'\n', &mut bytes);
-        match len.map_err(error_context("read", path))? as u64 {
+        let read_result = (&mut reader).take(ITEM_BYTES_MAX + 1).read_until(b'\n', &mut bytes);
+        match read_result.map_err(error_context("read", path))? as u64 {
             0 => break,
             1..=ITEM_BYTES_MAX => {}
             _ => {

@@ -24,7 +24,8 @@ pub(super) fn has_non_finite(text: &str) -> bool {
     if !text.contains("NaN") && !text.contains("Infinity") {
         return false;
     }
-    // The match may be inside a string, so search for it as a bare value.
+    // The match may be inside a string, so search for it as a bare value. A scalar that starts with
+    // `-` and contains one of the two words can only be `-Infinity`.
     let is_bare_number = text.starts_with(['N', 'I', '-']);
     is_bare_number || parse_parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
 }
@@ -71,7 +72,7 @@ fn consume_value<'a>(
         }
         let mut key = "";
         if closing_bracket == '}' {
-            // A key must be a string; `DEPTH_MAX` rules out objects and arrays.
+            // A key must be a string. Passing `DEPTH_MAX` as the depth rejects objects and arrays.
             key = consume_value(rest, DEPTH_MAX, parts).filter(|key| key.starts_with('"'))?;
             consume_token(rest, ':')?;
         }

@@ -31,7 +31,7 @@ struct Settings {
     items_source: String,
     output_dir: PathBuf,
     batch_size: u32,
-    /// How often an item that fails on its own is tried again.
+    /// How many times an item is retried if it fails when sent alone.
     item_retries: u32,
     /// How long the program may take to reply to one request.
     reply_timeout: Duration,
@@ -58,9 +58,9 @@ fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Se
     })
 }
 
-/// The worker's main loop. Sends the shim `LISTED FAILED`, the counts of listed and failed items,
-/// and receives `LIST UNIT`, the id of the item list and the next unit of work. A unit is `list`,
-/// `merge`, the number of a batch, or `exit`, which ends the loop.
+/// The worker's main loop. In each round, it sends the shim the line `LISTED FAILED`: the counts of
+/// listed and of failed items. The shim replies `LIST UNIT`: the id of the item list and the next
+/// unit of work. A unit is `list`, `merge`, the number of a batch, or `exit`, which ends the loop.
 fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.shim_socket)?;
     let mut shim_lines = BufReader::new(&shim).lines();
@@ -72,6 +72,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let mut has_warned_of_non_finite = false;
     loop {
         let send_result = (&shim).write_all(format!("{listed_count} {failed_count}\n").as_bytes());
+        // The line is empty if the connection to the shim has failed.
         let line = send_result.ok().and_then(|()| shim_lines.next()?.ok()).unwrap_or_default();
         let (list_id, unit) =
             line.split_once(' ').ok_or_else(|| other_error("the worker is being stopped"))?;

@@ -1,5 +1,5 @@
-//! Runs the job's command, called the *program* here. It receives one line per batch on stdin, and
-//! replies with one line on stdout. It is restarted after a crash or a timeout.
+//! Runs the job's command, called the *program* here. The program receives one line per batch on
+//! stdin, and replies with one line on stdout. It is restarted after a crash or a timeout.
 
 use super::{error_context, excerpt, json, log, other_error, warn};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -37,18 +37,18 @@ pub(super) struct Program {
 /// timeout applies even to a program that does not read its input.
 struct Process {
     child: Child,
-    /// `None` closes the program's stdin.
+    /// Sends lines to the program's stdin. Setting this to `None` closes stdin.
     requests: Option<Sender<String>>,
     /// Each reply, with the request id that it names.
     replies: Receiver<io::Result<(String, Reply)>>,
 }
 
 impl Program {
-    pub(super) fn start(command: Vec<String>, timeout: Duration) -> io::Result<Program> {
+    pub(super) fn start(command: Vec<String>, reply_timeout: Duration) -> io::Result<Program> {
         Ok(Program {
             process: Some(Process::start(&command)?),
             command,
-            reply_timeout: timeout,
+            reply_timeout,
             last_request_id: 0,
         })
     }
@@ -80,7 +80,7 @@ impl Program {
                     "no reply within batch.timeout; raise it, or check that stdout is flushed"
                         .into()
                 }
-                (Err(cause), None) => {
+                (Err(receive_error), None) => {
                     if sent_at.elapsed() >= FIRST_REPLY_HINT_DELAY
                         && std::mem::take(&mut needs_hint)
                     {
@@ -88,12 +88,13 @@ impl Program {
                             "batch: no first reply after 30 s; if none comes, {FORMAT_HINT}"
                         ));
                     }
-                    if cause == RecvTimeoutError::Disconnected {
+                    if receive_error == RecvTimeoutError::Disconnected {
                         thread::sleep(POLL_INTERVAL);
                     }
                     continue;
                 }
             };
+            // Dropping `process` kills the program, and the next request restarts it.
             return Ok(Err(json::quote(&failure)));
         };
         // Accept the id as a string or a float too, such as `"1"` or `1.0`.

@@ -1,7 +1,8 @@
 //! Scores a batch, and isolates its bad items by bisection.
 //!
-//! **Invariant:** an item is listed as failed only if the program then scores another one. So a
-//! broken program or node fails the worker, instead of marking all items as failed.
+//! **Invariant:** an item is recorded as failed only if the program afterwards scores another item
+//! successfully. So a broken program or node fails the worker, instead of marking all items as
+//! failed.
 
 use super::program::Reply;
 use super::{excerpt, log, other_error};
@@ -18,11 +19,12 @@ pub(super) struct ItemOutcome {
 type SampleItemsFn<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
 
 pub(super) struct Scorer<F> {
-    /// How often an item that fails on its own is tried again.
+    /// How many times an item is retried if it fails when sent alone.
     retries: u32,
     /// Sends items to the program, and returns its reply.
     call_program: F,
-    /// An item that the program has scored successfully. It tests whether the program still works.
+    /// An item that the program has scored successfully. It is sent again to test whether the
+    /// program still works.
     known_good_item: Option<String>,
 }
 

@@ -25,7 +25,7 @@ const ITEMS_MAX: u32 = 10_000_000;
 /// Limits the cost of a job: each batch takes a file, and an entry in the cluster's Raft log.
 const BATCHES_MAX: u32 = 1_000_000;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
-/// The number of items that are tried before a program counts as broken.
+/// The number of sample items that must fail before the program counts as broken.
 const SAMPLE_COUNT: u32 = 8;
 /// How long a file that another node wrote may take to appear. NFS caches directories for up to a
 /// minute.
@@ -71,21 +71,21 @@ impl BatchStore {
         // The first entry of the index is a placeholder for the number of items.
         let mut index_entries = vec![0];
         let mut items_bytes = 0u64;
-        let mut count = 0u32;
+        let mut item_count = 0u32;
         self.write_atomically(&self.list_dir.join("items"), |file| {
             items::read(source, &self.output_dir(), &mut |item| {
-                let starts_batch = count % self.batch_size == 0;
+                let starts_batch = item_count % self.batch_size == 0;
                 if starts_batch {
                     index_entries.push(items_bytes);
                 }
                 items_bytes += item.len() as u64 + 1;
-                count += 1;
+                item_count += 1;
                 let batch_offset = index_entries[index_entries.len() - 1];
-                if count > ITEMS_MAX {
+                if item_count > ITEMS_MAX {
                     Err(other_error(format!(
                         "{source} has over {ITEMS_MAX} items; use several jobs"
                     )))
-                } else if count.div_ceil(self.batch_size) > BATCHES_MAX {
+                } else if item_count.div_ceil(self.batch_size) > BATCHES_MAX {
                     Err(other_error(format!(
                         "{source} has over {BATCHES_MAX} batches; raise batch.size"
                     )))
@@ -96,16 +96,16 @@ impl BatchStore {
                 }
             })
         })?;
-        if count == 0 {
+        if item_count == 0 {
             let hint =
                 if source.contains('{') { "patterns cannot have braces" } else { "check the path" };
             return Err(other_error(format!("batch.items, {source}, has no items; {hint}")));
         }
-        index_entries[0] = count.into();
+        index_entries[0] = item_count.into();
         self.write_atomically(&self.list_dir.join("index"), |file| {
             index_entries.iter().try_for_each(|entry| file.write_all(&entry.to_le_bytes()))
         })?;
-        Ok(count)
+        Ok(item_count)
     }
 
     /// The items of a batch.
@@ -126,8 +126,8 @@ impl BatchStore {
 
     /// Up to `SAMPLE_COUNT` items, spread evenly over the whole list.
     pub(super) fn sample_items(&self) -> io::Result<Vec<String>> {
-        let count = self.read_item_count()?;
-        let positions = (0..count).rev().step_by(count.div_ceil(SAMPLE_COUNT) as usize);
+        let item_count = self.read_item_count()?;
+        let positions = (0..item_count).rev().step_by(item_count.div_ceil(SAMPLE_COUNT) as usize);
         let item_at = |position: u32| -> io::Result<String> {
             let mut batch_items = self.batch_items(position / self.batch_size)?;
             Ok(batch_items.swap_remove((position % self.batch_size) as usize))
@@ -155,14 +155,14 @@ impl BatchStore {
         let marker_path = self.list_dir.join("merging");
         let index_path = self.list_dir.join("index");
         // An earlier attempt may have finished the merge, and been lost before it could report
-        // that.
+        // that. It then left the marker, or had already deleted the index.
         let is_merged =
             self.results_path.exists() && (marker_path.exists() || !index_path.exists());
         if !is_merged {
-            let count = self.read_item_count()?;
+            let item_count = self.read_item_count()?;
             self.write_atomically(&self.results_path, |file| {
-                for batch in 0..count.div_ceil(self.batch_size) {
-                    file.write_all(&self.read_or_rescore_batch(batch, count, score_batch)?)?;
+                for batch in 0..item_count.div_ceil(self.batch_size) {
+                    file.write_all(&self.read_or_rescore_batch(batch, item_count, score_batch)?)?;
                 }
                 self.check_no_results()?;
                 fs::write(&marker_path, "")

@@ -87,7 +87,8 @@ fn manifests_accept_common_encodings_and_reject_invalid_lines() {
 fn bad_items_are_isolated_and_retried() {
     // Items 0 and 7 always fail. Item 5 fails until its third try on its own.
     let mut flaky_item_tries = 0;
-    let mut scorer = Scorer::new(2, |items: &[String]| {
+    let item_retries = 2;
+    let mut scorer = Scorer::new(item_retries, |items: &[String]| {
         flaky_item_tries += u32::from(items == ["5"]);
         let is_bad = items
             .iter()
@@ -106,10 +107,11 @@ fn bad_items_are_isolated_and_retried() {
 
 #[test]
 fn a_broken_program_fails_the_worker_instead_of_its_items() {
-    let mut calls = 0;
-    let mut scorer = Scorer::new(2, |items: &[String]| {
-        calls += 1;
-        Ok(if calls > 1 { Err("no GPU".into()) } else { Ok(items.to_vec()) })
+    let mut call_count = 0;
+    let item_retries = 2;
+    let mut scorer = Scorer::new(item_retries, |items: &[String]| {
+        call_count += 1;
+        Ok(if call_count > 1 { Err("no GPU".into()) } else { Ok(items.to_vec()) })
     });
     let samples = || Ok(numbered_items(0..3));
     scorer.score(&numbered_items(0..4), &samples).unwrap();
@@ -145,8 +147,9 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     fs::write(&source, numbered_items(0..5).join("\n")).unwrap();
     let list_id = "1";
     let batch_size = 2;
-    let mut store = BatchStore::new(&output, 7, list_id, batch_size);
-    let mut other_job_store = BatchStore::new(&output, 8, list_id, batch_size);
+    let job_id = 7;
+    let mut store = BatchStore::new(&output, job_id, list_id, batch_size);
+    let mut other_job_store = BatchStore::new(&output, job_id + 1, list_id, batch_size);
     for job_store in [&mut store, &mut other_job_store] {
         job_store.visibility_deadline = Instant::now();
         assert_eq!(job_store.write_item_list(source.to_str().unwrap()).unwrap(), 5);
@@ -161,16 +164,17 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     score(&store, 0).unwrap();
     // Batch 1 is incomplete, and batch 2 is missing.
     fs::write(output.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
-    let mut rescored = Vec::new();
+    let mut rescored_batches = Vec::new();
     for _ in 0..2 {
-        let mut rescore = |batch| score(&store, batch).inspect(|_| rescored.push(batch));
+        let mut rescore = |batch| score(&store, batch).inspect(|_| rescored_batches.push(batch));
         let failed_count = store.merge(&mut rescore).unwrap();
         assert_eq!(failed_count, 1);
     }
-    assert_eq!(rescored, [1, 2]);
+    assert_eq!(rescored_batches, [1, 2]);
     let results = fs::read_to_string(output.join("results.jsonl")).unwrap();
-    let item = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["item"].to_string();
-    assert!(results.lines().map(item).eq(numbered_items(0..5)));
+    let item_of_line =
+        |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["item"].to_string();
+    assert!(results.lines().map(item_of_line).eq(numbered_items(0..5)));
     assert_eq!(fs::read_to_string(output.join("failed.jsonl")).unwrap(), "3\n");
     assert!(!output.join(".yard-7").exists());
     assert!(store.batch_items(0).unwrap_err().to_string().contains("had already finished"));
