@@ -45,7 +45,7 @@ fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
 /// Runs `yard pack` with the arguments that follow the subcommand.
 #[must_use]
 pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let (Some(login), Some(directory)) = (arguments.next(), arguments.next()) else {
+    let (Some(account_argument), Some(directory)) = (arguments.next(), arguments.next()) else {
         eprintln!("usage: pack LOGIN DIRECTORY [evacuate]");
         return ExitCode::from(EXIT_USAGE);
     };
@@ -56,17 +56,17 @@ pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     report_outcome(
         "the directory cannot be read",
-        pack_to_stdout(&login, Path::new(&directory), files_max, bytes_max),
+        pack_to_stdout(&account_argument, Path::new(&directory), files_max, bytes_max),
     )
 }
 
 fn pack_to_stdout(
-    login: &str,
+    account_argument: &str,
     directory: &Path,
     files_max: usize,
     bytes_max: u64,
 ) -> Result<(), Box<dyn Error>> {
-    if let Some(identity) = resolve_account_argument(login)? {
+    if let Some(identity) = resolve_account_argument(account_argument)? {
         become_user(&identity)?;
     }
     let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
@@ -83,8 +83,8 @@ fn pack_to_stdout(
     })?;
     let manifest = with_relative_links(&manifest, directory)?;
     stdout.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
-    let include_all = true;
-    write_contents(directory, &manifest, |_| include_all, &mut stdout)?;
+    let include_every_file = |_: &_| true;
+    write_contents(directory, &manifest, include_every_file, &mut stdout)?;
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The programs that handle the files of a job, which run as the job's user.
+//! The programs that handle a job's files. They run as the job's user.
 //!
 //! - `code` unpacks uploaded code, and packs outputs.
 //! - `inputs` finds and caches declared inputs; `outputs` collects results (docs/adr/0052).

@@ -1,8 +1,8 @@
 //! `yard copy-inputs`: copies inputs to the node's disk, as the job's user.
 //!
 //! The cache key of a copy covers the size and modification time of every source file. So each use
-//! scans the whole source, and a changed source gets a new copy, while jobs that read the old copy
-//! keep it. If an input cannot be copied, or not in time, the job does not fail: it reads the
+//! scans the whole source, and a changed source gets a new copy, while running jobs keep reading
+//! the old one. If an input cannot be copied, or not in time, the job does not fail: it reads the
 //! source directly, and a warning is printed.
 
 use super::tree::{Visit, walk_tree};
@@ -137,7 +137,8 @@ pub(super) fn find_or_create_copy(
     let (total_bytes, hash_before_copy) = fingerprint.finish();
     let key = compute_key([input.origin.as_bytes(), &hash_before_copy]);
     let id = &input.spec.id;
-    // Another user's job may be slow or suspended, so do not wait long for it.
+    // The lock of a public copy may be held by another user's job that is slow or suspended, so do
+    // not wait long for it.
     let (lock_deadline, timeout_reason) = if is_public {
         (
             deadline.min(Instant::now() + PUBLIC_LOCK_TIMEOUT),
@@ -184,8 +185,8 @@ pub(super) fn find_or_create_copy(
     });
     if let Err(error) = copy_result.and_then(|()| entry.mark_complete()) {
         let _ = entry.clear();
-        let timed_out = progress.has_timed_out.load(Ordering::Relaxed);
-        return Err(if timed_out { TIMEOUT_REASON.into() } else { error.into() });
+        let has_timed_out = progress.has_timed_out.load(Ordering::Relaxed);
+        return Err(if has_timed_out { TIMEOUT_REASON.into() } else { error.into() });
     }
     *locked_entry = Some(entry);
     Ok(key)
@@ -235,7 +236,7 @@ fn copy_file(
     progress: &Progress<'_>,
 ) -> io::Result<Metadata> {
     let mut source = File::open(from)?;
-    let mode = metadata.mode() & 0o555 | 0o400;
+    let mode = (metadata.mode() & 0o555) | 0o400;
     let mut target = OpenOptions::new().write(true).create_new(true).mode(mode).open(to)?;
     while let bytes @ 1.. = io::copy(&mut source.by_ref().take(CHUNK_BYTES), &mut target)? {
         progress.add(bytes)?;
@@ -297,8 +298,9 @@ impl<'a> Progress<'a> {
         if disk::shortage(self.target).is_some() {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let time_left = self.deadline.saturating_duration_since(Instant::now());
-        if is_too_slow(copied_bytes, self.total_bytes, self.started_at.elapsed(), time_left) {
+        let time_to_deadline = self.deadline.saturating_duration_since(Instant::now());
+        if is_too_slow(copied_bytes, self.total_bytes, self.started_at.elapsed(), time_to_deadline)
+        {
             self.has_timed_out.store(true, Ordering::Relaxed);
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -306,16 +308,18 @@ impl<'a> Progress<'a> {
     }
 }
 
-/// Whether a copy will miss its deadline, and so only delay the jobs that wait for it. The first
-/// files may be unusually slow, so this is true only if the estimate exceeds twice `time_left`.
+/// Whether a copy will miss its deadline, so that continuing would only delay the jobs that wait
+/// for it. The first files may be unusually slow, so this is true only if the estimated remaining
+/// time exceeds twice `time_to_deadline`.
 fn is_too_slow(
     copied_bytes: u64,
     total_bytes: u64,
     elapsed: Duration,
-    time_left: Duration,
+    time_to_deadline: Duration,
 ) -> bool {
     let remaining_bytes = u128::from(total_bytes.saturating_sub(copied_bytes));
-    remaining_bytes * elapsed.as_millis() > u128::from(copied_bytes) * time_left.as_millis() * 2
+    remaining_bytes * elapsed.as_millis()
+        > u128::from(copied_bytes) * time_to_deadline.as_millis() * 2
 }
 
 /// The total size of a tree, and a hash of its paths, sizes and modification times. Neither depends

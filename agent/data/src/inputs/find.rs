@@ -38,7 +38,7 @@ pub fn main() -> ExitCode {
 
 /// Checks the inputs in order, and passes a response line for each to `respond`. Stops at the first
 /// error that is the job's fault, and returns its message. Also stops at the first required input
-/// that only this node may be missing.
+/// that is missing on this node but may exist on others.
 fn check_inputs(
     request: &InputsRequest,
     respond: &mut dyn FnMut(&str) -> io::Result<()>,
@@ -79,7 +79,8 @@ fn check_inputs(
 /// Why an input is unusable.
 struct InputProblem {
     reason: String,
-    /// Whether the job must be changed: another node would not help, and `optional` does not apply.
+    /// Whether the job itself must be fixed: another node would not help, and the input counts even
+    /// if it is `optional`.
     is_fatal: bool,
 }
 
@@ -100,7 +101,7 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
         Ok(metadata) if metadata.is_dir() => AccessFlags::R_OK | AccessFlags::X_OK,
         Ok(_) => AccessFlags::R_OK,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            let absence = match input.location {
+            let absence_phrase = match input.location {
                 Location::OnNode => format!("does not exist on node {node}"),
                 Location::OnVolume => "does not exist on its volume".to_string(),
                 Location::InStagedFiles => "is not in the job's uploaded code".to_string(),
@@ -112,8 +113,10 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
                     ));
                 }
             };
-            let reason =
-                format!("{shown_path} {absence}{}", strip_code_directory(missing_path_hint(path)));
+            let reason = format!(
+                "{shown_path} {absence_phrase}{}",
+                strip_code_directory(missing_path_hint(path))
+            );
             return Ok(Some(InputProblem { reason, is_fatal: false }));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
@@ -133,13 +136,13 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
 
 /// A hint for a missing path, based on its nearest existing ancestor. May be empty.
 fn missing_path_hint(path: &Path) -> String {
-    let mut missing = path;
-    while let Some(parent) = missing.parent() {
+    let mut missing_path = path;
+    while let Some(parent) = missing_path.parent() {
         if parent.is_dir() {
-            let name = missing.file_name().unwrap_or_default().to_string_lossy();
+            let name = missing_path.file_name().unwrap_or_default().to_string_lossy();
             return directory_hint(parent, &name);
         }
-        missing = parent;
+        missing_path = parent;
     }
     String::new()
 }
@@ -150,8 +153,8 @@ fn directory_hint(parent: &Path, name: &str) -> String {
     let mut names: Vec<String> =
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort_unstable();
-    if let Some(similar) = nearest(name, names.iter().map(String::as_str)) {
-        return format!("; did you mean {}?", parent.join(similar).display());
+    if let Some(similar_name) = nearest(name, names.iter().map(String::as_str)) {
+        return format!("; did you mean {}?", parent.join(similar_name).display());
     }
     let parent = parent.display();
     match names.as_slice() {
@@ -162,9 +165,9 @@ fn directory_hint(parent: &Path, name: &str) -> String {
             format!("; {parent} contains {}", all_names.join(", "))
         }
         all_names => {
-            let omitted = all_names.len() - LISTED_NAMES_MAX;
+            let omitted_count = all_names.len() - LISTED_NAMES_MAX;
             format!(
-                "; {parent} contains {} and {omitted} more",
+                "; {parent} contains {} and {omitted_count} more",
                 all_names[..LISTED_NAMES_MAX].join(", ")
             )
         }
@@ -197,23 +200,20 @@ mod tests {
     }
 
     fn optional_input(path: &Path, location: Location) -> Input {
-        let mut optional = test_input(path, location);
-        optional.spec.is_optional = true;
-        optional
+        let mut input = test_input(path, location);
+        input.spec.is_optional = true;
+        input
     }
 
     /// Returns the response lines, and the message of an error that is the job's fault.
     fn run_check(inputs: Vec<Input>) -> (Vec<String>, Option<String>) {
         let mut response_lines = Vec::new();
-        let cache = String::new();
-        let bytes_max = 0;
-        let copy_timeout_ms = None;
         let request = InputsRequest {
             node: "n1".into(),
             inputs,
-            cache_directory: cache,
-            copy_bytes_max: bytes_max,
-            copy_timeout_ms,
+            cache_directory: String::new(),
+            copy_bytes_max: 0,
+            copy_timeout_ms: None,
         };
         let mut respond = |line: &str| {
             response_lines.push(line.to_string());
@@ -259,8 +259,9 @@ mod tests {
 
     #[test]
     fn an_inaccessible_input_is_a_job_error_even_if_optional() {
-        let in_temp = optional_input(Path::new("/tmp/no/such/sets"), Location::InTempDirectory);
-        let (_, job_error) = run_check(vec![in_temp]);
+        let input_in_tmp =
+            optional_input(Path::new("/tmp/no/such/sets"), Location::InTempDirectory);
+        let (_, job_error) = run_check(vec![input_in_tmp]);
         assert!(job_error.unwrap().contains("/tmp/no/such/sets is not visible to the job: "));
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("one");
@@ -278,22 +279,22 @@ mod tests {
     #[test]
     fn a_missing_input_on_a_volume_or_in_the_code_is_a_job_error() {
         let directory = tempfile::tempdir().unwrap();
-        let missing = directory.path().join("gone");
+        let missing_path = directory.path().join("gone");
         for (location, expected_reason) in [
             (Location::OnVolume, "does not exist on its volume"),
             (Location::InStagedFiles, "is not in the job's uploaded code"),
         ] {
-            let (_, job_error) = run_check(vec![test_input(&missing, location)]);
+            let (_, job_error) = run_check(vec![test_input(&missing_path, location)]);
             assert!(job_error.unwrap().contains(expected_reason));
             assert_eq!(
-                run_check(vec![optional_input(&missing, location)]),
+                run_check(vec![optional_input(&missing_path, location)]),
                 (vec!["!".into()], None)
             );
         }
         let alternative_path = Some(directory.path().display().to_string());
-        let ambiguous =
+        let ambiguous_input =
             Input { alternative_path, ..test_input(directory.path(), Location::OnVolume) };
-        let (_, job_error) = run_check(vec![ambiguous]);
+        let (_, job_error) = run_check(vec![ambiguous_input]);
         assert!(job_error.unwrap().contains("ambiguous path: both "));
     }
 }

@@ -32,13 +32,14 @@ pub struct Input {
     /// Where the input is stored.
     #[n(2)]
     pub location: Location,
-    /// A second path that the job's spec could mean. If both exist, the spec is ambiguous.
+    /// A second path to which the job's spec could refer. If both exist, the spec is ambiguous.
     #[n(3)]
     pub alternative_path: Option<String>,
     /// Identifies the source in the cache key, since different sources may appear at the same path.
     #[n(4)]
     pub origin: String,
-    /// The location on a public volume. If `None`, a copy is private to the account.
+    /// The input's location on a public volume: one whose copies all accounts may share. If `None`,
+    /// a copy is private to the job's account.
     #[n(5)]
     pub public_path: Option<PublicVolumePath>,
 }
@@ -55,7 +56,7 @@ pub struct PublicVolumePath {
     pub path: String,
 }
 
-/// The file name of the copy of `path` within its cache entry.
+/// The file name of the copy of `path` within its cache entry; `all` if `path` is a root directory.
 pub fn cached_file_name(path: &Path) -> &OsStr {
     path.file_name().unwrap_or(OsStr::new("all"))
 }

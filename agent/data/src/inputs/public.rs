@@ -3,8 +3,8 @@
 //!
 //! **Invariant:** a copy does not depend on the job that requested it. The copying thread has only
 //! the permissions that all users have, and is chrooted into the volume: no symlink leads outside,
-//! and no mount of a job is visible. An input that is not world-readable is copied only for the
-//! job's account.
+//! and no mount of a job is visible. An input that is not world-readable gets no public copy;
+//! `yard copy-inputs` then copies it for the job's account.
 
 use super::copy::{CopyError, copy_deadline, find_or_create_copy, report_not_cached};
 use super::{Input, InputsRequest, PublicVolumePath, RESPONSE_PRESENT, RESPONSE_PRIVATE};
@@ -88,24 +88,25 @@ fn copy_from_volume(
         deadline,
         &mut locked_entry,
     )?;
-    // Other users need access only once the copy is complete.
+    // Open the entry to other users only now that the copy is complete. The working directory is
+    // the cache, so the key is the entry's path.
     fs::set_permissions(&key, Permissions::from_mode(0o711))?;
     Ok((key, locked_entry))
 }
 
 /// Chroots this thread into the volume and switches it to the unprivileged user. Its working
 /// directory becomes the cache, which is outside the new root.
-fn enter_volume(volume: &Path, cache: &Path) -> io::Result<Option<FsIdentityGuard>> {
-    let open = |path: &Path| -> nix::Result<OwnedFd> {
+fn enter_volume(volume_directory: &Path, cache: &Path) -> io::Result<Option<FsIdentityGuard>> {
+    let open_directory = |path: &Path| -> nix::Result<OwnedFd> {
         open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
     };
     // The volume's mount point is named `at`.
-    let volume = open(&volume.join("at"))?;
-    let cache = open(cache)?;
+    let volume_fd = open_directory(&volume_directory.join("at"))?;
+    let cache_fd = open_directory(cache)?;
     unshare(CloneFlags::CLONE_FS)?;
-    fchdir(&volume)?;
+    fchdir(&volume_fd)?;
     chroot(".")?;
-    fchdir(&cache)?;
+    fchdir(&cache_fd)?;
     let identity_guard = FsIdentityGuard::switch_to((PUBLIC_CACHE_ID, PUBLIC_CACHE_ID));
     // `setfsuid` and `setfsgid` do not report failure, so verify the switch. With an invalid id,
     // each call only returns the current id.

@@ -33,20 +33,13 @@ pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
         let directory = search_root.open_below(plan.open_base(shim_dir, search_root.base)?)?;
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
         let baseline = Baseline::open(shim_dir)?;
-        Ok(baseline
-            .for_each_new_file(
-                directory,
-                Path::new(""),
-                skipped_directories(search_root),
-                stop_at_first,
-            )
-            .is_break())
+        let skipped_names = skipped_directories(search_root);
+        let search =
+            baseline.for_each_new_file(directory, Path::new(""), skipped_names, stop_at_first);
+        Ok(search.is_break())
     };
-    !plan.outputs.is_empty()
-        || plan
-            .search_root
-            .as_ref()
-            .is_some_and(|search_root| has_new_files(search_root).unwrap_or(false))
+    let has_undeclared_files = |search_root| has_new_files(search_root).unwrap_or(false);
+    !plan.outputs.is_empty() || plan.search_root.as_ref().is_some_and(has_undeclared_files)
 }
 
 /// Runs `yard collect-outputs` with the arguments that follow the subcommand.
@@ -112,7 +105,8 @@ impl Collector {
                 Err(warning) => drop(warnings.insert(output.name.clone(), warning)),
             }
         }
-        // An output within another one is copied before the outer one is moved.
+        // Collect the deepest paths first: an output within another one must be copied before the
+        // outer one is moved.
         resolved_paths.sort_by_key(|resolved| Reverse(resolved.path.components().count()));
         for (position, resolved) in resolved_paths.iter().enumerate() {
             let contains_output = |outer: &ResolvedPath<'_>| {
@@ -150,26 +144,26 @@ impl Collector {
         Ok(directory)
     }
 
-    /// Resolves an output's path. Returns `None` if the job did not create it, and a warning as the
-    /// error if the output cannot be collected.
+    /// Resolves an output's path. Returns `None` if the job did not create the output. The error is
+    /// a warning for the user.
     fn resolve_path<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
-        let path = &output.declared_path;
+        let declared_path = &output.declared_path;
         // The inner error is the target of a symlink that leaves the base directory.
         let resolved = match &output.source {
             OutputSource::Volume => {
-                return Err(format!("{path} is on a volume, so it is not collected"));
+                return Err(format!("{declared_path} is on a volume, so it is not collected"));
             }
             OutputSource::Permanent => {
                 fs::canonicalize(&output.job_path).map(|canonical_path| Ok((None, canonical_path)))
             }
-            OutputSource::Temporary(based_path) => {
-                self.change_directory(based_path.base).and_then(|base| {
-                    let relative = Path::new(".").join(&based_path.path);
+            OutputSource::Temporary(path_in_base) => {
+                self.change_directory(path_in_base.base).and_then(|base| {
+                    let relative_path = Path::new(".").join(&path_in_base.path);
                     let canonical_path =
-                        real_path(&open(&relative, OFlag::O_PATH, Mode::empty())?)?;
+                        real_path(&open(&relative_path, OFlag::O_PATH, Mode::empty())?)?;
                     Ok(match canonical_path.strip_prefix(real_path(base)?) {
                         Ok(relative_to_base) => {
-                            Ok((Some(based_path.base), Path::new(".").join(relative_to_base)))
+                            Ok((Some(path_in_base.base), Path::new(".").join(relative_to_base)))
                         }
                         Err(_) => Err(canonical_path),
                     })
@@ -181,11 +175,12 @@ impl Collector {
             Ok(Err(canonical_path)) => {
                 let canonical_path = canonical_path.display();
                 Err(format!(
-                    "{path} links to {canonical_path}, outside the working directory; not collected"
+                    "{declared_path} links to {canonical_path}, outside the working directory; \
+                     not collected"
                 ))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(format!("cannot collect {path}: {error}")),
+            Err(error) => Err(format!("cannot collect {declared_path}: {error}")),
         }
     }
 
@@ -196,9 +191,10 @@ impl Collector {
         resolved: &ResolvedPath<'_>,
         mode: TransferMode,
     ) -> Result<(), String> {
-        let PathOutput { name, declared_path: path, job_path, .. } = resolved.output;
-        let failure_message =
-            |cause: &dyn std::fmt::Display| format!("cannot collect all of {path}: {cause}");
+        let PathOutput { name, declared_path, job_path, .. } = resolved.output;
+        let failure_message = |cause: &dyn std::fmt::Display| {
+            format!("cannot collect all of {declared_path}: {cause}")
+        };
         if let Some(base) = resolved.base {
             self.change_directory(base).map_err(|error| failure_message(&error))?;
         }
@@ -209,21 +205,28 @@ impl Collector {
             return Err(failure_message(&"the path contains the agent's data directory"));
         }
         let is_unchanged = !self.has_new_files(resolved).unwrap_or(true);
-        let target = match Path::new(path).file_name() {
+        let target = match Path::new(declared_path).file_name() {
             Some(file_name) if !resolved.path.is_dir() => destination.join(file_name),
             Some(_) | None => destination.clone(),
         };
         let transfer_result = transfer(&resolved.path, &target, mode);
         let external_links = retarget_links(&destination, Path::new(job_path));
         transfer_result.map_err(|cause| failure_message(&cause))?;
-        if let [first, others @ ..] = &external_links[..] {
-            let others_suffix =
-                if others.is_empty() { "".into() } else { format!(" and {} more", others.len()) };
-            let links = format!("{}{others_suffix}", first.display());
-            return Err(format!("the targets of symlinks that leave {path} are not kept: {links}"));
+        if let [first_link, other_links @ ..] = &external_links[..] {
+            let others_suffix = if other_links.is_empty() {
+                "".into()
+            } else {
+                format!(" and {} more", other_links.len())
+            };
+            let links = format!("{}{others_suffix}", first_link.display());
+            return Err(format!(
+                "the targets of symlinks that leave {declared_path} are not kept: {links}"
+            ));
         }
         if is_unchanged && !has_no_files(&destination) {
-            return Err(format!("the job did not write to {path}; these files existed before"));
+            return Err(format!(
+                "the job did not write to {declared_path}; these files existed before"
+            ));
         }
         Ok(())
     }
@@ -240,9 +243,10 @@ impl Collector {
         }
     }
 
+    /// Whether the job created or changed any file of an output.
     fn has_new_files(&self, resolved: &ResolvedPath<'_>) -> io::Result<bool> {
         let search_root =
-            self.plan.search_root.as_ref().map(|based_path| Path::new(".").join(&based_path.path));
+            self.plan.search_root.as_ref().map(|root| Path::new(".").join(&root.path));
         let prefix = search_root.and_then(|root| resolved.path.strip_prefix(root).ok());
         let prefix = prefix.unwrap_or(&resolved.path);
         let root = WalkRoot::open(&resolved.path)?;

@@ -27,7 +27,8 @@ pub fn needs_collection(launch: &LaunchSpec) -> bool {
     launch.code.is_some() || launch.image.is_some() || kept_outputs(launch).next().is_some()
 }
 
-/// The outputs of a job that the cluster stores, rather than a volume or a directory of the user.
+/// The outputs of a job that the cluster stores, as opposed to those on a volume or in a directory
+/// of the user.
 pub fn kept_outputs(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
     launch.outputs.iter().filter(|output| output.destination == OutputDestination::Cluster)
 }

@@ -61,8 +61,8 @@ impl Baseline {
     }
 
     /// Calls `on_new_file` with each new file or symlink below an open directory, until the
-    /// callback breaks. Paths start with `prefix`, the directory's own path among the uploaded
-    /// files. The top-level directories in `skipped_names` are ignored.
+    /// callback breaks. The reported paths start with `prefix`, the directory's path relative to
+    /// the root of the uploaded code. The top-level directories in `skipped_names` are ignored.
     pub(super) fn for_each_new_file(
         &self,
         directory: OwnedFd,
@@ -117,7 +117,7 @@ impl Baseline {
                 stat.stx_size != content.len || !has_content(entry, content).unwrap_or(false)
             }
             Some(Kind::Link(target)) => !readlinkat(entry.parent, entry.name, Vec::new())
-                .is_ok_and(|actual| actual.as_bytes() == target),
+                .is_ok_and(|actual_target| actual_target.as_bytes() == target),
             Some(Kind::Directory) | None => true,
         }
     }

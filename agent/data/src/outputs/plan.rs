@@ -23,13 +23,14 @@ pub const RETAINED_SCRATCH_DIRECTORY: &str = "scratch";
 /// The files to collect for an assignment, and the user who collects them.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct CollectionPlan {
-    /// The uid, primary gid and all groups to collect as. If `None`, those of the agent.
+    /// The UID, the primary GID and the supplementary GIDs with which the files are collected. If
+    /// `None`, those of the agent.
     #[n(0)]
     pub identity: Option<(u32, u32, Vec<u32>)>,
     /// The assignment's scratch directory.
     #[n(1)]
     pub scratch: String,
-    /// The attempt's directory of outputs, which has one subdirectory per name.
+    /// The attempt's directory of outputs, which has one subdirectory per output.
     #[n(2)]
     pub destination: String,
     /// The outputs that are declared as paths.
@@ -61,7 +62,7 @@ pub struct PathOutput {
     pub source: OutputSource,
 }
 
-/// Where the agent finds a path of the job.
+/// Where the files of an output are stored while the job runs.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OutputSource {
     /// In a directory that is deleted with the assignment: the files are moved.
@@ -130,7 +131,7 @@ impl CollectionPlan {
 }
 
 impl OutputSource {
-    /// The source of a path relative to this one.
+    /// The source of `relative_path` below this source.
     pub fn join(&self, relative_path: &str) -> OutputSource {
         match self {
             OutputSource::Temporary(PathInBase { base, path }) => {

@@ -37,13 +37,13 @@ fn transfer_entry(
     mode: TransferMode,
     pending: &mut Vec<(PathBuf, PathBuf)>,
 ) -> io::Result<()> {
-    let kind = from.symlink_metadata()?.file_type();
+    let file_type = from.symlink_metadata()?.file_type();
     let should_merge =
-        kind.is_dir() && to.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+        file_type.is_dir() && to.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
     if mode == TransferMode::Move && !should_merge && fs::rename(from, to).is_ok() {
         return Ok(());
     }
-    if kind.is_dir() {
+    if file_type.is_dir() {
         if !should_merge {
             fs::create_dir(to)?;
         }
@@ -54,9 +54,9 @@ fn transfer_entry(
         return Ok(());
     }
     let _ = fs::remove_file(to);
-    if kind.is_symlink() {
+    if file_type.is_symlink() {
         symlink(fs::read_link(from)?, to)?;
-    } else if kind.is_file()
+    } else if file_type.is_file()
         && let Err(error) = fs::copy(from, to)
     {
         // A truncated file must not be mistaken for a complete copy.
@@ -75,14 +75,15 @@ fn transfer_entry(
 /// Returns the links that point outside the tree, as paths relative to `root`.
 pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
     let mut external_links = Vec::new();
+    // Each directory to scan, with the relative path (`../..`) that leads from it back to `root`.
     let mut pending = vec![(root.to_path_buf(), PathBuf::new())];
     while let Some((directory, path_to_root)) = pending.pop() {
         for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
-            let Ok(kind) = entry.file_type() else { continue };
+            let Ok(file_type) = entry.file_type() else { continue };
             let path = entry.path();
-            if kind.is_dir() {
+            if file_type.is_dir() {
                 pending.push((path, path_to_root.join("..")));
-            } else if kind.is_symlink()
+            } else if file_type.is_symlink()
                 && let Ok(target) = fs::read_link(&path)
             {
                 let parent_steps =

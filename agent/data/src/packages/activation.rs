@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 /// The settings that activate a job's prepared Python environment. They come from a process of the
-/// job's user, so they are trusted no more than the job's `env`.
+/// job's user, so they are as untrusted as the job's `env`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Activation {
     /// The directory of the environment.
     pub directory: PathBuf,
     /// Whether it is a conda environment.
     pub is_conda: bool,
-    /// Directories that precede the environment's own in `PATH`.
+    /// Directories that precede the environment's own `bin` directory in `PATH`.
     pub path_entries: Vec<String>,
     /// Variables to set, as names and values.
     pub variables: Vec<(String, String)>,

@@ -1,5 +1,6 @@
-//! Conda environment files. Conda installs their conda packages. Their `pip:` list is installed
-//! like a requirements file, so that the node's index and local projects work in the same way.
+//! Conda environment files. Conda installs the conda packages of such a file. The file's `pip:`
+//! list is installed like a requirements file, so that the node's index and local projects work in
+//! the same way.
 
 use super::index::Variables;
 use super::{Activation, PackageFailure};
@@ -55,16 +56,16 @@ impl CondaFile {
             return Err(PackageFailure::job_error(message));
         };
         let channels = root.get("channels").map_or(Ok(Vec::new()), list_values)?;
-        let mut parsed = CondaFile { channels, ..CondaFile::default() };
+        let mut conda_file = CondaFile { channels, ..CondaFile::default() };
         for item in items {
             let Value::Map(entries) = &item.value else {
-                parsed.packages.push(scalar_value(item)?);
+                conda_file.packages.push(scalar_value(item)?);
                 continue;
             };
             for (key, node) in entries {
                 match &*key.text {
-                    "pip" => parsed.pip_lines.extend(list_values(node)?),
-                    "sel(linux)" | "sel(unix)" => parsed.packages.push(scalar_value(node)?),
+                    "pip" => conda_file.pip_lines.extend(list_values(node)?),
+                    "sel(linux)" | "sel(unix)" => conda_file.packages.push(scalar_value(node)?),
                     "sel(osx)" | "sel(win)" => {}
                     unknown_key => {
                         return Err(error_at(
@@ -77,18 +78,18 @@ impl CondaFile {
         }
         if let Some(Value::Map(entries)) = root.get("variables").map(|node| &node.value) {
             for (key, node) in entries {
-                parsed.variables.push((key.text.clone(), scalar_value(node)?));
+                conda_file.variables.push((key.text.clone(), scalar_value(node)?));
             }
         }
-        if needs_pip || !parsed.pip_lines.is_empty() {
+        if needs_pip || !conda_file.pip_lines.is_empty() {
             let package_name =
                 |spec: &str| spec.rsplit("::").next().map(super::pyproject::requirement_name);
             let is_pip = |spec: &String| package_name(spec).is_some_and(|name| name == "pip");
-            if !parsed.packages.iter().any(is_pip) {
-                parsed.packages.push("pip".into());
+            if !conda_file.packages.iter().any(is_pip) {
+                conda_file.packages.push("pip".into());
             }
         }
-        Ok(parsed)
+        Ok(conda_file)
     }
 
     /// The environment file to pass to conda, without the `pip:` list.
@@ -108,20 +109,20 @@ impl CondaFile {
         prefix: &Path,
         job_variables: &Variables,
     ) -> Result<Activation, PackageFailure> {
-        let mut variables_before = job_variables.clone();
+        let mut initial_variables = job_variables.clone();
         let search_path = format!(
             "{}/bin:{}",
             prefix.display(),
             job_variables.get("PATH").map_or("", |value| value)
         );
-        variables_before.insert("PATH".into(), search_path.clone());
-        variables_before.insert("CONDA_PREFIX".into(), prefix.display().to_string());
+        initial_variables.insert("PATH".into(), search_path.clone());
+        initial_variables.insert("CONDA_PREFIX".into(), prefix.display().to_string());
         let mut shell = Command::new("bash");
         shell
             .args(["-c", ACTIVATE_SCRIPT])
             .env_clear()
             .envs(self.variables.clone())
-            .envs(&variables_before);
+            .envs(&initial_variables);
         // Unlike a virtual environment, a conda environment would prefer the packages in ~/.local.
         shell.env(
             "PYTHONNOUSERSITE",
@@ -136,15 +137,16 @@ impl CondaFile {
             return Err(PackageFailure::job_error(message));
         }
         let mut activation = Activation { is_conda: true, ..Activation::default() };
-        let variables_after = String::from_utf8_lossy(&output.stdout);
-        for (name, value) in variables_after.split('\0').filter_map(|pair| pair.split_once('=')) {
+        let activated_variables = String::from_utf8_lossy(&output.stdout);
+        for (name, value) in activated_variables.split('\0').filter_map(|pair| pair.split_once('='))
+        {
             if name == "PATH" {
                 let added_entries = value
                     .split(':')
                     .filter(|entry| search_path.split(':').all(|old_entry| old_entry != *entry));
                 activation.path_entries.extend(added_entries.map(String::from));
             } else if !SHELL_VARIABLES.contains(&name)
-                && variables_before.get(name).is_none_or(|old_value| old_value != value)
+                && initial_variables.get(name).is_none_or(|old_value| old_value != value)
             {
                 activation.variables.push((name.into(), value.into()));
             }
@@ -157,12 +159,14 @@ impl CondaFile {
 mod tests {
     use super::*;
 
-    const ENVIRONMENT_FILE: &str = "name: mine\nchannels:\n  - conda-forge\ndependencies:\n  - python=3.10\n  \
+    const ENVIRONMENT_FILE: &str = "name: mine\nchannels:\n  - conda-forge\n\
+        dependencies:\n  - python=3.10\n  \
         - sel(win): pywin32\n  - pip:\n      - -e .\nvariables:\n  A: 1\n  B: 2\nprefix: C:\\e\n";
 
     #[test]
     fn conda_gets_the_file_without_its_pip_list() {
-        let file = CondaFile::parse("e.yml", ENVIRONMENT_FILE, false).unwrap();
+        let needs_pip = false;
+        let file = CondaFile::parse("e.yml", ENVIRONMENT_FILE, needs_pip).unwrap();
         let expected_text =
             "channels: [\"conda-forge\"]\ndependencies: [\"python=3.10\",\"pip\"]\n";
         assert_eq!(
@@ -179,7 +183,8 @@ mod tests {
             ("dependencies:\n  - pip: six", "e.yml line 2: expected a list"),
             ("dependencies:\n\t- a", "e.yml line 2: "),
         ] {
-            let failure = CondaFile::parse("e.yml", text, false).unwrap_err();
+            let needs_pip = false;
+            let failure = CondaFile::parse("e.yml", text, needs_pip).unwrap_err();
             assert!(
                 failure.is_job_error && failure.message.starts_with(expected_prefix),
                 "{failure:?}"
@@ -195,7 +200,8 @@ mod tests {
         std::fs::write(scripts.join("a.sh"), "export CC=cc$A PATH=/nvvm:$PATH").unwrap();
         let job_variables = [("PATH", "/usr/bin:/bin"), ("B", "job")]
             .map(|(name, value)| (name.into(), value.into()));
-        let file = CondaFile::parse("e.yml", ENVIRONMENT_FILE, false).unwrap();
+        let needs_pip = false;
+        let file = CondaFile::parse("e.yml", ENVIRONMENT_FILE, needs_pip).unwrap();
         let mut activation = file.compute_activation(prefix.path(), &job_variables.into()).unwrap();
         activation.variables.sort();
         let expected = [("A", "1"), ("CC", "cc1"), ("PYTHONNOUSERSITE", "1")];

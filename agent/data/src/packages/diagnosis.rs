@@ -76,13 +76,15 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
     };
     if let Some(line) = lines.iter().rev().find(is_network_error) {
         let prefixes = ["Failed to fetch: ", "Looking in indexes: "];
-        let index = lines.iter().rev().find_map(|line| {
+        let index_url = lines.iter().rev().find_map(|line| {
             let (_, url) = prefixes.iter().find_map(|prefix| line.split_once(prefix))?;
             Some(url.trim())
         });
-        let index = index.map_or(String::new(), |index| format!(" at {index}"));
-        let message =
-            format!("the package index{index} {INDEX_UNAVAILABLE_PHRASE}: {}", error_detail(line));
+        let location = index_url.map_or(String::new(), |url| format!(" at {url}"));
+        let message = format!(
+            "the package index{location} {INDEX_UNAVAILABLE_PHRASE}: {}",
+            error_detail(line)
+        );
         return PackageFailure::node_error(for_display(&message));
     }
     let cause = for_display(&extract_cause(&lines));
@@ -95,7 +97,8 @@ pub(super) fn is_index_unreachable(failure: &PackageFailure) -> bool {
     !failure.is_job_error && failure.message.contains(INDEX_UNAVAILABLE_PHRASE)
 }
 
-/// Whether a variable gives a project the version that it would take from git.
+/// Whether an environment variable supplies the version that a project would otherwise take from
+/// git.
 pub(super) fn is_version_variable(name: &str) -> bool {
     let mut prefixes =
         GIT_VERSION_PLUGINS.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
@@ -133,11 +136,12 @@ fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Opt
             "if the build imports another package, list that one in python.preinstall".into()
         });
     }
-    let untrusted = lines.iter().find_map(|line| {
+    let untrusted_host = lines.iter().find_map(|line| {
         let (_, rest) = line.split_once("repository located at ")?;
-        rest.split_once(" is not a trusted")
+        let (host, _) = rest.split_once(" is not a trusted")?;
+        Some(host)
     });
-    if let Some((host, _)) = untrusted {
+    if let Some(host) = untrusted_host {
         return Some(format!("pip ignores the http:// index at {host}: add --trusted-host {host}"));
     }
     if !packages.names_index
@@ -159,14 +163,16 @@ pub(super) fn package_without_versions(output: &str) -> Option<&str> {
     Some(rest.split_whitespace().next()?.trim_end_matches(';'))
 }
 
-/// Redacts the credentials in all URLs of a text, whose readers may not be entitled to them.
+/// Redacts the credentials in all URLs of a text, since other users may be able to read the text.
 pub(super) fn redact_credentials(text: &str) -> String {
     let mut redacted = String::new();
     let mut rest = text;
     while let Some((up_to_scheme, after_scheme)) = rest.split_once("://") {
         redacted += up_to_scheme;
         redacted += "://";
-        let ends_authority = |c: char| c.is_whitespace() || matches!(c, '/' | '"' | '\'' | '`');
+        let ends_authority = |character: char| {
+            character.is_whitespace() || matches!(character, '/' | '"' | '\'' | '`')
+        };
         let authority =
             &after_scheme[..after_scheme.find(ends_authority).unwrap_or(after_scheme.len())];
         let credentials_len = authority.rfind('@').unwrap_or(0);
@@ -200,7 +206,9 @@ fn error_detail(line: &str) -> &str {
     let line = strip_decoration(line.trim_start_matches("WARNING: "));
     // pip prints its library's exception, in which the cause follows a Python object's `<repr>`.
     match line.rsplit_once(">: ") {
-        Some((_, rest)) => rest.trim_end_matches(|c: char| c != '\'').trim_end_matches(['\'', ')']),
+        Some((_, rest)) => {
+            rest.trim_end_matches(|character: char| character != '\'').trim_end_matches(['\'', ')'])
+        }
         None => line,
     }
 }
@@ -280,9 +288,9 @@ fn build_error_line<'a>(lines: &[&'a str]) -> Option<&'a str> {
             || first_word.ends_with("Error:")
             || first_word.ends_with("Exception:")
     };
-    let each_line = || lines.iter().copied();
-    let last_line = || each_line().rfind(|line| !strip_decoration(line).is_empty());
-    each_line().find(is_compiler_error).or_else(|| each_line().rfind(is_error)).or_else(last_line)
+    let all_lines = || lines.iter().copied();
+    let last_line = || all_lines().rfind(|line| !strip_decoration(line).is_empty());
+    all_lines().find(is_compiler_error).or_else(|| all_lines().rfind(is_error)).or_else(last_line)
 }
 
 /// The package that the installer processed last.
@@ -312,7 +320,7 @@ fn strip_decoration(line: &str) -> &str {
 fn for_display(text: &str) -> String {
     let text = redact_credentials(text);
     let mut displayed: String =
-        text.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
+        text.chars().filter(|character| !character.is_control()).take(MESSAGE_CHARS_MAX).collect();
     if text.chars().count() > MESSAGE_CHARS_MAX {
         displayed.push_str("...");
     }

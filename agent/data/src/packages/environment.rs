@@ -20,7 +20,8 @@ use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key};
 const DOWNLOADS_KEY: &str = "downloads";
 /// The name of the file with the [`EnvironmentRecord`], in the cache entry of an environment.
 const RECORD_FILE: &str = "record";
-/// How many keys are tried before the key that covers all of the job's code.
+/// How many keys are tried before a final one, which also covers the hash of the job's code and so
+/// is always accepted.
 const KEY_TRIES_MAX: usize = 3;
 
 /// Prepares the environment of one job.
@@ -44,7 +45,7 @@ struct EnvironmentRecord {
     /// The local projects that the installer selected.
     #[n(0)]
     projects: Vec<LocalProject>,
-    /// The requirements of these projects when the environment was created.
+    /// The requirements that these projects had when the environment was created.
     #[n(1)]
     requirements: String,
     #[n(2)]
@@ -55,7 +56,7 @@ struct EnvironmentRecord {
 struct BuildState<'a> {
     overlay: Overlay,
     cache: &'a Path,
-    /// The job's files before any build. Taken when it is first needed.
+    /// The job's files before any build; `None` until a build first needs it.
     snapshot: Option<CodeSnapshot>,
     warnings: Vec<String>,
 }
@@ -116,7 +117,8 @@ impl EnvironmentBuilder<'_> {
         let options = format!("{:?}", self.request.options);
         let key_parts: Vec<String> =
             self.main_installer.key_parts().into_iter().chain(preinstall_key_parts).collect();
-        // Preinstalled projects are copied into the environment.
+        // Preinstalled projects are copied into the environment, so the key must then cover the
+        // job's code.
         let has_copied_projects =
             self.preinstaller.iter().any(|installer| !installer.packages.projects.is_empty());
         let code_hash: &[u8] = if has_copied_projects { &self.request.code_hash } else { &[] };
@@ -155,11 +157,11 @@ impl EnvironmentBuilder<'_> {
             self.preinstaller.iter().flat_map(|installer| &installer.packages.projects);
         let copied_projects: Vec<&Path> =
             copied_projects.map(|project| Path::new(&project.path)).collect();
-        let discovered =
+        let discovered_projects =
             overlay::projects_installed_from(&packages.code_directory, &directory).into_iter();
-        let discovered =
-            discovered.filter(|project| !copied_projects.contains(&Path::new(&project.path)));
-        record.projects = overlay::merge_projects(&packages.projects, discovered);
+        let discovered_projects = discovered_projects
+            .filter(|project| !copied_projects.contains(&Path::new(&project.path)));
+        record.projects = overlay::merge_projects(&packages.projects, discovered_projects);
         record.requirements = self.fill_overlay(state, entry.path(), &record.projects)?;
         if !record.projects.is_empty() {
             self.main_installer.uninstall(dirs, &state.overlay.project_names())?;
@@ -184,11 +186,11 @@ impl EnvironmentBuilder<'_> {
         if projects.is_empty() {
             return Ok(String::new());
         }
-        if let Some(missing) =
+        if let Some(missing_project) =
             projects.iter().find(|project| !code_directory.join(&project.path).is_dir())
         {
             // This text differs from the recorded requirements, so the caller tries the next key.
-            return Ok(format!("without {}", missing.path));
+            return Ok(format!("without {}", missing_project.path));
         }
         let version_variables = self.main_installer.encoded_version_variables();
         let cache_key = compute_key([
@@ -228,14 +230,14 @@ impl EnvironmentBuilder<'_> {
 }
 
 impl EnvironmentRecord {
-    fn read(entry: &Path) -> Result<EnvironmentRecord, PackageFailure> {
-        let bytes = fs::read(entry.join(RECORD_FILE)).map_err(|error| error.to_string());
+    fn read(entry_path: &Path) -> Result<EnvironmentRecord, PackageFailure> {
+        let bytes = fs::read(entry_path.join(RECORD_FILE)).map_err(|error| error.to_string());
         let record =
             bytes.and_then(|bytes| minicbor::decode(&bytes).map_err(|error| error.to_string()));
         record.map_err(|reason| {
-            let entry = entry.display();
+            let entry_path = entry_path.display();
             PackageFailure::node_error(format!(
-                "the cached environment {entry} is corrupt: {reason}; delete that directory"
+                "the cached environment {entry_path} is corrupt: {reason}; delete that directory"
             ))
         })
     }
@@ -252,18 +254,19 @@ fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
 /// Returns a warning if the main installation replaced a preinstalled package, which other packages
 /// were built against.
 fn replacement_warning(preinstalled: &[String], installed: &[String]) -> Option<String> {
-    let removed = preinstalled.iter().filter(|name| !installed.contains(name)).map(String::as_str);
-    let removed = removed.collect::<Vec<_>>().join(", ");
-    (!removed.is_empty()).then(|| {
+    let replaced_names =
+        preinstalled.iter().filter(|name| !installed.contains(name)).map(String::as_str);
+    let replaced_list = replaced_names.collect::<Vec<_>>().join(", ");
+    (!replaced_list.is_empty()).then(|| {
         format!(
-            "packages were built against {removed}, which another version then replaced; pin that \
-             version in python.preinstall"
+            "packages were built against {replaced_list}, which another version then replaced; \
+             pin that version in python.preinstall"
         )
     })
 }
 
-/// Prevents accidental installs into an environment that other jobs use too. Modules can still be
-/// compiled on their first import.
+/// Prevents accidental installs into an environment that other jobs use too. `__pycache__` stays
+/// writable, so modules can still be compiled on their first import.
 fn make_read_only(environment: &Path) -> io::Result<()> {
     for site_packages in overlay::site_packages_directories(environment) {
         fs::create_dir_all(site_packages.join("__pycache__"))?;

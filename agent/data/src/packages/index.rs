@@ -33,8 +33,8 @@ const CERTIFICATE_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
 /// Variables by which a job adds an index to the default one.
 const EXTRA_INDEX_VARIABLES: [&str; 3] = ["PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_INDEX"];
 
-/// Adds the settings of the node to the variables of a job. Returns whether the node's directory of
-/// wheels is used together with an index that the job names.
+/// Adds the node's package settings to a job's variables. Returns whether the node's directory of
+/// wheels is used in addition to an index that the job names.
 pub(super) fn apply_node_settings(
     settings: &PackageSettings,
     packages: &RequestedPackages,
@@ -43,9 +43,9 @@ pub(super) fn apply_node_settings(
     let mut set_default = |name: &str, value: &str| {
         variables.entry(name.into()).or_insert_with(|| value.into());
     };
-    if let Some(ca) = &settings.ca_file {
-        set_default("PIP_CERT", ca);
-        set_default("SSL_CERT_FILE", ca);
+    if let Some(ca_file) = &settings.ca_file {
+        set_default("PIP_CERT", ca_file);
+        set_default("SSL_CERT_FILE", ca_file);
     }
     let has_job_index = INDEX_OVERRIDES.iter().any(|name| variables.contains_key(*name));
     let Some(index) = settings.index.as_ref().filter(|_| !has_job_index) else { return false };
@@ -53,6 +53,7 @@ pub(super) fn apply_node_settings(
         variables.insert("PIP_INDEX_URL".into(), index.clone());
         return false;
     }
+    // The node's index is a directory of wheels.
     append_to_list(variables, "PIP_FIND_LINKS", index);
     if let Some(links) = variables.get_mut("UV_FIND_LINKS") {
         *links = format!("{links},{index}");
@@ -68,7 +69,8 @@ pub(super) fn apply_node_settings(
     job_names_index
 }
 
-/// Passes the job's uv indexes to pip, and lets pip use the node's index even if it has no TLS.
+/// Translates the job's uv index variables into pip's, and lets pip use the node's index even if it
+/// has no TLS.
 pub(super) fn configure_pip(settings: &PackageSettings, variables: &mut Variables) {
     let equivalents = UV_INDEX_OVERRIDES
         .map(|uv_variable| ("PIP_INDEX_URL", uv_variable))
@@ -79,8 +81,9 @@ pub(super) fn configure_pip(settings: &PackageSettings, variables: &mut Variable
             variables.entry(pip_variable.into()).or_insert(value);
         }
     }
-    if let Some(rest) = settings.index.as_ref().and_then(|url| url.strip_prefix("http://")) {
-        let authority = rest.split('/').next().unwrap_or(rest);
+    if let Some(after_scheme) = settings.index.as_ref().and_then(|url| url.strip_prefix("http://"))
+    {
+        let authority = after_scheme.split('/').next().unwrap_or(after_scheme);
         append_to_list(
             variables,
             "PIP_TRUSTED_HOST",
@@ -142,10 +145,11 @@ pub(super) fn configure_uv(
     {
         variables.extend(SYSTEM_TRUST_VARIABLES.map(|name| (name.into(), "1".into())));
     }
-    let no_index = variables
+    let no_index_setting = variables
         .get(PIP_NO_INDEX)
         .or_else(|| pip_config.get("no-index").filter(|_| !has_job_index));
-    no_index.is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
+    no_index_setting
+        .is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
 }
 
 /// The configuration files of pip and of uv, each in increasing order of precedence.
@@ -159,7 +163,8 @@ fn config_files(home: &Path) -> ([PathBuf; 4], [PathBuf; 2]) {
     (pip_files, ["/etc/uv/uv.toml".into(), home.join(".config/uv/uv.toml")])
 }
 
-/// The system's and the user's pip settings. Empty if uv has a configuration file of its own.
+/// The system's and the user's pip settings, for translation to uv. Empty if uv has a configuration
+/// file of its own.
 pub(super) fn read_pip_config(home: &Path) -> Variables {
     let (pip_files, uv_files) = config_files(home);
     if uv_files.iter().any(|path| path.exists()) {

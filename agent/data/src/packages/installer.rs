@@ -76,7 +76,7 @@ pub(super) struct Installer<'a> {
     variables: Variables,
     /// Whether uv must run with `--no-index`.
     is_index_disabled: bool,
-    /// Whether the node's directory of wheels can replace the job's index if that is unreachable.
+    /// Whether the node's directory of wheels is the fallback if the job's index is unreachable.
     has_wheel_fallback: bool,
 }
 
@@ -86,7 +86,7 @@ pub(super) struct Installer<'a> {
 pub(super) struct InstallDirs<'a> {
     /// The cache entry that holds the environment.
     pub(super) cache_entry: &'a Path,
-    /// The caches of the installers.
+    /// The cache entry that holds the installers' download caches.
     pub(super) downloads: &'a Path,
 }
 
@@ -121,16 +121,16 @@ impl<'a> Installer<'a> {
         let affects_key = |name: &str| {
             let is_setting = SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             let is_credential = CREDENTIAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-            is_setting && !is_credential && !diagnosis::is_version_variable(name)
+            (is_setting && !is_credential && !diagnosis::is_version_variable(name))
                 || is_build_variable(name)
         };
         let variables = self.variables.iter().filter(|(name, _)| affects_key(name));
         let variables = variables.map(|(name, value)| format!("{name}={value}"));
         let home = home_directory(&self.variables);
-        let files = FILE_VARIABLES.iter().filter_map(|name| self.variables.get(*name));
-        let files = files.flat_map(|value| value.split_whitespace());
+        let path_lists = FILE_VARIABLES.iter().filter_map(|name| self.variables.get(*name));
+        let listed_paths = path_lists.flat_map(|path_list| path_list.split_whitespace());
         let mut files: Vec<PathBuf> =
-            files.map(|path| self.packages.working_directory.join(path)).collect();
+            listed_paths.map(|path| self.packages.working_directory.join(path)).collect();
         let tool = match self.tool {
             Tool::Uv(_, python) => format!("uv {python:?}"),
             Tool::Pip(python) => format!("pip {python:?}"),
@@ -203,7 +203,8 @@ impl<'a> Installer<'a> {
         let build_command = || self.install_command(dirs, installed);
         let (output, warning) =
             self.run_install(&self.packages.requirement_lines, dirs, build_command)?;
-        // Installers only warn about an unknown extra, and the job would run without its packages.
+        // Installers only warn about an unknown extra. Fail instead, or the job would run without
+        // the extra's packages.
         let mut extras = self
             .request
             .options
@@ -263,7 +264,7 @@ impl<'a> Installer<'a> {
         matches!(self.tool, Tool::Uv(..))
     }
 
-    /// Whether build isolation is off, so that builds see the packages of the environment.
+    /// Whether build isolation is off, so that builds can import the environment's packages.
     fn builds_without_isolation(&self) -> bool {
         self.request.options.no_build_isolation
             && self.packages.format != DependencyFormat::Preinstall
@@ -395,8 +396,8 @@ impl<'a> Installer<'a> {
             self.run(command, dirs)
         };
         let result = match run(self.is_index_disabled) {
-            // The node may have no network. Unlike uv, pip falls back to the wheel directory
-            // automatically.
+            // The node may have no network, so retry with only the wheel directory. pip does that
+            // automatically, but uv does not.
             Err(failure)
                 if self.has_wheel_fallback
                     && self.is_uv()
@@ -435,7 +436,7 @@ impl<'a> Installer<'a> {
         {
             let verbose_failure =
                 self.query_index_verbosely(requirement, dirs).map(|output| diagnose(&output));
-            failure = verbose_failure.filter(|verbose| !verbose.is_job_error).unwrap_or(failure);
+            failure = verbose_failure.filter(|failure| !failure.is_job_error).unwrap_or(failure);
         }
         let has_node_index = self.request.settings.index.is_some();
         if self.packages.format == DependencyFormat::UvLock

@@ -10,8 +10,8 @@ use yard_runtime::digest::{Sha256, hex};
 
 /// The file extensions of package archives.
 const ARCHIVE_EXTENSIONS: [&str; 5] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".tgz"];
-/// The metadata files of an editable install. Its code is imported in place, so it does not affect
-/// the environment.
+/// The metadata files of a project. Only these affect the environment of an editable install,
+/// because its code is imported in place.
 const METADATA_FILES: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
 
 /// The files of an editable install that affect the environment.
@@ -47,8 +47,8 @@ pub(super) fn is_archive(name: &str) -> bool {
     ARCHIVE_EXTENSIONS.iter().any(|extension| name.ends_with(extension))
 }
 
-/// The content hash of an uploaded file. Its modification time is useless, since it differs in each
-/// job.
+/// The content hash of an uploaded file. A modification time cannot be used, since it differs in
+/// each job.
 pub(super) fn hash_file(path: &Path) -> String {
     let Ok(mut file) = fs::File::open(path).map(BufReader::new) else { return String::new() };
     let mut hash = Sha256::default();
@@ -60,7 +60,8 @@ pub(super) fn hash_file(path: &Path) -> String {
     hex(&hash.finish())
 }
 
-/// The names and hashes of the packages that `--find-links` offers: a directory, or a page in one.
+/// The names and hashes of the packages at a `--find-links` path, which is a directory or an HTML
+/// page. For a page, covers the page and the archives next to it.
 pub(super) fn find_links_fingerprint(path: &Path) -> String {
     let directory = if path.is_file() { path.parent().unwrap_or(path) } else { path };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -75,12 +76,12 @@ pub(super) fn find_links_fingerprint(path: &Path) -> String {
 
 /// The `file:` URL of an absolute path.
 pub(super) fn file_url(path: &Path) -> String {
-    let escaped = path.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
+    let escaped_bytes = path.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
         b'/' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
         _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),
     });
-    format!("file://{}", escaped.collect::<String>())
+    format!("file://{}", escaped_bytes.collect::<String>())
 }
 
 /// Decodes the percent escapes in the path of a URL.

@@ -48,7 +48,8 @@ use yard_core::command::{Capability, capability};
 
 /// The directory of the environment, within its entry of the cache.
 pub const ENVIRONMENT_DIRECTORY: &str = "env";
-/// The exit code that reports that the installer was killed by SIGKILL. The shim determines why.
+/// The exit code that reports that the installer was killed by SIGKILL. The shim determines the
+/// cause of the kill.
 const EXIT_KILLED: u8 = 137;
 /// The programs that create environments.
 pub const ENVIRONMENT_PROGRAMS: [&str; 5] =
@@ -151,8 +152,9 @@ fn prepare_environment(
     let code_directory =
         code_directory.canonicalize().map_err(PackageFailure::write_error_at(code_directory))?;
     let to_string = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    let inherited = std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));
-    let mut variables: Variables = inherited.collect();
+    let inherited_variables =
+        std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));
+    let mut variables: Variables = inherited_variables.collect();
     variables.insert("YARD_CODE_DIR".into(), code_directory.display().to_string());
     let packages = RequestedPackages::read(
         &code_directory,
@@ -220,11 +222,10 @@ fn select_tool(
 
 /// Finds an executable in the job's search path.
 fn find_program(name: &str, search_path: &str) -> Option<PathBuf> {
-    let candidates = yard_agent_base::search_path::candidate_paths(name, search_path)
-        .into_iter()
-        .map(PathBuf::from);
+    let candidates = yard_agent_base::search_path::candidate_paths(name, search_path);
     candidates
         .into_iter()
+        .map(PathBuf::from)
         .find(|candidate| nix::unistd::access(candidate, nix::unistd::AccessFlags::X_OK).is_ok())
 }
 
@@ -238,7 +239,7 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
         unavailable_reason: result.as_ref().err().map(|reason| reason.as_str().into()),
         details: result.unwrap_or_default().into(),
     };
-    let lock_installer =
+    let uv_lock_installer =
         uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
     let installer = match (uv, python) {
         (_, None) => Err("python3 not found in job_path (agent.toml): install it".into()),
@@ -257,7 +258,7 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
     [
         capability(capability::PACKAGES, installer),
         capability(capability::PACKAGES_CONDA, conda.ok_or(no_conda_reason.into())),
-        capability(capability::PACKAGES_LOCKED, lock_installer),
+        capability(capability::PACKAGES_LOCKED, uv_lock_installer),
         capability(capability::PACKAGES_OPTIONS, Ok(String::new())),
     ]
 }

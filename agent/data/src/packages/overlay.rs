@@ -1,4 +1,5 @@
-//! The job's own part of its environment: the projects that are installed from its code.
+//! The overlay: the job-specific part of a Python environment, with the projects that are installed
+//! from the job's code.
 //!
 //! The overlay is an installation prefix next to the code directory. A `.pth` file in the cached
 //! environment adds it to `sys.path`, so it also applies to that environment's console scripts.
@@ -71,8 +72,8 @@ impl Overlay {
         symlink("lib", self.prefix.join("lib64"))
     }
 
-    /// Makes the projects importable that pip installed with `setup.py develop`. With `--prefix`,
-    /// setuptools writes their links but no `.pth` file.
+    /// Makes projects importable that pip installed with `setup.py develop`. With `--prefix`,
+    /// setuptools writes an `.egg-link` file for each, but no `.pth` file.
     pub(super) fn write_egg_path_files(&self) -> io::Result<()> {
         for link in site_entries(&self.prefix, "egg-link") {
             fs::write(link.with_extension("yard.pth"), read_first_line(&link) + "\n")?;
@@ -146,24 +147,27 @@ impl Overlay {
         activation: &mut Activation,
     ) -> Result<(), PackageFailure> {
         let environment_uv = Some(environment.join("bin/uv")).filter(|path| path.is_file());
-        let bin = self.prefix.join("bin");
-        if let Some(uv) = environment_uv.as_deref().or(uv).filter(|_| !bin.join("uv").exists()) {
+        let bin_directory = self.prefix.join("bin");
+        if let Some(uv) =
+            environment_uv.as_deref().or(uv).filter(|_| !bin_directory.join("uv").exists())
+        {
             let write_wrapper = || {
-                fs::create_dir_all(&bin)?;
-                fs::write(bin.join("uv"), uv_wrapper_script(uv, environment, options))?;
-                fs::set_permissions(bin.join("uv"), fs::Permissions::from_mode(0o755))
+                fs::create_dir_all(&bin_directory)?;
+                fs::write(bin_directory.join("uv"), uv_wrapper_script(uv, environment, options))?;
+                fs::set_permissions(bin_directory.join("uv"), fs::Permissions::from_mode(0o755))
             };
-            write_wrapper().map_err(PackageFailure::write_error_at(&bin))?;
+            write_wrapper().map_err(PackageFailure::write_error_at(&bin_directory))?;
         }
         if self.prefix.exists() {
-            activation.path_entries.insert(0, bin.display().to_string());
+            activation.path_entries.insert(0, bin_directory.display().to_string());
             activation.variables.push((OVERLAY_VARIABLE.into(), self.prefix.display().to_string()));
         }
         Ok(())
     }
 }
 
-/// Makes the Python of an environment import from the overlay of whichever job runs it.
+/// Adds a `.pth` file that makes an environment's Python import from the overlay of the job that
+/// runs it.
 pub(super) fn add_import_hook(environment: &Path) -> io::Result<()> {
     for site_packages in site_packages_directories(environment) {
         let relative_path =
@@ -198,12 +202,12 @@ pub(super) fn projects_installed_from(
 /// The projects that the job's package file names, followed by the others that the installer
 /// discovered.
 pub(super) fn merge_projects(
-    listed: &[LocalProject],
-    discovered: impl Iterator<Item = LocalProject>,
+    listed_projects: &[LocalProject],
+    discovered_projects: impl Iterator<Item = LocalProject>,
 ) -> Vec<LocalProject> {
-    let is_listed = |path: &str| listed.iter().any(|project| project.path == path);
-    let unlisted = discovered.filter(|project| !is_listed(&project.path));
-    listed.iter().cloned().chain(unlisted).collect()
+    let is_listed = |path: &str| listed_projects.iter().any(|project| project.path == path);
+    let unlisted_projects = discovered_projects.filter(|project| !is_listed(&project.path));
+    listed_projects.iter().cloned().chain(unlisted_projects).collect()
 }
 
 /// The distributions that are installed in an environment, as `name-version`.
@@ -215,16 +219,20 @@ pub(super) fn installed_distributions(environment: &Path) -> Vec<String> {
 /// The `site-packages` directories of a prefix. Skips symlinks such as conda's `lib/python3.1`,
 /// which would yield duplicates.
 pub(super) fn site_packages_directories(prefix: &Path) -> Vec<PathBuf> {
-    let versions = fs::read_dir(prefix.join("lib")).into_iter().flatten().flatten();
-    let versions = versions.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    versions.map(|entry| entry.path().join("site-packages")).filter(|path| path.is_dir()).collect()
+    let python_directories = fs::read_dir(prefix.join("lib")).into_iter().flatten().flatten();
+    let python_directories = python_directories
+        .filter(|entry| entry.file_type().is_ok_and(|file_type| file_type.is_dir()));
+    python_directories
+        .map(|entry| entry.path().join("site-packages"))
+        .filter(|path| path.is_dir())
+        .collect()
 }
 
 /// The entries with this extension in the `site-packages` directories of a prefix.
 fn site_entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
     site_packages_directories(prefix)
         .iter()
-        .flat_map(|site| entries_with_extension(site, extension))
+        .flat_map(|site_packages| entries_with_extension(site_packages, extension))
         .collect()
 }
 

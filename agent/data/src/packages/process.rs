@@ -12,7 +12,7 @@ use yard_common::limits::DISK_RESERVE_PERCENT;
 
 /// How much of the output is kept to find the cause of a failure.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
-/// Longer lines are split.
+/// The length limit of an output line. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 8 * 1024;
 /// The time between two checks of the process and the disk.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,8 +34,9 @@ pub(super) fn run(
     directory: &Path,
     node: &str,
 ) -> Result<ProcessOutput, PackageFailure> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    let io_failure = |error: io::Error| PackageFailure::node_error(format!("{name}: {error}"));
+    let program_name = command.get_program().to_string_lossy().into_owned();
+    let io_failure =
+        |error: io::Error| PackageFailure::node_error(format!("{program_name}: {error}"));
     let (reader, writer) = io::pipe().map_err(io_failure)?;
     command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(io_failure)?).stdout(writer);
     let mut child = command.spawn().map_err(io_failure)?;
@@ -105,7 +106,8 @@ fn spawn_line_reader(pipe: io::PipeReader) -> Receiver<String> {
 mod tests {
     use super::*;
 
-    /// Simulates a busy node, on which the reading thread gets the last lines only after the exit.
+    /// Simulates a busy node, on which the reader thread receives the last lines only after the
+    /// exit.
     #[test]
     fn output_that_arrives_after_the_exit_is_kept() {
         let mut shell = Command::new("/bin/sh");

@@ -1,4 +1,5 @@
-//! `pyproject.toml` and `uv.lock`: what a project depends on, with its extras and groups.
+//! Parses `pyproject.toml` and `uv.lock` for a project's dependencies, extras and dependency
+//! groups.
 
 use super::request::read_as_utf8;
 use super::{PackageFailure, local};
@@ -84,21 +85,23 @@ impl Pyproject {
         }
         let project_name =
             value_at(&self.document, &NAME_KEY).and_then(Value::as_str).map(normalize_name);
-        let mut pending = extras.to_vec();
-        let mut seen = BTreeSet::new();
-        while let Some(extra) = pending.pop() {
-            if !seen.insert(normalize_name(&extra)) {
+        let mut pending_extras = extras.to_vec();
+        let mut seen_extras = BTreeSet::new();
+        while let Some(extra) = pending_extras.pop() {
+            if !seen_extras.insert(normalize_name(&extra)) {
                 continue;
             }
             for line in string_items(Some(self.lookup(&EXTRAS_KEY, "extra", &extra)?)) {
-                // `all = ["project[a,b]"]` selects other extras, and nothing from an index.
+                // A line such as `project[a,b]` names the project itself: it selects other extras,
+                // and is not installed from an index.
                 match line
                     .split(['[', ']'])
                     .nth(1)
                     .filter(|_| Some(requirement_name(&line)) == project_name)
                 {
                     Some(other_extras) => {
-                        pending.extend(other_extras.split(',').map(|name| name.trim().to_string()));
+                        pending_extras
+                            .extend(other_extras.split(',').map(|name| name.trim().to_string()));
                     }
                     None => requirements.push(line),
                 }
@@ -113,11 +116,11 @@ impl Pyproject {
         groups: &[String],
     ) -> Result<Vec<String>, PackageFailure> {
         let mut requirements = Vec::new();
-        let mut pending = groups.to_vec();
-        let mut seen = BTreeSet::new();
+        let mut pending_groups = groups.to_vec();
+        let mut seen_groups = BTreeSet::new();
         let uv_dev_dependencies = value_at(&self.document, &["tool", "uv", "dev-dependencies"]);
-        while let Some(group) = pending.pop() {
-            if !seen.insert(normalize_name(&group)) {
+        while let Some(group) = pending_groups.pop() {
+            if !seen_groups.insert(normalize_name(&group)) {
                 continue;
             }
             let declared_group = self.lookup(&GROUPS_KEY, "dependency group", &group);
@@ -125,14 +128,15 @@ impl Pyproject {
                 .or_else(|failure| uv_dev_dependencies.filter(|_| group == "dev").ok_or(failure))?;
             requirements.extend(string_items(Some(items)));
             let items = items.as_array().into_iter().flatten();
-            pending.extend(
+            pending_groups.extend(
                 items.filter_map(|item| Some(item.get("include-group")?.as_str()?.to_string())),
             );
         }
         Ok(requirements)
     }
 
-    /// Looks up an extra or a group by its normalized name. `kind` names it in the error.
+    /// Looks up an extra or a dependency group by its normalized name. `kind` is the word for it in
+    /// the error message.
     fn lookup(&self, table_key: &[&str], kind: &str, name: &str) -> Result<&Value, PackageFailure> {
         let entries =
             || value_at(&self.document, table_key).and_then(Value::as_table).into_iter().flatten();
@@ -161,11 +165,12 @@ impl UvLock {
         }
     }
 
-    /// The first of these requirements that the lock file lacks, which uv would silently omit.
+    /// The name of the first of these requirements that is not in the lock file. uv would silently
+    /// omit such a requirement.
     pub(super) fn first_missing(&self, requirements: &[String]) -> Option<String> {
         let locked_names: BTreeSet<String> =
             self.packages.iter().filter_map(locked_package_name).collect();
-        // A requirement with a marker may apply only to other platforms.
+        // A requirement with an environment marker (after `;`) may apply only to other platforms.
         let mut names = requirements
             .iter()
             .filter(|line| !line.contains(';'))
@@ -173,7 +178,8 @@ impl UvLock {
         names.find(|name| !locked_names.contains(name))
     }
 
-    /// `name==version` for each package from an index that has only one version.
+    /// `name==version` for each package that comes from an index and is locked at exactly one
+    /// version.
     pub(super) fn pins(&self) -> Vec<String> {
         let mut versions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for package in self
@@ -187,8 +193,9 @@ impl UvLock {
                 .or_default()
                 .extend(version);
         }
-        let single_version = versions.into_iter().filter(|(_, versions)| versions.len() == 1);
-        single_version.map(|(name, versions)| format!("{name}=={}", versions[0])).collect()
+        let single_version_packages =
+            versions.into_iter().filter(|(_, versions)| versions.len() == 1);
+        single_version_packages.map(|(name, versions)| format!("{name}=={}", versions[0])).collect()
     }
 
     /// The paths of the locked packages that are local files or directories.
@@ -204,8 +211,9 @@ impl UvLock {
 
 /// How uv's settings in a directory configure package indexes.
 pub(super) struct UvIndexes {
+    /// Whether the settings replace the default index.
     pub(super) replaces_default: bool,
-    /// Whether they name any index, as a replacement or as an addition.
+    /// Whether the settings name any index, as a replacement or as an addition.
     pub(super) names_any: bool,
 }
 
@@ -258,7 +266,9 @@ pub(super) fn normalize_name(name: &str) -> String {
 
 /// The normalized name of the package in a requirement.
 pub(super) fn requirement_name(requirement: &str) -> String {
-    let ends_name = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.');
+    let ends_name = |character: char| {
+        !character.is_ascii_alphanumeric() && !matches!(character, '-' | '_' | '.')
+    };
     normalize_name(requirement.trim().split(ends_name).next().unwrap_or_default())
 }
 

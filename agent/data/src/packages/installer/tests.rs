@@ -1,3 +1,5 @@
+//! Tests of the installer commands, their environment variables and the cache key.
+
 use super::*;
 use yard_common::spec::python::PythonOptions;
 
@@ -92,47 +94,52 @@ fn uv_reads_a_project_itself_and_gets_its_extras_and_groups() {
         (uv(), DependencyFormat::UvLock, "--python /usr/bin/python3 --extra=a --group=b"),
         (pip(), DependencyFormat::PackageProject, "-r .yard-requirements.txt"),
     ] {
-        let mut setup = Setup::new(tool, format);
-        setup.request.options.extras.push("a".into());
-        setup.request.options.groups.push("b".into());
+        let mut fixture = Setup::new(tool, format);
+        fixture.request.options.extras.push("a".into());
+        fixture.request.options.groups.push("b".into());
         assert!(
-            setup.install_arguments().ends_with(expected_suffix),
+            fixture.install_arguments().ends_with(expected_suffix),
             "{}",
-            setup.install_arguments()
+            fixture.install_arguments()
         );
     }
 }
 
 #[test]
 fn a_wheel_is_not_reused_if_it_was_built_differently() {
-    let mut setup = Setup::new(uv(), DependencyFormat::Requirements);
-    let uv_cache_directory = |setup: &Setup, variables: &[(&str, &str)], torch: &str| {
-        variable_value(&setup.install_command(variables, &[torch.into()]), "UV_CACHE_DIR").unwrap()
-    };
-    assert_eq!(uv_cache_directory(&setup, &[("A", "1")], "torch-1"), "/cache/downloads/uv");
+    let mut fixture = Setup::new(uv(), DependencyFormat::Requirements);
+    let uv_cache_directory =
+        |fixture: &Setup, variables: &[(&str, &str)], installed_torch: &str| {
+            variable_value(
+                &fixture.install_command(variables, &[installed_torch.into()]),
+                "UV_CACHE_DIR",
+            )
+            .unwrap()
+        };
+    assert_eq!(uv_cache_directory(&fixture, &[("A", "1")], "torch-1"), "/cache/downloads/uv");
     let cache_with_gpu_setting =
-        |value| uv_cache_directory(&setup, &[("HOROVOD_GPU", value)], "torch-1");
+        |value| uv_cache_directory(&fixture, &[("HOROVOD_GPU", value)], "torch-1");
     assert_ne!(cache_with_gpu_setting("1"), cache_with_gpu_setting("2"));
-    setup.request.options.no_build_isolation = true;
+    fixture.request.options.no_build_isolation = true;
     assert_ne!(
-        uv_cache_directory(&setup, &[], "torch-1"),
-        uv_cache_directory(&setup, &[], "torch-2")
+        uv_cache_directory(&fixture, &[], "torch-1"),
+        uv_cache_directory(&fixture, &[], "torch-2")
     );
-    setup.packages.node_files.push("/home/ann/mylib".into());
-    assert!(setup.install_arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
+    fixture.packages.node_files.push("/home/ann/mylib".into());
+    assert!(fixture.install_arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
 }
 
 #[test]
 fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("c.txt"), "six==1").unwrap();
-    let mut setup = Setup::new(pip(), DependencyFormat::Requirements);
-    setup.packages.working_directory = directory.path().into();
-    setup.packages.cache_key_parts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
+    let mut fixture = Setup::new(pip(), DependencyFormat::Requirements);
+    fixture.packages.working_directory = directory.path().into();
+    fixture.packages.cache_key_parts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
     let key_parts = |name: &str, value: &str| {
         let variables =
             [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
-        setup.installer(&variables).key_parts()
+        fixture.installer(&variables).key_parts()
     };
     let baseline = key_parts("A", "1");
     assert_eq!(key_parts("TOKEN", "t1"), baseline);
@@ -152,7 +159,7 @@ fn a_killed_installer_is_reported_as_killed_and_not_as_a_job_error() {
     let entry = tempfile::tempdir().unwrap();
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
-    let setup = Setup::new(pip(), DependencyFormat::Requirements);
-    let failure = setup.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
+    let fixture = Setup::new(pip(), DependencyFormat::Requirements);
+    let failure = fixture.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
     assert!(failure.is_killed && !failure.is_job_error, "{failure:?}");
 }
