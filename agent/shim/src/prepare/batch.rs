@@ -14,7 +14,10 @@ impl Step for CreateBatchOutput {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let worker = sandbox.launch.worker.as_ref().filter(|_| sandbox.launch.image.is_some());
-        worker.map(|worker| mkdir_program(sandbox, self.name(), &worker.output_dir)).transpose()
+        if sandbox.launch.image.is_none() {
+            return Ok(None);
+        }
+        let Some(worker) = &sandbox.launch.worker else { return Ok(None) };
+        mkdir_program(sandbox, self.name(), &worker.output_dir).map(Some)
     }
 }

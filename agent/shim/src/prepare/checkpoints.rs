@@ -17,8 +17,9 @@ impl Step for SetUpCheckpoints {
         "checkpoint.dir"
     }
 
-    /// Puts a `yard` wrapper first on `PATH`, wherever the agent is installed. For a job with an
-    /// image, the image step does this.
+    /// Writes a `yard` wrapper to a directory that is first on `PATH`, so that the job finds `yard`
+    /// wherever the agent is installed. For a job with an image, `MountImage` provides `yard`
+    /// instead.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let needs_wrapper = sandbox.launch.checkpoint.is_some() && sandbox.launch.image.is_none();
         let Some(directory) = sandbox.wrapper_directory().filter(|_| needs_wrapper) else {

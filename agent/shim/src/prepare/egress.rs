@@ -13,9 +13,10 @@ pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
         interface::list_addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
     let local_ips = interfaces.iter().map(|address| address.ip);
     let gang_ips = gang_addresses.iter().filter_map(|address| address.parse().ok());
-    let rules = policy.rules(gang_ips.chain(local_ips));
-    let rules = rules.map_err(|entry| io::Error::other(format!("{entry:?} is not a network")))?;
-    let filter_rules: Vec<_> = rules
+    let network_rules = policy.rules(gang_ips.chain(local_ips));
+    let network_rules =
+        network_rules.map_err(|entry| io::Error::other(format!("{entry:?} is not a network")))?;
+    let filter_rules: Vec<_> = network_rules
         .iter()
         .map(|(network, is_allowed)| (network.address, network.prefix, *is_allowed))
         .collect();

@@ -20,7 +20,8 @@ use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_core::launch::{ImageSpec, SHARED_TEMP};
 
-/// Generous, since a bind-mounted path may be on a slow share, and GPU hooks take time.
+/// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow share,
+/// and GPU hooks take time.
 const MOUNT_TIMEOUT_MS: u64 = 120_000;
 /// The file with the helper's input, in the shim's directory.
 const ROOT_REQUEST_FILE: &str = "image-order";
@@ -96,10 +97,10 @@ impl Step for ReceiveImageNamespace {
         sandbox.notes.extend(note.map(|note| format!("image: {note}")));
         sandbox.notes.extend(root.info.notes.clone());
         let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
-        let store =
+        let store_directory =
             RootRequest::for_image(&Paths::new(&sandbox.input.settings.data_directory), &image)
                 .store_directory;
-        let largest_layer = Path::new(&store).join(&image.largest_layer_key);
+        let largest_layer = Path::new(&store_directory).join(&image.largest_layer_key);
         super::record_cache_locality(sandbox, locality_key, &largest_layer);
         sandbox.container = Some(Container { root, config: image.config });
         Ok(())
@@ -159,7 +160,7 @@ fn build_root_request(
 /// The paths on the node that the job's settings or variables refer to, and that must therefore be
 /// visible in the image.
 fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
-    let launch = &sandbox.launch;
+    let launch_spec = &sandbox.launch;
     let shim_input = &sandbox.input;
     let mut paths = vec![
         sandbox.scratch_dir.clone(),
@@ -168,17 +169,17 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
     ];
     // Relative targets are removed below. They are in the scratch directory, which is listed
     // already.
-    paths.extend(launch.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
+    paths.extend(launch_spec.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
     let is_path_variable =
         |name: &str| PATH_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     let path_variables = sandbox.variables.iter().filter(|(name, _)| is_path_variable(name));
     paths.extend(path_variables.map(|(_, path)| path.into()));
     let shared_temp_variables =
-        launch.launcher_variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
+        launch_spec.launcher_variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
     paths.extend(shared_temp_variables.map(|variable| PathBuf::from(&*variable.value)));
-    paths.extend(launch.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
-    paths.extend(launch.worker.as_ref().map(|worker| PathBuf::from(&worker.output_dir)));
-    if launch.secrets.iter().any(|secret| !secret.is_passed_by_value) {
+    paths.extend(launch_spec.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
+    paths.extend(launch_spec.worker.as_ref().map(|worker| PathBuf::from(&worker.output_dir)));
+    if launch_spec.secrets.iter().any(|secret| !secret.is_passed_by_value) {
         paths.extend(
             SecretDirectory::of(Path::new(&shim_input.settings.data_directory), shim_input.id)
                 .map(|secret_directory| secret_directory.files_dir()),

@@ -24,7 +24,7 @@ use yard_common::limits::CACHE_DISK_PERCENT;
 use yard_core::launch::{InputSpec, MountSpec};
 use yard_core::locality::LocalityKey;
 
-/// An input may be on a share that does not respond.
+/// The timeout of the input check, since an input may be on a share that does not respond.
 const CHECK_TIMEOUT_MS: u64 = 60_000;
 
 /// Checks that the inputs exist.
@@ -115,7 +115,7 @@ impl Step for CopyToAccountCache {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let mut inputs = resolve_inputs(sandbox);
-        // Keep only the inputs that the previous step has left for the account's cache.
+        // Copy only the inputs that the previous step has marked as private to the account.
         let responses = cache::read_response(&sandbox.shim_dir, CacheKind::PublicInputs);
         for (input, response) in inputs.iter_mut().zip(responses) {
             input.spec.is_cached &= response == RESPONSE_PRIVATE;
@@ -143,27 +143,29 @@ impl Step for UseCachedCopies {
         if !inputs.iter().any(|input| input.spec.is_cached) {
             return Ok(());
         }
-        for kind in [CacheKind::PublicInputs, CacheKind::Inputs] {
-            let responses = cache::read_response(&sandbox.shim_dir, kind);
+        for cache_kind in [CacheKind::PublicInputs, CacheKind::Inputs] {
+            let responses = cache::read_response(&sandbox.shim_dir, cache_kind);
             if responses.is_empty() {
                 continue;
             }
-            let cache_directory = ensure_cache_directory(sandbox, kind)?;
+            let cache_directory = ensure_cache_directory(sandbox, cache_kind)?;
             // For an input that was copied, the response is the key of its cache entry.
             let copied_inputs =
                 inputs.iter().zip(responses).filter(|(_, response)| cache::is_key(response));
             for (input, cache_key) in copied_inputs {
-                let entry = cache_directory.join(cache_key);
-                let is_shared_cache = kind == CacheKind::PublicInputs;
+                let cache_entry = cache_directory.join(cache_key);
+                let is_shared_cache = cache_kind == CacheKind::PublicInputs;
                 let public_path = input.public_path.as_ref().filter(|_| is_shared_cache);
-                let source = public_path.map_or(&*input.path, |public_path| &*public_path.path);
-                let copy_path = entry.join(cached_file_name(Path::new(source)));
+                let source_path =
+                    public_path.map_or(&*input.path, |public_path| &*public_path.path);
+                let copy_path = cache_entry.join(cached_file_name(Path::new(source_path)));
                 set_input_variables(sandbox, input, &copy_path.to_string_lossy());
-                // For a public volume, the locality key refers only to the shared copy.
+                // For an input on a public volume, only the shared copy gets the locality key. For
+                // any other input, the account's copy does.
                 let is_public = is_on_public_volume(sandbox, input);
                 let key =
                     locality_key(sandbox, &input.spec.id).filter(|_| is_public == is_shared_cache);
-                super::record_cache_locality(sandbox, key, &entry);
+                super::record_cache_locality(sandbox, key, &cache_entry);
             }
         }
         Ok(())
@@ -196,11 +198,11 @@ fn user_helper_process(
 /// Writes a helper's request file, to which the helper also writes its responses.
 fn write_request_file(
     sandbox: &Sandbox,
-    kind: CacheKind,
+    cache_kind: CacheKind,
     inputs: Vec<Input>,
 ) -> Result<File, PrepareError> {
     let settings = &sandbox.input.settings;
-    let cache_directory = ensure_cache_directory(sandbox, kind)?;
+    let cache_directory = ensure_cache_directory(sandbox, cache_kind)?;
     let default_cache_bytes = || disk::percent_of_capacity(&cache_directory, CACHE_DISK_PERCENT);
     let request = InputsRequest {
         node: settings.node_name.clone(),
@@ -210,7 +212,7 @@ fn write_request_file(
         // Leave the other half of the prepare timeout for the remaining steps.
         copy_timeout_ms: Some(sandbox.remaining_prepare_ms() / 2),
     };
-    cache::write_request(&sandbox.shim_dir, kind, &request)
+    cache::write_request(&sandbox.shim_dir, cache_kind, &request)
 }
 
 /// The step program for a copy helper. It needs no timeout, since the helper enforces the one in
@@ -227,13 +229,16 @@ fn copy_program(process: Process, name: &'static str) -> StepProgram {
 }
 
 /// Returns the directory of the shared cache or of the account's own, and creates it if necessary.
-fn ensure_cache_directory(sandbox: &Sandbox, kind: CacheKind) -> Result<PathBuf, PrepareError> {
+fn ensure_cache_directory(
+    sandbox: &Sandbox,
+    cache_kind: CacheKind,
+) -> Result<PathBuf, PrepareError> {
     let paths = Paths::new(&sandbox.input.settings.data_directory);
-    match kind {
+    match cache_kind {
         CacheKind::PublicInputs => {
-            create_account_directory(&paths, kind, &Account::public_cache_owner())
+            create_account_directory(&paths, cache_kind, &Account::public_cache_owner())
         }
-        _ => create_account_directory(&paths, kind, &sandbox.account),
+        _ => create_account_directory(&paths, cache_kind, &sandbox.account),
     }
 }
 
@@ -241,8 +246,8 @@ fn resolve_inputs(sandbox: &Sandbox) -> Vec<Input> {
     sandbox.launch.inputs.iter().map(|spec| resolve_input(sandbox, spec)).collect()
 }
 
-/// Resolves the location of an input. A relative path is on the mount that it begins with, or else
-/// in the job's code.
+/// Resolves the location of an input. A relative path refers to a volume if it begins with the
+/// target of one of the job's mounts, and otherwise to the job's code.
 fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     let declared_path = Path::new(&*spec.path);
     let mounted_path = sandbox.scratch_dir.join(JOB_MOUNT_ROOT_DIR).join(declared_path);
@@ -288,41 +293,40 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
 /// never nested.
 fn locate_on_volume(sandbox: &Sandbox, path: &Path) -> Option<(usize, PathBuf)> {
     let mount_root = sandbox.scratch_dir.join(JOB_MOUNT_ROOT_DIR);
-    sandbox.launch.mounts.iter().enumerate().find_map(|(index, mount)| {
+    sandbox.launch.mounts.iter().enumerate().find_map(|(mount_index, mount)| {
         let relative_path = path.strip_prefix(mount_root.join(&*mount.target)).ok()?;
         let subdirectory = mount.subdirectory.as_deref().unwrap_or_default();
-        Some((index, Path::new("/").join(subdirectory).join(relative_path)))
+        Some((mount_index, Path::new("/").join(subdirectory).join(relative_path)))
     })
 }
 
 /// Identifies an input on a volume, regardless of where a job mounts that volume.
 fn origin_on_volume(sandbox: &Sandbox, path: &Path) -> String {
-    let description = locate_on_volume(sandbox, path).map(|(index, path)| {
-        let MountSpec { kind, source, options, .. } = &sandbox.launch.mounts[index];
-        format!("{kind} {source} {options:?} {}", path.display())
+    let description = locate_on_volume(sandbox, path).map(|(mount_index, path_in_volume)| {
+        let MountSpec { kind, source, options, .. } = &sandbox.launch.mounts[mount_index];
+        format!("{kind} {source} {options:?} {}", path_in_volume.display())
     });
     description.unwrap_or_default()
 }
 
 fn is_on_public_volume(sandbox: &Sandbox, input: &Input) -> bool {
-    let volume = locate_on_volume(sandbox, Path::new(&input.path));
-    volume.is_some_and(|(index, _)| sandbox.launch.mounts[index].is_public)
+    let mount_location = locate_on_volume(sandbox, Path::new(&input.path));
+    mount_location.is_some_and(|(mount_index, _)| sandbox.launch.mounts[mount_index].is_public)
 }
 
 /// An input's location on a public volume; `None` if its copy is private to the account.
 fn public_volume_path(sandbox: &Sandbox, path: &Path) -> Option<PublicVolumePath> {
-    let (index, path) = locate_on_volume(sandbox, path)
-        .filter(|(index, _)| sandbox.launch.mounts[*index].is_public)?;
-    // The agent has written this file, with one entry for each of the job's mounts, in the same
+    let (mount_index, path_in_volume) = locate_on_volume(sandbox, path)
+        .filter(|(mount_index, _)| sandbox.launch.mounts[*mount_index].is_public)?;
+    // The agent has written the bind list, with one entry for each of the job's mounts, in the same
     // order.
-    let binds = std::fs::read(sandbox.shim_dir.join(BIND_LIST_FILE)).ok()?;
-    let binds: BindList = minicbor::decode(&binds).ok()?;
-    match &binds.mounts.get(index)?.source {
-        BindSource::Volume(directory) => {
-            let volume = directory.clone();
-            let path = path.to_string_lossy().into_owned();
-            Some(PublicVolumePath { volume_directory: volume, path })
-        }
+    let bind_list_bytes = std::fs::read(sandbox.shim_dir.join(BIND_LIST_FILE)).ok()?;
+    let bind_list: BindList = minicbor::decode(&bind_list_bytes).ok()?;
+    match &bind_list.mounts.get(mount_index)?.source {
+        BindSource::Volume(directory) => Some(PublicVolumePath {
+            volume_directory: directory.clone(),
+            path: path_in_volume.to_string_lossy().into_owned(),
+        }),
         BindSource::Local(_) | BindSource::Tmpfs(_) => None,
     }
 }

@@ -74,15 +74,15 @@ fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<
     ];
     let mut limits = Vec::new();
     let mut notes = Vec::new();
-    for (name, nix_resource, resource, request) in requests {
-        let Some(request) = request else { continue };
+    for (name, nix_resource, resource, requested_limit) in requests {
+        let Some(requested_limit) = requested_limit else { continue };
         let ceiling = if name == "nofile" { kernel_open_files_max } else { libc::RLIM_INFINITY };
-        let value = match request {
+        let value = match requested_limit {
             LimitValue::Max if name == "nofile" => ceiling.min(OPEN_FILES_MAX),
             LimitValue::Max => ceiling,
             LimitValue::At(value) => value.min(ceiling),
         };
-        if let LimitValue::At(requested_value) = request {
+        if let LimitValue::At(requested_value) = requested_limit {
             let (granted_value, reason) = match try_raise_hard_limit(nix_resource, value) {
                 Some(hard_limit) => {
                     (hard_limit, "the agent lacks CAP_SYS_RESOURCE to raise its own limit")
@@ -101,7 +101,7 @@ fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<
 }
 
 /// Raises the shim's own hard limit to `value`, since only trying shows whether that is permitted.
-/// If that fails, returns the current hard limit, which is lower.
+/// Returns the current, lower hard limit if the raise is refused, and otherwise `None`.
 fn try_raise_hard_limit(resource: Resource, value: u64) -> Option<u64> {
     let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
     let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();

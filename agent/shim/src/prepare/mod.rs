@@ -1,11 +1,11 @@
 //! Prepare steps: they set up a node for an assignment before its first task, and clean up after
 //! its last.
 //!
-//! **A step** is a type in this directory with an entry in `PREPARE_STEPS`. The shim completes each step in
-//! order: first the step's `prepare` method, then its program. The first failure fails the attempt.
-//! The agent undoes all steps in reverse order once no process is left. The shim's directory is
-//! deleted last: as long as it exists, a restarted agent finds the assignment, releases it and
-//! repeats the undo.
+//! **A step** is a type in this directory with an entry in `PREPARE_STEPS`. The shim completes each
+//! step in order: first the step's `prepare` method, then its program. The first failure fails the
+//! attempt. The agent undoes all steps in reverse order once all of the assignment's processes have
+//! exited. The shim's directory is deleted last: as long as it exists, a restarted agent finds the
+//! assignment, releases it and repeats the undo.
 //!
 //! Everything except `undo` runs in the shim: looking up a user or creating a cgroup can be slow,
 //! and must not block the agent.
@@ -167,7 +167,7 @@ pub fn undo_all_steps(finished_assignment: &FinishedAssignment<'_>) {
 /// Builds a program that creates the directory that the job's `field` names, as the job's user and
 /// with the job's volumes mounted.
 fn mkdir_program(sandbox: &Sandbox, field: &str, path: &str) -> Result<StepProgram, PrepareError> {
-    // A refused path is the job's mistake. If the storage hangs, the attempt is retried.
+    // A path that `mkdir` refuses is the job's error. A timeout is not, so the task is retried.
     let hint = format!("yard: {field} must be writable by the user who runs the job");
     let script = format!("mkdir -p -- \"$0\" || {{ echo '{hint}' >&2; exit {EXIT_JOB_ERROR}; }}");
     Ok(StepProgram {

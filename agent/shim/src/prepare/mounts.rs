@@ -8,7 +8,8 @@ use yard_agent_volumes::mounts::{BIND_LIST_FILE, JOB_MOUNT_ROOT_DIR};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
-/// A source directory may be on a share that does not respond.
+/// The timeout of the mount helper, since a source directory may be on a share that does not
+/// respond.
 const MOUNT_TIMEOUT_MS: u64 = 30_000;
 
 pub(super) struct MountVolumes;
@@ -37,10 +38,10 @@ impl Step for MountVolumes {
             });
         }
         let path = sandbox.shim_dir.join(BIND_LIST_FILE);
-        let binds_file =
+        let bind_list_file =
             File::open(&path).map_err(|source| PrepareError::CreatePath { path, source })?;
         Ok(Some(StepProgram {
-            process: sandbox.root_helper_process("bind-volumes", binds_file)?,
+            process: sandbox.root_helper_process("bind-volumes", bind_list_file)?,
             name: "the volume mount helper",
             timeout_ms: MOUNT_TIMEOUT_MS,
             timeout_message: format!(

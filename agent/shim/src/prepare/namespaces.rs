@@ -64,8 +64,8 @@ impl Step for CreateNamespaces {
     }
 }
 
-/// Whether the job needs a path in the node's temporary directories or `/dev/shm`. If so, private
-/// mounts must not hide them.
+/// Whether the job needs a path in the node's temporary directories or `/dev/shm`. If so, the job
+/// gets no private temporary directories, which would hide that path.
 fn needs_node_temp_directories(sandbox: &Sandbox) -> bool {
     let settings = &sandbox.input.settings;
     let workdir = sandbox.workdir.to_string_lossy();
@@ -80,7 +80,8 @@ fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
     match create_mount_namespace(private_tmp.as_deref()) {
         Ok(mount_namespace) => {
             if let Some(private_tmp) = private_tmp {
-                // If the shim stayed inside the namespace, it needs no path translation.
+                // `bind_mounts` lets the shim translate the job's paths. If the shim stayed inside
+                // the namespace (`None`), no translation is needed.
                 if mount_namespace.is_some() {
                     sandbox.bind_mounts = TEMP_DIRECTORIES
                         .map(|temp_directory| (temp_directory, private_tmp.clone()))
@@ -98,12 +99,12 @@ fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
 /// Enters a new IPC namespace, and copies the node's limits into it. The kernel's defaults are too
 /// small for some programs, and a job cannot raise them.
 fn unshare_ipc() -> nix::Result<()> {
-    let limits = IPC_SYSCTLS.map(|name| {
+    let node_sysctls = IPC_SYSCTLS.map(|name| {
         let path = Path::new("/proc/sys").join(name);
         (std::fs::read(&path), path)
     });
     unshare(CloneFlags::CLONE_NEWIPC)?;
-    for (value, path) in limits {
+    for (value, path) in node_sysctls {
         // If a limit cannot be set, the kernel's default is enough for most programs.
         let _ = value.and_then(|value| std::fs::write(path, value));
     }
@@ -120,9 +121,10 @@ fn is_in_node_temp_directory(path: &Path) -> bool {
         .any(|temp_directory| resolved_path.starts_with(temp_directory))
 }
 
-/// Creates a mount namespace for the job's processes and leaves it, so that paths which the shim
-/// opens as root resolve to the node's files, never the job's. Returns `None` if the shim could not
-/// return to its original namespace: it then stays in the new one, with all its children.
+/// Creates a mount namespace for the job's processes, and returns to the original one, so that
+/// paths which the shim opens as root resolve to the node's files, never the job's. Returns `None`
+/// if the shim cannot return to its original namespace: it then stays in the new one, with all its
+/// children.
 fn create_mount_namespace(private_tmp: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
     let original_namespace = open_mount_namespace()?;
     let working_directory = open_directory(".")?;
@@ -193,8 +195,8 @@ fn mount_private_directories(private_tmp: Option<&Path>) -> nix::Result<()> {
     if Path::new(MESSAGE_QUEUE_DIRECTORY).is_dir() {
         let _ = mount(Some("mqueue"), MESSAGE_QUEUE_DIRECTORY, Some("mqueue"), flags, NONE);
     }
-    // Mount over /tmp last, in reverse order. Both mounts show the same directory, whose usual name
-    // is /tmp.
+    // Iterate in reverse, so that /tmp is mounted last. Both mounts show the same directory, whose
+    // usual name is /tmp.
     for temp_directory in
         TEMP_DIRECTORIES.iter().rev().filter(|temp_directory| Path::new(temp_directory).is_dir())
     {

@@ -1,5 +1,5 @@
-//! The job's `preflight`. Once all nodes are prepared, it checks that they reach each other, and
-//! measures an all-reduce.
+//! The steps of the job's `preflight`. Once all nodes are prepared, these steps check that the
+//! nodes reach each other, and measure an all-reduce.
 
 use super::{Step, StepProgram};
 use crate::launch::{GangNode, Sandbox};
@@ -8,7 +8,7 @@ use std::fs;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 
-/// Longer than the network check ever takes.
+/// The timeout of the network check, well above its longest possible duration.
 const NETWORK_CHECK_TIMEOUT_MS: u64 = 60_000;
 
 /// Checks whether the job's Python has PyTorch. The result is sent to the gang's other nodes at the
@@ -80,23 +80,23 @@ impl Step for CheckNetwork {
         // A node's offer is the data that it has sent to all other nodes at the barrier. It
         // includes the port that the node has reserved for the check.
         let ports = sandbox.gang_offers.iter().map(|offer| offer.preflight_ports.first().copied());
-        // A node without a port runs a version that lacks the check.
+        // A node without a port runs an older version of yard that lacks the check, so skip it.
         let Some(ports) = ports.collect::<Option<Vec<u16>>>() else { return Ok(None) };
         if !sandbox.launch.has_preflight_check || ports.len() < 2 {
             return Ok(None);
         }
-        let nodes = sandbox.input.assignment.nodes.iter().zip(ports);
+        let nodes_with_ports = sandbox.input.assignment.nodes.iter().zip(ports);
         let to_endpoint = |(node, port): (&GangNode, u16)| NodeEndpoint {
             name: node.name.clone(),
             address: node.address.clone(),
             port,
         };
-        let path = sandbox.shim_dir.join("network");
-        let endpoints: Vec<NodeEndpoint> = nodes.map(to_endpoint).collect();
-        fs::write(&path, format_node_table(&endpoints))
-            .map_err(|source| PrepareError::CreatePath { path: path.clone(), source })?;
+        let table_path = sandbox.shim_dir.join("network");
+        let endpoints: Vec<NodeEndpoint> = nodes_with_ports.map(to_endpoint).collect();
+        fs::write(&table_path, format_node_table(&endpoints))
+            .map_err(|source| PrepareError::CreatePath { path: table_path.clone(), source })?;
         Ok(Some(StepProgram {
-            process: sandbox.network_check_process(&path)?,
+            process: sandbox.network_check_process(&table_path)?,
             name: "the network check",
             timeout_ms: NETWORK_CHECK_TIMEOUT_MS,
             timeout_message: "the network check took longer than a minute".into(),

@@ -17,9 +17,9 @@ const MKDIR_TIMEOUT_MS: u64 = 60_000;
 /// exit code for the job's own errors, then the name, path and location (`volume`, `image` or
 /// `node`) of each output.
 ///
-/// A refused path is the job's error, unless it is below an empty directory: that is probably the
-/// mount point of a share which this node lacks. `/home`, `/opt` and `/srv` do not count, since
-/// they are often empty.
+/// A path that `mkdir` refuses is the job's error, unless the path is below an empty directory:
+/// that is probably the mount point of a share which this node lacks. `/home`, `/opt` and `/srv`
+/// are not treated as mount points, since they are often empty.
 const MKDIR_SCRIPT: &str = r#"
 job_error=$1
 shift

@@ -65,17 +65,17 @@ impl Step for ActivateEnvironment {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.packages_file.is_some() {
-            // The installer's last cache key names the environment, and its last line describes the
-            // activation.
+            // In the installer's response, the last cache key names the environment's cache entry,
+            // and the last line describes how to activate the environment.
             let response_lines = cache::read_response(&sandbox.shim_dir, CacheKind::Packages);
             let cache_key = response_lines.iter().rfind(|line| cache::is_key(line));
             let cache_directory = ensure_cache_directory(sandbox)?;
-            if let Some(entry) = cache_key.map(|cache_key| cache_directory.join(cache_key)) {
+            if let Some(cache_entry) = cache_key.map(|cache_key| cache_directory.join(cache_key)) {
                 let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.packages);
-                super::record_cache_locality(sandbox, locality_key, &entry);
+                super::record_cache_locality(sandbox, locality_key, &cache_entry);
                 let activation_line = response_lines.last().map_or("", String::as_str);
                 sandbox.virtual_env =
-                    Activation::from_line(entry.join(ENVIRONMENT_DIRECTORY), activation_line);
+                    Activation::from_line(cache_entry.join(ENVIRONMENT_DIRECTORY), activation_line);
             }
             if sandbox.virtual_env.is_none() {
                 let source = std::io::Error::other("the installer reported no Python environment");

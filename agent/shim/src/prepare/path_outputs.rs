@@ -1,5 +1,5 @@
-//! Outputs below the working directory, and the *collection plan*: a file from which the agent
-//! learns which files to collect after the ranks have exited.
+//! Outputs below the working directory, and the *collection plan*: a file that lists the files for
+//! the agent to collect after the ranks have exited.
 //!
 //! Nothing is created for these outputs: scripts may expect to create, replace or rename the path.
 //! Both steps come after the image is mounted, since the image may set the working directory.
@@ -76,14 +76,15 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
     });
     let outputs = outputs.collect();
     // Undeclared files are searched for in the code directory, or else in the working directory,
-    // but only if they would be deleted with the attempt.
+    // but only if that directory is deleted with the attempt.
     let search_source = code::code_directory(sandbox)
         .map_or(workdir_source, |directory| locate_directory(sandbox, &directory));
     let search_root = match search_source {
         OutputSource::Temporary(path) => Some(path),
         OutputSource::Permanent | OutputSource::Volume => None,
     };
-    // They are stored as one more output, whose name must differ from the declared ones.
+    // Undeclared files are stored as one more output, whose name must differ from the declared
+    // ones.
     let mut undeclared_name = "workdir".to_string();
     while sandbox.launch.outputs.iter().any(|output| *output.id == *undeclared_name) {
         undeclared_name.push('_');

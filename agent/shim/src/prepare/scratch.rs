@@ -34,7 +34,7 @@ impl Step for CreateScratch {
     }
 
     fn undo(&self, finished_assignment: &FinishedAssignment<'_>) {
-        let scratch = finished_assignment
+        let scratch_dir = finished_assignment
             .paths
             .scratch(finished_assignment.input.assignment.job, finished_assignment.input.id);
         let shim_dir = finished_assignment.paths.shim_dir(finished_assignment.input.id);
@@ -42,24 +42,24 @@ impl Step for CreateScratch {
         // directory, which is removed last.
         let awaits_collection = shim_dir.join(COLLECTION_PLAN_FILE).exists();
         if !awaits_collection
-            || fs::rename(&scratch, shim_dir.join(RETAINED_SCRATCH_DIRECTORY)).is_err()
+            || fs::rename(&scratch_dir, shim_dir.join(RETAINED_SCRATCH_DIRECTORY)).is_err()
         {
-            (finished_assignment.remove_directory)(&scratch);
+            (finished_assignment.remove_directory)(&scratch_dir);
         }
         // Removing the parent fails if other tasks of the job still have scratch directories in it.
-        let _ = scratch.parent().map(fs::remove_dir);
+        let _ = scratch_dir.parent().map(fs::remove_dir);
     }
 }
 
 /// The job's temporary directory.
-pub(super) fn tmp_directory(scratch: &Path) -> PathBuf {
-    scratch.join("tmp")
+pub(super) fn tmp_directory(scratch_dir: &Path) -> PathBuf {
+    scratch_dir.join("tmp")
 }
 
 /// Transfers ownership to the job's user. From then on, root must not trust the contents.
-pub(super) fn chown_to_job_user(scratch: &Path, account: &Account) -> Result<(), PrepareError> {
-    account.chown(&tmp_directory(scratch))?;
-    account.chown(scratch)
+pub(super) fn chown_to_job_user(scratch_dir: &Path, account: &Account) -> Result<(), PrepareError> {
+    account.chown(&tmp_directory(scratch_dir))?;
+    account.chown(scratch_dir)
 }
 
 /// Creates the scratch directory and its `tmp`. Fails if the directory exists, since its contents
@@ -76,16 +76,16 @@ fn create_scratch_directory(path: &Path) -> Result<(), PrepareError> {
 /// Creates a directory that must not exist yet. The agent removes the parent whenever it is empty,
 /// which races with this function if another task of the job has just finished.
 fn create_new_directory(path: &Path) -> Result<(), PrepareError> {
-    let scratch_error = |source| PrepareError::CreatePath { path: path.into(), source };
+    let path_error = |source| PrepareError::CreatePath { path: path.into(), source };
     let mut last_result = Ok(());
     for _ in 0..CREATE_TRIES_MAX {
         let parent_result =
             path.parent().map_or(Ok(()), |parent| create_directories(parent, 0o711));
         match fs::DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                last_result = parent_result.and(Err(scratch_error(error)));
+                last_result = parent_result.and(Err(path_error(error)));
             }
-            result => return result.map_err(scratch_error),
+            result => return result.map_err(path_error),
         }
     }
     last_result
@@ -103,16 +103,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("812/57-0");
         let account = Account::nobody();
-        let owners = || [&path, &tmp_directory(&path)].map(|path| path.metadata().unwrap().uid());
-        let mode = |path: &Path| path.metadata().unwrap().mode() & 0o7777;
+        let owner_uids =
+            || [&path, &tmp_directory(&path)].map(|path| path.metadata().unwrap().uid());
+        let mode_of = |path: &Path| path.metadata().unwrap().mode() & 0o7777;
         create_scratch_directory(&path).unwrap();
-        assert_eq!(owners(), [nix::unistd::geteuid().as_raw(); 2]);
+        assert_eq!(owner_uids(), [nix::unistd::geteuid().as_raw(); 2]);
         chown_to_job_user(&path, &account).unwrap();
-        assert_eq!(owners(), [account.uid; 2]);
-        assert_eq!((mode(&path), mode(&tmp_directory(&path))), (0o700, 0o1777));
+        assert_eq!(owner_uids(), [account.uid; 2]);
+        assert_eq!((mode_of(&path), mode_of(&tmp_directory(&path))), (0o700, 0o1777));
     }
 
-    /// A planted symlink must not redirect the mode or ownership change.
+    /// A symlink that the job has placed there must not redirect the mode or ownership change.
     #[test]
     fn an_existing_directory_is_rejected_and_left_unchanged() {
         let directory = tempfile::tempdir().unwrap();

@@ -39,7 +39,8 @@ impl Step for PassSecrets {
             }
             let secret_value = values.iter().find(|value| value.name == *secret.name);
             let text = secret_value.and_then(|value| std::str::from_utf8(&value.data).ok());
-            // Reject NUL here: the error for an invalid variable would reveal the value.
+            // Reject NUL here, because the later error for an invalid variable would reveal the
+            // value.
             let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| {
                 let name = &secret.name;
                 secret_error(io::Error::other(format!(

@@ -19,9 +19,11 @@ impl Step for ChooseWorkdir {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let code_directory = code::code_directory(sandbox);
         let submit_directory = sandbox.input.assignment.submit_dir.as_ref().map(Path::new);
-        let base = code_directory.as_deref().or(submit_directory).unwrap_or(&sandbox.scratch_dir);
+        let base_directory =
+            code_directory.as_deref().or(submit_directory).unwrap_or(&sandbox.scratch_dir);
         let workdir = sandbox.launch.workdir.as_deref();
-        let path = workdir.map_or_else(|| base.to_path_buf(), |workdir| base.join(workdir));
+        let path = workdir
+            .map_or_else(|| base_directory.to_path_buf(), |workdir| base_directory.join(workdir));
         let is_in_code = code_directory.is_some_and(|directory| path.starts_with(directory));
         if is_in_code || sandbox.launch.image.is_some() {
             // The code is not unpacked and the image is not mounted yet. The directory is checked
