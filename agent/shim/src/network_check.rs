@@ -1,9 +1,10 @@
 //! The network check of a gang: `yard network-check NODE_RANK TABLE`.
 //!
-//! The check runs on all nodes concurrently, as the job's user, and does what the ranks will do: it
-//! listens on a port, and connects to every other node. A node that cannot reach another prints the
-//! reason and fails. Each node keeps listening until all others have connected to it. Then every
-//! node sends data to the next one concurrently, and the first node prints the slowest link.
+//! The check runs on all nodes concurrently, as the job's user, and uses the network as the ranks
+//! will: it listens on a port, and connects to every other node. A node that cannot reach another
+//! prints the reason and fails. Each node keeps listening until all others have connected to it.
+//! Then every node sends data to the next one concurrently, and the first node prints the slowest
+//! link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Write};
@@ -23,6 +24,7 @@ const START_SKEW_MAX: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node sends test data to the next node, to measure the bandwidth.
 const MEASURE_DURATION: Duration = Duration::from_millis(300);
+/// The size of each write of test data.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// A connection starts with a `u32`: the sender's node rank, or a tag. After this tag, test data
 /// follows.
@@ -65,16 +67,19 @@ fn parse_node_table(table: &str) -> Option<Vec<NodeEndpoint>> {
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let arguments: Vec<String> = arguments.collect();
-    let [node_rank, path] = arguments.as_slice() else {
+    let [node_rank_text, table_path] = arguments.as_slice() else {
         eprintln!("usage: network-check NODE_RANK TABLE");
         return ExitCode::from(EXIT_USAGE);
     };
-    let endpoints = std::fs::read_to_string(path).ok().and_then(|table| parse_node_table(&table));
-    let own_node_rank = node_rank.parse::<usize>().ok();
+    let endpoints =
+        std::fs::read_to_string(table_path).ok().and_then(|table| parse_node_table(&table));
+    let own_node_rank = node_rank_text.parse::<usize>().ok();
     let Some((endpoints, own_node_rank)) =
         endpoints.zip(own_node_rank).filter(|(endpoints, rank)| *rank < endpoints.len())
     else {
-        eprintln!("network check: {path} is not a valid node table with node rank {node_rank}");
+        eprintln!(
+            "network check: {table_path} is not a valid node table with node rank {node_rank_text}"
+        );
         return ExitCode::FAILURE;
     };
     let own_endpoint = &endpoints[own_node_rank];
@@ -251,7 +256,7 @@ fn read_message(mut stream: TcpStream) -> Option<PeerMessage> {
     }
 }
 
-/// Sends as much data as possible for [`MEASURE_DURATION`]. Returns bytes per second.
+/// Sends as much data as possible for [`BANDWIDTH_TEST_DURATION`]. Returns bytes per second.
 fn send_test_data(receiver: &NodeEndpoint) -> io::Result<u64> {
     let mut stream = connect(receiver)?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
@@ -294,8 +299,8 @@ fn send_hello_to_all(
     };
     std::thread::scope(|scope| {
         let worker_count = CONCURRENT_CONNECTS_MAX.min(endpoints.len().saturating_sub(1));
-        let threads: Vec<_> = (0..worker_count).map(|_| scope.spawn(run_worker)).collect();
-        threads.into_iter().flat_map(|worker| worker.join().unwrap_or_default()).collect()
+        let workers: Vec<_> = (0..worker_count).map(|_| scope.spawn(run_worker)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().unwrap_or_default()).collect()
     })
 }
 

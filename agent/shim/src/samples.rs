@@ -32,9 +32,10 @@ use yard_runtime::files;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::samples";
 
-/// The interval between samples.
+/// The normal interval between samples.
 const SAMPLE_INTERVAL_MS: u64 = 5_000;
-/// The interval while a job's stall threshold is shorter than two normal intervals.
+/// The interval between samples while any job's stall threshold is shorter than two normal
+/// intervals.
 const SHORT_SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// TCP traffic is sampled once an assignment has been idle for this long, or for half of its stall
 /// threshold if that is shorter.
@@ -60,7 +61,7 @@ struct SamplerState {
 /// A running assignment to sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunningAssignment {
-    /// The assignment.
+    /// The assignment's id.
     pub id: AssignmentId,
     /// The position of the running task in its chain.
     pub position: u32,
@@ -110,15 +111,16 @@ struct SampleHistory {
 #[derive(Clone, Debug)]
 struct AssignmentInfo {
     job: JobId,
-    /// The tasks of its chain, by position.
+    /// The tasks of the assignment's chain, by position.
     tasks: Vec<(TaskIndex, AttemptNumber)>,
     cgroup: Cgroup,
-    /// The `NAME=value` environment entry that identifies its processes if it has no cgroup.
+    /// The `NAME=value` environment entry that identifies the assignment's processes if it has no
+    /// cgroup.
     environment_marker: String,
     first_rank: u32,
     rank_count: u32,
     gpu_uuids: Vec<String>,
-    /// Whether it shares its GPUs with no other assignment.
+    /// Whether the assignment shares its GPUs with no other assignment.
     has_exclusive_gpus: bool,
     /// The idle time after which a stall is reported; `None` if stalls are not reported.
     stall_threshold_ms: Option<u64>,
@@ -161,7 +163,7 @@ pub struct UsageReport {
     pub idle_gpus: Vec<String>,
     /// The running task.
     pub task: TaskIndex,
-    /// Its attempt.
+    /// The task's attempt.
     pub attempt: AttemptNumber,
     /// The age of the sample in milliseconds.
     pub age_ms: u64,
@@ -197,7 +199,7 @@ impl UsageSampler {
     pub fn sample_all(
         &self,
         paths: &Paths,
-        running: &[RunningAssignment],
+        running_assignments: &[RunningAssignment],
         gpus: &GpuSamples,
     ) -> SampleRound {
         let mut old_histories = take(&mut *self.lock_histories());
@@ -210,7 +212,7 @@ impl UsageSampler {
         };
         // The lock is not held while sampling: a concurrent query gets no sample instead of
         // blocking.
-        for assignment in running.iter().take(SAMPLED_ASSIGNMENTS_MAX) {
+        for assignment in running_assignments.iter().take(SAMPLED_ASSIGNMENTS_MAX) {
             let old_history = old_histories.remove(&assignment.id);
             let known_info = old_history.as_ref().map(|history| history.info.clone());
             let Some(info) =
@@ -341,7 +343,7 @@ impl SampleHistory {
         let mut sample = Sample { taken_at_ms: boot_ms(), position, ..Sample::default() };
         sample.usage = info.cgroup.usage(&pids);
         sample.usage.process_count = u32::try_from(pids.len()).unwrap_or(u32::MAX);
-        // Without disk counters from the cgroup, use the sums of the processes.
+        // If the cgroup has no disk counters, use the sums over the processes.
         sample.usage.read_bytes = sample.usage.read_bytes.or(Some(process_sample.read_bytes));
         sample.usage.written_bytes =
             sample.usage.written_bytes.or(Some(process_sample.written_bytes));
@@ -358,8 +360,8 @@ impl SampleHistory {
         SampleHistory::from_sample(info, (process_ranks, traffic), sample, old_history)
     }
 
-    /// Appends a sample to `old_history`, and updates the idle timers. A new task of the chain
-    /// starts with new timers.
+    /// Appends a sample to `old_history`, if there is one, and updates the idle timers. A new task
+    /// of the chain starts with new timers.
     fn from_sample(
         info: Arc<AssignmentInfo>,
         (process_ranks, traffic): (ProcessRanks, TrafficCounter),
@@ -370,7 +372,7 @@ impl SampleHistory {
             old_history.as_ref().map(|history| history.stall_reporter).unwrap_or_default();
         let same_task_history =
             old_history.filter(|history| history.latest.position == sample.position);
-        let (previous, idle_timer, mut old_rank_timers) = match same_task_history {
+        let (previous_sample, idle_timer, mut old_rank_timers) = match same_task_history {
             Some(history) => {
                 (Some(history.latest), Some(history.idle_timer), history.rank_idle_timers)
             }
@@ -402,7 +404,7 @@ impl SampleHistory {
             process_ranks,
             traffic,
             latest: sample,
-            previous,
+            previous: previous_sample,
             idle_timer,
             rank_idle_timers,
             stall_reporter,

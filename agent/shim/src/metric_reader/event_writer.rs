@@ -43,6 +43,7 @@ fn writer_from_path(path: &str, own_host: &str) -> EventFileWriter {
     let after_host =
         host_and_pid.strip_prefix(own_host).filter(|rest| !rest.starts_with(char::is_alphanumeric));
     let Some(after_host) = after_host else { return EventFileWriter::OtherHost };
+    // Any text after the host has the form `.PID.COUNTER`.
     let pid = after_host.split('.').nth(1).and_then(|pid| pid.parse().ok());
     pid.map_or(EventFileWriter::Unknown, EventFileWriter::LocalProcess)
 }

@@ -15,8 +15,8 @@ use yard_metrics::tfevents::{EventReader, name_prefix};
 /// How many bytes before the read position are checksummed to detect a rewritten file.
 const CHECKSUMMED_TAIL_BYTES: u64 = 256;
 /// The warning for a metric whose steps appear in several event files.
-const OVERLAPPING_STEPS_WARNING: &str = "several event files have the same steps of a metric, so its series mixes \
-                       them; give each job its own directory, and each run in it its own name";
+const OVERLAPPING_STEPS_WARNING: &str = "several event files have the same steps of a metric, so \
+    its series mixes them; give each job its own directory, and each run in it its own name";
 
 /// How far a file was read.
 #[derive(Clone, Copy, Debug, Default, Encode, Decode)]
@@ -37,9 +37,10 @@ pub(super) struct MetricFiles<'a> {
     config: &'a MetricReaderConfig,
     /// The read state of each file, by path.
     followed_files: BTreeMap<String, FollowedFile>,
-    /// The fields below the job's `metrics` (`file`, `tensorboard`) whose files have had values.
+    /// The subfields of the job's `metrics` (`file`, `tensorboard`) whose files have yielded a
+    /// value.
     fields_with_values: BTreeSet<&'static str>,
-    /// For each metric, the event file and the step of its last value.
+    /// For each metric name, the path of the event file and the step of its last value.
     last_events: BTreeMap<String, (String, Option<u64>)>,
 }
 
@@ -48,11 +49,12 @@ struct FollowedFile {
     position: ReadPosition,
     line_buffer: LineSplitter,
     event_reader: EventReader,
-    /// Describes the writer of this event file, if that is not this attempt.
+    /// A description of this event file's writer, if that is not this attempt. Such a file is
+    /// ignored.
     other_writer: Option<&'static str>,
 }
 
-/// A metrics file, with its path as the ranks see it.
+/// A metric file, with its path as the ranks see it.
 struct MetricFile {
     path: String,
     /// For an event file, the prefix of its metric names. `None` for a JSON Lines file.
@@ -168,11 +170,11 @@ impl FollowedFile {
             return problem.map(Report::from_problem).map_or(Ok(()), sink);
         }
         // A job that runs again may rewrite the file with identical bytes.
-        let is_rewritten = metadata.len() == previous_position.offset
+        let is_rewritten_with_same_length = metadata.len() == previous_position.offset
             && previous_position
                 .modified_at_ns
                 .is_some_and(|baseline_ns| baseline_ns != modification_time_ns(&metadata));
-        if is_rewritten
+        if is_rewritten_with_same_length
             || tail_checksum(file, previous_position.offset).ok()
                 != Some(previous_position.tail_checksum)
         {
@@ -230,16 +232,18 @@ fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) ->
         .map(|path| MetricFile { path: path.clone(), event_prefix: None });
     let mut metric_files: Vec<MetricFile> = json_lines_file.collect();
     let Some(tensorboard_dir) = &config.sources.tensorboard else { return metric_files };
-    let mut directories = VecDeque::from([String::new()]);
-    let mut remaining_entries = METRIC_DIRECTORY_ENTRIES_MAX;
-    while let Some(subdirectory) = directories.pop_front().filter(|_| remaining_entries > 0) {
+    let mut pending_subdirectories = VecDeque::from([String::new()]);
+    let mut remaining_entry_count = METRIC_DIRECTORY_ENTRIES_MAX;
+    while let Some(subdirectory) =
+        pending_subdirectories.pop_front().filter(|_| remaining_entry_count > 0)
+    {
         let directory = format!("{}{tensorboard_dir}{subdirectory}", config.rank_root);
         let entries = fs::read_dir(directory).into_iter().flatten();
-        for entry in entries.flatten().take(remaining_entries) {
-            remaining_entries -= 1;
+        for entry in entries.flatten().take(remaining_entry_count) {
+            remaining_entry_count -= 1;
             let name = entry.file_name().to_string_lossy().into_owned();
             if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
-                directories.push_back(format!("{subdirectory}/{name}"));
+                pending_subdirectories.push_back(format!("{subdirectory}/{name}"));
             } else if name.contains("tfevents") {
                 metric_files.push(MetricFile {
                     path: format!("{tensorboard_dir}{subdirectory}/{name}"),
@@ -248,7 +252,7 @@ fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) ->
             }
         }
     }
-    if remaining_entries == 0 {
+    if remaining_entry_count == 0 {
         let entries_max = METRIC_DIRECTORY_ENTRIES_MAX;
         problems.push(format!(
             "only {entries_max} files of {tensorboard_dir} are searched; name a directory below it"

@@ -12,7 +12,7 @@ pub(super) struct LogFollower {
     attempt_logs: AttemptLogs,
     rank: u32,
     streams: [FollowedStream; 2],
-    /// The job's `metrics.patterns`.
+    /// The parser for the job's `metrics.patterns`.
     patterns: PatternParser,
     /// Present if the job's `metrics.format` selects the logs of the Hugging Face `Trainer`.
     hugging_face_parser: Option<HuggingFaceParser>,
@@ -62,8 +62,9 @@ impl LogFollower {
                 self.parse_and_send(stream_index, b"\n", sink)?;
             }
         }
-        // The Hugging Face parser takes a line's step from the progress bar, and holds a line
-        // without one until the end of the next read round. So the last read ends two rounds.
+        // The Hugging Face parser takes a line's step from the progress bar. If no step is known
+        // yet, the parser holds the line until the next round is over, where a round is one call of
+        // this method. The last call therefore ends two rounds, to flush all lines.
         let round_count = if is_last_read { 2 } else { 1 };
         for _ in 0..round_count {
             let is_round_over = true;
@@ -98,8 +99,8 @@ impl LogFollower {
                     stream.offset += bytes.len() as u64;
                     self.parse_and_send(stream_index, &bytes, sink)?;
                 }
-                LogPiece::Gap { resume_offset: gap_end, reason } if gap_end > stream.offset => {
-                    stream.offset = gap_end;
+                LogPiece::Gap { resume_offset, reason } if resume_offset > stream.offset => {
+                    stream.offset = resume_offset;
                     stream.line_buffer = LineSplitter::default();
                     sink(Report::from_problem(format!("some log lines were not read: {reason}")))?;
                 }

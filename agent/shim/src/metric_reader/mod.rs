@@ -1,5 +1,5 @@
-//! `read-metrics`: follows the logs and files that a job's `metrics` field names, and writes their
-//! values to the job's metrics socket. It runs as the job's user, next to the ranks.
+//! The helper `read-metrics`: follows the logs and files that a job's `metrics` field names, and
+//! writes their values to the job's metrics socket. It runs as the job's user, next to the ranks.
 //!
 //! The mode `baseline` runs before the ranks, and records the length of each file. The mode
 //! `follow` then reads only newer data: older data is from another job, or from an earlier attempt
@@ -35,7 +35,7 @@ use yard_metrics::report::Report;
 
 /// The shortest pause between two scans of the logs and files.
 const SCAN_PAUSE_MIN: Duration = Duration::from_millis(500);
-/// The pause is this multiple of the last scan's duration, to spare a slow file system.
+/// The pause is this multiple of the last scan's duration, to limit the load on a slow file system.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The most bytes that one read returns.
@@ -97,8 +97,8 @@ fn save_baseline(mut config: MetricReaderConfig) -> io::Result<()> {
     config_file.write_all_at(&bytes, 0)
 }
 
-/// Scans the logs and files periodically until the shim exits. After `FINISH_SIGNAL`, scans them
-/// once more and returns.
+/// Scans the logs and files periodically until the shim exits. When the shim sends `FINISH_SIGNAL`,
+/// because the ranks have exited, scans them once more and returns.
 fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
     let shim_pid = getppid();
     let finish_signal = SignalFd::new(&FINISH_SIGNAL.into())?;
@@ -109,8 +109,8 @@ fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
         config.task,
         config.attempt,
     );
-    let mut logs = LogFollower::new(attempt_logs, &config.sources);
-    let mut files = MetricFiles::new(config);
+    let mut log_follower = LogFollower::new(attempt_logs, &config.sources);
+    let mut file_follower = MetricFiles::new(config);
     let mut problems = config.problems.clone();
     let mut is_last_read = false;
     while getppid() == shim_pid {
@@ -118,8 +118,10 @@ fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
         let rank = Some(config.sources.rank);
         let mut send = |report| socket.write_all(Report { rank, ..report }.to_lines().as_bytes());
         problems.drain(..).try_for_each(|problem| send(Report::from_problem(problem)))?;
-        logs.iter_mut().try_for_each(|logs| logs.read_to_end(is_last_read, &mut send))?;
-        files.read_to_end(is_last_read, &mut send)?;
+        log_follower
+            .iter_mut()
+            .try_for_each(|log_follower| log_follower.read_to_end(is_last_read, &mut send))?;
+        file_follower.read_to_end(is_last_read, &mut send)?;
         socket.flush()?;
         if is_last_read {
             break;

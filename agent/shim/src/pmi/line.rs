@@ -23,7 +23,8 @@ pub(super) enum Request<'a> {
     Finalize,
     /// Aborts the whole gang with this exit code.
     Abort { exit_code: i32 },
-    /// The first line of a request for more processes. Further lines follow, up to [`SPAWN_END`].
+    /// The first line of a request to start more processes. Further lines follow, up to
+    /// [`SPAWN_END`].
     Spawn,
     /// An unsupported request, with the command name of its reply.
     Unsupported { reply_command: &'static str },

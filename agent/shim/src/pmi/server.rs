@@ -19,11 +19,11 @@ const VALUE_BYTES_MAX: usize = 640;
 /// The memory overhead of a key-value entry, in addition to its text.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// The most deferred requests of a rank that was released early from a barrier. A well-behaved rank
-/// sends one, and waits for the reply.
+/// The maximum number of requests that are deferred for a rank that was released early from a
+/// barrier. A well-behaved rank sends one, and waits for the reply.
 const DEFERRED_REQUESTS_MAX: usize = 8;
 
-/// An action for the shim to perform. Ranks are local ranks.
+/// An action for the shim to perform. In each variant, the `u32` is a local rank.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PmiAction {
     /// Send a reply line to a rank.
@@ -67,8 +67,8 @@ struct RankState {
     is_at_barrier: bool,
     /// The rank is waiting for the barrier's reply.
     is_awaiting_barrier_reply: bool,
-    /// Present after the rank was released early from the barrier: its requests since then, which
-    /// are handled once the barrier completes.
+    /// `Some` after the rank was released early from the barrier. Holds the rank's requests since
+    /// then, which are handled once the barrier completes.
     deferred_requests: Option<Vec<String>>,
     has_exited: bool,
     /// The rank is sending a multi-line spawn request.
@@ -138,8 +138,15 @@ impl PmiServer {
                 format!("{line_start:?} is not a PMI-1 command"),
             )];
         };
+        self.on_request(rank, request)
+    }
+
+    /// Handles a parsed request. `rank` must be a valid local rank.
+    fn on_request(&mut self, rank: u32, request: Request<'_>) -> Vec<PmiAction> {
+        let rank_state = &mut self.ranks[rank as usize];
         let reply = match request {
-            // Also reply with 1.1 to a client that offers 1.2, which adds barriers of rank subsets.
+            // Reply with version 1.1 even if the client offers 1.2, whose barriers of rank subsets
+            // this server does not support.
             Request::Init { version: 1 } => {
                 rank_state.has_initialized = true;
                 rank_state.is_in_session = true;
@@ -214,7 +221,7 @@ impl PmiServer {
                 let key_len = key.len();
                 let old_value = self.values.insert(key, value);
                 // A script may run several MPI programs in turn, and each puts the same keys again.
-                // An overwritten value no longer counts.
+                // An overwritten value no longer counts towards `PMI_BYTES_MAX`.
                 let freed_bytes =
                     old_value.map_or(0, |value| ENTRY_OVERHEAD_BYTES + key_len + value.len());
                 self.stored_bytes = (self.stored_bytes + added_bytes).saturating_sub(freed_bytes);
@@ -249,8 +256,9 @@ impl PmiServer {
     /// Releases the waiting ranks from the barrier early. Their next requests are deferred until
     /// the barrier completes.
     ///
-    /// Before MPICH 4.2, a finalizing rank waits in a barrier without serving its TCP peers, which
-    /// need its response to reach that barrier: github.com/pmodels/mpich/pull/6596.
+    /// This resolves a deadlock before MPICH 4.2: a finalizing rank waits in a barrier without
+    /// serving its TCP peers, which need its response to reach that barrier. See
+    /// github.com/pmodels/mpich/pull/6596.
     pub(crate) fn release_barrier_early(&mut self) -> Vec<PmiAction> {
         let waiting_ranks = (0..)
             .zip(&mut self.ranks)
@@ -281,14 +289,15 @@ impl PmiServer {
     fn contribute_if_ready(&mut self) -> Option<PmiAction> {
         let have_all_exited = self.ranks.iter().all(|rank| rank.has_exited);
         let is_any_at_barrier = self.ranks.iter().any(|rank| rank.is_at_barrier);
-        let is_any_busy = self.ranks.iter().any(|rank| !rank.is_at_barrier && !rank.has_exited);
+        let is_any_before_barrier =
+            self.ranks.iter().any(|rank| !rank.is_at_barrier && !rank.has_exited);
         let needs_round = is_any_at_barrier || have_all_exited;
-        if self.has_contributed || is_any_busy || !needs_round {
+        if self.has_contributed || is_any_before_barrier || !needs_round {
             return None;
         }
         self.has_contributed = true;
         let new_values = std::mem::take(&mut self.new_values);
-        // These values are counted again when the round returns them.
+        // `on_round_complete` counts these values again, with those of all other nodes.
         self.stored_bytes -=
             new_values.iter().map(|(key, value)| entry_bytes(key, value)).sum::<usize>();
         let has_missing_rank = self.ranks.iter().any(|rank| rank.has_exited && !rank.is_at_barrier);
@@ -320,15 +329,15 @@ fn unsupported_reply(reply_command: &str) -> String {
 }
 
 /// Formats the value of `PMI_process_mapping`, which has `(first node, node count, ranks per node)`
-/// for each run of nodes with equal rank counts. From it, ranks learn which peers are on their node
-/// and can use shared memory.
+/// for each group of consecutive nodes with equal rank counts. From this mapping, ranks learn which
+/// peers are on their node and can use shared memory.
 fn format_process_mapping(rank_counts: &[u32]) -> String {
     let mut text = String::from("(vector");
     let mut first_node = 0;
-    for run in rank_counts.chunk_by(|a, b| a == b) {
-        let ranks_per_node = run[0];
-        text += &format!(",({first_node},{},{ranks_per_node})", run.len());
-        first_node += run.len();
+    for node_group in rank_counts.chunk_by(|a, b| a == b) {
+        let ranks_per_node = node_group[0];
+        text += &format!(",({first_node},{},{ranks_per_node})", node_group.len());
+        first_node += node_group.len();
     }
     text + ")"
 }

@@ -18,17 +18,20 @@ struct SimulatedGang {
     servers: Vec<PmiServer>,
     /// The first global rank of each node.
     first_ranks: Vec<u32>,
-    /// Each node's contribution to the current all-gather round, once it has sent one.
+    /// Each node's part of the current all-gather round, once the node has sent it.
     parts: Vec<Option<Vec<u8>>>,
-    /// The results since the last step, as transcript lines.
+    /// The results of the current transcript line, formatted as indented transcript lines.
     result_lines: String,
 }
 
 impl SimulatedGang {
     fn new(rank_counts: &[u32]) -> SimulatedGang {
-        let first_ranks = (0..rank_counts.len()).map(|node| rank_counts[..node].iter().sum());
+        let first_ranks =
+            (0..rank_counts.len()).map(|node_rank| rank_counts[..node_rank].iter().sum());
         SimulatedGang {
-            servers: (0..rank_counts.len()).map(|node| PmiServer::new(rank_counts, node)).collect(),
+            servers: (0..rank_counts.len())
+                .map(|node_rank| PmiServer::new(rank_counts, node_rank))
+                .collect(),
             first_ranks: first_ranks.collect(),
             parts: vec![None; rank_counts.len()],
             result_lines: String::new(),
@@ -37,15 +40,15 @@ impl SimulatedGang {
 
     /// The node and the local rank of a global rank.
     fn locate_rank(&self, rank: u32) -> (usize, u32) {
-        let node = self.first_ranks.partition_point(|first_rank| *first_rank <= rank) - 1;
-        (node, rank - self.first_ranks[node])
+        let node_rank = self.first_ranks.partition_point(|first_rank| *first_rank <= rank) - 1;
+        (node_rank, rank - self.first_ranks[node_rank])
     }
 
     /// Records the actions of a node's server as result lines. Completes the round once every node
     /// has contributed.
-    fn perform_actions(&mut self, node: usize, actions: Vec<PmiAction>) {
+    fn perform_actions(&mut self, node_rank: usize, actions: Vec<PmiAction>) {
         for action in actions {
-            let first_rank = self.first_ranks[node];
+            let first_rank = self.first_ranks[node_rank];
             let text = match action {
                 PmiAction::Reply(rank, line) => format!("{} <- {line}", first_rank + rank),
                 PmiAction::Disconnect(rank, reason) => {
@@ -57,10 +60,10 @@ impl SimulatedGang {
                 PmiAction::ExitedWithoutFinalize(rank) => {
                     format!("{} has left without MPI_Finalize", first_rank + rank)
                 }
-                PmiAction::AllExited => format!("node {node} knows that all have ended"),
+                PmiAction::AllExited => format!("node {node_rank} knows that all have ended"),
                 PmiAction::Contribute(part) => {
-                    assert!(self.parts[node].is_none(), "a node has one part in a round");
-                    self.parts[node] = Some(part);
+                    assert!(self.parts[node_rank].is_none(), "a node contributes once per round");
+                    self.parts[node_rank] = Some(part);
                     continue;
                 }
             };
@@ -68,9 +71,9 @@ impl SimulatedGang {
         }
         if self.parts.iter().all(Option::is_some) {
             let parts: Vec<Vec<u8>> = self.parts.iter_mut().filter_map(Option::take).collect();
-            for node in 0..self.servers.len() {
-                let actions = self.servers[node].on_round_complete(&parts);
-                self.perform_actions(node, actions);
+            for node_rank in 0..self.servers.len() {
+                let actions = self.servers[node_rank].on_round_complete(&parts);
+                self.perform_actions(node_rank, actions);
             }
         }
     }
@@ -79,14 +82,14 @@ impl SimulatedGang {
     /// its exit.
     fn run_line(&mut self, line: &str) {
         let (rank, event) = line.split_once(' ').expect("a line has a rank and a request or event");
-        let (node, local_rank) =
+        let (node_rank, local_rank) =
             self.locate_rank(rank.parse().expect("a line starts with a rank number"));
         let actions = match event {
-            "ends" => self.servers[node].on_exit(local_rank),
-            "waits for long" => self.servers[node].release_barrier_early(),
-            request => self.servers[node].on_line(local_rank, request),
+            "ends" => self.servers[node_rank].on_exit(local_rank),
+            "waits for long" => self.servers[node_rank].release_barrier_early(),
+            request => self.servers[node_rank].on_line(local_rank, request),
         };
-        self.perform_actions(node, actions);
+        self.perform_actions(node_rank, actions);
     }
 }
 

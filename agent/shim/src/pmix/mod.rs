@@ -5,10 +5,11 @@
 //! ```
 //!
 //! Open MPI and its `mpirun` use the library `libpmix`, whose wire protocol varies between
-//! versions. So the server is implemented by that same library. It runs in its own process, as the
-//! job's user and among the job's processes, because the shim must neither run foreign code nor
-//! crash with it (docs/adr/0040). [`main`] is the entry point of that process. The server serves
-//! only the ranks of its node; data for other nodes passes through the shims, as with `crate::pmi`.
+//! versions. So the server is implemented by that same library. The server runs in its own process,
+//! as the job's user and among the job's processes, because the shim must neither run foreign code
+//! nor crash with it (docs/adr/0040). [`main`] is the entry point of that process. The server
+//! serves only the ranks of its node; data for other nodes passes through the shims, as with
+//! `crate::pmi`.
 //!
 //! In PMIx, a *fence* is a barrier at which ranks exchange data. It is unrelated to the fencing of
 //! nodes.
@@ -49,7 +50,7 @@ pub(crate) enum ToServer {
 /// A message from the server to the shim. Ranks are local ranks, unless noted otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum FromServer {
-    /// The ranks may start. Has the environment variables of each local rank.
+    /// The ranks may start. Contains the environment variables of each local rank.
     #[n(0)]
     Ready(#[n(0)] Vec<RankVariables>),
     /// The server failed to start, for this reason.
@@ -61,7 +62,7 @@ pub(crate) enum FromServer {
     /// A rank has finalized MPI.
     #[n(3)]
     Finalized(#[n(0)] u32),
-    /// A rank aborts the gang with this exit code.
+    /// A rank (the first field) aborts the gang with an exit code (the second).
     #[n(4)]
     Aborted(#[n(0)] u32, #[n(1)] i32),
     /// All ranks of this node have entered a fence with this data.

@@ -17,7 +17,8 @@ use yard_agent_base::wire;
 use yard_agent_sys as sys;
 use yard_agent_sys::{Namespace, PmixError, PmixEvent, PmixLibraryServer, PmixReply};
 
-/// Signals that are meant for the ranks, which need their server until they exit.
+/// Signals that are meant for the ranks. The server ignores them, since the ranks need it until
+/// they exit.
 const IGNORED_SIGNALS: [Signal; 6] = [
     Signal::SIGTERM,
     Signal::SIGINT,
@@ -32,11 +33,11 @@ const EXIT_USAGE: u8 = 64;
 /// Runs the server with the arguments after its name, until the shim closes the socket.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(library) = arguments.next() else {
+    let Some(library_path) = arguments.next() else {
         eprintln!("usage: pmix-server LIBRARY");
         return ExitCode::from(EXIT_USAGE);
     };
-    match run(Path::new(&library)) {
+    match run(Path::new(&library_path)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("pmix-server: {error}");
@@ -45,7 +46,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn run(library: &Path) -> io::Result<()> {
+fn run(library_path: &Path) -> io::Result<()> {
     for signal in IGNORED_SIGNALS {
         sys::ignore_signal(signal)?;
     }
@@ -57,7 +58,7 @@ fn run(library: &Path) -> io::Result<()> {
     for directory in [namespace.server_directory(), namespace.ranks_directory()] {
         std::fs::create_dir_all(directory)?;
     }
-    let server = match start_server(library, &namespace, &shim) {
+    let server = match start_server(library_path, &namespace, &shim) {
         Ok(server) => server,
         Err(error) => {
             shim.send(&FromServer::Failed(error.to_string()));
@@ -95,14 +96,14 @@ fn run(library: &Path) -> io::Result<()> {
 
 /// Starts the library's server, and sends each rank's environment variables to the shim.
 fn start_server(
-    library: &Path,
+    library_path: &Path,
     namespace: &Namespace,
     shim: &Arc<ShimConnection>,
 ) -> Result<PmixLibraryServer, PmixError> {
     let ranks = namespace.local_ranks();
     let callback_shim = shim.clone();
     let first_rank = ranks.start;
-    let server = PmixLibraryServer::start(library, namespace, move |event| {
+    let server = PmixLibraryServer::start(library_path, namespace, move |event| {
         callback_shim.on_event(event, first_rank)
     })?;
     let variables = ranks.map(|rank| server.rank_variables(rank)).collect::<Result<_, _>>()?;
@@ -119,9 +120,9 @@ struct ShimConnection {
 /// The library's requests that the shim has not answered yet, each with the handle for its reply.
 #[derive(Default)]
 struct PendingRequests {
-    /// Oldest first.
+    /// The pending fences, oldest first.
     fences: VecDeque<PmixReply>,
-    /// By request id.
+    /// The pending lookups, by request id.
     lookups: BTreeMap<u64, PmixReply>,
     last_request_id: u64,
 }

@@ -16,7 +16,7 @@ pub(crate) enum PmixAction {
     /// Complete the oldest fence with the data of all nodes; `None` if some rank never reaches it.
     CompleteFence(Option<Vec<u8>>),
     /// A rank has exited without finalizing MPI, or without starting a session that other ranks of
-    /// its node have started. They may wait for it forever.
+    /// its node have started. The other ranks may wait for it forever.
     RankMissing(u32),
     /// Every rank of the gang has exited.
     AllExited,
@@ -123,11 +123,12 @@ impl RankTracker {
         actions
     }
 
-    /// Reports a rank that exited after fewer sessions than an active rank, which would wait for it
-    /// forever.
+    /// Returns the action that reports a missing rank: one that has exited after fewer sessions
+    /// than a rank that is still in a session, and that would wait for it forever. Each rank is
+    /// reported once.
     fn report_missing_rank(&mut self) -> Option<PmixAction> {
-        let active_ranks = self.ranks.iter().filter(|rank| rank.is_in_session);
-        let session_count_max = active_ranks.map(|rank| rank.session_count).max()?;
+        let ranks_in_session = self.ranks.iter().filter(|rank| rank.is_in_session);
+        let session_count_max = ranks_in_session.map(|rank| rank.session_count).max()?;
         let is_missing = |rank: &RankState| {
             rank.has_exited && !rank.is_reported_missing && rank.session_count < session_count_max
         };

@@ -58,10 +58,10 @@ impl ProcessRanks {
             add_usage(&mut sample.total_activity, usage);
             sample.read_bytes = sample.read_bytes.saturating_add(usage.read_bytes);
             sample.written_bytes = sample.written_bytes.saturating_add(usage.written_bytes);
-            let rank_count = sample.activity_by_rank.len();
+            let tracked_rank_count = sample.activity_by_rank.len();
             if let Some(rank) = rank
                 && (sample.activity_by_rank.contains_key(&rank)
-                    || rank_count < RANKS_PER_NODE_MAX as usize)
+                    || tracked_rank_count < RANKS_PER_NODE_MAX as usize)
             {
                 add_usage(sample.activity_by_rank.entry(rank).or_default(), usage);
             }
@@ -71,17 +71,17 @@ impl ProcessRanks {
 
     /// The rank of a process, or of its nearest ancestor that has one.
     fn rank_of(&self, pid: i32, usages: &BTreeMap<i32, process::ProcessUsage>) -> Option<u32> {
-        let mut ancestor = pid;
+        let mut ancestor_pid = pid;
         for _ in 0..ANCESTORS_MAX {
-            let rank = match self.by_pid.get(&ancestor) {
+            let rank = match self.by_pid.get(&ancestor_pid) {
                 Some(known_process) => known_process.rank,
-                None => process::environment_variable(ancestor, &RANK_VARIABLES)
+                None => process::environment_variable(ancestor_pid, &RANK_VARIABLES)
                     .and_then(|rank| rank.parse().ok()),
             };
             if rank.is_some() {
                 return rank;
             }
-            ancestor = usages.get(&ancestor)?.parent_pid;
+            ancestor_pid = usages.get(&ancestor_pid)?.parent_pid;
         }
         None
     }

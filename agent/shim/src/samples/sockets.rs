@@ -28,7 +28,7 @@ const NLM_F_REQUEST_DUMP: u16 = 0x301;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_INFO: u16 = 2;
 const IPPROTO_TCP: u8 = 6;
-/// The size of `struct inet_diag_msg`, and the offset of its inode.
+/// The size of `struct inet_diag_msg`, and the offset of its inode field.
 const INET_DIAG_MSG_BYTES: usize = 72;
 const INODE_OFFSET: usize = 68;
 /// The offsets of `tcpi_bytes_acked` and `tcpi_bytes_received` in `struct tcp_info`.
@@ -40,15 +40,15 @@ const BYTES_RECEIVED_OFFSET: usize = 128;
 /// # Errors
 /// If the kernel does not answer.
 pub(super) fn read_bytes_by_inode() -> io::Result<BTreeMap<u64, u64>> {
-    let mut totals = BTreeMap::new();
+    let mut bytes_by_inode = BTreeMap::new();
     for family in [nix::libc::AF_INET, nix::libc::AF_INET6] {
-        dump_family(family as u8, &mut totals)?;
+        dump_family(family as u8, &mut bytes_by_inode)?;
     }
-    Ok(totals)
+    Ok(bytes_by_inode)
 }
 
-/// Adds the byte counts of one address family's connections to `totals`, by socket inode.
-fn dump_family(family: u8, totals: &mut BTreeMap<u64, u64>) -> io::Result<()> {
+/// Adds the byte counts of one address family's connections to `bytes_by_inode`.
+fn dump_family(family: u8, bytes_by_inode: &mut BTreeMap<u64, u64>) -> io::Result<()> {
     let socket_type = SockType::Datagram;
     let flags = SockFlag::SOCK_CLOEXEC;
     let protocol = SockProtocol::NetlinkSockDiag;
@@ -58,7 +58,7 @@ fn dump_family(family: u8, totals: &mut BTreeMap<u64, u64>) -> io::Result<()> {
     let mut reply = vec![0; REPLY_BYTES_MAX];
     loop {
         let len = recv(socket.as_raw_fd(), &mut reply, MsgFlags::empty())?;
-        let has_more_replies = parse_reply(&reply[..len], totals)?;
+        let has_more_replies = parse_reply(&reply[..len], bytes_by_inode)?;
         if !has_more_replies {
             return Ok(());
         }
@@ -84,8 +84,8 @@ fn encode_dump_request(family: u8) -> Vec<u8> {
     message
 }
 
-/// Adds the connections in one reply to `totals`. Returns whether more replies follow.
-fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<bool> {
+/// Adds the connections in one reply to `bytes_by_inode`. Returns whether more replies follow.
+fn parse_reply(mut reply: &[u8], bytes_by_inode: &mut BTreeMap<u64, u64>) -> io::Result<bool> {
     // A message's header starts with its length and its type.
     while let (Some(len), Some(message_type)) = (u32_at(reply, 0), u16_at(reply, 4)) {
         let len = len as usize;
@@ -99,9 +99,9 @@ fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<
             }
             _ => {
                 if let Some((inode, bytes)) = parse_connection(message)
-                    && totals.len() < STALL_SOCKETS_MAX
+                    && bytes_by_inode.len() < STALL_SOCKETS_MAX
                 {
-                    totals.insert(inode, bytes);
+                    bytes_by_inode.insert(inode, bytes);
                 }
             }
         }
@@ -157,7 +157,8 @@ fn socket_inodes(pid: i32, files_max: usize) -> Vec<u64> {
 /// The accumulated TCP traffic of one assignment, over the periods in which it was sampled.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TrafficCounter {
-    /// The counters at the last sample, by inode; `None` if the next sample only sets the baseline.
+    /// The byte count of each connection at the last sample, by socket inode; `None` if the next
+    /// sample only sets the baseline.
     previous_counters: Option<BTreeMap<u64, u64>>,
     total_bytes: u64,
     bytes_by_rank: BTreeMap<u32, u64>,
@@ -271,24 +272,27 @@ mod tests {
 
     #[test]
     fn malformed_netlink_replies_are_ignored_but_error_and_done_messages_are_handled() {
-        let mut totals = BTreeMap::new();
+        let mut bytes_by_inode = BTreeMap::new();
         // Parse the message truncated at every offset, and then with an invalid length.
         let mut message = vec![0; NLMSG_HEADER_BYTES + INET_DIAG_MSG_BYTES + 4];
         let len = message.len() as u32;
         message[..4].copy_from_slice(&len.to_ne_bytes());
         message[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
         for truncated_len in 0..message.len() {
-            assert!(parse_reply(&message[..truncated_len], &mut totals).unwrap());
+            assert!(parse_reply(&message[..truncated_len], &mut bytes_by_inode).unwrap());
         }
         message[..4].copy_from_slice(&3u32.to_ne_bytes());
-        assert!(parse_reply(&message, &mut totals).unwrap());
-        assert!(totals.is_empty());
+        assert!(parse_reply(&message, &mut bytes_by_inode).unwrap());
+        assert!(bytes_by_inode.is_empty());
         // An error message with `EACCES` (13).
         message[..4].copy_from_slice(&20u32.to_ne_bytes());
         message[4..6].copy_from_slice(&NLMSG_ERROR.to_ne_bytes());
         message[16..20].copy_from_slice(&(-13i32).to_ne_bytes());
-        assert_eq!(parse_reply(&message, &mut totals).unwrap_err().raw_os_error(), Some(13));
+        assert_eq!(
+            parse_reply(&message, &mut bytes_by_inode).unwrap_err().raw_os_error(),
+            Some(13)
+        );
         message[4..6].copy_from_slice(&NLMSG_DONE.to_ne_bytes());
-        assert!(!parse_reply(&message, &mut totals).unwrap());
+        assert!(!parse_reply(&message, &mut bytes_by_inode).unwrap());
     }
 }

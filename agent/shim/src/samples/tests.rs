@@ -83,8 +83,9 @@ fn the_next_task_of_a_chain_is_not_compared_with_the_one_before() {
 #[test]
 fn idle_time_is_counted_from_the_last_activity() {
     // Samples with 0.5% of a CPU, which is below the noise threshold, and no new log bytes.
-    let idle_samples = |start_at_ms: u64| {
-        (0..4).map(move |index| fake_sample(start_at_ms + index * 1_000, 0, index * 5_000, 7))
+    let idle_samples = |first_sample_at_ms: u64| {
+        (0..4)
+            .map(move |index| fake_sample(first_sample_at_ms + index * 1_000, 0, index * 5_000, 7))
     };
     let mut samples: Vec<Sample> = idle_samples(1_000).collect();
     assert_eq!(history_of(&samples).usage_report(4_000).map(|report| report.idle_ms), Some(3_000));
@@ -100,7 +101,8 @@ fn idle_time_is_counted_from_the_last_activity() {
 
 #[test]
 fn one_busy_rank_counts_as_activity_among_many_idle_ones() {
-    // One of eight ranks uses 5% of a CPU. The noise threshold is 1% per rank.
+    // One of eight ranks uses 5% of a CPU. The noise threshold is 1% per rank, and thus 8% for the
+    // whole assignment.
     let sample_at = |index: u64| {
         let mut sample = fake_sample(index * 5_000, 0, index * 250_000, 0);
         let busy_activity =
