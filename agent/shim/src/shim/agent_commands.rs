@@ -6,7 +6,7 @@ use super::record::{Entry, KillReason};
 use super::run::Shim;
 
 impl Shim {
-    /// Serves the connected agent, and accepts new ones.
+    /// Executes the connected agent's commands, and accepts connections from new agents.
     pub(super) fn serve_agents(&mut self) -> Result<(), ShimError> {
         self.receive_agent_commands()?;
         self.accept_agents()
@@ -17,9 +17,9 @@ impl Shim {
         let Some(agent) = &mut self.journal.agent else { return Ok(()) };
         let receive_result = agent.flush().and_then(|()| agent.receive::<ToShim>());
         match receive_result {
-            Ok(messages) => {
-                for message in messages {
-                    self.handle_command(&message)?;
+            Ok(commands) => {
+                for command in commands {
+                    self.handle_command(&command)?;
                 }
             }
             Err(_) => self.journal.agent = None,
@@ -27,8 +27,8 @@ impl Shim {
         Ok(())
     }
 
-    fn handle_command(&mut self, message: &ToShim) -> Result<(), ShimError> {
-        match message {
+    fn handle_command(&mut self, command: &ToShim) -> Result<(), ShimError> {
+        match command {
             ToShim::Start(task_count) => {
                 if !self.journal.recorded_state.has_received_start
                     && self.journal.recorded_state.prepare_failure.is_none()
@@ -69,7 +69,7 @@ impl Shim {
                 self.permit = Some(permit.clone());
                 Ok(())
             }
-            // The main loop reads the lease again.
+            // The main loop then reads the lease again.
             ToShim::LeaseChanged => {
                 self.fence.has_lease_changed = true;
                 Ok(())
@@ -84,18 +84,18 @@ impl Shim {
     /// Limits the chain to `requested_len` tasks, and reports its final length. Tasks that have
     /// started are not affected.
     fn truncate_chain(&mut self, requested_len: u32) -> Result<(), ShimError> {
-        let len = requested_len
+        let truncated_len = requested_len
             .max(self.journal.recorded_state.started_count)
             .max(self.journal.recorded_state.starting_count);
         if self.journal.recorded_state.has_received_start
-            && len < self.journal.recorded_state.effective_len
+            && truncated_len < self.journal.recorded_state.effective_len
         {
-            self.journal.write(&Entry::ChainTruncated(len))?;
+            self.journal.write(&Entry::ChainTruncated(truncated_len))?;
         }
         let final_len = if self.journal.recorded_state.has_received_start {
             self.journal.recorded_state.effective_len
         } else {
-            len
+            truncated_len
         };
         self.journal.report(FromShim::ChainTruncated(final_len));
         Ok(())
@@ -105,10 +105,10 @@ impl Shim {
     fn begin_stop(&mut self) -> Result<(), ShimError> {
         if !self.journal.recorded_state.has_sent_stop_signal {
             self.journal.write(&Entry::StopSignalSent)?;
-            // A task that was waiting for the lease has not started.
+            // A task that is still waiting for the lease must not start after the stop.
             self.cancel_pending_start()?;
-            if let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) {
-                running.send_stop_signal(sandbox);
+            if let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) {
+                running_task.send_stop_signal(sandbox);
             }
         }
         self.truncate_chain(0)

@@ -2,15 +2,15 @@
 //!
 //! Most of them exit within a moment, and must be allowed to: `exec > >(tee run.log)` in a script
 //! leaves a `tee` that still buffers the last lines, including the error message. The remaining
-//! ones get SIGTERM and then SIGKILL, and the user is warned: a script that ends in
-//! `nohup train.py &` was meant to keep running.
+//! ones get SIGTERM and then SIGKILL. The user is warned about those, because the author of a
+//! script that ends in `nohup train.py &` expects the program to keep running.
 
 use nix::libc;
 use yard_agent_base::process;
 
 /// How long the processes have to exit before SIGTERM, in milliseconds.
 const SIGTERM_DELAY_MS: u64 = 1_000;
-/// How long they have between SIGTERM and SIGKILL, in milliseconds.
+/// How long the processes have between SIGTERM and SIGKILL, in milliseconds.
 const SIGTERM_GRACE_MS: u64 = 2_000;
 /// The most program names that the warning lists.
 const LISTED_NAMES_MAX: usize = 4;
@@ -79,19 +79,19 @@ mod tests {
         // `spawn` may return before the kernel has set the child's name.
         let name_path = format!("/proc/{}/comm", child.id());
         while std::fs::read_to_string(&name_path).unwrap() != "sleep\n" {}
-        let mut background = BackgroundProcesses::new(EXITED_AT_MS);
+        let mut background_processes = BackgroundProcesses::new(EXITED_AT_MS);
         assert!(
-            !background.terminate_if_due(&remaining_pids, EXITED_AT_MS)
-                && background.warning().is_none()
+            !background_processes.terminate_if_due(&remaining_pids, EXITED_AT_MS)
+                && background_processes.warning().is_none()
         );
         let sigterm_at_ms = EXITED_AT_MS + SIGTERM_DELAY_MS;
-        assert_eq!(background.due_at_ms(), sigterm_at_ms);
-        assert!(!background.terminate_if_due(&remaining_pids, sigterm_at_ms));
+        assert_eq!(background_processes.due_at_ms(), sigterm_at_ms);
+        assert!(!background_processes.terminate_if_due(&remaining_pids, sigterm_at_ms));
         assert_eq!(child.wait().unwrap().code(), None, "SIGTERM terminated the child");
         let kill_at_ms = sigterm_at_ms + SIGTERM_GRACE_MS;
-        assert_eq!(background.due_at_ms(), kill_at_ms);
-        assert!(background.terminate_if_due(&remaining_pids, kill_at_ms));
-        let warning = background.warning().unwrap();
+        assert_eq!(background_processes.due_at_ms(), kill_at_ms);
+        assert!(background_processes.terminate_if_due(&remaining_pids, kill_at_ms));
+        let warning = background_processes.warning().unwrap();
         assert!(warning.contains("the command exited: sleep. A job"), "{warning}");
     }
 }

@@ -11,14 +11,14 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
 
-const EARLY_SUCCESS_WARNING: &str = "warning: the job exited with 0 after the checkpoint request that \
-    precedes its time limit, and counts as Succeeded. If it only saved its state, it is not done: \
-    keep running after that request, or exit with another code";
+const EARLY_SUCCESS_WARNING: &str = "warning: the job exited with 0 after the checkpoint request \
+    that precedes its time limit, and counts as Succeeded. If it only saved its state, it is not \
+    done: keep running after that request, or exit with another code";
 
 /// The timed checkpoint requests that a task has received.
 #[derive(Debug, Default)]
 pub(super) struct TimedRequests {
-    /// The task's run time at the last request for `checkpoint.every`.
+    /// The task's run time at the last periodic request (`checkpoint.every`).
     run_time_at_last_periodic_ms: u64,
     /// The time limit that has triggered a request. A changed limit triggers another.
     handled_time_limit_ms: Option<u64>,
@@ -34,9 +34,9 @@ enum Trigger {
 }
 
 impl TimedRequests {
-    /// The task's run time at which the next request is due, and its trigger. The nodes of a gang
-    /// start together and count from their start, so they request checkpoints simultaneously
-    /// without communicating.
+    /// The task's run time at which the next request is due, and its trigger. A request is due
+    /// `notice_ms` before the time limit. The nodes of a gang start together and count from their
+    /// start, so they request checkpoints simultaneously without communicating.
     fn next_request(
         &self,
         interval_ms: Option<u64>,
@@ -73,18 +73,18 @@ fn stop_reason(cause: ExitCause) -> &'static str {
 impl Shim {
     /// When the next timed request is due by the boot clock, and its trigger.
     fn next_timed_request(&self) -> Option<(u64, Trigger)> {
-        let (sandbox, running) = self.sandbox.as_ref().zip(self.running_task.as_ref())?;
+        let (sandbox, running_task) = self.sandbox.as_ref().zip(self.running_task.as_ref())?;
         let checkpoint = sandbox.launch.checkpoint.as_ref()?;
         if self.stop_signal_at_ms.is_some() || self.journal.is_stopping() || self.is_killing {
             return None;
         }
         let limit_ms = self.time_limit_ms.or(sandbox.input.assignment.time_limit_ms);
-        let (due_run_time_ms, trigger) = running.timed_requests.next_request(
+        let (due_run_time_ms, trigger) = running_task.timed_requests.next_request(
             checkpoint.every_ms,
             limit_ms,
             checkpoint.notice_ms,
         )?;
-        Some((running.started_at_ms.saturating_add(due_run_time_ms), trigger))
+        Some((running_task.started_at_ms.saturating_add(due_run_time_ms), trigger))
     }
 
     /// When the next timed request is due.
@@ -96,19 +96,19 @@ impl Shim {
     pub(super) fn request_due_checkpoint(&mut self) {
         let now_ms = sys::boot_ms();
         let due_request = self.next_timed_request().filter(|(due_at_ms, _)| now_ms >= *due_at_ms);
-        let Some(((_, trigger), running)) = due_request.zip(self.running_task.as_mut()) else {
+        let Some(((_, trigger), running_task)) = due_request.zip(self.running_task.as_mut()) else {
             return;
         };
         match trigger {
             Trigger::TimeLimit(limit_ms) => {
-                running.timed_requests.handled_time_limit_ms = Some(limit_ms);
+                running_task.timed_requests.handled_time_limit_ms = Some(limit_ms);
                 // This reason differs from the "timed out" of a stop: a job that exits with 0 after
                 // this request counts as succeeded.
                 self.request_checkpoint_or_log("time limit");
             }
             Trigger::Periodic => {
-                running.timed_requests.run_time_at_last_periodic_ms =
-                    now_ms - running.started_at_ms;
+                running_task.timed_requests.run_time_at_last_periodic_ms =
+                    now_ms - running_task.started_at_ms;
                 self.request_checkpoint_or_log("every");
             }
         }
@@ -126,7 +126,7 @@ impl Shim {
         }
     }
 
-    /// Requests a checkpoint for which no client waits, and logs a failure.
+    /// Requests a checkpoint, and logs a failure, since no client waits for the result.
     fn request_checkpoint_or_log(&mut self, reason: &str) {
         if let Err(problem) = self.request_checkpoint(None, reason) {
             log(format_args!("cannot request a checkpoint: {problem}"));
@@ -134,40 +134,40 @@ impl Shim {
     }
 
     /// Requests a checkpoint from the running task, unless `tasks` excludes it. Returns the number
-    /// of its main processes, which can all see the request file. The checkpoint signal, if the job
-    /// has one, stays pending until a process has a handler for it.
+    /// of its main processes (ranks or launcher), which can all see the request file. The
+    /// checkpoint signal, if the job has one, stays pending until a process has a handler for it.
     pub(super) fn request_checkpoint(
         &mut self,
         tasks: Option<TaskRange>,
         reason: &str,
     ) -> Result<u32, String> {
-        let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running_task) else {
+        let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {
             return Ok(0);
         };
-        let task = sandbox.input.chain.tasks().nth(running.position as usize);
+        let task = sandbox.input.chain.tasks().nth(running_task.position as usize);
         let is_selected = |range: TaskRange| task.is_some_and(|(task, _)| range.contains(task));
         if !tasks.is_none_or(is_selected) {
             return Ok(0);
         }
-        let request = sandbox
+        let requester = sandbox
             .checkpoint_requester()
             .ok_or("the job has no checkpoints configured: add checkpoint: { dir: /path }")?;
         if self.journal.is_stopping() || self.is_killing {
             return Err("the attempt is being stopped on this node".into());
         }
-        request
+        requester
             .write_request(reason)
             .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
-        let main_process_count = running.main_processes.len() as u32;
-        let has_signal = request.signal.is_some();
-        let root_pids = match running.plan.role {
-            NodeRole::StartsRanks | NodeRole::StartsLauncher => running.live_main_pids(),
+        let main_process_count = running_task.main_processes.len() as u32;
+        let has_signal = requester.signal.is_some();
+        let root_pids = match running_task.plan.role {
+            NodeRole::StartsRanks | NodeRole::StartsLauncher => running_task.live_main_pids(),
             NodeRole::RunsRemoteCommands => self.remote_command_pids(),
         };
-        if let Some(running) =
+        if let Some(running_task) =
             self.running_task.as_mut().filter(|_| has_signal && !root_pids.is_empty())
         {
-            running.checkpoint_signal.request(&root_pids);
+            running_task.checkpoint_signal.request(&root_pids);
             self.deliver_checkpoint_signal();
         }
         Ok(main_process_count)
@@ -177,23 +177,24 @@ impl Shim {
     /// gets no such signal.
     pub(super) fn checkpoint_signal_due_at_ms(&self) -> Option<u64> {
         let is_stopping = self.journal.is_stopping() || self.is_killing;
-        let running = self
+        let running_task = self
             .running_task
             .as_ref()
-            .filter(|running| running.failure.is_none() && !is_stopping)?;
-        running.checkpoint_signal.due_at_ms()
+            .filter(|running_task| running_task.failure.is_none() && !is_stopping)?;
+        running_task.checkpoint_signal.due_at_ms()
     }
 
     /// Sends the pending checkpoint signal to the processes that have installed a handler for it.
     pub(super) fn deliver_checkpoint_signal(&mut self) {
         let is_pending = self.checkpoint_signal_due_at_ms().is_some();
         if is_pending
-            && let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox)
-            && let Some(signal) = sandbox.checkpoint_requester().and_then(|request| request.signal)
+            && let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox)
+            && let Some(signal) =
+                sandbox.checkpoint_requester().and_then(|requester| requester.signal)
             && let Some(warning) =
-                running.checkpoint_signal.deliver(signal, &sandbox.launch.program)
+                running_task.checkpoint_signal.deliver(signal, &sandbox.launch.program)
         {
-            running.write_warning(sandbox, None, &warning);
+            running_task.write_warning(sandbox, None, &warning);
         }
     }
 }
@@ -203,7 +204,7 @@ impl RunningTask {
     /// after the task has exited.
     pub(super) fn explain_checkpoint_signal(&mut self, sandbox: &Sandbox) {
         let (cause, rank) = self.failure.unwrap_or((ExitCause::Exited(0), None));
-        let signal = sandbox.checkpoint_requester().and_then(|request| request.signal);
+        let signal = sandbox.checkpoint_requester().and_then(|requester| requester.signal);
         if let Some(warning) =
             signal.and_then(|signal| self.checkpoint_signal.on_task_exit(signal, cause))
         {
@@ -211,17 +212,17 @@ impl RunningTask {
         }
     }
 
-    /// Warns if the job may have saved its state and exited with 0 because its time limit was near,
-    /// which cannot be distinguished from finishing its work. Called after an exit that no stop
-    /// caused.
+    /// Warns that the job may have only saved its state and exited with 0 because its time limit
+    /// was near. The shim cannot distinguish that from a job that has finished its work. Called
+    /// only for an exit that no stop has caused.
     pub(super) fn warn_of_early_success(&self, sandbox: &Sandbox) {
         if self.failure.is_none() && self.timed_requests.handled_time_limit_ms.is_some() {
             self.write_warning(sandbox, None, EARLY_SUCCESS_WARNING);
         }
     }
 
-    /// Writes a line to the task's findings, and to the stderr of this local rank, or else of the
-    /// first process.
+    /// Writes a line to the task's findings, and to the stderr of this local rank. If the task has
+    /// no such rank, uses the stderr of its first process.
     fn write_warning(&self, sandbox: &Sandbox, local_rank: Option<u32>, text: &str) {
         self.plan.log_finding(text);
         let processes = &self.plan.processes;

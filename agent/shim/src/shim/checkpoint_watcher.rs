@@ -1,6 +1,6 @@
-//! The process that watches the checkpoint directory next to the ranks of the first node
-//! ([`crate::checkpoints`]). If it dies, the job keeps running: the next attempt scans the
-//! directory itself.
+//! Supervises the *checkpoint watcher* ([`crate::checkpoints`]): a process that runs next to the
+//! ranks of the first node, and scans the checkpoint directory. If it dies, the job keeps running:
+//! the next attempt scans the directory itself.
 
 use super::run::Shim;
 use super::task::start_with_stdio;
@@ -25,7 +25,7 @@ pub(super) const WATCHER_FINISH_TIMEOUT_MS: u64 = 3_000;
 const FINISH_SIGNAL_INTERVAL_MS: u64 = 20;
 
 /// The state of a process that scans files next to the ranks: the checkpoint watcher or the metric
-/// reader. A task that has one never shares its assignment with other tasks.
+/// reader. A task with such a process is never part of a longer chain, so the state is never reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum WatcherState {
     #[default]
@@ -65,16 +65,17 @@ impl WatcherState {
 impl Shim {
     /// Starts the watcher once the ranks run, if the job needs one on this node.
     pub(super) fn start_checkpoint_watcher(&mut self) {
-        let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running_task) else { return };
+        let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {
+            return;
+        };
         if self.reports.watcher != WatcherState::NotStarted {
             return;
         }
-        let pid = start_watcher_process(sandbox, running.plan.processes.first()).unwrap_or_else(
-            |error| {
+        let pid = start_watcher_process(sandbox, running_task.plan.processes.first())
+            .unwrap_or_else(|error| {
                 log(format_args!("cannot start the checkpoint watcher: {error}"));
                 None
-            },
-        );
+            });
         self.reports.watcher = pid.map_or(WatcherState::Done, WatcherState::Running);
     }
 
@@ -99,7 +100,7 @@ impl Shim {
 /// Starts the watcher, and returns its process id; `None` if the job needs none on this node.
 fn start_watcher_process(
     sandbox: &Sandbox,
-    first_rank: Option<&Process>,
+    first_rank_process: Option<&Process>,
 ) -> io::Result<Option<i32>> {
     let Some(watcher) = sandbox.checkpoint_watcher_process().map_err(io::Error::other)? else {
         return Ok(None);
@@ -108,17 +109,24 @@ fn start_watcher_process(
     let watcher_log = open_owned_stream(watcher_log_path, sandbox.owner_ids())?;
     // The watcher's warnings go to the first rank's stderr. Without hole punching, they are
     // discarded: the log is then split into segment files, which allow only one writer.
-    let warnings = match first_rank.filter(|_| !sandbox.input.settings.lacks_hole_punching) {
-        Some(Process { log_files: [_, stderr_path], .. }) => {
-            open_owned_stream(stderr_path, sandbox.owner_ids())?
-        }
-        None => File::options().write(true).open("/dev/null")?,
-    };
+    let warnings_file =
+        match first_rank_process.filter(|_| !sandbox.input.settings.lacks_hole_punching) {
+            Some(Process { log_files: [_, stderr_path], .. }) => {
+                open_owned_stream(stderr_path, sandbox.owner_ids())?
+            }
+            None => File::options().write(true).open("/dev/null")?,
+        };
     let config_file = watcher.stdin.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
-    let stdio = [config_file.as_fd(), watcher_log.as_fd(), warnings.as_fd()];
+    let stdio = [config_file.as_fd(), watcher_log.as_fd(), warnings_file.as_fd()];
     // The start needs no lease deadline: the ranks have just started under the lease, and fencing
     // kills the watcher together with them.
-    let start_result =
-        start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::ProcessGroup, u64::MAX);
+    let no_deadline_at_ms = u64::MAX;
+    let start_result = start_with_stdio(
+        sandbox,
+        &watcher,
+        (stdio, None),
+        SessionKind::ProcessGroup,
+        no_deadline_at_ms,
+    );
     start_result.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
 }

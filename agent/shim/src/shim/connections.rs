@@ -1,5 +1,5 @@
-//! Observes whether the nodes of a job connect to each other. If they never do, each trains alone,
-//! and the job still succeeds.
+//! Observes whether the nodes of a job connect to each other. If they never do, each node trains
+//! alone and the job still succeeds, so the user needs a warning.
 //!
 //! The first two nodes sample the kernel's TCP table until they see a connection. A connection that
 //! is too short to be sampled stays in the table for a minute (`TIME_WAIT`), but only on the node
@@ -16,15 +16,16 @@ use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_core::launch::{Finding, StartMode};
 
-/// The shortest pause between two samples. The pause grows with the task's run time.
+/// The shortest interval between two samples. The interval grows with the task's run time.
 const SAMPLE_INTERVAL_MS_MIN: u64 = 500;
-/// The longest pause. It is shorter than `TIME_WAIT`, so that no connection is missed.
+/// The longest interval. It is shorter than `TIME_WAIT`, so that no connection is missed.
 const SAMPLE_INTERVAL_MS_MAX: u64 = 20_000;
-/// After how long a running job without a connection is reported, in milliseconds.
+/// How long a job may run without a connection before that is reported, in milliseconds.
 const REPORT_DELAY_MS: u64 = 60_000;
 /// The most entries that one sample reads from each TCP table, and from the job's open files.
 const ENTRIES_MAX: usize = 100_000;
-/// States of the TCP table in which a socket has no peer: `SYN_SENT`, `CLOSE` and `DEFAULT_LISTEN`.
+/// The states in which a socket has no peer, as the TCP table prints them: `SYN_SENT`, `CLOSE` and
+/// `LISTEN`.
 const UNCONNECTED_STATES: [&str; 3] = ["02", "07", "0A"];
 
 /// Watches one task until this node has connected to another node of the gang.
@@ -40,7 +41,7 @@ pub(super) struct ConnectionWatch {
     is_finding_raised: bool,
 }
 
-/// How the other nodes appear in the TCP table.
+/// The data that identifies connections to the gang's other nodes in the TCP table.
 #[derive(Debug)]
 struct Peers {
     /// The rendezvous port, on which the first node listens; `None` if the launcher uses none.
@@ -109,48 +110,50 @@ impl Peers {
         has_port && (self.shares_host || local.ip() != remote.ip() && !remote.ip().is_loopback())
     }
 
-    /// Whether one of the job's sockets, given by inode, leads to another node. That covers
+    /// Whether one of the job's sockets, given by inode, is connected to another node. That covers
     /// programs that choose a port of their own.
     fn is_job_connected(&self, table: &[(Connection, u64)], job_inodes: &BTreeSet<u64>) -> bool {
         let job_entries = table.iter().filter(|(_, inode)| job_inodes.contains(inode));
         let job_connections: BTreeSet<Connection> =
             job_entries.map(|(connection, _)| *connection).collect();
         job_connections.iter().any(|&Connection { local, remote }| {
-            let are_both_ends_local =
+            let are_both_ends_in_job =
                 job_connections.contains(&Connection { local: remote, remote: local });
-            self.addresses.contains(&remote.ip()) && !are_both_ends_local
+            self.addresses.contains(&remote.ip()) && !are_both_ends_in_job
         })
     }
 }
 
 impl Shim {
     /// Takes a sample if one is due, or if the task has just exited.
-    pub(super) fn watch_connections(&mut self, has_exited: bool) {
-        let Some(running) = &mut self.running_task else { return };
+    pub(super) fn watch_connections(&mut self, has_task_exited: bool) {
+        let Some(running_task) = &mut self.running_task else { return };
         let now_ms = sys::boot_ms();
-        let watch = running.connection_watch.as_mut();
-        let Some(watch) = watch.filter(|watch| has_exited || now_ms >= watch.next_sample_at_ms)
+        let watch = running_task.connection_watch.as_mut();
+        let Some(watch) =
+            watch.filter(|watch| has_task_exited || now_ms >= watch.next_sample_at_ms)
         else {
             return;
         };
         let age_ms = now_ms - watch.started_at_ms;
+        // Back off as the task gets older.
         watch.next_sample_at_ms =
             now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
         let finding_line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
             let was_finding_raised = watch.is_finding_raised;
-            running.connection_watch = None;
+            running_task.connection_watch = None;
             was_finding_raised.then_some(Finding::UNCONNECTED.cleared_prefix)
         } else if !watch.is_finding_raised && age_ms >= REPORT_DELAY_MS {
             watch.is_finding_raised = true;
             Some(Finding::UNCONNECTED.raised_prefix)
         } else {
             // A task that failed or was stopped early may not have had the time to connect.
-            let has_succeeded = running.failure.is_none() && !self.journal.is_stopping();
-            (has_exited && has_succeeded && !watch.is_finding_raised)
+            let has_succeeded = running_task.failure.is_none() && !self.journal.is_stopping();
+            (has_task_exited && has_succeeded && !watch.is_finding_raised)
                 .then_some(Finding::UNCONNECTED.raised_prefix)
         };
         if let Some(finding_line) = finding_line {
-            running.plan.log_finding(finding_line);
+            running_task.plan.log_finding(finding_line);
         }
     }
 }

@@ -20,9 +20,9 @@ pub(super) struct EventBatch {
 }
 
 impl EventBatch {
-    /// Records that `count` tasks have started in total.
-    pub(super) fn record_started(&mut self, count: u32) {
-        self.started_count = Some(count);
+    /// Records that `started_count` tasks have started in total.
+    pub(super) fn record_started(&mut self, started_count: u32) {
+        self.started_count = Some(started_count);
         self.due_at_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_BATCH_DELAY_MS);
     }
 

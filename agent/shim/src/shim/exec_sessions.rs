@@ -1,9 +1,9 @@
 //! Exec sessions: programs that users run next to the ranks with `yard exec`.
 //!
-//! The agent connects to the shim's exec socket (`visit.sock`), and sends the program's file
-//! descriptors and then its request. The shim starts the program like a rank: as the job's user, in
-//! the assignment's cgroups and directory. So the program is killed with the assignment, and shares
-//! the ranks' accounting and limits. When the connection closes, the program gets SIGHUP.
+//! The agent connects to the shim's exec socket, and sends the program's file descriptors and then
+//! its request. The shim starts the program like a rank: as the job's user, in the assignment's
+//! cgroups and directory. So the program is killed with the assignment, and shares the ranks'
+//! accounting and limits. When the connection closes, the program gets SIGHUP.
 
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
@@ -42,7 +42,7 @@ enum ExecSession {
     /// The program runs with this process id.
     Running(Wire, i32),
     /// The client has disconnected, and the program with this process id got SIGHUP. The second
-    /// value is when the program is killed, or `None` once it has been.
+    /// value is the time at which the program is killed, or `None` after the kill.
     HungUp(i32, Option<u64>),
     /// The last reply is queued, and the client has yet to disconnect.
     Done(Wire),
@@ -56,21 +56,22 @@ impl ExecSessions {
 
     /// Adds the descriptors to poll.
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        let mut add = |fd, flags| fds.push(PollFd::new(fd, flags));
+        let mut add_fd = |fd, flags| fds.push(PollFd::new(fd, flags));
         if let Some(listener) = &self.listener {
-            add(listener.as_fd(), PollFlags::POLLIN);
+            add_fd(listener.as_fd(), PollFlags::POLLIN);
         }
         for session in &self.sessions {
             match session {
                 ExecSession::AwaitingFileDescriptors(stream) => {
-                    add(stream.as_fd(), PollFlags::POLLIN)
+                    add_fd(stream.as_fd(), PollFlags::POLLIN)
                 }
                 ExecSession::AwaitingRequest(wire, _)
                 | ExecSession::Running(wire, _)
                 | ExecSession::Done(wire) => {
-                    let has_unsent = wire.has_pending_output();
-                    let writable = if has_unsent { PollFlags::POLLOUT } else { PollFlags::empty() };
-                    add(wire.fd(), PollFlags::POLLIN | writable);
+                    let has_pending_output = wire.has_pending_output();
+                    let write_flags =
+                        if has_pending_output { PollFlags::POLLOUT } else { PollFlags::empty() };
+                    add_fd(wire.fd(), PollFlags::POLLIN | write_flags);
                 }
                 ExecSession::HungUp(..) => {}
             }
@@ -229,11 +230,11 @@ impl Shim {
                 program.arguments.len()
             ));
         }
-        let (Some(running), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
+        let (Some(running_task), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
             return Err("the job's ranks are not running".into());
         };
-        let running_task = sandbox.input.chain.tasks().nth(running.position as usize);
-        if running_task != Some((program.task, program.attempt)) {
+        let task_and_attempt = sandbox.input.chain.tasks().nth(running_task.position as usize);
+        if task_and_attempt != Some((program.task, program.attempt)) {
             return Err("this attempt of the task is not running".into());
         }
         if self.journal.is_stopping() || self.is_killing {
@@ -241,7 +242,7 @@ impl Shim {
         }
         let term = program.term.as_deref();
         let process =
-            running.plan.exec_process(sandbox, program.local_rank, &program.arguments, term);
+            running_task.plan.exec_process(sandbox, program.local_rank, &program.arguments, term);
         let process = process.map_err(|error| error.to_string())?;
         let lease_expires_at_ms = self
             .lease_file
@@ -261,6 +262,7 @@ impl Shim {
             let step = step_name(error.step);
             format!("{} did not start ({step}): {reason}", program_name.unwrap_or_default())
         })?;
+        // Forget the Unix sessions that have no process left, since their ids may be reused.
         let live_session_ids: BTreeSet<i32> = self
             .live_children()
             .into_iter()

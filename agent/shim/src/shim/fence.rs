@@ -20,7 +20,7 @@ pub(super) struct FencingDeadlines {
     signal_at_ms: u64,
     /// When the ranks must be dead; 0 until the lease has been read.
     deadline_at_ms: u64,
-    /// When the lease is read again. By then it has been renewed, or the signal or kill is due.
+    /// When the lease is read again: at the stop signal's time, or after that at the deadline.
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,
@@ -38,21 +38,21 @@ impl Shim {
         else {
             return Ok(());
         };
-        let fence = &mut self.fence;
+        let deadlines = &mut self.fence;
         match self.lease_file.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
                 let isolation = sandbox.input.isolation;
                 let lease_extra_ms = sandbox.input.lease_extra_ms;
-                fence.deadline_at_ms = lease.deadline_ms(isolation, lease_extra_ms);
-                fence.signal_at_ms =
+                deadlines.deadline_at_ms = lease.deadline_ms(isolation, lease_extra_ms);
+                deadlines.signal_at_ms =
                     lease.signal_at_ms(isolation, lease_extra_ms, sandbox.launch.stop.grace_ms);
             }
             // An unreadable lease counts as not renewed, so the last deadlines still apply.
-            None if fence.deadline_at_ms > 0 => {}
+            None if deadlines.deadline_at_ms > 0 => {}
             None => return Ok(()),
         }
-        let FencingDeadlines { signal_at_ms, deadline_at_ms, .. } = *fence;
-        fence.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { deadline_at_ms };
+        let FencingDeadlines { signal_at_ms, deadline_at_ms, .. } = *deadlines;
+        deadlines.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { deadline_at_ms };
         if now_ms >= deadline_at_ms {
             self.begin_kill(KillReason::FenceDeadline)?;
         } else if now_ms >= signal_at_ms {
@@ -65,22 +65,22 @@ impl Shim {
         Ok(())
     }
 
-    /// Sends the stop signal. The stop stands even if the lease is regained: the ranks may already
-    /// have acted on the signal.
+    /// Sends the stop signal. The stop is not cancelled even if the lease is regained: the ranks
+    /// may already have acted on the signal.
     fn stop_for_fence(&mut self, kill_at_ms: u64) {
-        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+        let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return;
         };
         if self.journal.recorded_state.has_sent_stop_signal
-            || running.failure.is_some()
-            || running.have_main_processes_exited()
+            || running_task.failure.is_some()
+            || running_task.have_main_processes_exited()
         {
             return;
         }
         // Record the failure now: a rank that exits with 0 on the signal has not finished its work.
-        running.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
-        running.send_stop_signal(sandbox);
-        running.is_fenced = true;
-        running.kill_at_ms = Some(kill_at_ms);
+        running_task.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
+        running_task.send_stop_signal(sandbox);
+        running_task.is_fenced = true;
+        running_task.kill_at_ms = Some(kill_at_ms);
     }
 }

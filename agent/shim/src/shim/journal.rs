@@ -19,13 +19,13 @@ const DISK_FULL_RETRY_MS: u64 = 500;
 /// A shim's record, and its connection to the agent.
 pub(super) struct Journal {
     record: RecordWriter,
-    /// The state that the record's entries add up to.
+    /// The state that results from applying all entries of the record.
     pub(super) recorded_state: RecordedState,
-    /// The connected agent, if any.
+    /// The connection to the agent, if there is one.
     pub(super) agent: Option<Wire>,
     /// Starts and exits that have not been sent to the agent yet.
     pub(super) unsent_events: EventBatch,
-    /// The number of task exits that are durable, in this record or in the agent's.
+    /// The number of task exits that are durable: flushed in this record, or saved by the agent.
     pub(super) durable_exit_count: u32,
     /// When the record is flushed, unless the agent makes the exits durable first.
     pub(super) flush_at_ms: Option<u64>,
@@ -121,8 +121,8 @@ impl Journal {
         }
     }
 
-    /// Flushes the record when that is due. `has_zombies` means that exited processes wait to be
-    /// reaped, which is allowed only once their exits are durable.
+    /// Flushes the record when that is due. `has_zombies` means that exited processes have yet to
+    /// be reaped, which is allowed only once their exits are durable.
     pub(super) fn flush_if_due(&mut self, has_zombies: bool) -> Result<(), ShimError> {
         let exit_count = self.exit_count();
         if self.durable_exit_count < exit_count {

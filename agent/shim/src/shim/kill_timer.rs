@@ -1,6 +1,6 @@
 //! Paces the polling of killed processes. Most exit immediately, but one that is blocked in the
-//! kernel, such as on a hung file system, may take arbitrarily long. It is polled at growing
-//! intervals, and reported as stuck.
+//! kernel, such as on a hung file system, may take arbitrarily long. Such a process is polled at
+//! growing intervals, and reported as stuck.
 
 use yard_common::limits::{KILL_POLL_INTERVAL_MS_MAX, STUCK_AFTER_KILL_MS};
 
@@ -12,9 +12,9 @@ const REPORT_INTERVAL_MS: u64 = 60_000;
 /// The timer of one kill.
 #[derive(Debug, Default)]
 pub(super) struct KillTimer {
-    /// When killed processes were first found to remain.
+    /// When the shim first found that killed processes had not exited.
     started_at_ms: Option<u64>,
-    /// When they were last reported as stuck.
+    /// When those processes were last reported as stuck.
     reported_at_ms: Option<u64>,
 }
 
@@ -24,8 +24,8 @@ impl KillTimer {
         *self = KillTimer::default();
     }
 
-    /// Called while killed processes remain, which starts the timer. Returns whether to report them
-    /// as stuck now, and if so, records the report.
+    /// Returns whether to report the remaining processes as stuck now, and if so, records the
+    /// report. Called at each poll while killed processes remain; the first call starts the timer.
     pub(super) fn take_due_report(&mut self, now_ms: u64) -> bool {
         let started_at_ms = *self.started_at_ms.get_or_insert(now_ms);
         let due_at_ms =

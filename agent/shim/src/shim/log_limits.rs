@@ -12,7 +12,7 @@ const CHECK_INTERVAL_MS: u64 = 1_000;
 impl Shim {
     /// Trims the logs of the running task periodically, unless an agent is connected.
     pub(super) fn enforce_log_limits(&mut self) {
-        let (Some(running), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
+        let (Some(running_task), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
             self.log_check_at_ms = None;
             return;
         };
@@ -26,7 +26,9 @@ impl Shim {
             return;
         }
         self.log_check_at_ms = Some(now_ms + CHECK_INTERVAL_MS);
-        if let Some((task, attempt)) = sandbox.input.chain.tasks().nth(running.position as usize) {
+        if let Some((task, attempt)) =
+            sandbox.input.chain.tasks().nth(running_task.position as usize)
+        {
             let paths = Paths::new(&sandbox.input.settings.data_directory);
             let logs = AttemptLogs::new(&paths, sandbox.input.assignment.job, task, attempt);
             // Only an agent exports logs to `logs.dir`. Raise the limit, so that the next agent

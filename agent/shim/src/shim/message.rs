@@ -43,7 +43,7 @@ pub enum ToShim {
     /// stop signal, by the boot clock.
     #[n(9)]
     CheckpointBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
-    /// The checkpoint with this number has been published.
+    /// The checkpoint with this number has been published: the coordinators have committed it.
     #[n(10)]
     CheckpointPublished(#[n(0)] u64),
     /// Allows a trial or a batch worker to continue.
@@ -95,7 +95,7 @@ pub enum FromShim {
     Progress(#[n(0)] Progress),
 }
 
-/// The state of a shim.
+/// The state of a shim, as it is sent to a connecting agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ShimState {
     /// Whether preparation has succeeded.
@@ -159,7 +159,7 @@ impl From<TaskExit> for ObservedExit {
 /// A request on the exec socket, which the agent sends on behalf of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ExecRequest {
-    /// Runs a program. Its stdin, stdout and stderr were passed before, as file descriptors.
+    /// Runs a program. Its stdin, stdout and stderr precede the request, as file descriptors.
     #[n(0)]
     Run(#[n(0)] ExecProgram),
     /// Lists the processes of the assignment.
@@ -179,13 +179,13 @@ pub struct ExecProgram {
     /// The task's attempt.
     #[n(1)]
     pub attempt: AttemptNumber,
-    /// The rank on this node.
+    /// The local rank next to which the program runs.
     #[n(2)]
     pub local_rank: u32,
     /// The program and its arguments; if empty, the shell of the job's user.
     #[n(3)]
     pub arguments: Vec<String>,
-    /// Whether its stdin, stdout and stderr are a terminal.
+    /// Whether the program's stdin, stdout and stderr are a terminal.
     #[n(4)]
     pub is_on_terminal: bool,
     /// The value of `TERM`; `None` keeps the rank's.

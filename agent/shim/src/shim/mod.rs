@@ -6,12 +6,13 @@
 //! directory, so agents can restart and reconnect. It holds a lock on its directory until it exits,
 //! so the lock shows whether it is alive. It appends its state changes to a file, its *record*.
 //!
-//! Each exit is handled in this order: `waitid(WNOWAIT)`, record, make durable, reap. While an
-//! agent is connected, starts and exits are reported in batches, at most `SHIM_BATCH_DELAY_MS`
-//! late, or immediately when no further task starts. The agent makes them durable, together with
-//! those of other shims, before it reports them. The shim flushes its own record if that takes
-//! longer than `SHIM_FLUSH_DELAY_MS`, and always when no agent is connected. At most
-//! `SHIM_STARTS_AHEAD_MAX` tasks start beyond the last durable exit.
+//! Each exit is handled in this order: detect it with `waitid(WNOWAIT)`, append it to the record,
+//! make it durable, and reap the process. While an agent is connected, starts and exits are
+//! reported in batches, at most `SHIM_BATCH_DELAY_MS` late, or immediately when no further task
+//! starts. The agent makes them durable, together with those of other shims, before it reports
+//! them. The shim flushes its own record if that takes longer than `SHIM_FLUSH_DELAY_MS`, and
+//! always when no agent is connected. At most `SHIM_STARTS_AHEAD_MAX` tasks start beyond the last
+//! durable exit.
 //!
 //! **Invariants:** a task starts only under a valid lease, which is checked again between fork and
 //! exec. A rank's status is in the record before the rank is reaped. When the shim reports

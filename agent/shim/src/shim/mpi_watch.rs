@@ -40,7 +40,7 @@ const EXIT_MISMATCH: u8 = 3;
 /// The exit code for invalid arguments (`EX_USAGE`).
 const EXIT_USAGE: u8 = 64;
 
-/// The shim's state of the watcher process.
+/// The shim's state for supervising the watcher process.
 #[derive(Debug)]
 pub(super) struct MpiWatch {
     /// When the watcher starts; `None` if it has started or is not needed.
@@ -71,17 +71,17 @@ impl MpiWatch {
 impl Shim {
     /// Starts the watcher when it is due, unless all ranks have connected.
     pub(super) fn start_mpi_watcher_if_due(&mut self) {
-        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+        let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return;
         };
-        let Some(start_at_ms) = running.mpi_watch.start_at_ms else { return };
+        let Some(start_at_ms) = running_task.mpi_watch.start_at_ms else { return };
         if sys::boot_ms() < start_at_ms {
             return;
         }
-        running.mpi_watch.start_at_ms = None;
+        running_task.mpi_watch.start_at_ms = None;
         let all_ranks_connected =
             self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
-        if all_ranks_connected || running.failure.is_some() {
+        if all_ranks_connected || running_task.failure.is_some() {
             return;
         }
         let lease_expires_at_ms = self
@@ -90,18 +90,19 @@ impl Shim {
             .and_then(LeaseFile::read)
             .map_or(0, |lease| lease.strict_until_ms);
         // The ranks keep running even if the watcher cannot start.
-        let process = running.plan.mpi_watch_process().ok().flatten();
+        let process = running_task.plan.mpi_watch_process().ok().flatten();
         let pid = process
             .and_then(|process| start_with_log_files(sandbox, &process, lease_expires_at_ms).ok());
-        running.mpi_watch.pid = pid;
+        running_task.mpi_watch.pid = pid;
     }
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
     /// task.
     pub(super) fn handle_mpi_watcher_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
-        let running = self.running_task.as_mut().filter(|running| running.mpi_watch.has_pid(pid));
-        let Some(running) = running else { return false };
-        running.mpi_watch.pid = None;
+        let running_task =
+            self.running_task.as_mut().filter(|running_task| running_task.mpi_watch.has_pid(pid));
+        let Some(running_task) = running_task else { return false };
+        running_task.mpi_watch.pid = None;
         // A rank that has loaded a different Open MPI installation may have connected to the server
         // anyway, which is no failure.
         let all_ranks_connected =
@@ -123,7 +124,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let expected_library = arguments.next().and_then(|path| std::fs::canonicalize(path).ok());
     let shim_pid = getppid();
     let started_at = Instant::now();
-    let mut pause = POLL_INTERVAL_MIN;
+    let mut poll_interval = POLL_INTERVAL_MIN;
     while started_at.elapsed() < WATCH_DURATION_MAX && getppid() == shim_pid {
         if let Some(LoadedMpi { program, library, kind }) =
             find_other_family(shim_pid.as_raw(), expected_kind)
@@ -152,8 +153,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
             );
             return ExitCode::from(EXIT_MISMATCH);
         }
-        std::thread::sleep(pause);
-        pause = (2 * pause).min(POLL_INTERVAL_MAX);
+        std::thread::sleep(poll_interval);
+        poll_interval = (2 * poll_interval).min(POLL_INTERVAL_MAX);
     }
     ExitCode::SUCCESS
 }
@@ -166,7 +167,7 @@ struct LoadedMpi {
     kind: MpiKind,
 }
 
-/// Finds a rank below `ancestor_pid` that has loaded an MPI family other than `expected_kind`.
+/// Finds a rank below `ancestor_pid` that has loaded an MPI of another kind than `expected_kind`.
 fn find_other_family(ancestor_pid: i32, expected_kind: MpiKind) -> Option<LoadedMpi> {
     loaded_mpi_of_ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.kind != expected_kind)
 }

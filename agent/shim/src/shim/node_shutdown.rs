@@ -1,10 +1,10 @@
 //! Recognizes the shutdown of a node without systemd, whose init sends SIGTERM to all processes
 //! together.
 //!
-//! The agent cannot distinguish that from its own restart, and the ranks exit before any stop is
-//! requested. But a restart of the agent never signals a shim. So a task that exits soon after the
-//! shim has received SIGTERM was interrupted, even with exit code 0: it may only have saved its
-//! work.
+//! The agent cannot distinguish such a shutdown from its own restart, and the ranks exit before any
+//! stop is requested. But a restart of the agent never signals a shim. So a task that exits soon
+//! after the shim has received SIGTERM counts as interrupted, even with exit code 0: it may only
+//! have saved its work.
 
 use super::run::Shim;
 use nix::libc::SIGTERM;
@@ -54,7 +54,7 @@ impl ShutdownDetector {
 impl Shim {
     /// Returns the cause to report for a task or prepare step that exited with `cause` without
     /// being stopped: `Lost` if the node is shutting down, and otherwise `cause`. After an exit by
-    /// SIGTERM, it waits briefly for the shim's own signal.
+    /// SIGTERM, this method sleeps briefly, since the shim's own SIGTERM may still arrive.
     pub(super) fn cause_unless_shut_down(&mut self, cause: ExitCause) -> ExitCause {
         let sigterm_causes = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
         if self.node_shutdown.sigterm_at_ms.is_none() && sigterm_causes.contains(&cause) {

@@ -1,7 +1,8 @@
 //! The pipes for the stdout and stderr of ranks, which the shim copies to log files.
 //!
-//! A program that opens `/dev/stdout` reopens its stdout by name. With a regular file, that would
-//! truncate the log and overwrite later writes. Reopening a pipe is harmless.
+//! Pipes are used because a program that opens `/dev/stdout` reopens its stdout by name. With a
+//! regular file, that would truncate the log and overwrite later writes. Reopening a pipe is
+//! harmless.
 
 use super::run::Shim;
 use super::write_order::WriteOrderRecorder;
@@ -48,10 +49,10 @@ pub(super) struct LogPipes {
     watches: Vec<i32>,
     /// Records the order in which the streams were written.
     order_recorder: Option<WriteOrderRecorder>,
-    /// The directory of the logs. It is moved into `order_recorder`, which is created with the
-    /// first byte.
+    /// The directory of the logs, until the first byte arrives. Then `order_recorder` is created,
+    /// and takes the directory.
     log_directory: Option<PathBuf>,
-    /// The write ends of the last process's pipes; see [`LogPipes::keep_open`].
+    /// The write ends of the most recently started process's pipes; see [`LogPipes::keep_open`].
     write_ends: Option<[OwnedFd; 2]>,
 }
 
@@ -131,13 +132,15 @@ impl SingleFile {
             }
             self.lost_bytes = 0;
         }
-        let mut remaining = bytes;
-        while !remaining.is_empty() {
-            match self.ensure_file().and_then(|file| file.write(remaining)) {
-                Ok(count) if count > 0 => remaining = &remaining[count..],
+        let mut remaining_bytes = bytes;
+        while !remaining_bytes.is_empty() {
+            match self.ensure_file().and_then(|file| file.write(remaining_bytes)) {
+                Ok(written_len) if written_len > 0 => {
+                    remaining_bytes = &remaining_bytes[written_len..]
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(_) | Err(_) => {
-                    self.lost_bytes = remaining.len() as u64;
+                    self.lost_bytes = remaining_bytes.len() as u64;
                     return;
                 }
             }
@@ -192,8 +195,8 @@ impl LogPipes {
         Ok(write_end)
     }
 
-    /// Keeps the write ends of the last process open until its task has finished. Otherwise its
-    /// exit would wake the shim three times: once for each pipe, and with `SIGCHLD`.
+    /// Keeps the write ends of the most recently started process open until its task has finished.
+    /// Otherwise its exit would wake the shim three times: once for each pipe, and with `SIGCHLD`.
     pub(super) fn keep_open(&mut self, write_ends: [OwnedFd; 2]) {
         // Do not keep masked pipes open: a masked stream writes its last bytes only when its pipe
         // closes.
@@ -278,14 +281,14 @@ impl LogPipes {
     /// Reads the pipes round-robin, up to the buffer limit, and removes the closed ones.
     fn read_pipes(&mut self) {
         let mut read_buffer = [MaybeUninit::uninit(); READ_CHUNK_BYTES];
-        let mut buffered_bytes = 0;
+        let mut total_buffered_len = 0;
         let mut read_pipe_count = 0;
         self.pipes.retain_mut(|pipe| {
-            if buffered_bytes >= BUFFERED_BYTES_MAX {
+            if total_buffered_len >= BUFFERED_BYTES_MAX {
                 return true;
             }
             let is_open = pipe.read_into_buffer(&mut read_buffer);
-            buffered_bytes += pipe.buffered.len();
+            total_buffered_len += pipe.buffered.len();
             read_pipe_count += usize::from(is_open);
             is_open
         });
@@ -321,7 +324,7 @@ impl LogPipes {
 }
 
 impl Pipe {
-    /// Reads from the pipe into `buffered`. Returns whether the pipe is still open.
+    /// Reads from the pipe into `buffered_bytes`. Returns whether the pipe is still open.
     fn read_into_buffer(&mut self, buffer: &mut [MaybeUninit<u8>]) -> bool {
         loop {
             match rustix::io::read(&self.reader, &mut *buffer) {
@@ -335,7 +338,7 @@ impl Pipe {
         }
     }
 
-    /// The length of the first complete line in `buffered`, or 0.
+    /// The length of the first complete line in `buffered_bytes`, or 0.
     fn first_line_len(&self) -> usize {
         self.buffered.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1)
     }
@@ -377,8 +380,8 @@ pub(super) fn create_named_pipe(path: &Path, sandbox: &Sandbox) -> io::Result<Fi
     Ok(pipe)
 }
 
-/// Creates an `inotify` instance that counts against the job's user. Each user may have only a few
-/// (128 by default), and root's are needed by the node's daemons.
+/// Creates an `inotify` instance that counts against the limit of the job's user. Each user may
+/// have only a few (128 by default), and the node's daemons need those of root.
 fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
     let own_uid = geteuid();
     if own_uid.is_root() {
@@ -426,19 +429,18 @@ mod tests {
             let sink =
                 LogSink::SingleFile(SingleFile { path, owner_ids, file: None, lost_bytes: 0 });
             let reader = File::from(read_end);
-            let buffered = Vec::new();
             pipes.pipes.push(Pipe {
                 reader,
                 sink,
                 stream_id: None,
                 watch: None,
-                buffered,
+                buffered: Vec::new(),
                 masker: None,
             });
         }
         pipes.read_pipes();
-        let buffered_bytes: usize = pipes.pipes.iter().map(|pipe| pipe.buffered.len()).sum();
-        assert_eq!(buffered_bytes, BUFFERED_BYTES_MAX);
+        let total_buffered_len: usize = pipes.pipes.iter().map(|pipe| pipe.buffered.len()).sum();
+        assert_eq!(total_buffered_len, BUFFERED_BYTES_MAX);
         while pipes.copy_to_logs() {}
         for number in 0..PIPE_COUNT {
             let metadata = directory.path().join(number.to_string()).metadata().unwrap();

@@ -57,7 +57,7 @@ enum ConnectionError {
 }
 
 impl PmiService {
-    /// Creates the server for a task of this sandbox.
+    /// Creates the service for a task of this sandbox.
     pub(super) fn for_task(sandbox: &Sandbox) -> PmiService {
         let assignment = &sandbox.input.assignment;
         let rank_counts: Vec<u32> = assignment.nodes.iter().map(|node| node.rank_count).collect();
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
     use std::io::{BufRead, BufReader};
 
-    /// Creates a server for `count` ranks, and the ranks' ends of their sockets.
+    /// Creates a service for `count` ranks, and the ranks' ends of their sockets.
     fn server_with_ranks(count: u32) -> (PmiService, Vec<BufReader<UnixStream>>) {
         let mut pmi = PmiService::new(&[count], 0);
         let connect_rank = |_| BufReader::new(UnixStream::from(pmi.create_rank_socket().unwrap()));

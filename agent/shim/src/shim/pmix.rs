@@ -26,15 +26,15 @@ use yard_common::format_duration;
 const READY_TIMEOUT_MS: u64 = 60_000;
 /// How long the server may take to clean up and exit.
 const EXIT_TIMEOUT_MS: u64 = 1_000;
-/// The most PMIx fences (barriers) that may be queued. MPI ranks wait at each one, so they queue
-/// few.
+/// The most PMIx fences (barriers) that may be queued. MPI ranks block at each fence, so the queue
+/// is normally short.
 const QUEUED_FENCES_MAX: usize = 16;
 /// The most pending requests from local ranks to other nodes.
 const OUTGOING_REQUESTS_MAX: usize = 1_024;
 /// Set in the id of a request between nodes that is for PMIx, rather than for a remote command.
 pub(super) const PMIX_REQUEST_BIT: u64 = 1 << 63;
 
-/// The shim's state of the server process.
+/// The shim's state for supervising the server process.
 #[derive(Debug)]
 pub(super) struct PmixServer {
     /// `None` once the process has exited.
@@ -105,9 +105,9 @@ impl PmixServer {
 
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         if let Some(wire) = &self.wire {
-            let writable =
+            let write_flags =
                 if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
+            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
         }
     }
 
@@ -183,7 +183,7 @@ impl PmixServer {
         self.perform_actions(actions);
     }
 
-    /// Records whether the server has started, and cancels the timeout for that.
+    /// Records whether the server has started, and cancels its startup timeout.
     fn finish_startup(&mut self, state: ServerState) {
         self.state = state;
         self.kill_at_ms = None;
@@ -298,8 +298,8 @@ fn reply_action((node_rank, request_id): (u32, u64), data: Option<ByteVec>) -> S
 }
 
 impl Shim {
-    /// Starts the server for the first task, before the agent commands that task's start. Errors
-    /// are reported when the task starts.
+    /// Starts the server for the first task, before the agent commands that task's start. An error
+    /// is ignored here, and reported when the task starts.
     pub(super) fn start_pmix_ahead(&mut self) {
         let lease_expires_at_ms = self
             .lease_file
@@ -307,7 +307,8 @@ impl Shim {
             .and_then(LeaseFile::read)
             .map_or(0, |lease| lease.strict_until_ms);
         if !self.journal.is_stopping() && sys::boot_ms() < lease_expires_at_ms {
-            let _ = self.ensure_pmix_server(0, lease_expires_at_ms);
+            let first_position = 0;
+            let _ = self.ensure_pmix_server(first_position, lease_expires_at_ms);
         }
     }
 

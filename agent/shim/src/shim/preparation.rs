@@ -1,7 +1,7 @@
 //! Runs the steps of [`crate::prepare`]. The assignment is prepared when all have succeeded.
 //!
-//! The programs of steps are not written to the shim's record. If the shim dies, the agent finds
-//! them by their cgroup or marker variable, like the leftover processes of ranks.
+//! The processes of the steps' programs are not listed in the shim's record. If the shim dies, the
+//! agent finds them by their cgroup or marker variable, like the leftover processes of ranks.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -132,7 +132,7 @@ impl Shim {
 
     /// Fails the preparation, and writes the error to the attempt's logs for the user.
     pub(super) fn fail_and_explain(&mut self, error: &PrepareError) -> Result<(), ShimError> {
-        // The exit cause alone does not say which value was wrong.
+        // The exit cause alone does not show the user which value was wrong.
         if let Some(sandbox) = &self.sandbox
             && let Some((task, attempt)) = sandbox.input.chain.tasks().next()
         {
@@ -149,15 +149,15 @@ impl Shim {
 
     /// Reaps the step's program if it has exited.
     pub(super) fn reap_step_program(&mut self) -> Result<(), ShimError> {
-        let Some(preparation) = &mut self.preparation else { return Ok(()) };
-        let Some(pid) = preparation.pid.filter(|_| preparation.exit_status.is_none()) else {
+        let Some(execution) = &mut self.preparation else { return Ok(()) };
+        let Some(pid) = execution.pid.filter(|_| execution.exit_status.is_none()) else {
             return Ok(());
         };
         let should_reap = true;
         if let WaitResult::Terminated(_, status) =
             sys::poll_child(Some(pid), should_reap).map_err(ShimError::Wait)?
         {
-            preparation.exit_status = Some(status);
+            execution.exit_status = Some(status);
         }
         Ok(())
     }
@@ -165,17 +165,17 @@ impl Shim {
     /// Starts the step's program, enforces its timeout, or handles its exit.
     pub(super) fn advance_preparation(&mut self) -> Result<(), ShimError> {
         let is_stopping = self.journal.is_stopping();
-        let Some(preparation) = &mut self.preparation else { return Ok(()) };
-        if !preparation.has_started() {
+        let Some(execution) = &mut self.preparation else { return Ok(()) };
+        if !execution.has_started() {
             if is_stopping {
                 self.preparation = None;
                 return Ok(());
             }
             return self.start_step_program();
         }
-        let Some(status) = preparation.exit_status else {
-            if !preparation.has_timed_out && sys::boot_ms() >= preparation.deadline_at_ms() {
-                preparation.has_timed_out = true;
+        let Some(status) = execution.exit_status else {
+            if !execution.has_timed_out && sys::boot_ms() >= execution.deadline_at_ms() {
+                execution.has_timed_out = true;
                 self.is_killing = true;
             }
             self.report_slow_step();
@@ -196,16 +196,16 @@ impl Shim {
 
     /// Reports a slow step. Fast steps are not reported, since each report wakes the agent.
     fn report_slow_step(&mut self) {
-        let Some(preparation) =
-            self.preparation.as_mut().filter(|preparation| !preparation.is_reported_slow)
+        let Some(execution) =
+            self.preparation.as_mut().filter(|execution| !execution.is_reported_slow)
         else {
             return;
         };
-        let elapsed_ms = sys::boot_ms().saturating_sub(preparation.started_at_ms);
+        let elapsed_ms = sys::boot_ms().saturating_sub(execution.started_at_ms);
         if elapsed_ms >= SLOW_STEP_THRESHOLD_MS {
-            preparation.is_reported_slow = true;
+            execution.is_reported_slow = true;
             let started_wall_ms = sys::wall_ms().saturating_sub(elapsed_ms);
-            let name = PREPARE_STEPS[preparation.step_index].name().to_string();
+            let name = PREPARE_STEPS[execution.step_index].name().to_string();
             self.journal.report(FromShim::SlowPrepareStep(name, started_wall_ms));
         }
     }
@@ -213,20 +213,20 @@ impl Shim {
     fn start_step_program(&mut self) -> Result<(), ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
-        let (Some(sandbox), Some(preparation)) = (&mut self.sandbox, &mut self.preparation) else {
+        let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.preparation) else {
             return Ok(());
         };
         if sys::boot_ms() >= lease_expires_at_ms {
             self.is_waiting_for_lease = true;
             return Ok(());
         }
-        preparation.oom_counters_at_start = sandbox.cgroup.oom_counters();
-        let program = &preparation.program;
+        execution.oom_counters_at_start = sandbox.cgroup.oom_counters();
+        let program = &execution.program;
         match start_piped(sandbox, &program.process, None, lease_expires_at_ms, &mut self.pipes) {
             Ok(pid) => {
                 self.is_waiting_for_lease = false;
-                preparation.pid = Some(pid);
-                preparation.started_at_ms = sys::boot_ms();
+                execution.pid = Some(pid);
+                execution.started_at_ms = sys::boot_ms();
                 Ok(())
             }
             Err(StartError { step: StartStep::Deadline, .. }) => {
@@ -234,10 +234,8 @@ impl Shim {
                 Ok(())
             }
             // A probe that cannot start has a negative result, and the preparation continues.
-            Err(_)
-                if PREPARE_STEPS[preparation.step_index].probe_result_slot(sandbox).is_some() =>
-            {
-                let next_step_index = preparation.step_index + 1;
+            Err(_) if PREPARE_STEPS[execution.step_index].probe_result_slot(sandbox).is_some() => {
+                let next_step_index = execution.step_index + 1;
                 self.preparation = None;
                 self.is_waiting_for_lease = false;
                 self.continue_preparing(next_step_index)
@@ -249,7 +247,7 @@ impl Shim {
                 };
                 let os_error = std::io::Error::from_raw_os_error(error.errno);
                 let hint = sandbox.start_error_hint(&program.process, error.errno);
-                preparation
+                execution
                     .write_to_stderr(&format!("{} did not start: {os_error}{hint}", program.name));
                 self.fail_preparation_with_cause(cause)
             }
@@ -273,7 +271,8 @@ impl Shim {
         }
         if is_probe || has_succeeded {
             log_if_slow(execution.step_index, execution.started_at_ms);
-            // A program that was killed for its timeout is gone; the next one must not be killed.
+            // A probe that was killed for its timeout has exited. End that kill, so that it does
+            // not hit the next step's program.
             self.is_killing &= !execution.has_timed_out;
             return self.continue_preparing(execution.step_index + 1);
         }
@@ -305,7 +304,7 @@ impl Shim {
             .as_ref()
             .zip(oom_cause)
             .map(|(sandbox, oom_cause)| sandbox.oom_exit_cause(oom_cause));
-        let node_oom = oom_exit_cause
+        let node_oom_cause = oom_exit_cause
             .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !execution.has_timed_out);
         let failure_kind = classify_failure(
             execution.program.failure_kind,
@@ -313,7 +312,9 @@ impl Shim {
             cause,
             oom_cause,
         );
-        self.fail_preparation_with_cause(node_oom.unwrap_or(ExitCause::PrepareFailed(failure_kind)))
+        self.fail_preparation_with_cause(
+            node_oom_cause.unwrap_or(ExitCause::PrepareFailed(failure_kind)),
+        )
     }
 
     fn continue_preparing(&mut self, next_step_index: usize) -> Result<(), ShimError> {
@@ -330,8 +331,8 @@ impl Shim {
 }
 
 /// Returns the kind of failure to report for a step's program, which is usually `default_kind`. A
-/// failure that the job itself causes is reported like one of its `prepare` command, which a retry
-/// would not fix.
+/// failure that the job itself causes is reported as `PrepareStep::Setup`, like a failure of its
+/// `prepare` command, since a retry would not fix it.
 fn classify_failure(
     default_kind: PrepareStep,
     has_timed_out: bool,

@@ -53,8 +53,10 @@ impl RankExitPipes {
 impl Shim {
     /// Fails the task if a rank has written a failure to its pipe.
     pub(super) fn poll_rank_exit_pipes(&mut self) {
-        let failure =
-            self.running_task.as_mut().and_then(|running| running.rank_exit_pipes.take_failure());
+        let failure = self
+            .running_task
+            .as_mut()
+            .and_then(|running_task| running_task.rank_exit_pipes.take_failure());
         if let Some((rank, exit_code)) = failure {
             self.on_rank_failed(ExitCause::Exited(exit_code), Some(rank));
         }

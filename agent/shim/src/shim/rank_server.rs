@@ -50,8 +50,8 @@ pub(super) enum ShimAction {
 }
 
 impl RankServer {
-    /// Replaces the previous task's server with the one for `plan`. Returns the plan with the
-    /// environment variables by which the ranks find the server.
+    /// Replaces the previous task's server in `server_slot` with the one that `plan` needs. Returns
+    /// the plan with the environment variables by which the ranks find the server.
     pub(super) fn install(
         mut plan: TaskPlan,
         server_slot: &mut Option<RankServer>,
@@ -212,46 +212,47 @@ impl Shim {
 
     /// Fails the task, because its ranks would wait forever for an all-gather round whose data
     /// exceeds the size limit.
-    pub(super) fn on_round_too_large(&mut self, bytes: usize) {
+    pub(super) fn on_round_too_large(&mut self, total_bytes: usize) {
         let message = format!(
-            "the ranks tried to exchange {bytes} bytes in one MPI barrier; the limit is \
+            "the ranks tried to exchange {total_bytes} bytes in one MPI barrier; the limit is \
              {FRAME_BYTES_MAX}"
         );
         self.write_to_rank_stderr(0, &message);
         self.on_rank_failed(ExitCause::Exited(1), None);
     }
 
-    /// Handles a rank that exited without `MPI_Finalize`. The others get a short time to succeed
-    /// anyway, since some programs never call it.
+    /// Handles a rank that exited without `MPI_Finalize`. The other ranks get a short time to
+    /// succeed anyway, since some programs never call that function.
     fn on_unfinalized_exit(&mut self, rank: u32) {
-        // During a stop, a rank may exit immediately, and the others have the job's grace period.
+        // During a stop, such an exit is expected, and the other ranks keep the job's grace period.
         if self.journal.is_stopping() {
             return;
         }
-        let running = self.running_task.as_mut().filter(|running| running.failure.is_none());
-        if let Some(running) = running {
-            running.unfinalized_rank = running.unfinalized_rank.or(Some(rank));
-            running.kill_at_ms.get_or_insert_with(|| sys::boot_ms() + UNFINALIZED_GRACE_MS);
+        let running_task =
+            self.running_task.as_mut().filter(|running_task| running_task.failure.is_none());
+        if let Some(running_task) = running_task {
+            running_task.unfinalized_rank = running_task.unfinalized_rank.or(Some(rank));
+            running_task.kill_at_ms.get_or_insert_with(|| sys::boot_ms() + UNFINALIZED_GRACE_MS);
         }
     }
 
-    /// Called when `kill_at_ms` has passed. Returns whether to kill the remaining ranks: a rank has
-    /// failed, or has exited without `MPI_Finalize` while others still run. In the second case, it
-    /// records the failure. If there is no reason to kill, it cancels the deadline.
+    /// Handles the expiry of the task's `kill_at_ms`. Returns whether to kill the remaining ranks:
+    /// a rank has failed, or has exited without `MPI_Finalize` while others still run. In the
+    /// second case, records the failure. If there is no reason to kill, cancels the deadline.
     pub(super) fn handle_kill_deadline(&mut self) -> bool {
         let has_running_remote_ranks =
             self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks);
-        let Some(running) = &mut self.running_task else { return true };
-        if let (None, Some(rank)) = (running.failure, running.unfinalized_rank.take()) {
+        let Some(running_task) = &mut self.running_task else { return true };
+        if let (None, Some(rank)) = (running_task.failure, running_task.unfinalized_rank.take()) {
             let have_all_ranks_exited =
-                running.have_main_processes_exited() && !has_running_remote_ranks;
+                running_task.have_main_processes_exited() && !has_running_remote_ranks;
             if have_all_ranks_exited || self.journal.is_stopping() {
-                // All ranks have succeeded after all, or a stop has begun since.
-                running.kill_at_ms = None;
+                // All ranks have succeeded after all, or a stop has begun in the meantime.
+                running_task.kill_at_ms = None;
                 return false;
             }
             // The rank may have exited with 0, but the task has failed.
-            running.failure = Some((ExitCause::Exited(1), Some(rank)));
+            running_task.failure = Some((ExitCause::Exited(1), Some(rank)));
             self.write_to_rank_stderr(
                 rank,
                 "the rank exited without MPI_Finalize while other ranks were waiting for it",
@@ -262,8 +263,10 @@ impl Shim {
 
     /// Appends a message to the stderr of a local rank.
     pub(super) fn write_to_rank_stderr(&self, rank: u32, message: &str) {
-        let (Some(running), Some(sandbox)) = (&self.running_task, &self.sandbox) else { return };
-        let mut processes = running.plan.processes.iter();
+        let (Some(running_task), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
+            return;
+        };
+        let mut processes = running_task.plan.processes.iter();
         let Some(process) = processes.find(|process| process.local_rank == Some(rank)) else {
             return;
         };

@@ -17,7 +17,8 @@ use yard_agent_sys as sys;
 use yard_agent_sys::{WaitResult, WaitStatus};
 use yard_core::launch::StartMode;
 
-/// The values for the second argument of `sys::wait`: reap an exited child, or leave it a zombie.
+/// The values for the second argument of `sys::poll_child`: reap an exited child, or leave it a
+/// zombie.
 const REAP: bool = true;
 const KEEP_ZOMBIE: bool = false;
 
@@ -26,11 +27,11 @@ impl Shim {
     /// is durable.
     pub(super) fn poll_children(&mut self) -> Result<(), ShimError> {
         self.reap_step_program()?;
-        let main_count =
-            self.running_task.as_ref().map_or(0, |running| running.main_processes.len());
-        for index in 0..main_count {
-            let Some(running) = &self.running_task else { break };
-            let main_process = &running.main_processes[index];
+        let main_process_count =
+            self.running_task.as_ref().map_or(0, |running_task| running_task.main_processes.len());
+        for index in 0..main_process_count {
+            let Some(running_task) = &self.running_task else { break };
+            let main_process = &running_task.main_processes[index];
             if main_process.status.is_some() {
                 continue;
             }
@@ -92,41 +93,41 @@ impl Shim {
         if self.remote_exec.on_process_exited(pid, status) {
             let mut inherited_pids = self.live_children();
             inherited_pids.retain(|pid| !self.is_auxiliary(*pid));
-            if let Some(running) = &mut self.running_task {
-                running.daemons.extend(inherited_pids);
+            if let Some(running_task) = &mut self.running_task {
+                running_task.daemons.extend(inherited_pids);
             }
         }
         let is_stopping = self.journal.is_stopping();
-        if let Some(running) = &mut self.running_task
-            && running.daemons.remove(&pid)
+        if let Some(running_task) = &mut self.running_task
+            && running_task.daemons.remove(&pid)
             && status != WaitStatus::Exited(0)
             && !is_stopping
         {
-            running.failure = running.failure.or(Some((exit_cause_of(status), None)));
+            running_task.failure = running_task.failure.or(Some((exit_cause_of(status), None)));
         }
     }
 
-    /// Whether other code reaps this child: a step's program, a main process, or a zombie whose
-    /// exit is not durable yet.
+    /// Whether this child must be left for other code to reap: a step's program, a main process, or
+    /// a zombie whose exit is not durable yet.
     fn must_not_reap(&self, pid: i32) -> bool {
         let is_step_program =
-            self.preparation.as_ref().is_some_and(|preparation| preparation.has_pid(pid));
+            self.preparation.as_ref().is_some_and(|execution| execution.has_pid(pid));
         is_step_program
-            || self.zombies.iter().any(|(_, zombie)| *zombie == pid)
+            || self.zombies.iter().any(|(_, zombie_pid)| *zombie_pid == pid)
             || self.is_main(pid)
     }
 
     fn is_main(&self, pid: i32) -> bool {
         self.running_task
             .iter()
-            .flat_map(|running| &running.main_processes)
+            .flat_map(|running_task| &running_task.main_processes)
             .any(|main_process| main_process.pid == pid)
     }
 
     /// All children, except the main processes that are known to have exited.
     pub(super) fn live_children(&self) -> Vec<i32> {
         let children = process::children(std::process::id() as i32);
-        let is_zombie = |pid: &i32| self.zombies.iter().any(|(_, zombie)| zombie == pid);
+        let is_zombie = |pid: &i32| self.zombies.iter().any(|(_, zombie_pid)| zombie_pid == pid);
         children.into_iter().filter(|pid| !is_zombie(pid)).collect()
     }
 
@@ -143,8 +144,10 @@ impl Shim {
 
     /// Whether a process belongs to an exec session, or serves or monitors the ranks.
     fn is_auxiliary(&self, pid: i32) -> bool {
-        let is_mpi_watcher =
-            self.running_task.as_ref().is_some_and(|running| running.mpi_watch.has_pid(pid));
+        let is_mpi_watcher = self
+            .running_task
+            .as_ref()
+            .is_some_and(|running_task| running_task.mpi_watch.has_pid(pid));
         let is_rank_server = self.rank_server.as_ref().is_some_and(|server| server.has_pid(pid));
         is_mpi_watcher
             || is_rank_server
@@ -157,28 +160,29 @@ impl Shim {
     /// Finishes the task once its main processes, and then their leftover processes, have exited.
     pub(super) fn finish_task_if_done(&mut self) -> Result<(), ShimError> {
         let is_stopping = self.journal.is_stopping();
-        let Some(running) = &self.running_task else { return Ok(()) };
+        let Some(running_task) = &self.running_task else { return Ok(()) };
         let start_mode = self.sandbox.as_ref().map(|sandbox| &sandbox.launch.start_mode);
         let is_launched_by_script = start_mode == Some(&StartMode::FirstRank);
-        let is_finished = match running.plan.role {
+        let is_finished = match running_task.plan.role {
             // A node that runs remote commands is finished when all of their processes have exited.
-            // A launch script may send further commands, so then only a stop finishes the node.
+            // If the job's own script is the launcher, it may send further commands, so the node
+            // finishes only with a stop.
             NodeRole::RunsRemoteCommands => {
                 let expects_no_more_commands =
-                    running.has_run_remote_command && !is_launched_by_script;
+                    running_task.has_run_remote_command && !is_launched_by_script;
                 (expects_no_more_commands || is_stopping) && !self.has_remote_command_processes()
             }
             // The attempt finishes when its first node does, so wait for ranks on other nodes,
             // which may still be writing.
             NodeRole::StartsRanks | NodeRole::StartsLauncher => {
-                running.have_main_processes_exited()
-                    && (is_stopping || !self.waits_for_remote_ranks(running))
+                running_task.have_main_processes_exited()
+                    && (is_stopping || !self.waits_for_remote_ranks(running_task))
             }
         };
         if !is_finished {
             return Ok(());
         }
-        running.mpi_watch.kill();
+        running_task.mpi_watch.kill();
         if !self.is_killing {
             let waits_for_watcher =
                 self.reports.watcher.request_last_scan(WATCHER_FINISH_TIMEOUT_MS);
@@ -201,18 +205,18 @@ impl Shim {
             return self.finish_task();
         }
         // Leftover processes that got the stop signal have the grace period. They are killed
-        // afterwards by the agent's command, or by the timer that began the stop.
-        let all_have_grace = running.has_signalled_all
-            && (self.journal.recorded_state.has_sent_stop_signal || running.is_fenced);
-        let has_grace = (all_have_grace || running.graceful_stop.is_waiting())
+        // afterwards, at the agent's command or when the task's `kill_at_ms` expires.
+        let all_have_grace = running_task.has_signalled_all
+            && (self.journal.recorded_state.has_sent_stop_signal || running_task.is_fenced);
+        let has_grace = (all_have_grace || running_task.graceful_stop.is_waiting())
             && self.journal.recorded_state.kill_reason.is_none();
         self.is_killing |= !has_grace && (is_stopping || self.advance_background_termination());
         Ok(())
     }
 
     /// Whether the local ranks have not failed, and ranks on other nodes still need this shim.
-    fn waits_for_remote_ranks(&self, running: &RunningTask) -> bool {
-        running.failure.is_none()
+    fn waits_for_remote_ranks(&self, running_task: &RunningTask) -> bool {
+        running_task.failure.is_none()
             && self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks)
     }
 
@@ -225,16 +229,17 @@ impl Shim {
             .filter(|pid| !self.is_auxiliary(*pid))
             .collect();
         let now_ms = sys::boot_ms();
-        let Some(running) = &mut self.running_task else { return false };
-        let background =
-            running.background_processes.get_or_insert_with(|| BackgroundProcesses::new(now_ms));
-        remaining_pids.is_empty() || background.terminate_if_due(&remaining_pids, now_ms)
+        let Some(running_task) = &mut self.running_task else { return false };
+        let background_processes = running_task
+            .background_processes
+            .get_or_insert_with(|| BackgroundProcesses::new(now_ms));
+        remaining_pids.is_empty() || background_processes.terminate_if_due(&remaining_pids, now_ms)
     }
 
     /// Whether all processes have exited, apart from zombies that wait to be reaped.
     pub(super) fn has_no_processes(&self) -> bool {
         let cgroup_pids = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.pids());
-        let is_zombie = |pid: &i32| self.zombies.iter().any(|(_, zombie)| zombie == pid);
+        let is_zombie = |pid: &i32| self.zombies.iter().any(|(_, zombie_pid)| zombie_pid == pid);
         cgroup_pids.is_none_or(|pids| pids.iter().all(is_zombie)) && self.live_children().is_empty()
     }
 
@@ -277,7 +282,8 @@ impl Shim {
     }
 
     /// Requests the exit of the PMIx server, and returns its process id while it has time to clean
-    /// up the ranks' files. Fencing does not spare it.
+    /// up the ranks' files, so that the kill spares it. A kill for fencing does not spare the
+    /// server.
     fn spare_pmix_server(&mut self) -> Option<i32> {
         let has_grace = self.journal.recorded_state.kill_reason != Some(KillReason::FenceDeadline);
         self.rank_server.as_mut().filter(|_| has_grace)?.as_pmix_mut()?.request_exit_and_get_pid()

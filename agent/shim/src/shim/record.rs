@@ -34,7 +34,7 @@ pub enum Entry {
         /// The assignment.
         #[n(0)]
         id: AssignmentId,
-        /// Its job.
+        /// The assignment's job.
         #[n(1)]
         job: JobId,
         /// The node's boot id.
@@ -66,7 +66,7 @@ pub enum Entry {
         /// The task's position in the chain.
         #[n(0)]
         position: u32,
-        /// Its main processes.
+        /// The task's main processes.
         #[n(1)]
         processes: Vec<MainProcess>,
     },
@@ -76,10 +76,10 @@ pub enum Entry {
         /// The task's position in the chain.
         #[n(0)]
         position: u32,
-        /// Its local rank; `None` for a launcher.
+        /// The process's local rank; `None` for a launcher.
         #[n(1)]
         rank: Option<u32>,
-        /// Its exit status.
+        /// The process's exit status.
         #[n(2)]
         status: ExitCause,
         /// When the exit was observed, by the boot clock.
@@ -184,8 +184,8 @@ impl Entry {
     }
 }
 
-/// Appends to the record. If the disk is full, entries wait in memory, and running tasks are not
-/// stopped. The shim still applies such entries, and reports them to the agent.
+/// Appends entries to the record. If the disk is full, entries wait in memory, and running tasks
+/// are not stopped. The shim still applies such entries, and reports them to the agent.
 #[derive(Debug)]
 pub(super) struct RecordWriter {
     file: File,
@@ -212,8 +212,9 @@ impl RecordWriter {
         })
     }
 
-    /// Appends an entry. It then survives a crash of the shim, though not yet of the node, unless
-    /// it [waits for disk space](Self::has_unwritten_entries).
+    /// Appends an entry. Unless it [waits for disk space](Self::has_unwritten_entries), the entry
+    /// then survives a crash of the shim. It survives a crash of the node only after
+    /// [`Self::sync`].
     pub(super) fn append(&mut self, entry: &Entry) -> io::Result<()> {
         let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
         self.checksum_chain.append_frame(entry.frame_kind(), &body, &mut self.unwritten_frames);
@@ -284,7 +285,7 @@ impl RecordedState {
     /// Applies one entry.
     pub(super) fn apply(&mut self, entry: &Entry) {
         match entry {
-            Entry::Created { boot_id: boot, .. } => self.boot_id = Some(*boot),
+            Entry::Created { boot_id, .. } => self.boot_id = Some(*boot_id),
             Entry::Prepared => self.is_prepared = true,
             Entry::PrepareFailed(cause) => self.prepare_failure = Some(*cause),
             Entry::StartReceived(task_count) => {
@@ -347,19 +348,20 @@ impl RecordedState {
     /// Returns the state in which an agent finds this shim, whose chain has `chain_len` tasks.
     /// Every task that may have started counts as started.
     ///
-    /// `requested_starts` and `durable_exits` come from the agent's own record: the number of tasks
-    /// that the agent told the shim to start, and the number of exits that the agent has saved.
+    /// `requested_start_count` and `durable_exit_count` come from the agent's own files: the number
+    /// of tasks that the agent has commanded the shim to start, and the number of exits that the
+    /// agent has saved.
     #[must_use]
     pub fn to_observed_shim(
         &self,
         id: AssignmentId,
         is_alive: bool,
-        current_boot: BootId,
+        current_boot_id: BootId,
         chain_len: u32,
-        requested_starts: Option<u32>,
-        durable_exits: u32,
+        requested_start_count: Option<u32>,
+        durable_exit_count: u32,
     ) -> ObservedShim {
-        let mut observed = ObservedShim {
+        let mut observed_shim = ObservedShim {
             id,
             is_alive,
             is_prepared: self.is_prepared,
@@ -377,22 +379,23 @@ impl RecordedState {
             checkpoint: None,
             progress: None,
         };
-        let has_rebooted = self.boot_id != Some(current_boot);
-        if has_rebooted && let Some(requested_len) = requested_starts {
+        let has_rebooted = self.boot_id != Some(current_boot_id);
+        if has_rebooted && let Some(requested_len) = requested_start_count {
             // The last entries may not have reached the disk. The exits that the agent made durable
             // limit how far the shim can have run ahead.
-            observed.has_received_start = true;
-            observed.effective_len = requested_len;
-            let known_exits = durable_exits.max(self.exits.len() as u32);
-            let started_max = known_exits.saturating_add(SHIM_STARTS_AHEAD_MAX);
-            observed.started_count = observed.started_count.max(started_max).min(requested_len);
+            observed_shim.has_received_start = true;
+            observed_shim.effective_len = requested_len;
+            let known_exit_count = durable_exit_count.max(self.exits.len() as u32);
+            let started_count_max = known_exit_count.saturating_add(SHIM_STARTS_AHEAD_MAX);
+            observed_shim.started_count =
+                observed_shim.started_count.max(started_count_max).min(requested_len);
         }
         if self.is_damaged && !is_alive {
-            observed.has_received_start = true;
-            observed.effective_len = chain_len;
-            observed.started_count = chain_len;
+            observed_shim.has_received_start = true;
+            observed_shim.effective_len = chain_len;
+            observed_shim.started_count = chain_len;
         }
-        observed
+        observed_shim
     }
 }
 
@@ -467,15 +470,15 @@ mod tests {
         let entries_until_prepared = &sample_entries()[..2];
         write_record(&path, entries_until_prepared);
         let state = RecordedState::read(&path).unwrap();
-        let recover_after_reboot = |requested_starts, durable_exits| {
+        let recover_after_reboot = |requested_start_count, durable_exit_count| {
             let is_alive = false;
             state.to_observed_shim(
                 ASSIGNMENT,
                 is_alive,
                 boot_id(2),
                 CHAIN_LEN,
-                requested_starts,
-                durable_exits,
+                requested_start_count,
+                durable_exit_count,
             )
         };
         let with_start_request = recover_after_reboot(Some(CHAIN_LEN), 3);

@@ -29,8 +29,8 @@ const EXIT_NOT_RUN: i32 = 255;
 /// The maximum total size of unanswered requests to other nodes. Every shim on the route buffers
 /// them for a while, even if the requester has exited.
 const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How many requests from other nodes may wait for the task to start here. A launcher sends one per
-/// node.
+/// How many requests from other nodes may wait for the task to start on this node. A launcher sends
+/// one per node.
 const NODE_REQUESTS_MAX: usize = 64;
 
 /// The remote commands that the job's processes, on this or other nodes, have requested.
@@ -41,13 +41,14 @@ pub(super) struct RemoteExec {
     listener: Option<UnixListener>,
     clients: Vec<Client>,
     last_client_number: u64,
-    /// The sizes of unanswered requests to other nodes, by client number.
+    /// The sizes of unanswered requests to other nodes, by client id.
     forwarded_bytes: BTreeMap<u64, usize>,
 }
 
 /// A requester and the state of its single request.
 struct Client {
-    /// Identifies the request when it is forwarded to another node.
+    /// Identifies the client. It is also the request id if the request is forwarded to another
+    /// node.
     number: u64,
     requester: Requester,
     state: ClientState,
@@ -56,8 +57,7 @@ struct Client {
 enum Requester {
     /// A process on this node, with its connection.
     Process(Wire),
-    /// Another node, with its node rank, the number of its request, and the reply until that is
-    /// sent.
+    /// Another node, with its node rank, the id of its request, and the reply while that is unsent.
     Node { node_rank: u32, request_number: u64, reply: Option<JobSocketReply> },
 }
 
@@ -104,8 +104,8 @@ impl RemoteExec {
     /// Handles a reaped process. If it ran a remote command, sends the exit code to the requester
     /// and returns `true`.
     pub(super) fn on_process_exited(&mut self, pid: i32, status: WaitStatus) -> bool {
-        let code = match status {
-            WaitStatus::Exited(code) => code,
+        let exit_code = match status {
+            WaitStatus::Exited(exit_code) => exit_code,
             WaitStatus::Signaled(signal) => 128 + signal,
         };
         let has_this_pid = |client: &&mut Client| match client.state {
@@ -116,7 +116,7 @@ impl RemoteExec {
             | ClientState::Answered => false,
         };
         let Some(client) = self.clients.iter_mut().find(has_this_pid) else { return false };
-        client.send_reply(JobSocketReply { exit_code: code, error_message: None });
+        client.send_reply(JobSocketReply { exit_code, error_message: None });
         true
     }
 
@@ -173,14 +173,16 @@ impl RemoteExec {
         self.clients.extract_if(.., is_report).filter_map(into_report).collect()
     }
 
-    /// Takes the replies that are ready for other nodes: node rank, request number and reply.
+    /// Takes the replies that are ready for other nodes: node rank, request id and reply.
     fn take_replies(&mut self) -> Vec<(u32, u64, JobSocketReply)> {
         let mut replies = Vec::new();
         self.clients.retain_mut(|client| {
-            let Requester::Node { node_rank, request_number, reply } = &mut client.requester else {
+            let Requester::Node { node_rank, request_number: request_id, reply } =
+                &mut client.requester
+            else {
                 return true;
             };
-            replies.extend(reply.take().map(|reply| (*node_rank, *request_number, reply)));
+            replies.extend(reply.take().map(|reply| (*node_rank, *request_id, reply)));
             !matches!(client.state, ClientState::Answered)
         });
         replies
@@ -254,27 +256,23 @@ impl Shim {
             self.on_report(wire, &report);
         }
         self.serve_queued_requests()?;
-        for (node_rank, request_number, reply) in self.remote_exec.take_replies() {
+        for (node_rank, request_id, reply) in self.remote_exec.take_replies() {
             let reply = minicbor::to_vec(&reply).expect("writing to memory does not fail");
             self.gang
                 .iter_mut()
-                .for_each(|gang| gang.send_reply(node_rank, request_number, reply.clone()));
+                .for_each(|gang| gang.send_reply(node_rank, request_id, reply.clone()));
         }
         Ok(())
     }
 
     /// Handles another node's request to run a program on this node.
-    pub(super) fn on_remote_exec_request(
-        &mut self,
-        node_rank: u32,
-        request_number: u64,
-        body: &[u8],
-    ) {
+    pub(super) fn on_remote_exec_request(&mut self, node_rank: u32, request_id: u64, body: &[u8]) {
         let refusal = match minicbor::decode(body) {
             Ok(_) if self.remote_exec.clients.len() >= REMOTE_COMMANDS_MAX => {
                 format!("too many remote commands on this node; the limit is {REMOTE_COMMANDS_MAX}")
             }
-            // These requests cannot be left in a socket: they are already in memory.
+            // A request from another node is refused rather than left in a socket, since it is
+            // already in memory.
             Ok(_) if self.remote_exec.buffered_count() >= NODE_REQUESTS_MAX => {
                 format!(
                     "too many remote commands are waiting for the task to start on this \
@@ -282,31 +280,28 @@ impl Shim {
                 )
             }
             Ok(request) => {
-                let requester = Requester::Node { node_rank, request_number, reply: None };
+                let requester =
+                    Requester::Node { node_rank, request_number: request_id, reply: None };
                 return self.remote_exec.add_client(requester, ClientState::Queued(request));
             }
             Err(error) => format!("cannot decode the request: {error}"),
         };
         let reply = Some(JobSocketReply { exit_code: EXIT_NOT_RUN, error_message: Some(refusal) });
         self.remote_exec.add_client(
-            Requester::Node { node_rank, request_number, reply },
+            Requester::Node { node_rank, request_number: request_id, reply },
             ClientState::Answered,
         );
     }
 
     /// Handles another node's reply to a forwarded request.
-    pub(super) fn on_remote_exec_reply(
-        &mut self,
-        client_number: u64,
-        body: Result<Vec<u8>, String>,
-    ) {
+    pub(super) fn on_remote_exec_reply(&mut self, client_id: u64, body: Result<Vec<u8>, String>) {
         let reply =
             body.and_then(|body| minicbor::decode(&body).map_err(|error| error.to_string()));
         let failure_reply =
             |reason| JobSocketReply { exit_code: EXIT_NOT_RUN, error_message: Some(reason) };
-        self.remote_exec.forwarded_bytes.remove(&client_number);
+        self.remote_exec.forwarded_bytes.remove(&client_id);
         if let Some(client) =
-            self.remote_exec.clients.iter_mut().find(|client| client.number == client_number)
+            self.remote_exec.clients.iter_mut().find(|client| client.number == client_id)
         {
             client.send_reply(reply.unwrap_or_else(failure_reply));
         }
@@ -380,12 +375,12 @@ impl Shim {
             client.refuse("the attempt is being stopped on this node".to_string());
             return Ok(());
         }
-        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+        let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return Ok(());
         };
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
-        let process = match running.plan.remote_command_process(sandbox, &request.arguments) {
+        let process = match running_task.plan.remote_command_process(sandbox, &request.arguments) {
             Ok(process) => process,
             Err(error) => {
                 client.refuse(error.to_string());
@@ -394,7 +389,8 @@ impl Shim {
         };
         match start_with_log_files(sandbox, &process, lease_expires_at_ms) {
             Ok(pid) => {
-                running.has_run_remote_command |= running.plan.role == NodeRole::RunsRemoteCommands;
+                running_task.has_run_remote_command |=
+                    running_task.plan.role == NodeRole::RunsRemoteCommands;
                 client.state = ClientState::Running(pid);
             }
             Err(error) => {

@@ -26,13 +26,13 @@ use yard_agent_volumes::mounts::PendingUploads;
 use yard_common::format_duration;
 use yard_core::agent::CheckpointReport;
 
-/// While a stop waits for a checkpoint, progress is sent at most this many times per notice period.
-/// That is often enough to keep the period from expiring.
+/// While a stop waits for a checkpoint, progress is sent at most this many times per notice period
+/// (`checkpoint.notice`). That is often enough to keep the period from expiring.
 const PROGRESS_REPORTS_PER_NOTICE: u64 = 4;
 /// How often pending uploads are checked.
 const UPLOAD_POLL_MS: u64 = 100;
 
-/// The state of a job's reports to its agent.
+/// The state of a job's checkpoint reports, on their way to the agent.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     /// The number of the last checkpoint that was sent to the agent, and when it was sent.
@@ -52,8 +52,8 @@ pub(super) struct Reports {
     pub(super) watcher: WatcherState,
 }
 
-/// A report that is accepted once the files written before it are uploaded. Its process waits
-/// meanwhile, so that the job neither deletes an older checkpoint nor exits.
+/// A report that is accepted once the files written before it are uploaded. The reporting process
+/// waits meanwhile, so that the job neither deletes an older checkpoint nor exits.
 #[derive(Debug)]
 struct ReportAwaitingUpload {
     /// The connection to the reporting process. `None` if the process got its reply early, because
@@ -77,10 +77,10 @@ struct Waiter {
 
 impl Reports {
     /// When to send the latest checkpoint; `None` if it was sent, or the previous one is in flight.
-    fn checkpoint_due_at_ms(&self, latest: &CheckpointReport) -> Option<u64> {
+    fn checkpoint_due_at_ms(&self, latest_checkpoint: &CheckpointReport) -> Option<u64> {
         let Some((sent_number, sent_at_ms)) = self.last_sent else { return Some(0) };
-        let is_urgent = latest.answers_stop && !self.is_stop_answered;
-        if sent_number >= latest.number {
+        let is_urgent = latest_checkpoint.answers_stop && !self.is_stop_answered;
+        if sent_number >= latest_checkpoint.number {
             None
         } else if is_urgent {
             Some(0)
@@ -126,6 +126,16 @@ fn check_uri(uri: &str, attempt_directory: Option<&Path>) -> Result<(), String> 
             attempt_directory.display()
         )),
         None => Ok(()),
+    }
+}
+
+/// Saves a checkpoint report in the shim's directory. A failure is only logged.
+fn save_checkpoint_report(shim_dir: &Path, report: &CheckpointReport) {
+    if let Err(error) = saved_report::write_report(&shim_dir.join(CHECKPOINT_REPORT_FILE), report) {
+        let step = report.step;
+        log(format_args!(
+            "cannot save the checkpoint report for step {step}, keeping it in memory: {error}"
+        ));
     }
 }
 
@@ -205,18 +215,18 @@ impl Shim {
     /// Accepts the reports whose files have been uploaded, and refuses those whose uploads have
     /// timed out.
     fn poll_uploads(&mut self, now_ms: u64) {
-        for mut pending in std::mem::take(&mut self.reports.awaiting_upload) {
-            if self.running_task.is_none() || pending.uploads.poll_done() {
-                self.accept_report(pending.wire, &pending.report);
-            } else if now_ms >= pending.timeout_at_ms {
+        for mut pending_report in std::mem::take(&mut self.reports.awaiting_upload) {
+            if self.running_task.is_none() || pending_report.uploads.poll_done() {
+                self.accept_report(pending_report.wire, &pending_report.report);
+            } else if now_ms >= pending_report.timeout_at_ms {
                 let limit = format_duration(CHECKPOINT_WAIT_MS_MAX);
                 let reason = format!("uploading the files to the volume timed out after {limit}");
-                refuse(pending.wire, reason);
+                refuse(pending_report.wire, reason);
             } else {
-                // An upload counts as progress, so that a stop waits for it as it does for the
-                // save.
+                // An upload counts as progress, so that a stop waits for the upload as it does for
+                // the writing of the checkpoint.
                 self.reports.has_unsent_progress = true;
-                self.reports.awaiting_upload.push(pending);
+                self.reports.awaiting_upload.push(pending_report);
             }
         }
     }
@@ -224,7 +234,8 @@ impl Shim {
     /// Validates and records a report. Returns its checkpoint, if it has one.
     fn record_report(&mut self, report: &JobReport) -> Result<Option<CheckpointReport>, String> {
         let is_killed = self.journal.recorded_state.kill_reason.is_some();
-        let Some((sandbox, running)) = self.sandbox.as_ref().zip(self.running_task.as_ref()) else {
+        let Some((sandbox, running_task)) = self.sandbox.as_ref().zip(self.running_task.as_ref())
+        else {
             return Err("no rank of the job is running on this node; run `yard report` from the \
                  job's command"
                 .into());
@@ -248,7 +259,7 @@ impl Shim {
         }
         self.reports.has_unsent_progress |= report.is_making_progress;
         let Some((uri, step)) = report.checkpoint.clone() else { return Ok(None) };
-        let task = sandbox.input.chain.tasks().nth(running.position as usize);
+        let task = sandbox.input.chain.tasks().nth(running_task.position as usize);
         let attempt_directory =
             task.and_then(|(task, attempt)| sandbox.attempt_checkpoint_directory(task, attempt));
         // A job that has made no progress may report the checkpoint that it resumed from.
@@ -256,12 +267,14 @@ impl Shim {
             checkpoint_spec.resume.iter().chain(&checkpoint_spec.previous);
         let is_inherited = inherited_checkpoints.any(|(inherited_uri, _)| *inherited_uri == uri);
         check_uri(&uri, attempt_directory.as_deref().filter(|_| !is_inherited))?;
-        let previous = self.journal.last_checkpoint.as_ref();
-        if let Some(previous) = previous.filter(|previous| previous.step > step) {
+        let previous_checkpoint = self.journal.last_checkpoint.as_ref();
+        if let Some(previous_checkpoint) =
+            previous_checkpoint.filter(|previous_checkpoint| previous_checkpoint.step > step)
+        {
             return Err(format!(
                 "--step {step} is below {}, which this attempt already reported; steps must \
                  not decrease",
-                previous.step
+                previous_checkpoint.step
             ));
         }
         if self.reports.waiters.len() >= CHECKPOINT_WAITERS_MAX {
@@ -273,21 +286,17 @@ impl Shim {
         if let Some((task, attempt)) = task {
             sandbox.record_result_path(task, attempt, std::path::Path::new(&*uri));
         }
-        let number = previous.map_or(0, |previous| previous.number) + 1;
-        let accepted =
+        let number =
+            previous_checkpoint.map_or(0, |previous_checkpoint| previous_checkpoint.number) + 1;
+        let accepted_checkpoint =
             CheckpointReport { number, uri, step, answers_stop: self.stop_signal_at_ms.is_some() };
-        if let Err(error) =
-            saved_report::write_report(&sandbox.shim_dir.join(CHECKPOINT_REPORT_FILE), &accepted)
-        {
-            log(format_args!(
-                "cannot save the checkpoint report for step {step}, keeping it in memory: \
-                 {error}"
-            ));
-        }
-        sandbox.checkpoint_requester().iter().for_each(|request| request.remove_request());
-        self.running_task.iter_mut().for_each(|running| running.checkpoint_signal.cancel());
-        self.journal.last_checkpoint = Some(accepted.clone());
-        Ok(Some(accepted))
+        save_checkpoint_report(&sandbox.shim_dir, &accepted_checkpoint);
+        sandbox.checkpoint_requester().iter().for_each(|requester| requester.remove_request());
+        self.running_task
+            .iter_mut()
+            .for_each(|running_task| running_task.checkpoint_signal.cancel());
+        self.journal.last_checkpoint = Some(accepted_checkpoint.clone());
+        Ok(Some(accepted_checkpoint))
     }
 
     fn checkpoint_report_due_at_ms(&self) -> Option<u64> {
@@ -328,9 +337,9 @@ impl Shim {
             self.reports.progress_sent_at_ms = Some(now_ms);
             self.journal.report(FromShim::CheckpointProgress);
         }
-        let is_healthy =
-            self.running_task.as_ref().is_some_and(|running| running.failure.is_none());
-        let is_stop_signal_pending = is_healthy && !self.journal.is_stopping();
+        let is_running_without_failure =
+            self.running_task.as_ref().is_some_and(|running_task| running_task.failure.is_none());
+        let is_stop_signal_pending = is_running_without_failure && !self.journal.is_stopping();
         let published_number = self.reports.published_number;
         let can_reply = |waiter: &mut Waiter| {
             waiter.awaited_number <= published_number
@@ -345,12 +354,15 @@ impl Shim {
     /// Sends the latest checkpoint to the agent, unless it has been sent.
     pub(super) fn report_checkpoint(&mut self) {
         let last_sent_number = self.reports.last_sent.map_or(0, |(number, _)| number);
-        if let Some(latest) =
-            self.journal.last_checkpoint.clone().filter(|latest| latest.number > last_sent_number)
+        if let Some(latest_checkpoint) = self
+            .journal
+            .last_checkpoint
+            .clone()
+            .filter(|latest_checkpoint| latest_checkpoint.number > last_sent_number)
         {
-            self.reports.last_sent = Some((latest.number, sys::boot_ms()));
-            self.reports.is_stop_answered = latest.answers_stop;
-            self.journal.report(FromShim::Checkpoint(latest));
+            self.reports.last_sent = Some((latest_checkpoint.number, sys::boot_ms()));
+            self.reports.is_stop_answered = latest_checkpoint.answers_stop;
+            self.journal.report(FromShim::Checkpoint(latest_checkpoint));
         }
     }
 }

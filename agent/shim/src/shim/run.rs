@@ -269,8 +269,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Polls once. Returns whether only logs, metrics or MPI requests are ready, and no timer is
-    /// due.
+    /// Calls `poll` once. Returns `true` if only logs, metrics or MPI requests are ready, and no
+    /// timer is due.
     fn poll_finds_only_rank_io(&self, due_at_ms: Option<u64>) -> Result<bool, ShimError> {
         let remaining_ms = due_at_ms
             .map(|due_at_ms| due_at_ms.saturating_sub(sys::boot_ms()).min(POLL_TIMEOUT_MS));
@@ -290,8 +290,8 @@ impl Shim {
         self.remote_exec.add_poll_fds(&mut fds);
         self.gang.iter().for_each(|gang| gang.add_poll_fds(&mut fds));
         self.exec_sessions.add_poll_fds(&mut fds);
-        if let Some(running) = &self.running_task {
-            running.rank_exit_pipes.add_poll_fds(&mut fds);
+        if let Some(running_task) = &self.running_task {
+            running_task.rank_exit_pipes.add_poll_fds(&mut fds);
         }
         let control_fd_count = fds.len();
         self.pipes.add_poll_fds(&mut fds);

@@ -1,9 +1,10 @@
 //! A standby shim: a process that waits until the agent gives it an assignment.
 //!
-//! The agent starts it with one end of a socket as stdin, and the cgroups to enter as arguments. So
-//! the slow setup that all assignments share is done ahead of time. The agent then sends the
-//! assignment's directory, with the directory's lock and the shim's log as file descriptors. The
-//! lock is thus held at every moment: by the agent, then by the message, then by the shim.
+//! The agent starts a standby shim with one end of a socket as stdin, and the cgroups to enter as
+//! arguments. So the slow setup that all assignments share is done ahead of time. The agent then
+//! sends the assignment's directory, with the directory's lock and the shim's log as file
+//! descriptors. The lock is thus held at every moment: by the agent, then by the message, then by
+//! the shim.
 
 use super::message::FromShim;
 use crate::limits::SHIM_PATH_BYTES_MAX;
@@ -22,9 +23,9 @@ use yard_agent_sys as sys;
 /// A shim that waits for an assignment.
 pub(super) struct StandbyShim {
     pub(super) agent_stream: UnixStream,
-    /// The cgroups that the agent told it to enter.
+    /// The cgroups to enter, from the shim's arguments.
     pub(super) cgroups: Vec<PathBuf>,
-    /// The result of entering them.
+    /// The result of entering those cgroups.
     pub(super) enter_result: Result<(), CgroupError>,
 }
 
@@ -118,15 +119,15 @@ mod tests {
         lock.try_lock().unwrap();
         assign_standby(agent_socket.as_fd(), directory.path(), &lock, &log).unwrap();
         drop(lock);
-        let is_free = || create_file("lock").try_lock().is_ok();
-        assert!(!is_free(), "the message holds the lock");
+        let is_lock_free = || create_file("lock").try_lock().is_ok();
+        assert!(!is_lock_free(), "the message holds the lock");
         let handover = standby.wait_for_assignment().unwrap().unwrap();
         assert_eq!(handover.directory, directory.path());
         let inode = File::from(handover.log).metadata().unwrap().ino();
         assert_eq!(inode, log.metadata().unwrap().ino());
-        assert!(!is_free(), "the shim holds the lock");
+        assert!(!is_lock_free(), "the shim holds the lock");
         drop(handover.lock);
-        assert!(is_free());
+        assert!(is_lock_free());
     }
 
     #[test]
@@ -138,8 +139,8 @@ mod tests {
         assign_standby(agent_socket.as_fd(), directory.path(), &lock, &lock).unwrap();
         drop(lock);
         drop(standby);
-        let reopened = File::create(directory.path().join("lock")).unwrap();
-        assert!(reopened.try_lock().is_ok());
+        let reopened_lock = File::create(directory.path().join("lock")).unwrap();
+        assert!(reopened_lock.try_lock().is_ok());
     }
 
     #[test]

@@ -109,7 +109,8 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
         let path = Paths::new(&input.settings.data_directory).lease_file();
         LeaseFile::open_or_create(&path, input.settings.boot_id)
     };
-    // Without the lease file, no task could ever start, and no error would be reported.
+    // Failing to open the lease file is fatal: otherwise no task could ever start, and no error
+    // would be reported.
     let lease_file = input
         .as_ref()
         .ok()
@@ -180,20 +181,20 @@ fn create_resources(
     let input = &sandbox.input;
     let mut job_listener = None;
     if let Some(path) = sandbox.job_socket_path() {
-        let scratch_error = |source| PrepareError::CreatePath { path: path.clone(), source };
+        let path_error = |source| PrepareError::CreatePath { path: path.clone(), source };
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("job.sock");
-        job_listener = Some(listen(directory_fd, directory, name).map_err(scratch_error)?);
+        job_listener = Some(listen(directory_fd, directory, name).map_err(path_error)?);
         sandbox.account.chown(&path)?;
     }
     let needs_gang_link = input.assignment.needs_gang_link(input.settings.gang_dir.is_some());
     let gang = needs_gang_link.then(|| join_gang(input, directory_fd, directory)).transpose()?;
-    let scratch_error =
+    let path_error =
         |source| PrepareError::CreatePath { path: directory.join(EXEC_SOCKET), source };
-    let exec_listener = listen(directory_fd, directory, EXEC_SOCKET).map_err(scratch_error)?;
+    let exec_listener = listen(directory_fd, directory, EXEC_SOCKET).map_err(path_error)?;
     let listen_for_job = |name| {
         let path = directory.join(name);
-        let scratch_error = |source| PrepareError::CreatePath { path: path.clone(), source };
-        let listener = listen(directory_fd, directory, name).map_err(scratch_error)?;
+        let path_error = |source| PrepareError::CreatePath { path: path.clone(), source };
+        let listener = listen(directory_fd, directory, name).map_err(path_error)?;
         sandbox.account.chown(&path).map(|()| listener)
     };
     let metrics_listener = listen_for_job(METRICS_SOCKET)?;
@@ -223,11 +224,11 @@ fn join_gang(
         Some(local_gang) => local_gang.listen(assignment.node_rank),
         None => listen(directory_fd, directory, GANG_SOCKET),
     };
-    let scratch_error =
+    let path_error =
         |source| PrepareError::CreatePath { path: directory.join(GANG_SOCKET), source };
     // A gang has at most 10,000 nodes, so the cast is safe.
     let rank_and_gang_size = (assignment.node_rank, assignment.nodes.len() as u32);
-    Ok(GangNetwork::new(rank_and_gang_size, Some(listener.map_err(scratch_error)?), local_gang))
+    Ok(GangNetwork::new(rank_and_gang_size, Some(listener.map_err(path_error)?), local_gang))
 }
 
 fn listen(directory_fd: &File, directory: &Path, name: &str) -> io::Result<UnixListener> {

@@ -61,14 +61,14 @@ pub(super) struct RunningTask {
     pub(super) has_run_remote_command: bool,
     /// Whether every process got the stop signal (`stop.to: all`).
     pub(super) has_signalled_all: bool,
-    /// Tracks the descendants of the main processes that got the stop signal.
+    /// Tracks the processes that got the stop signal, below the main processes.
     pub(super) graceful_stop: GracefulStop,
     /// Whether the task was stopped because the node lost its lease. It is killed at the fencing
     /// deadline.
     pub(super) is_fenced: bool,
     /// The processes that outlive the main processes; `None` until there are any.
     pub(super) background_processes: Option<BackgroundProcesses>,
-    /// The daemons that remote commands left behind to serve the launcher.
+    /// The process ids of the daemons that remote commands left behind to serve the launcher.
     pub(super) daemons: BTreeSet<i32>,
     /// The first local rank that exited without `MPI_Finalize`.
     pub(super) unfinalized_rank: Option<u32>,
@@ -132,15 +132,15 @@ impl RunningTask {
     /// commands, which is finished when those have exited; see `reap`.
     pub(super) fn have_main_processes_exited(&self) -> bool {
         self.plan.role != NodeRole::RunsRemoteCommands
-            && self.main_processes.iter().all(|main| main.status.is_some())
+            && self.main_processes.iter().all(|main_process| main_process.status.is_some())
     }
 
     /// The pids of the main processes that still run.
     pub(super) fn live_main_pids(&self) -> Vec<i32> {
         self.main_processes
             .iter()
-            .filter(|main| main.status.is_none())
-            .map(|main| main.pid)
+            .filter(|main_process| main_process.status.is_none())
+            .map(|main_process| main_process.pid)
             .collect()
     }
 
@@ -149,17 +149,29 @@ impl RunningTask {
         self.has_signalled_all |= sandbox.launch.stop.to_all;
         self.graceful_stop.begin(sandbox, self.plan.role, &self.live_main_pids());
     }
+
+    /// Writes a warning to the first process's stderr if background processes had to be terminated.
+    fn warn_of_background_processes(&self, sandbox: &Sandbox) {
+        let warning = self.background_processes.as_ref().and_then(BackgroundProcesses::warning);
+        let (Some(warning), Some(first_process)) = (warning, self.plan.processes.first()) else {
+            return;
+        };
+        let stderr = open_owned_stream(&first_process.log_files[STDERR], sandbox.owner_ids());
+        // A log that cannot be written is no reason to fail the task.
+        let _ = stderr.and_then(|mut file| file.write_all(warning.as_bytes()));
+    }
 }
 
 impl Shim {
     /// Advances the assignment: stops, kills, prepare steps and the start of the next task.
     pub(super) fn advance(&mut self) -> Result<(), ShimError> {
-        let kill_at_ms = self.running_task.as_ref().and_then(|running| running.kill_at_ms);
+        let kill_at_ms =
+            self.running_task.as_ref().and_then(|running_task| running_task.kill_at_ms);
         if kill_at_ms.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
             self.is_killing |= self.handle_kill_deadline();
         }
-        if let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) {
-            running.graceful_stop.poll(sandbox.launch.stop.signal);
+        if let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) {
+            running_task.graceful_stop.poll(sandbox.launch.stop.signal);
         }
         // The task may have been waiting only for the processes that got the stop signal.
         self.finish_task_if_done()?;
@@ -173,15 +185,15 @@ impl Shim {
     }
 
     pub(super) fn may_start_task(&self) -> bool {
-        let history = &self.journal.recorded_state;
-        history.is_prepared
-            && history.has_received_start
-            && !history.has_sent_stop_signal
-            && history.kill_reason.is_none()
+        let recorded_state = &self.journal.recorded_state;
+        recorded_state.is_prepared
+            && recorded_state.has_received_start
+            && !recorded_state.has_sent_stop_signal
+            && recorded_state.kill_reason.is_none()
             && self.running_task.is_none()
             && !self.is_killing
-            && (history.exits.len() as u32) < history.effective_len
-            && (history.exits.len() as u32)
+            && (recorded_state.exits.len() as u32) < recorded_state.effective_len
+            && (recorded_state.exits.len() as u32)
                 < self.journal.durable_exit_count + SHIM_STARTS_AHEAD_MAX
     }
 
@@ -219,15 +231,20 @@ impl Shim {
                 return Ok(false);
             }
         };
-        // No process of the job runs between two tasks, so the last counters are still current.
+        // No process of the job runs between two tasks, so the counters from the previous task's
+        // end are still current.
         let oom_counters = self.oom_counters.unwrap_or_else(|| sandbox.cgroup.oom_counters());
-        let mut running = RunningTask::new(position, plan, sandbox, oom_counters);
+        let mut running_task = RunningTask::new(position, plan, sandbox, oom_counters);
         let pmi = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut);
-        let (first_error, failed_rank) =
-            start_all_processes(sandbox, &mut running, lease_expires_at_ms, (&mut self.pipes, pmi))
-                .unzip();
+        let (first_error, failed_rank) = start_all_processes(
+            sandbox,
+            &mut running_task,
+            lease_expires_at_ms,
+            (&mut self.pipes, pmi),
+        )
+        .unzip();
         let failed_rank = failed_rank.flatten();
-        if running.main_processes.is_empty()
+        if running_task.main_processes.is_empty()
             && first_error.is_some_and(|error| error.step == StartStep::Deadline)
         {
             self.journal.write(&Entry::StartCancelled(position))?;
@@ -235,7 +252,7 @@ impl Shim {
             return Ok(true);
         }
         self.is_waiting_for_lease = false;
-        if running.main_processes.is_empty()
+        if running_task.main_processes.is_empty()
             && let Some(error) = first_error
         {
             self.record_start_failure(position, exit_cause_of_start_error(error), failed_rank)?;
@@ -243,16 +260,16 @@ impl Shim {
         }
         if let Some(error) = first_error {
             // Only some processes started: the task has failed, and they are killed.
-            running.failure = Some((exit_cause_of_start_error(error), failed_rank));
+            running_task.failure = Some((exit_cause_of_start_error(error), failed_rank));
             self.is_killing = true;
         }
-        let processes = running.main_processes.iter().map(|main| MainProcess {
-            rank: main.rank,
-            pid: main.pid,
-            start_ticks: process::stat(main.pid).map_or(0, |stat| stat.start_ticks),
+        let processes = running_task.main_processes.iter().map(|main_process| MainProcess {
+            rank: main_process.rank,
+            pid: main_process.pid,
+            start_ticks: process::stat(main_process.pid).map_or(0, |stat| stat.start_ticks),
         });
         let processes = processes.collect();
-        self.running_task = Some(running);
+        self.running_task = Some(running_task);
         self.journal.write(&Entry::Started { position, processes })?;
         self.journal.unsent_events.record_started(position + 1);
         Ok(true)
@@ -264,12 +281,12 @@ impl Shim {
         index: usize,
         status: WaitStatus,
     ) -> Result<(), ShimError> {
-        let Some(running) = &mut self.running_task else { return Ok(()) };
-        let main = &mut running.main_processes[index];
-        main.status = Some(status);
-        let position = running.position;
-        let pid = main.pid;
-        let rank = main.rank;
+        let Some(running_task) = &mut self.running_task else { return Ok(()) };
+        let main_process = &mut running_task.main_processes[index];
+        main_process.status = Some(status);
+        let position = running_task.position;
+        let pid = main_process.pid;
+        let rank = main_process.rank;
         let cause = exit_cause_of(status);
         let exited_at_ms = sys::boot_ms();
         self.journal.write(&Entry::RankExited { position, rank, status: cause, exited_at_ms })?;
@@ -283,108 +300,104 @@ impl Shim {
         Ok(())
     }
 
-    /// Records the task's first failure, and stops the other ranks, whose exits are not blamed.
+    /// Records the task's first failure, and stops the other ranks. Their exits do not change the
+    /// task's exit cause.
     pub(super) fn on_rank_failed(&mut self, cause: ExitCause, rank: Option<u32>) {
         let is_stopping = self.journal.is_stopping();
-        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+        let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return;
         };
-        if running.failure.is_some() {
+        if running_task.failure.is_some() {
             return;
         }
-        running.failure = Some((cause, rank));
-        if !is_stopping && !running.have_main_processes_exited() {
-            running.send_stop_signal(sandbox);
+        running_task.failure = Some((cause, rank));
+        if !is_stopping && !running_task.have_main_processes_exited() {
+            running_task.send_stop_signal(sandbox);
             let grace_ms = sandbox.launch.stop.grace_ms.min(SIBLING_RANK_GRACE_MS);
-            running.kill_at_ms = Some(sys::boot_ms() + grace_ms);
+            running_task.kill_at_ms = Some(sys::boot_ms() + grace_ms);
         }
     }
 
     /// Determines and records the exit cause of the task, once all its processes have exited.
     pub(super) fn finish_task(&mut self) -> Result<(), ShimError> {
-        self.watch_connections(true);
-        let Some(mut running) = self.running_task.take() else { return Ok(()) };
+        let has_task_exited = true;
+        self.watch_connections(has_task_exited);
+        let Some(mut running_task) = self.running_task.take() else { return Ok(()) };
         // The logs must be complete before the exit is reported.
         self.pipes.finish();
-        self.sandbox.iter().for_each(|sandbox| running.explain_checkpoint_signal(sandbox));
+        self.sandbox.iter().for_each(|sandbox| running_task.explain_checkpoint_signal(sandbox));
         self.report_checkpoint();
         self.report_trial();
         // A task that saves its state for a stop, and exits with 0, has not finished its work.
         let was_stopped = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
-        self.sandbox
-            .iter()
-            .filter(|_| !was_stopped)
-            .for_each(|sandbox| running.warn_of_early_success(sandbox));
-        if let Some(warning) =
-            running.background_processes.as_ref().and_then(BackgroundProcesses::warning)
-            && let Some(sandbox) = &self.sandbox
-        {
-            let first_process = running.plan.processes.first();
-            let open_stderr = |process: &Process| {
-                open_owned_stream(&process.log_files[STDERR], sandbox.owner_ids()).ok()
-            };
-            let stderr = first_process.and_then(open_stderr);
-            // A log that cannot be written is no reason to fail the task.
-            let _ = stderr.map(|mut file| file.write_all(warning.as_bytes()));
+        if let Some(sandbox) = &self.sandbox {
+            if !was_stopped {
+                running_task.warn_of_early_success(sandbox);
+            }
+            running_task.warn_of_background_processes(sandbox);
         }
-        if let Some(error) = self.diagnose_port_conflict(&running).filter(|_| !was_stopped) {
+        if let Some(error) = self.diagnose_port_conflict(&running_task).filter(|_| !was_stopped) {
             let cause = ExitCause::PrepareFailed(error.step());
-            return self.record_start_failure(running.position, cause, None);
+            return self.record_start_failure(running_task.position, cause, None);
         }
         let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.oom_counters());
         let oom_counters = oom_counters.unwrap_or_default();
         self.oom_counters = Some(oom_counters);
-        let (mut status, mut rank) = running.failure.unwrap_or((ExitCause::Exited(0), None));
+        let (mut exit_cause, mut failed_rank) =
+            running_task.failure.unwrap_or((ExitCause::Exited(0), None));
         // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So
         // any failure may be an OOM kill, unless it follows a stop or the job expects that exit
         // status.
         let is_expected =
-            self.sandbox.as_ref().is_some_and(|sandbox| sandbox.expects_cause(status));
-        let is_unexpected_failure = !status.is_success() && !was_stopped && !is_expected;
+            self.sandbox.as_ref().is_some_and(|sandbox| sandbox.expects_cause(exit_cause));
+        let is_unexpected_failure = !exit_cause.is_success() && !was_stopped && !is_expected;
         let was_killed =
-            matches!(status, ExitCause::Signaled(libc::SIGKILL) | ExitCause::Exited(137));
-        let oom_kind = oom_counters
-            .oom_cause_since(running.oom_counters_at_start)
+            matches!(exit_cause, ExitCause::Signaled(libc::SIGKILL) | ExitCause::Exited(137));
+        let oom_cause = oom_counters
+            .oom_cause_since(running_task.oom_counters_at_start)
             .filter(|_| is_unexpected_failure || was_killed);
-        if let (Some(oom_kind), Some(sandbox)) = (oom_kind, &self.sandbox) {
-            status = sandbox.oom_exit_cause(oom_kind);
+        if let (Some(oom_cause), Some(sandbox)) = (oom_cause, &self.sandbox) {
+            exit_cause = sandbox.oom_exit_cause(oom_cause);
             // If the whole cgroup is killed together, the first rank to exit is arbitrary.
-            rank = rank
-                .filter(|_| running.main_processes.len() == 1 || !sandbox.cgroup.has_oom_group());
+            failed_rank = failed_rank.filter(|_| {
+                running_task.main_processes.len() == 1 || !sandbox.cgroup.has_oom_group()
+            });
         }
         match self.journal.recorded_state.kill_reason {
-            Some(KillReason::FenceDeadline) if status == ExitCause::Signaled(libc::SIGKILL) => {
-                status = ExitCause::Lost(LostReason::LeaseExpired);
+            Some(KillReason::FenceDeadline) if exit_cause == ExitCause::Signaled(libc::SIGKILL) => {
+                exit_cause = ExitCause::Lost(LostReason::LeaseExpired);
             }
-            Some(KillReason::DiskQuota) if !status.is_success() => status = ExitCause::DiskFull,
+            Some(KillReason::DiskQuota) if !exit_cause.is_success() => {
+                exit_cause = ExitCause::DiskFull
+            }
             Some(KillReason::FenceDeadline | KillReason::DiskQuota | KillReason::Requested)
             | None => {}
         }
         if !was_stopped {
-            status = self.cause_unless_shut_down(status);
+            exit_cause = self.cause_unless_shut_down(exit_cause);
         }
         if let Some(sandbox) =
-            self.sandbox.as_ref().filter(|_| !status.is_success() && !was_stopped)
+            self.sandbox.as_ref().filter(|_| !exit_cause.is_success() && !was_stopped)
         {
-            repeat_stderr_preamble(&running, rank, sandbox.owner_ids());
+            repeat_stderr_preamble(&running_task, failed_rank, sandbox.owner_ids());
         }
-        self.record_exit(running.position, status, rank, was_stopped)
+        self.record_exit(running_task.position, exit_cause, failed_rank, was_stopped)
     }
 
     /// Detects a task that failed because another program took its rendezvous port after the port
     /// was checked, which is not the job's fault. Also writes the explanation to the logs.
-    fn diagnose_port_conflict(&self, running: &RunningTask) -> Option<PrepareError> {
+    fn diagnose_port_conflict(&self, running_task: &RunningTask) -> Option<PrepareError> {
         let has_started_recently =
-            sys::boot_ms().saturating_sub(running.started_at_ms) < RENDEZVOUS_WINDOW_MS;
+            sys::boot_ms().saturating_sub(running_task.started_at_ms) < RENDEZVOUS_WINDOW_MS;
         // A program that cannot listen exits with an error, or aborts, as C++ programs do.
         let may_be_listen_failure = matches!(
-            running.failure,
+            running_task.failure,
             Some((ExitCause::Exited(_) | ExitCause::Signaled(libc::SIGABRT), _))
         );
         let sandbox =
             self.sandbox.as_ref().filter(|_| has_started_recently && may_be_listen_failure)?;
-        let error = running.plan.port_conflict(sandbox)?;
-        let (task, attempt) = sandbox.input.chain.tasks().nth(running.position as usize)?;
+        let error = running_task.plan.port_conflict(sandbox)?;
+        let (task, attempt) = sandbox.input.chain.tasks().nth(running_task.position as usize)?;
         explain_prepare_error(sandbox, task, attempt, &error);
         Some(error)
     }
@@ -422,8 +435,12 @@ impl Shim {
 /// Repeats the first process's stderr preamble, such as a warning about a missing environment, at
 /// the end of the failed rank's stderr. Users see only the tail of that file, so this is skipped if
 /// the tail already has the preamble.
-fn repeat_stderr_preamble(running: &RunningTask, failed_rank: Option<u32>, owner: (u32, u32)) {
-    let processes = &running.plan.processes;
+fn repeat_stderr_preamble(
+    running_task: &RunningTask,
+    failed_rank: Option<u32>,
+    owner_ids: (u32, u32),
+) {
+    let processes = &running_task.plan.processes;
     let Some((first_process, preamble)) =
         processes.first().and_then(|process| Some((process, process.stderr_preamble.as_ref()?)))
     else {
@@ -431,12 +448,12 @@ fn repeat_stderr_preamble(running: &RunningTask, failed_rank: Option<u32>, owner
     };
     let failed_process =
         processes.iter().find(|process| process.local_rank == failed_rank).unwrap_or(first_process);
-    let stderr = &failed_process.log_files[STDERR];
-    let stderr_bytes = std::fs::metadata(stderr).map_or(0, |metadata| metadata.len());
+    let stderr_path = &failed_process.log_files[STDERR];
+    let stderr_bytes = std::fs::metadata(stderr_path).map_or(0, |metadata| metadata.len());
     if failed_process.local_rank != first_process.local_rank
         || stderr_bytes > preamble.len() as u64 + STDERR_TAIL_BYTES
     {
-        let _ = open_owned_stream(stderr, owner)
+        let _ = open_owned_stream(stderr_path, owner_ids)
             .and_then(|mut file| file.write_all(preamble.as_bytes()));
     }
 }
@@ -445,20 +462,20 @@ fn repeat_stderr_preamble(running: &RunningTask, failed_rank: Option<u32>, owner
 /// it with the rank that is at fault, if any.
 fn start_all_processes(
     sandbox: &Sandbox,
-    running: &mut RunningTask,
+    running_task: &mut RunningTask,
     lease_expires_at_ms: u64,
     (pipes, mut pmi): (&mut LogPipes, Option<&mut PmiService>),
 ) -> Option<(StartError, Option<u32>)> {
-    for output_pipe in &running.plan.log_pipes {
+    for log_pipe in &running_task.plan.log_pipes {
         // A rank without a pipe writes to its launcher's logs.
-        if let Err(error) = pipes.open_named(output_pipe, sandbox) {
+        if let Err(error) = pipes.open_named(log_pipe, sandbox) {
             log(format_args!(
                 "cannot create the log pipe {}: {error}",
-                output_pipe.pipe_path.display()
+                log_pipe.pipe_path.display()
             ));
         }
     }
-    for process in &running.plan.processes {
+    for process in &running_task.plan.processes {
         let pmi_socket = pmi.as_mut().map(|pmi| pmi.create_rank_socket()).transpose();
         let start_result =
             pmi_socket.map_err(start_error_at(StartStep::Setup)).and_then(|pmi_socket| {
@@ -466,13 +483,13 @@ fn start_all_processes(
                 start_piped(sandbox, process, pmi_fd, lease_expires_at_ms, pipes)
             });
         match start_result {
-            Ok(pid) => running.main_processes.push(TaskProcess {
+            Ok(pid) => running_task.main_processes.push(TaskProcess {
                 rank: process.local_rank,
                 pid,
                 status: None,
             }),
             Err(error) => {
-                if running.main_processes.is_empty() {
+                if running_task.main_processes.is_empty() {
                     pipes.finish();
                 }
                 explain_start_error(sandbox, process, error);
@@ -489,7 +506,7 @@ fn start_all_processes(
 /// and problems with its environment to `prepare.err`.
 fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) {
     let os_error = || std::io::Error::from_raw_os_error(error.errno).to_string();
-    let stderr = &process.log_files[STDERR];
+    let stderr_path = &process.log_files[STDERR];
     let (path, text) = match error.step {
         StartStep::Deadline => return,
         StartStep::Directory => {
@@ -500,19 +517,19 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
                 }
                 _ => format!("cannot enter the working directory {directory}: {}", os_error()),
             };
-            (stderr.with_file_name("prepare.err"), text)
+            (stderr_path.with_file_name("prepare.err"), text)
         }
         StartStep::Identity | StartStep::Cgroup | StartStep::Mounts => {
             let text =
                 format!("cannot set up the process ({}): {}", step_name(error.step), os_error());
-            (stderr.with_file_name("prepare.err"), text)
+            (stderr_path.with_file_name("prepare.err"), text)
         }
         StartStep::Fork | StartStep::Setup | StartStep::Exec => {
             let program = process.argv.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
             let reason = start_error_text(error.errno).map_or_else(os_error, str::to_string);
             let hint = sandbox.start_error_hint(process, error.errno);
-            (stderr.clone(), format!("yard: {program} did not start: {reason}{hint}"))
+            (stderr_path.clone(), format!("yard: {program} did not start: {reason}{hint}"))
         }
     };
     // The cause is reported to the agent even if this write fails.
@@ -594,8 +611,8 @@ pub(super) fn start_with_stdio(
         .map(|image_root| &image_root.mount_namespace)
         .or(sandbox.mount_namespace.as_ref())
         .map(AsFd::as_fd);
-    let readable_image = sandbox.container.as_ref().filter(|_| process.gets_image_root);
-    let extra_fd = readable_image.map(|container| container.root.directory.as_fd()).or(extra_fd);
+    let container_to_pass = sandbox.container.as_ref().filter(|_| process.gets_image_root);
+    let extra_fd = container_to_pass.map(|container| container.root.directory.as_fd()).or(extra_fd);
     // Privileged processes start outside of the job's mounts, and get the namespace as a descriptor
     // instead: see `sys::JobMounts`.
     let (mount_namespace, extra_fd) =

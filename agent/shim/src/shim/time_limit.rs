@@ -1,27 +1,27 @@
 //! Enforces the time limit of a task by this node's clock.
 //!
-//! Normally the coordinator stops a task at its limit. If none is reachable, the shim does: it
-//! sends the stop signal, and kills the ranks after the same grace period.
+//! Normally the coordinators stop a task at its limit. If none is reachable, the shim does: it
+//! sends the stop signal, and kills the ranks after the job's grace period.
 
 use super::run::Shim;
 use super::task::RunningTask;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
-/// The shim adds this to the limit, so that the coordinator, which learns of a start later than the
-/// shim, can stop the task first.
+/// The shim adds this to the limit, so that the coordinators can stop the task first, although they
+/// learn of its start later than the shim.
 const COORDINATOR_LEAD_MS: u64 = 2_000;
 
 impl Shim {
     /// When the shim stops or kills the running task for exceeding its time limit.
     pub(super) fn time_limit_due_at_ms(&self) -> Option<u64> {
         let is_killing = self.journal.recorded_state.kill_reason.is_some() || self.is_killing;
-        let is_active = |running: &&RunningTask| {
-            running.failure.is_none()
-                && running.kill_at_ms.is_none()
-                && !running.have_main_processes_exited()
+        let is_active = |running_task: &&RunningTask| {
+            running_task.failure.is_none()
+                && running_task.kill_at_ms.is_none()
+                && !running_task.have_main_processes_exited()
         };
-        let running = self.running_task.as_ref().filter(is_active).filter(|_| !is_killing)?;
+        let running_task = self.running_task.as_ref().filter(is_active).filter(|_| !is_killing)?;
         // A task that already got the stop signal keeps its grace period. Normally the agent kills
         // it afterwards; the shim does so in case the agent has died.
         let grace_ms = match (self.journal.recorded_state.has_sent_stop_signal, &self.sandbox) {
@@ -30,7 +30,7 @@ impl Shim {
         };
         let limit_ms = self.time_limit_ms?.saturating_add(COORDINATOR_LEAD_MS);
         // A stop that waits for a checkpoint may delay the signal beyond the limit.
-        let signal_at_ms = running.started_at_ms.saturating_add(limit_ms);
+        let signal_at_ms = running_task.started_at_ms.saturating_add(limit_ms);
         Some(signal_at_ms.max(self.stop_signal_at_ms.unwrap_or(0)).saturating_add(grace_ms))
     }
 
@@ -41,15 +41,15 @@ impl Shim {
         if self.time_limit_due_at_ms().is_none_or(|due_at_ms| now_ms < due_at_ms) {
             return;
         }
-        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+        let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return;
         };
         if self.journal.recorded_state.has_sent_stop_signal {
-            running.kill_at_ms = Some(now_ms);
+            running_task.kill_at_ms = Some(now_ms);
             return;
         }
-        running.failure = Some((ExitCause::TimedOut, None));
-        running.send_stop_signal(sandbox);
-        running.kill_at_ms = Some(now_ms.saturating_add(sandbox.launch.stop.grace_ms));
+        running_task.failure = Some((ExitCause::TimedOut, None));
+        running_task.send_stop_signal(sandbox);
+        running_task.kill_at_ms = Some(now_ms.saturating_add(sandbox.launch.stop.grace_ms));
     }
 }

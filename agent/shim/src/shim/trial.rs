@@ -32,11 +32,12 @@ impl Shim {
         let observation = MetricObservation { step: point.step, score: Score::new(point.value) };
         let should_report = trial.report.observe(&spec.objective, observation);
         if should_report {
-            trial.report.is_finished = trial.total_steps.is_some_and(|total| point.step >= total)
-                || self
-                    .running_task
-                    .as_ref()
-                    .is_some_and(|running| running.have_main_processes_exited());
+            trial.report.is_finished =
+                trial.total_steps.is_some_and(|total_steps| point.step >= total_steps)
+                    || self
+                        .running_task
+                        .as_ref()
+                        .is_some_and(|running_task| running_task.have_main_processes_exited());
             trial.decision_timeout_at_ms = sys::boot_ms() + DECISION_WAIT_MS;
             self.report_trial();
         }

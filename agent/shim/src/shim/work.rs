@@ -1,5 +1,5 @@
 //! Relays reports and work grants between a batch worker ([`yard_agent_base::helper::batch`]) and
-//! the agent.
+//! the agent. A *grant* lists the *units* of work that the worker may do next.
 
 use super::run::Shim;
 use nix::poll::{PollFd, PollFlags};
@@ -64,8 +64,8 @@ impl WorkSocket {
             Some(WorkUnit::List) => "list".into(),
             Some(WorkUnit::Score(batch)) => batch.to_string(),
             Some(WorkUnit::Merge) => "merge".into(),
-            // The worker exits only once all its work is committed, so its exit cannot overtake a
-            // report.
+            // The worker exits only once all its work is committed, so that its exit cannot be
+            // reported before its last result.
             None if grant.is_last && grant.units.is_empty() => "exit".into(),
             None => return,
         };

@@ -19,7 +19,8 @@ pub(super) struct WriteOrderRecorder {
     current_turn: Option<WriteTurn>,
     /// The timestamp of the last finished turn.
     last_turn_wall_ms: u64,
-    /// The last millisecond of the boot clock that was assigned to a turn.
+    /// The boot-clock millisecond that was assigned to the last finished turn. It only serves to
+    /// limit the rate of turns.
     last_assigned_at_ms: u64,
 }
 
@@ -38,11 +39,12 @@ impl WriteOrderRecorder {
         }
     }
 
-    /// Records a write after which the stream is `end_offset` bytes long.
+    /// Records a write after which the stream is `stream_len` bytes long. `wall_ms` and `now_ms`
+    /// are the time of the write by the wall clock and by the boot clock.
     pub(super) fn record_write(
         &mut self,
         stream: (WriterId, StreamKind),
-        end_offset: u64,
+        stream_len: u64,
         (wall_ms, now_ms): (u64, u64),
     ) {
         if let Some(finished_turn) = self.current_turn.take_if(|turn| turn.stream != stream) {
@@ -58,8 +60,7 @@ impl WriteOrderRecorder {
         }
         // Timestamps keep increasing even if the clock is set back.
         let wall_ms = wall_ms.max(self.last_turn_wall_ms + 1);
-        self.current_turn =
-            Some(WriteTurn { stream, stream_len: end_offset, end_wall_ms: wall_ms });
+        self.current_turn = Some(WriteTurn { stream, stream_len, end_wall_ms: wall_ms });
     }
 
     /// Writes the finished turns.
@@ -87,8 +88,8 @@ mod tests {
     const OUT: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stdout);
     const ERR: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stderr);
 
-    fn turn(stream: (WriterId, StreamKind), end_offset: u64, wall_ms: u64) -> WriteTurn {
-        WriteTurn { stream, stream_len: end_offset, end_wall_ms: wall_ms }
+    fn turn(stream: (WriterId, StreamKind), stream_len: u64, end_wall_ms: u64) -> WriteTurn {
+        WriteTurn { stream, stream_len, end_wall_ms }
     }
 
     #[test]
@@ -96,26 +97,26 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let new_recorder = || WriteOrderRecorder::new(directory.path().into());
         let read_order = || WriteOrder::read(directory.path());
-        let mut single_stream = new_recorder();
-        single_stream.record_write(OUT, 4, (700, 10));
-        single_stream.finish();
+        let mut single_stream_recorder = new_recorder();
+        single_stream_recorder.record_write(OUT, 4, (700, 10));
+        single_stream_recorder.finish();
         assert!(read_order().is_empty(), "one stream has no order");
         let mut first_recorder = new_recorder();
         // The second write extends the first turn, and the clock is set back before the last.
-        for (stream, end_offset, wall_ms) in
+        for (stream, stream_len, wall_ms) in
             [(OUT, 4, 700), (OUT, 8, 705), (ERR, 3, 705), (OUT, 9, 600)]
         {
-            first_recorder.record_write(stream, end_offset, (wall_ms, 10));
+            first_recorder.record_write(stream, stream_len, (wall_ms, 10));
         }
         first_recorder.flush();
-        let mut expected = vec![turn(OUT, 8, 705), turn(ERR, 3, 706)];
-        assert_eq!(read_order(), WriteOrder::from(expected.clone()));
+        let mut expected_turns = vec![turn(OUT, 8, 705), turn(ERR, 3, 706)];
+        assert_eq!(read_order(), WriteOrder::from(expected_turns.clone()));
         first_recorder.finish();
         let mut second_recorder = new_recorder();
         second_recorder.record_write(ERR, 5, (601, 11));
         second_recorder.finish();
-        expected.extend([turn(OUT, 9, 707), turn(ERR, 5, 708)]);
-        assert_eq!(read_order(), WriteOrder::from(expected));
+        expected_turns.extend([turn(OUT, 9, 707), turn(ERR, 5, 708)]);
+        assert_eq!(read_order(), WriteOrder::from(expected_turns));
     }
 
     #[test]

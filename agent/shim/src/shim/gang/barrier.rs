@@ -1,6 +1,6 @@
 //! The barrier before a gang's first task. It opens when every node has finished its local prepare
-//! steps and has received the [`GangOffer`] of every other node, which has that node's ports and MPI
-//! setup. So a gang whose nodes cannot reach each other fails before it starts.
+//! steps and has received the [`GangOffer`] of every other node, which contains that node's ports
+//! and MPI setup. So a gang whose nodes cannot reach each other fails before it starts.
 
 use super::{GangEvent, GangNetwork};
 use crate::launch::GangOffer;
@@ -43,12 +43,13 @@ impl Barrier {
 
 impl Shim {
     /// Enters the barrier if the step at `next_step_index` has to wait for other nodes, and sends
-    /// them this node's [`GangOffer`]. Returns whether it has entered.
+    /// them this node's [`GangOffer`]. Returns whether the shim has entered the barrier.
     pub(in crate::shim) fn enter_barrier_if_needed(&mut self, next_step_index: usize) -> bool {
         let (Some(gang), Some(sandbox)) = (&mut self.gang, &mut self.sandbox) else {
             return false;
         };
-        // A program that starts the other ranks itself may not need the other nodes.
+        // With `StartMode::FirstRank`, the job's program starts the other ranks itself, and may not
+        // use the other nodes at all. Only a preflight check needs the barrier then.
         let is_needed =
             sandbox.launch.has_preflight_check || sandbox.launch.start_mode != StartMode::FirstRank;
         let has_passed_barrier = !sandbox.gang_offers.is_empty();
@@ -132,7 +133,7 @@ impl Shim {
         let (Some(barrier), Some(sandbox)) = (self.barrier.take(), &mut self.sandbox) else {
             return Ok(());
         };
-        // A part that cannot be decoded gets the default values.
+        // An offer that cannot be decoded is replaced by the default offer.
         let decode_part = |part: &Vec<u8>| minicbor::decode::<GangOffer>(part).unwrap_or_default();
         sandbox.gang_offers = parts.iter().map(decode_part).collect();
         // If the next step has a program, the main loop starts it.

@@ -2,14 +2,14 @@
 //!
 //! Each side counts the bytes that it has received, and starts every connection with that count.
 //! The other side keeps unacknowledged frames, and resumes from that offset. So no byte is lost or
-//! duplicated, whenever a connection breaks. This module does no I/O.
+//! duplicated, no matter when a connection breaks. This module does no I/O.
 
 use minicbor::{Decode, Encode};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use thiserror::Error;
 
-/// The size of one chunk. Other channels are served between two chunks.
+/// The maximum size of one chunk of the stream. Other channels are served between two chunks.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Received bytes are acknowledged in steps of this size, to avoid needless wakeups of the peer.
 const ACKNOWLEDGE_STEP_BYTES: u64 = 64 * 1024;
@@ -55,7 +55,8 @@ pub(super) enum ChannelError {
     /// Bytes are missing.
     #[error("gap in the stream: expected offset {expected_offset}, received {received_offset}")]
     Gap { received_offset: u64, expected_offset: u64 },
-    /// The peer sent a message that only the agent may send, as the first of a connection.
+    /// The peer sent a message that only this node's agent may send, and only at the start of a
+    /// connection.
     #[error("unexpected message type")]
     UnexpectedMessage,
     /// A frame is too long.
@@ -184,12 +185,13 @@ impl Channel {
         Ok(())
     }
 
-    fn take_frames(&mut self, bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
+    /// Removes the complete frames from `partial_frame`, and returns their bodies.
+    fn take_frames(&mut self, frame_bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
         let mut frames = Vec::new();
         let mut offset = 0;
         while let Some(header) = self.partial_frame.get(offset..offset + FRAME_HEADER_BYTES) {
             let len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
-            if len > bytes_max {
+            if len > frame_bytes_max {
                 return Err(ChannelError::FrameTooLarge(len));
             }
             let body_start = offset + FRAME_HEADER_BYTES;

@@ -87,7 +87,8 @@ pub struct GangNetwork {
     local_gang: Option<LocalGang>,
     next_dial_at_ms: u64,
     dial_backoff_ms: u64,
-    /// Since when the parent's agent has been unreachable, by the boot clock, and why.
+    /// The time since which the parent's agent has been unreachable, by the boot clock, and the
+    /// reason.
     parent_unreachable: Option<(u64, String)>,
 }
 
@@ -136,7 +137,8 @@ impl GangNetwork {
         self.protocol.take_events()
     }
 
-    /// Forgets that the parent was unreachable, because a new agent tries again.
+    /// Forgets that the parent was unreachable. Called when a new agent has connected, which dials
+    /// the parent again.
     pub(crate) fn reset_parent_unreachable(&mut self) {
         self.parent_unreachable = None;
     }
@@ -153,9 +155,9 @@ impl GangNetwork {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
         for wire in self.neighbour_wires.values().chain(&self.unidentified_wires) {
-            let writable =
+            let write_flags =
                 if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
+            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
         }
     }
 
@@ -189,6 +191,8 @@ impl GangNetwork {
         self.unidentified_wires.clear();
     }
 
+    /// The parent's node rank and the means to dial it, if it runs on this host and is not
+    /// connected.
     fn parent_to_dial(&self) -> Option<(&LocalGang, u32)> {
         let parent =
             parent(self.own_node_rank).filter(|parent| !self.neighbour_wires.contains_key(parent));
@@ -308,22 +312,22 @@ mod tests {
 
     fn local_shims(directory: &std::path::Path, node_count: u32) -> Vec<GangNetwork> {
         let local_gang = LocalGang::new(directory.into(), AllocationId(7));
-        let create_shim = |node_rank| {
+        let create_network = |node_rank| {
             let listener = local_gang.listen(node_rank).unwrap();
             GangNetwork::new((node_rank, node_count), Some(listener), Some(local_gang.clone()))
         };
-        (0..node_count).map(create_shim).collect()
+        (0..node_count).map(create_network).collect()
     }
 
-    /// Polls all shims until each has had an event, and returns one event per shim.
-    fn poll_until_events(gang: &mut [GangNetwork]) -> Vec<GangEvent> {
-        let mut events = vec![None; gang.len()];
+    /// Polls the network of each node until each has had an event, and returns one event per node.
+    fn poll_until_events(networks: &mut [GangNetwork]) -> Vec<GangEvent> {
+        let mut events = vec![None; networks.len()];
         let deadline = Instant::now() + Duration::from_secs(30);
         while events.iter().any(Option::is_none) {
             assert!(Instant::now() < deadline, "only {events:?}");
-            for (shim, event) in gang.iter_mut().zip(&mut events) {
-                shim.poll_peers();
-                *event = event.take().or_else(|| shim.take_events().pop());
+            for (network, event) in networks.iter_mut().zip(&mut events) {
+                network.poll_peers();
+                *event = event.take().or_else(|| network.take_events().pop());
             }
         }
         events.into_iter().flatten().collect()
@@ -332,34 +336,36 @@ mod tests {
     #[test]
     fn shims_on_one_host_connect_and_resume_after_a_disconnect() {
         let directory = tempfile::tempdir().unwrap();
-        let mut gang = local_shims(directory.path(), 3);
+        let mut networks = local_shims(directory.path(), 3);
         let parts: Vec<Vec<u8>> = (0..3u8).map(|node| vec![node; 200_000]).collect();
         for round in 0..2 {
-            for (shim, part) in gang.iter_mut().zip(&parts) {
-                shim.contribute(round, part.clone());
+            for (network, part) in networks.iter_mut().zip(&parts) {
+                network.contribute(round, part.clone());
             }
             let round_complete = GangEvent::RoundComplete { round, parts: parts.clone() };
-            assert_eq!(poll_until_events(&mut gang), vec![round_complete; 3]);
+            assert_eq!(poll_until_events(&mut networks), vec![round_complete; 3]);
             // Break the connections. Both ends must recover.
-            gang[0].neighbour_wires.clear();
+            networks[0].neighbour_wires.clear();
         }
     }
 
     #[test]
     fn a_shim_reports_why_its_parent_is_unreachable() {
         let (shim_socket, agent_socket) = UnixStream::pair().unwrap();
-        let mut gang = GangNetwork::new((1, 2), None, None);
-        let mut agent = Wire::new(agent_socket).unwrap();
-        agent.send(&ChannelMessage::ParentUnreachable(Some("connection refused".into()))).unwrap();
-        gang.unidentified_wires.push(Wire::new(shim_socket).unwrap());
-        gang.poll_peers();
-        assert_eq!(gang.parent_unreachable_reason(0), Some("connection refused"));
+        let mut network = GangNetwork::new((1, 2), None, None);
+        let mut agent_wire = Wire::new(agent_socket).unwrap();
+        agent_wire
+            .send(&ChannelMessage::ParentUnreachable(Some("connection refused".into())))
+            .unwrap();
+        network.unidentified_wires.push(Wire::new(shim_socket).unwrap());
+        network.poll_peers();
+        assert_eq!(network.parent_unreachable_reason(0), Some("connection refused"));
         assert_eq!(
-            gang.parent_unreachable_reason(60_000),
+            network.parent_unreachable_reason(60_000),
             None,
             "the parent's agent may only be restarting"
         );
-        assert!(gang.unidentified_wires.is_empty());
+        assert!(network.unidentified_wires.is_empty());
     }
 
     #[test]

@@ -28,7 +28,7 @@ impl GangProtocol {
         GangProtocol { tree, channels, oversized_frame_bytes: None }
     }
 
-    /// Changes the tree, and queues the frames that the change produces.
+    /// Applies `change` to this node's state in the tree, and queues the frames that it produces.
     pub(super) fn update_tree<T>(&mut self, change: impl FnOnce(&mut Tree) -> T) -> T {
         let result = change(&mut self.tree);
         for (recipients, frame) in self.tree.take_outgoing() {
@@ -113,7 +113,7 @@ mod tests {
     /// A gang whose connections break at any moment.
     struct SimulatedGang {
         nodes: Vec<GangProtocol>,
-        /// Indexed by the child. The root's entry is unused.
+        /// Indexed by the child's node rank. The root's entry is unused.
         parent_links: Vec<ParentLink>,
         /// For each node, the parts of each round that it has completed.
         completed_rounds: Vec<Vec<Vec<Vec<u8>>>>,
@@ -122,8 +122,8 @@ mod tests {
     }
 
     /// The data that a node contributes to a round.
-    fn part_for(node: usize, round: usize) -> Vec<u8> {
-        format!("{round}/{node}").repeat(1 + node % 3).into_bytes()
+    fn part_for(node_rank: usize, round: usize) -> Vec<u8> {
+        format!("{round}/{node_rank}").repeat(1 + node_rank % 3).into_bytes()
     }
 
     impl SimulatedGang {
@@ -138,11 +138,11 @@ mod tests {
         }
 
         /// Acts as a node's launcher: contributes the next part, replies, and records the events.
-        fn run_node(&mut self, node_index: usize) {
-            let mut events = VecDeque::from(self.nodes[node_index].take_events());
+        fn run_node(&mut self, node_rank: usize) {
+            let mut events = VecDeque::from(self.nodes[node_rank].take_events());
             while let Some(event) = events.pop_front() {
-                let node = &mut self.nodes[node_index];
-                let completed_rounds = &mut self.completed_rounds[node_index];
+                let node = &mut self.nodes[node_rank];
+                let completed_rounds = &mut self.completed_rounds[node_rank];
                 match event {
                     GangEvent::RoundComplete { round, parts } => {
                         assert_eq!(
@@ -152,15 +152,15 @@ mod tests {
                         );
                         completed_rounds.push(parts);
                         if round + 1 < ROUND_COUNT {
-                            let next_part = part_for(node_index, completed_rounds.len());
+                            let next_part = part_for(node_rank, completed_rounds.len());
                             node.update_tree(|tree| tree.contribute(round + 1, next_part));
                         }
                     }
                     GangEvent::Request { node_rank: requester, request_id, body } => {
-                        let body = [body, node_index.to_string().into_bytes()].concat();
+                        let body = [body, node_rank.to_string().into_bytes()].concat();
                         node.update_tree(|tree| tree.send_reply(requester, request_id, body));
                     }
-                    GangEvent::Reply { .. } => self.replies[node_index].push(event),
+                    GangEvent::Reply { .. } => self.replies[node_rank].push(event),
                     GangEvent::RoundTooLarge(bytes) => panic!("{bytes} bytes"),
                 }
                 events.extend(node.take_events());
@@ -169,23 +169,26 @@ mod tests {
 
         /// Simulates one random event on the link between a node and its parent: a reconnect, a
         /// disconnect, a send or a delivery.
-        fn simulate_link_event(&mut self, child: usize, rng: &mut Rng) {
-            let parent_index = parent(child as u32).unwrap() as usize;
-            let Some(link) = &mut self.parent_links[child] else {
+        fn simulate_link_event(&mut self, child_rank: usize, rng: &mut Rng) {
+            let parent_rank = parent(child_rank as u32).unwrap() as usize;
+            let Some(link) = &mut self.parent_links[child_rank] else {
                 let begin_connection = |node: &mut GangProtocol, neighbour: usize| {
                     node.begin_connection(neighbour as u32).into_iter()
                 };
-                let to_parent = begin_connection(&mut self.nodes[child], parent_index).collect();
-                let to_child = begin_connection(&mut self.nodes[parent_index], child).collect();
-                self.parent_links[child] = Some([to_parent, to_child]);
+                let to_parent =
+                    begin_connection(&mut self.nodes[child_rank], parent_rank).collect();
+                let to_child = begin_connection(&mut self.nodes[parent_rank], child_rank).collect();
+                self.parent_links[child_rank] = Some([to_parent, to_child]);
                 return;
             };
+            // `direction` is the index of the sender's queue in the link.
             let (sender, receiver, direction) = match rng.next_below(2) {
-                0 => (child, parent_index, 0),
-                _ => (parent_index, child, 1),
+                0 => (child_rank, parent_rank, 0),
+                _ => (parent_rank, child_rank, 1),
             };
+            // Of 20 events, 1 is a disconnect, 9 are sends, and 10 are deliveries.
             match rng.next_below(20) {
-                0 => self.parent_links[child] = None,
+                0 => self.parent_links[child_rank] = None,
                 1..10 => link[direction].extend(self.nodes[sender].take_outgoing(receiver as u32)),
                 _ => {
                     if let Some(message) = link[direction].pop_front() {
@@ -211,33 +214,35 @@ mod tests {
         {
             let mut gang = SimulatedGang::new(node_count);
             let mut rng = Rng { state: seed };
-            let target_of = |index: usize| (index * 7 + 1) % node_count;
-            for index in 0..node_count {
-                gang.nodes[index].update_tree(|tree| tree.contribute(0, part_for(index, 0)));
+            let target_of = |node_rank: usize| (node_rank * 7 + 1) % node_count;
+            for node_rank in 0..node_count {
+                gang.nodes[node_rank]
+                    .update_tree(|tree| tree.contribute(0, part_for(node_rank, 0)));
                 // A second contribution to the same round must be ignored.
-                gang.nodes[index].update_tree(|tree| tree.contribute(0, b"said again".to_vec()));
-                gang.nodes[index].update_tree(|tree| {
-                    tree.send_request(target_of(index) as u32, 9, b"who: ".to_vec())
+                gang.nodes[node_rank]
+                    .update_tree(|tree| tree.contribute(0, b"said again".to_vec()));
+                gang.nodes[node_rank].update_tree(|tree| {
+                    tree.send_request(target_of(node_rank) as u32, 9, b"who: ".to_vec())
                 });
-                gang.run_node(index);
+                gang.run_node(node_rank);
             }
-            let mut steps = 0;
+            let mut step_count = 0;
             while !gang.is_done() {
-                assert!(steps < 10_000, "{node_count} nodes did not finish, seed {seed}");
-                steps += 1;
+                assert!(step_count < 10_000, "{node_count} nodes did not finish, seed {seed}");
+                step_count += 1;
                 for _ in 0..node_count {
                     let child = 1 + rng.next_below(node_count - 1);
                     gang.simulate_link_event(child, &mut rng);
                 }
             }
-            for index in 0..node_count {
-                for (round, parts) in gang.completed_rounds[index].iter().enumerate() {
+            for node_rank in 0..node_count {
+                for (round, parts) in gang.completed_rounds[node_rank].iter().enumerate() {
                     assert!(
                         parts.iter().cloned().eq((0..node_count).map(|node| part_for(node, round)))
                     );
                 }
-                let body = Ok(format!("who: {}", target_of(index)).into_bytes());
-                assert_eq!(gang.replies[index], [GangEvent::Reply { request_id: 9, body }]);
+                let body = Ok(format!("who: {}", target_of(node_rank)).into_bytes());
+                assert_eq!(gang.replies[node_rank], [GangEvent::Reply { request_id: 9, body }]);
             }
         }
     }

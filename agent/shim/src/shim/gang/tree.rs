@@ -1,9 +1,9 @@
 //! The tree over which the nodes of a gang run all-gather rounds and route requests.
 //!
-//! With its fan-out, a gang of 1,000 nodes has 999 connections and is two hops deep. In each round,
-//! every node contributes a part. A node sends its subtree's parts up once it has them all, and the
-//! root sends all parts down. A node that has completed round `r` knows that every node has
-//! completed round `r - 1`, so only one round is kept.
+//! With [`FAN_OUT`] children per node, a gang of 1,000 nodes has 999 connections and is two hops
+//! deep. In each round, every node contributes a part. A node sends its subtree's parts up once it
+//! has them all, and the root sends all parts down. A node that has completed round `r` knows that
+//! every node has completed round `r - 1`, so only one round is kept.
 //!
 //! Links between neighbours are reliable and ordered ([`super::channel`]). This module does no I/O.
 
@@ -156,8 +156,8 @@ impl Tree {
     /// Handles a frame from a neighbour.
     pub(super) fn on_frame(&mut self, neighbour: u32, frame: Frame) {
         match frame {
-            // A child never sends parts for a later round: it starts a round only after the
-            // previous one, which this node has completed before the child.
+            // A child never sends parts for a later round: it must complete the current round
+            // first, and this node completes each round before its children do.
             Frame::Up(round, parts)
                 if round == self.current_round && parent(neighbour) == Some(self.own_node_rank) =>
             {
@@ -198,8 +198,8 @@ impl Tree {
 
     /// Completes the round with the parts of all nodes.
     fn finish_round(&mut self, parts: Vec<Part>) {
-        // Ignore a list that does not have one part per node, in order. That stalls only this gang,
-        // and prevents out-of-range indexing later.
+        // Ignore a list that does not have one part per node, in order, since it could cause
+        // out-of-range indexing later. Ignoring it stalls only this gang.
         if !parts.iter().map(|part| part.node_rank).eq(0..self.node_count) {
             return;
         }
@@ -237,13 +237,13 @@ impl Tree {
 
     /// The next neighbour on the path to another node; `None` if there is no such node.
     fn next_hop(&self, recipient_node_rank: u32) -> Option<u32> {
-        let mut node = Some(recipient_node_rank)
+        let mut path_node_rank = Some(recipient_node_rank)
             .filter(|recipient_node_rank| *recipient_node_rank < self.node_count)?;
-        while let Some(ancestor) = parent(node) {
+        while let Some(ancestor) = parent(path_node_rank) {
             if ancestor == self.own_node_rank {
-                return Some(node);
+                return Some(path_node_rank);
             }
-            node = ancestor;
+            path_node_rank = ancestor;
         }
         parent(self.own_node_rank)
     }

@@ -29,12 +29,13 @@ use yard_metrics::series::Point;
 
 /// How long reports are collected into one batch.
 const BATCH_DURATION_MS: u64 = 500;
-/// How often a file that the agent has not uploaded is rewritten with newer batches.
+/// How often a spool file that the agent has not uploaded is rewritten with newer batches.
 const REWRITE_INTERVAL_MS: u64 = 10_000;
 /// How long the metric reader has for its last scan.
 const READER_FINISH_TIMEOUT_MS: u64 = 30_000;
 /// How long a task's exit waits for the upload of its last metrics.
 const UPLOAD_TIMEOUT_MS: u64 = 5_000;
+/// How often the upload is checked during that wait.
 const UPLOAD_POLL_INTERVAL_MS: u64 = 2;
 /// The most times that the socket is polled after the job's processes have exited: enough to drain
 /// it.
@@ -44,13 +45,14 @@ const FINAL_POLLS_MAX: usize = 4_096;
 #[derive(Default)]
 pub(super) struct MetricsCollector {
     socket: Option<MetricsSocket>,
-    /// The process that reads the job's logs and files: [`crate::metric_reader_process`].
+    /// The metric reader: the process that reads the job's logs and files
+    /// ([`crate::metric_reader`]).
     pub(super) reader: WatcherState,
     current_task: Option<TaskMetrics>,
     /// A spool file whose upload timed out. While it exists, later tasks do not wait for their
     /// uploads.
     stuck_upload: Option<PathBuf>,
-    /// When reporting clients stop waiting for the decision whether their trial continues.
+    /// When `yard report` stops waiting for the coordinators to decide whether its trial continues.
     decision_due_at_ms: Option<u64>,
 }
 
@@ -111,25 +113,18 @@ impl TaskMetrics {
     fn new(sandbox: &Sandbox, position: u32) -> Option<TaskMetrics> {
         let (task, attempt) = sandbox.input.chain.tasks().nth(position as usize)?;
         let job = sandbox.input.assignment.job;
-        let rank = sandbox.input.assignment.first_rank();
+        let first_rank = sandbox.input.assignment.first_rank();
         let resume_checkpoint =
             sandbox.launch.checkpoint.as_ref().and_then(|checkpoint| checkpoint.resume.as_ref());
         let resume_step = resume_checkpoint.map_or(0, |(_, step)| *step);
         // The Python packages are recorded once per job, by the first node of the first task.
-        let virtual_env = sandbox.virtual_env.as_ref().filter(|_| task == 0 && rank == 0);
+        let virtual_env = sandbox.virtual_env.as_ref().filter(|_| task == 0 && first_rank == 0);
         let packages =
             virtual_env.map(|virtual_env| virtual_env.packages.clone()).unwrap_or_default();
         Some(TaskMetrics {
             position,
-            recorder: Recorder::new(rank, resume_step, packages),
-            spool_file: SpoolFile {
-                job,
-                task,
-                attempt,
-                first_rank: rank,
-                sequence: 0,
-                is_last: false,
-            },
+            recorder: Recorder::new(first_rank, resume_step, packages),
+            spool_file: SpoolFile { job, task, attempt, first_rank, sequence: 0, is_last: false },
             spooled_path: None,
             unsent_batches: Recording::default(),
             written_at_ms: 0,
@@ -143,8 +138,8 @@ impl TaskMetrics {
         // or if secrets must be masked in it.
         let may_write = !sandbox.input.settings.lacks_hole_punching && sandbox.masker.is_none();
         if self.recorder.add_warning(text) && may_write {
-            let SpoolFile { task, attempt, first_rank: rank, .. } = self.spool_file;
-            let path = sandbox.log_directory(task, attempt).join(format!("{rank}.err"));
+            let SpoolFile { task, attempt, first_rank, .. } = self.spool_file;
+            let path = sandbox.log_directory(task, attempt).join(format!("{first_rank}.err"));
             let line = format!("yard: metrics: {text}\n");
             let _ = open_owned_stream(&path, sandbox.owner_ids())
                 .and_then(|mut file| file.write_all(line.as_bytes()));
@@ -201,10 +196,10 @@ impl Shim {
         let position = self.journal.exit_count();
         // An earlier task's metrics remain if it reported some during its preparation, and then
         // failed to start.
-        if let Some(mut earlier_task) =
-            self.metrics.current_task.take_if(|task| task.position != position)
+        if let Some(mut earlier_metrics) =
+            self.metrics.current_task.take_if(|task_metrics| task_metrics.position != position)
         {
-            earlier_task.flush(sandbox);
+            earlier_metrics.flush(sandbox);
         }
         if self.metrics.current_task.is_none() {
             self.metrics.current_task = TaskMetrics::new(sandbox, position);
@@ -213,8 +208,8 @@ impl Shim {
     }
 
     fn warn_about_metrics(&mut self, text: &str) {
-        if let Some((task, sandbox)) = self.ensure_task_metrics() {
-            task.warn(sandbox, text);
+        if let Some((task_metrics, sandbox)) = self.ensure_task_metrics() {
+            task_metrics.warn(sandbox, text);
         }
     }
 
@@ -225,12 +220,12 @@ impl Shim {
         let node = self.sandbox.as_ref().and_then(|sandbox| sandbox.input.assignment.this_node());
         let has_several_ranks = node.is_some_and(|node| node.rank_count > 1);
         let may_have_more = socket.serve(has_several_ranks, |report| {
-            let Some((task, sandbox)) = self.ensure_task_metrics() else {
+            let Some((task_metrics, sandbox)) = self.ensure_task_metrics() else {
                 return vec!["the task has finished".into()];
             };
             let total_steps = report.total_steps;
-            let problems = task.recorder.record(report, sys::wall_ms());
-            problems.iter().for_each(|problem| task.warn(sandbox, problem));
+            let problems = task_metrics.recorder.record(report, sys::wall_ms());
+            problems.iter().for_each(|problem| task_metrics.warn(sandbox, problem));
             self.observe_trial(total_steps);
             problems
         });
@@ -241,16 +236,22 @@ impl Shim {
             if self.metrics.decision_due_at_ms.is_some() { METRIC_CLIENTS_MAX } else { 0 };
         socket.finished_clients.truncate(open_connections_max);
         self.metrics.socket = Some(socket);
-        let task = self.metrics.current_task.as_mut().filter(|task| task.recorder.has_changes());
-        if let Some((task, sandbox)) = task.zip(self.sandbox.as_ref()) {
+        let task_metrics = self
+            .metrics
+            .current_task
+            .as_mut()
+            .filter(|task_metrics| task_metrics.recorder.has_changes());
+        if let Some((task_metrics, sandbox)) = task_metrics.zip(self.sandbox.as_ref()) {
             let now_ms = sys::boot_ms();
-            let batch_due_at_ms = *task.due_at_ms.get_or_insert(now_ms + BATCH_DURATION_MS);
+            let batch_due_at_ms = *task_metrics.due_at_ms.get_or_insert(now_ms + BATCH_DURATION_MS);
             if now_ms >= batch_due_at_ms {
-                if task.poll_pending_upload() && now_ms < task.written_at_ms + REWRITE_INTERVAL_MS {
+                if task_metrics.poll_pending_upload()
+                    && now_ms < task_metrics.written_at_ms + REWRITE_INTERVAL_MS
+                {
                     // The previous file has not been uploaded yet. Check again soon.
-                    task.due_at_ms = Some(now_ms + BATCH_DURATION_MS / 4);
+                    task_metrics.due_at_ms = Some(now_ms + BATCH_DURATION_MS / 4);
                 } else {
-                    task.flush(sandbox);
+                    task_metrics.flush(sandbox);
                 }
             }
         }
@@ -262,8 +263,9 @@ impl Shim {
         let should_start =
             self.running_task.is_some() && self.metrics.reader == WatcherState::NotStarted;
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| should_start) else { return };
+        let no_deadline_at_ms = u64::MAX;
         let start_reader = |reader| {
-            start_with_log_files(sandbox, &reader, u64::MAX)
+            start_with_log_files(sandbox, &reader, no_deadline_at_ms)
                 .map_err(|error| io::Error::from_raw_os_error(error.errno))
         };
         let reader = sandbox.metric_reader_process("follow").map_err(io::Error::other);
@@ -303,23 +305,27 @@ impl Shim {
         if let Some(socket) = &mut self.metrics.socket {
             socket.last_unranked_metric = None;
         }
-        let (Some(task), Some(sandbox)) = (&mut self.metrics.current_task, &self.sandbox) else {
+        let (Some(task_metrics), Some(sandbox)) = (&mut self.metrics.current_task, &self.sandbox)
+        else {
             return false;
         };
-        if !task.spool_file.is_last {
-            task.spool_file.is_last = true;
-            task.flush(sandbox);
+        if !task_metrics.spool_file.is_last {
+            task_metrics.spool_file.is_last = true;
+            task_metrics.flush(sandbox);
         }
         let now_ms = sys::boot_ms();
         let may_wait = self.journal.agent.is_some()
             && self.journal.recorded_state.kill_reason.is_none()
             && !self.metrics.stuck_upload.as_ref().is_some_and(|path| path.exists());
-        if task.poll_pending_upload() && may_wait && now_ms < task.written_at_ms + UPLOAD_TIMEOUT_MS
+        if task_metrics.poll_pending_upload()
+            && may_wait
+            && now_ms < task_metrics.written_at_ms + UPLOAD_TIMEOUT_MS
         {
-            task.due_at_ms = Some(now_ms + UPLOAD_POLL_INTERVAL_MS);
+            task_metrics.due_at_ms = Some(now_ms + UPLOAD_POLL_INTERVAL_MS);
             return true;
         }
-        let spooled_path = self.metrics.current_task.take().and_then(|task| task.spooled_path);
+        let spooled_path =
+            self.metrics.current_task.take().and_then(|task_metrics| task_metrics.spooled_path);
         if may_wait {
             self.metrics.stuck_upload = spooled_path;
         }

@@ -11,10 +11,10 @@ use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_metrics::report::{LineSplitter, Report};
 
-/// The bytes after which one call stops reading, so that the shim can check its deadlines.
+/// One call stops reading after this many bytes, so that the shim can check its deadlines.
 const READ_BYTES_PER_CALL: usize = 32 * 1024;
-const MIXED_RANKS_WARNING: &str = "several processes report one metric without a rank, so its series mixes \
-                           their values; add \"_rank\" to each line, or report from one rank";
+const MIXED_RANKS_WARNING: &str = "several processes report one metric without a rank, so its \
+    series mixes their values; add \"_rank\" to each line, or report from one rank";
 
 pub(super) struct MetricsSocket {
     listener: UnixListener,
@@ -48,15 +48,15 @@ impl MetricsSocket {
         fds.extend(sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
     }
 
-    /// Passes new reports to `record`, which returns their errors. Returns whether more reports may
-    /// be pending.
+    /// Passes new reports to `record_report`, which returns their errors. Returns whether more
+    /// reports may be pending.
     pub(super) fn serve(
         &mut self,
         has_several_ranks: bool,
-        mut record: impl FnMut(Report) -> Vec<String>,
+        mut record_report: impl FnMut(Report) -> Vec<String>,
     ) -> bool {
         let mut record_and_reply = |mut stream: &UnixStream, report| {
-            for problem in record(report) {
+            for problem in record_report(report) {
                 // A client need not read its errors: they are also in the job's logs.
                 let _ = stream.write(format!("error: {problem}\n").as_bytes());
             }
@@ -101,8 +101,9 @@ impl MetricsSocket {
                     let has_same_metric = |other: &Client| {
                         other.first_unranked_metric == client.first_unranked_metric
                     };
-                    // Successive clients may belong to one rank, so they count only on a node with
-                    // several ranks. Concurrent clients always count.
+                    // Warn if several clients report the same metric without a rank. Successive
+                    // clients may belong to one rank, so they cause the warning only on a node with
+                    // several ranks. Concurrent clients always cause it.
                     if (is_same_as_last_client && has_several_ranks)
                         || self.clients.iter().any(has_same_metric)
                     {

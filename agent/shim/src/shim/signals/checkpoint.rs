@@ -1,6 +1,6 @@
 //! Delivers the checkpoint signal, and keeps it pending until a process handles it.
 //!
-//! **Invariant:** only a process that handles the signal gets it, and once for each request.
+//! **Invariant:** only a process that handles the signal gets it, and only once per request.
 
 use super::targets::{self, Target};
 use super::tree::{self, signal_name};
@@ -23,7 +23,7 @@ const PROCESS_AGE_MS_MIN: u64 = 100;
 const TICK_MS: u64 = 10;
 /// How long a request is pending before the user is warned that no process handles the signal.
 const WARN_AFTER_MS: u64 = 10_000;
-/// How long delivery to the remaining processes is retried after the first one got the signal.
+/// After the first process got the signal, delivery to the remaining ones is retried for this long.
 const STRAGGLER_TIMEOUT_MS: u64 = 600_000;
 /// An exit within this time after the signal may have been caused by the signal.
 const EXIT_BLAME_WINDOW_MS: u64 = 10_000;
@@ -56,8 +56,9 @@ impl CheckpointSignal {
     /// request.
     pub(in crate::shim) fn request(&mut self, main_pids: &[i32]) {
         let now_ms = sys::boot_ms();
-        let undelivered = self.pending.take().filter(|pending| pending.first_sent_at_ms.is_none());
-        let requested_at_ms = undelivered.map_or(now_ms, |pending| pending.requested_at_ms);
+        let undelivered_request =
+            self.pending.take().filter(|request| request.first_sent_at_ms.is_none());
+        let requested_at_ms = undelivered_request.map_or(now_ms, |request| request.requested_at_ms);
         let signalled_by_rank = main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
         self.pending = Some(PendingRequest {
             requested_at_ms,
@@ -74,25 +75,25 @@ impl CheckpointSignal {
 
     /// When [`CheckpointSignal::deliver`] has work to do.
     pub(in crate::shim) fn due_at_ms(&self) -> Option<u64> {
-        self.pending.as_ref().map(|pending| pending.retry_at_ms)
+        self.pending.as_ref().map(|request| request.retry_at_ms)
     }
 
     /// Signals the processes that are ready for the signal. Returns a message for the user, if any.
     pub(in crate::shim) fn deliver(&mut self, signal: i32, program: &Program) -> Option<String> {
         let now_ms = sys::boot_ms();
-        let pending = self.pending.as_mut().filter(|pending| now_ms >= pending.retry_at_ms)?;
-        if pending.send(signal, program, now_ms) {
+        let request = self.pending.as_mut().filter(|request| now_ms >= request.retry_at_ms)?;
+        if request.send(signal, program, now_ms) {
             self.last_sent_at_ms = Some(now_ms);
         }
-        let age_ms = now_ms - pending.requested_at_ms;
-        let first_sent_at_ms = pending.first_sent_at_ms;
+        let age_ms = now_ms - request.requested_at_ms;
+        let first_sent_at_ms = request.first_sent_at_ms;
         // Back off as the request gets older.
-        pending.retry_at_ms =
+        request.retry_at_ms =
             now_ms + (age_ms / 8).clamp(RETRY_INTERVAL_MS_MIN, RETRY_INTERVAL_MS_MAX);
         let Some(first_sent_at_ms) = first_sent_at_ms else {
             return (age_ms >= WARN_AFTER_MS).then(|| self.warn_once(signal)).flatten();
         };
-        if pending.signalled_by_rank.is_empty() || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
+        if request.signalled_by_rank.is_empty() || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
         {
             self.pending = None;
         }
@@ -101,18 +102,18 @@ impl CheckpointSignal {
             .then(|| format!("{cleared_text} after {}", format_rounded_duration(age_ms)))
     }
 
-    /// Drops the pending request after the task has exited with `status`. Returns a warning for the
-    /// user if the signal probably terminated the task, or never reached a process.
+    /// Drops the pending request after the task has exited with `exit_cause`. Returns a warning for
+    /// the user if the signal probably terminated the task, or never reached a process.
     pub(in crate::shim) fn on_task_exit(
         &mut self,
         signal: i32,
-        status: ExitCause,
+        exit_cause: ExitCause,
     ) -> Option<String> {
         let was_sent_recently = self
             .last_sent_at_ms
             .is_some_and(|sent_at_ms| sys::boot_ms() < sent_at_ms + EXIT_BLAME_WINDOW_MS);
         let signal_exit_causes = [ExitCause::Signaled(signal), ExitCause::Exited(128 + signal)];
-        if was_sent_recently && signal_exit_causes.contains(&status) {
+        if was_sent_recently && signal_exit_causes.contains(&exit_cause) {
             return Some(format!(
                 "the checkpoint request terminated the job: a process caught checkpoint.signal \
                  ({}), and then exited or forwarded it to a process without a handler. A handler \
@@ -120,7 +121,7 @@ impl CheckpointSignal {
                 signal_name(signal)
             ));
         }
-        self.pending.take().filter(|pending| pending.first_sent_at_ms.is_none())?;
+        self.pending.take().filter(|request| request.first_sent_at_ms.is_none())?;
         self.warn_once(signal)
     }
 
@@ -147,17 +148,19 @@ impl PendingRequest {
         let mut has_sent = false;
         for tree in tree::read_trees(&main_pids, signal, program) {
             let selection = targets::select_for_checkpoint(&tree, is_user_signal);
-            let Some(signalled) = self.signalled_by_rank.get_mut(&tree.pid) else { continue };
+            let Some(signalled_targets) = self.signalled_by_rank.get_mut(&tree.pid) else {
+                continue;
+            };
             let is_old_enough =
                 |target: &&Target| target.start_ticks * TICK_MS + PROCESS_AGE_MS_MIN <= now_ms;
             for target in selection.targets.iter().filter(is_old_enough) {
-                if signalled.insert(*target) {
+                if signalled_targets.insert(*target) {
                     process::send_signal(target.pid, signal);
                     has_sent = true;
                 }
             }
             if selection.is_complete
-                && selection.targets.iter().all(|target| signalled.contains(target))
+                && selection.targets.iter().all(|target| signalled_targets.contains(target))
             {
                 self.signalled_by_rank.remove(&tree.pid);
             }

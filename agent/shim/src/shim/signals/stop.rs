@@ -1,4 +1,7 @@
 //! Delivers the stop signal, and keeps the grace period open for the processes that got it.
+//!
+//! Here a *worker* is a child process of a launcher such as `torchrun`. A launcher is *deferred* if
+//! it gets the signal only after its workers have exited.
 
 use super::targets::{self, Launcher, StopTargets, Target};
 use super::tree;
@@ -12,9 +15,10 @@ use yard_agent_sys as sys;
 const POLL_MS: u64 = 50;
 /// How long a launcher, or a `tee`, has to write its last output after the workers have exited.
 const LOG_FLUSH_GRACE_MS: u64 = 1_000;
-/// How long after a worker's exit its launcher is paused. `torchrun` and DeepSpeed kill all workers
-/// 30 s after one of them has failed, and a worker that exits on the signal counts as failed. The
-/// launcher is not paused much earlier, because `torchrun` serves the workers' key-value store.
+/// How long after a worker's exit its launcher is paused with SIGSTOP. `torchrun` and DeepSpeed
+/// kill all workers 30 s after one of them has failed, and a worker that exits on the signal counts
+/// as failed. The launcher is not paused much earlier, because `torchrun` serves the workers'
+/// key-value store.
 const PAUSE_AFTER_MS: u64 = 25_000;
 
 /// The progress of one task's graceful stop.
@@ -60,11 +64,11 @@ impl LauncherTimer {
     /// Updates the timer, and returns the action that is due for the launcher.
     fn advance(
         &mut self,
-        running_workers: usize,
+        running_worker_count: usize,
         worker_count: usize,
         now_ms: u64,
     ) -> LauncherAction {
-        if running_workers == 0 {
+        if running_worker_count == 0 {
             let workers_exited_at_ms = *self.workers_exited_at_ms.get_or_insert(now_ms);
             return if std::mem::take(&mut self.is_paused) {
                 LauncherAction::Resume
@@ -74,8 +78,9 @@ impl LauncherTimer {
                 LauncherAction::Wait
             };
         }
-        self.countdown_started_at_ms =
-            self.countdown_started_at_ms.or((running_workers < worker_count).then_some(now_ms));
+        self.countdown_started_at_ms = self
+            .countdown_started_at_ms
+            .or((running_worker_count < worker_count).then_some(now_ms));
         let is_due = self
             .countdown_started_at_ms
             .is_some_and(|started_at_ms| now_ms >= started_at_ms + PAUSE_AFTER_MS);
@@ -119,9 +124,9 @@ impl GracefulStop {
             NodeRole::StartsRanks => {
                 let trees = read_trees(main_pids);
                 let stop_targets = targets::select_for_stop(&trees);
-                let mains_without_tree =
+                let main_pids_without_tree =
                     main_pids.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
-                let pids_to_signal = mains_without_tree
+                let pids_to_signal = main_pids_without_tree
                     .chain(stop_targets.immediate.iter().map(|target| &target.pid))
                     .copied()
                     .collect();
@@ -132,7 +137,8 @@ impl GracefulStop {
             NodeRole::RunsRemoteCommands => (StopTargets::default(), process::children(shim_pid)),
         };
         pids_to_signal.into_iter().for_each(|pid| process::send_signal(pid, stop_spec.signal));
-        // The shim sees the exits of main processes anyway, so only other processes need polling.
+        // The shim gets SIGCHLD for the exits of main processes, so only other processes need
+        // polling.
         if stop_targets.launchers.is_empty()
             && stop_targets.immediate.iter().all(|target| main_pids.contains(&target.pid))
         {
@@ -175,9 +181,9 @@ impl GracefulStop {
         }
         self.launchers.retain(|supervised| supervised.launcher.process.is_running());
         self.launchers.retain_mut(|SupervisedLauncher { launcher, timer }| {
-            let running_workers =
+            let running_worker_count =
                 launcher.workers.iter().filter(|worker| worker.is_running()).count();
-            let action = timer.advance(running_workers, launcher.workers.len(), now_ms);
+            let action = timer.advance(running_worker_count, launcher.workers.len(), now_ms);
             match action {
                 LauncherAction::Pause => process::send_signal(launcher.process.pid, libc::SIGSTOP),
                 LauncherAction::Resume => process::send_signal(launcher.process.pid, libc::SIGCONT),
@@ -203,7 +209,7 @@ mod tests {
     fn a_launcher_is_paused_before_it_kills_workers_that_are_still_saving() {
         let worker_count = 2;
         let mut timer = LauncherTimer::default();
-        for (running_workers, now_ms, action) in [
+        for (running_worker_count, now_ms, expected_action) in [
             (2, 100_000, LauncherAction::Wait),
             (1, 200_000, LauncherAction::Wait),
             (1, 224_999, LauncherAction::Wait),
@@ -214,8 +220,8 @@ mod tests {
             (0, 401_000, LauncherAction::Release),
         ] {
             assert_eq!(
-                timer.advance(running_workers, worker_count, now_ms),
-                action,
+                timer.advance(running_worker_count, worker_count, now_ms),
+                expected_action,
                 "at {now_ms} ms"
             );
         }

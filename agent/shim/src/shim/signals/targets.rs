@@ -26,7 +26,7 @@ pub(super) struct StopTargets {
     /// next command.
     pub(super) immediate: Vec<Target>,
     pub(super) launchers: Vec<Launcher>,
-    /// Childless programs whose parent exits on the signal, and that would just exit too. They get
+    /// Childless programs whose parent exits on the signal, and that would exit on it too. They get
     /// no signal if another process handles it, since that process may write to them while it saves
     /// its state, as in `train | tee log`.
     bystanders: Vec<Target>,
@@ -39,19 +39,19 @@ pub(super) struct StopTargets {
 pub(super) struct Launcher {
     pub(super) process: Target,
     pub(super) workers: Vec<Target>,
-    /// Whether the shim signals it after its workers have exited. Otherwise an ancestor handles the
-    /// signal, and decides whether to forward it.
+    /// Whether the shim signals the launcher after its workers have exited. Otherwise an ancestor
+    /// handles the signal, and decides whether to forward it.
     pub(super) is_deferred: bool,
 }
 
 /// The position of a process in its tree, which decides whether it gets the stop signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TreePosition {
-    /// It is a main process or the worker of a launcher.
+    /// The process is a main process, or the worker of a launcher.
     Rank,
-    /// Its parent exits on the signal.
+    /// The process's parent exits on the signal.
     BelowExitingParent,
-    /// A shell with a trap waits for it, and may need it to run to completion.
+    /// A shell with a trap waits for the process, and may need it to run to completion.
     BelowTrap,
 }
 
@@ -60,7 +60,7 @@ impl ProcessTree {
         Target { pid: self.pid, start_ticks: self.start_ticks }
     }
 
-    /// The children that a shell waits for. It cannot run a trap before they exit.
+    /// The children that a shell waits for. The shell cannot run a trap before they exit.
     fn foreground_children(&self) -> impl Iterator<Item = &ProcessTree> {
         self.children.iter().filter(|child| !child.is_background)
     }
@@ -93,8 +93,8 @@ pub(super) fn select_for_checkpoint(tree: &ProcessTree, is_user_signal: bool) ->
         children.iter().map(|child| select_for_checkpoint(child, is_user_signal)).collect();
     let is_target = has_handler && matches!(tree.kind, ProcessKind::Shell | ProcessKind::Program);
     let is_complete = match tree.kind {
-        // The shell may be between its `trap` and its next command, which may be the program that
-        // saves.
+        // The shell may be between its `trap` and its next command, and that command may be the
+        // program that saves the checkpoint.
         ProcessKind::Shell if tree.children.is_empty() => false,
         _ if child_selections.is_empty() => is_target,
         ProcessKind::Launcher | ProcessKind::Mpi => {
@@ -141,10 +141,10 @@ impl StopTargets {
         if tree.disposition != Disposition::Exits && tree.kind != ProcessKind::Launcher {
             return self.add_survivor(tree, position);
         }
-        let is_bystander = tree.kind == ProcessKind::Program && tree.children.is_empty();
+        let is_childless_program = tree.kind == ProcessKind::Program && tree.children.is_empty();
         match position {
             TreePosition::BelowTrap if tree.kind != ProcessKind::Launcher => {}
-            TreePosition::BelowExitingParent if is_bystander => {
+            TreePosition::BelowExitingParent if is_childless_program => {
                 self.bystanders.push(tree.root_target())
             }
             TreePosition::Rank | TreePosition::BelowExitingParent | TreePosition::BelowTrap => {

@@ -51,11 +51,11 @@ pub(super) enum ProcessKind {
 /// How a process reacts to the signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Disposition {
-    /// It exits.
+    /// The process exits.
     Exits,
-    /// It ignores the signal.
+    /// The process ignores the signal.
     Ignores,
-    /// It has a handler or a trap, or waits for the signal.
+    /// The process has a handler or a trap, or waits for the signal.
     Handles,
 }
 
@@ -63,11 +63,11 @@ pub(super) enum Disposition {
 #[derive(Clone, Debug)]
 pub(super) struct ProcessTree {
     pub(super) pid: i32,
-    /// When it started, in ticks since the boot.
+    /// When the process started, in clock ticks since boot.
     pub(super) start_ticks: u64,
     pub(super) kind: ProcessKind,
     pub(super) disposition: Disposition,
-    /// Whether a shell started it with `&`.
+    /// Whether a shell started the process with `&`.
     pub(super) is_background: bool,
     pub(super) children: Vec<ProcessTree>,
 }
@@ -110,6 +110,7 @@ pub(super) fn signal_name(signal: i32) -> &'static str {
     Signal::try_from(signal).map_or("", |signal| signal.as_str().trim_start_matches("SIG"))
 }
 
+/// Builds process trees from a snapshot of `/proc`. All maps are keyed by process id.
 struct TreeReader {
     stats: BTreeMap<i32, ProcessStat>,
     children: BTreeMap<i32, Vec<i32>>,
@@ -187,8 +188,8 @@ impl SignalMasks {
     }
 
     /// Whether a shell has a trap for the signal. Shells catch INT without a trap, and bash catches
-    /// every fatal signal, including SIGSYS, once it has an EXIT trap. They still exit on these
-    /// signals, so in these cases only the script shows a real trap.
+    /// every fatal signal, including SIGSYS, once it has an EXIT trap. The shell still exits on
+    /// these signals, so in these cases only the script's text shows whether there is a real trap.
     fn is_trapped_by_shell(self, signal: i32, script_has_trap: bool) -> bool {
         let is_ambiguous = signal == libc::SIGINT || mask_contains(self.caught, libc::SIGSYS);
         mask_contains(self.caught, signal) && (script_has_trap || !is_ambiguous)
@@ -250,11 +251,11 @@ fn python_program(arguments: &[String]) -> &str {
 
 /// The arguments and the script of a job's command, any of which may be shell code.
 fn command_texts(program: &Program) -> impl Iterator<Item = &str> {
-    let words = program.arguments.iter().filter_map(|word| match word {
+    let argument_texts = program.arguments.iter().filter_map(|argument| match argument {
         Argument::Text(text) | Argument::Template(text) => Some(&**text),
         Argument::Script => None,
     });
-    words.chain(program.script.as_ref().map(|script| &*script.text))
+    argument_texts.chain(program.script.as_ref().map(|script| &*script.text))
 }
 
 /// Whether a shell script has a `trap` command that names the signal.
