@@ -17,8 +17,8 @@ pub const RECORDING_POINTS_MAX: usize = 65_536;
 pub const WARNINGS_MAX: usize = 8;
 /// Length of a warning. A longer warning is truncated.
 pub const WARNING_BYTES_MAX: usize = 400;
-/// Ranges of batch numbers in a recording. Above this limit, the oldest missing batches count as
-/// received.
+/// Ranges of received batch numbers in a recording. Above this limit, the oldest ranges are joined,
+/// so the missing batches between them count as received.
 pub const BATCH_RANGES_MAX: usize = 1_024;
 /// Python packages that are recorded per job. Further packages are not compared by `yard diff`.
 pub const PACKAGE_NAMES_MAX: usize = 1_000;

@@ -52,6 +52,8 @@ impl PatternParser {
 /// line, however late the two streams are read.
 ///
 /// Scripts also print the results of evaluations before and after the training, without a bar.
+///
+/// A *read round* is one pass of the caller over the new lines of both streams.
 #[derive(Debug, Default)]
 pub struct HuggingFaceParser {
     /// Evaluations before the first step.
@@ -110,14 +112,15 @@ impl HuggingFaceParser {
     /// Removes and returns the reports whose step is known, or will never be known. `is_round_over`
     /// means that the current read round has reached the end of both streams.
     pub fn take_reports(&mut self, is_round_over: bool) -> Vec<Report> {
-        let expired_count = if is_round_over {
+        // These reports are returned even without a bar: they are overdue, or exceed the limit.
+        let forced_count = if is_round_over {
             self.overdue_count
         } else {
             self.unpaired_reports.len().saturating_sub(UNPAIRED_LINES_MAX)
         };
         let ready_count =
-            self.redrawn_bars.len().max(expired_count).min(self.unpaired_reports.len());
-        let with_step = |mut report: Report| {
+            self.redrawn_bars.len().max(forced_count).min(self.unpaired_reports.len());
+        let assign_step = |mut report: Report| {
             let paired_bar = self.redrawn_bars.pop_front();
             if paired_bar.is_some() {
                 let is_summary = report.values.iter().any(|(name, _)| name == "train_runtime");
@@ -143,7 +146,7 @@ impl HuggingFaceParser {
         let reports = self
             .initial_evaluations
             .drain(..)
-            .chain(self.unpaired_reports.drain(..ready_count).map(with_step))
+            .chain(self.unpaired_reports.drain(..ready_count).map(assign_step))
             .collect();
         self.overdue_count = self.overdue_count.saturating_sub(ready_count);
         if is_round_over {
@@ -158,10 +161,10 @@ impl HuggingFaceParser {
 /// The shortest run of spaces that counts as a blanked progress bar.
 const BLANKED_BAR_BYTES_MIN: usize = 10;
 
-const UNPAIRED_LINE_WARNING: &str = "a line of metrics matches no update of the Trainer's progress bar, so \
-                        steps may be wrong; use metrics.tensorboard";
-const NO_BAR_WARNING: &str = "the Trainer shows no progress bar, so its log lines are numbered instead of \
-                      its steps; set disable_tqdm=False, or use metrics.tensorboard";
+const UNPAIRED_LINE_WARNING: &str = "a line of metrics matches no update of the Trainer's \
+    progress bar, so steps may be wrong; use metrics.tensorboard";
+const NO_BAR_WARNING: &str = "the Trainer shows no progress bar, so its log lines are numbered \
+    instead of its steps; set disable_tqdm=False, or use metrics.tensorboard";
 
 /// Parses the training bar, such as ` 10%|#   | 10/100 [00:01<00:09, 9.9it/s]`. Returns `None` for
 /// other bars, which start with a description, or are nested and end with a cursor movement.
@@ -182,30 +185,30 @@ mod tests {
     #[test]
     fn a_step_applies_to_its_line_and_to_later_ones() {
         let patterns = [r"iter (?P<step>\d+)", r"loss (?P<loss>\S+)(, acc (?P<acc>\S+))?"];
-        let mut patterns = PatternParser::new(&patterns.map(String::from));
-        let report = patterns.parse("iter 30: loss 2.5").unwrap();
+        let mut parser = PatternParser::new(&patterns.map(String::from));
+        let report = parser.parse("iter 30: loss 2.5").unwrap();
         assert_eq!((report.step, report.values), (Some(30), vec![("loss".into(), 2.5)]));
-        assert_eq!(patterns.parse("loading"), None);
-        assert!(patterns.parse("iter 40").is_some());
-        let report = patterns.parse("loss \x1b[1m4\x1b[0m").unwrap();
+        assert_eq!(parser.parse("loading"), None);
+        assert!(parser.parse("iter 40").is_some());
+        let report = parser.parse("loss \x1b[1m4\x1b[0m").unwrap();
         assert_eq!((report.step, report.values), (Some(40), vec![("loss".into(), 4.0)]));
     }
 
     #[test]
     fn printed_evaluations_get_the_first_and_the_last_step() {
-        let mut trainer = HuggingFaceParser::default();
+        let mut parser = HuggingFaceParser::default();
         let blank = " ".repeat(20);
         let [halfway_bar, final_bar, evaluation_bar] =
             ["15/30", "30/30", "8/8"].map(|counter| format!("9%|#| {counter} [00:01]"));
         let stderr = [&evaluation_bar, &blank, &halfway_bar, &blank, &final_bar, &evaluation_bar];
-        stderr.iter().for_each(|line| trainer.push_line(line));
+        stderr.iter().for_each(|line| parser.push_line(line));
         for (name, epoch) in [("eval_loss", 0), ("loss", 1), ("train_runtime", 2), ("eval_loss", 2)]
         {
-            trainer.push_line(&format!("{{'{name}': 1, 'epoch': {epoch}}}"));
+            parser.push_line(&format!("{{'{name}': 1, 'epoch': {epoch}}}"));
         }
         let is_round_over = true;
         let reports =
-            [trainer.take_reports(is_round_over), trainer.take_reports(is_round_over)].concat();
+            [parser.take_reports(is_round_over), parser.take_reports(is_round_over)].concat();
         assert!(
             reports.iter().map(|report| report.step.unwrap()).eq([0, 15, 30, 30]),
             "{reports:?}"
@@ -223,16 +226,16 @@ mod tests {
         let stdout = "{'loss': '0.5', 'epoch': '0.1'}\n{'lr': 3}\n\
                       {'eval_loss': 0.4, 'epoch': 0.2}\n\
                       {'loss': 0.3, 'epoch': 0.3}\n";
-        let mut trainer = HuggingFaceParser::default();
+        let mut parser = HuggingFaceParser::default();
         LineSplitter::default()
             .push((stderr.concat() + stdout).as_bytes())
             .iter()
-            .for_each(|line| trainer.push_line(line));
+            .for_each(|line| parser.push_line(line));
         let step_and_problem_count =
             |report: &Report| (report.step.unwrap(), report.problems.len());
         let is_round_over = true;
         let mut finish_round = || {
-            trainer
+            parser
                 .take_reports(is_round_over)
                 .iter()
                 .map(step_and_problem_count)

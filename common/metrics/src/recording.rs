@@ -82,8 +82,9 @@ impl Recording {
         };
         self.add_batches(other.batches);
         for (key, series) in other.series {
-            let fits = self.series.len() < SERIES_MAX || self.series.contains_key(&key);
-            if fits && key.name.len() <= METRIC_NAME_BYTES_MAX {
+            let is_within_series_limit =
+                self.series.len() < SERIES_MAX || self.series.contains_key(&key);
+            if is_within_series_limit && key.name.len() <= METRIC_NAME_BYTES_MAX {
                 self.series.entry(key).or_default().merge(series);
             }
         }
@@ -254,6 +255,8 @@ impl Recorder {
 mod tests {
     use super::*;
 
+    const NOW_WALL_MS: u64 = 0;
+
     fn report(name: &str, step: Option<u64>) -> Report {
         Report { values: vec![(name.into(), 1.0)], step, ..Report::default() }
     }
@@ -264,7 +267,7 @@ mod tests {
         let first_step = 50;
         let mut recorder = Recorder::new(default_rank, first_step, Vec::new());
         let batches = [None, Some(70), None].map(|step| {
-            recorder.record(report("loss", step), 0);
+            recorder.record(report("loss", step), NOW_WALL_MS);
             recorder.take_batch()
         });
         let mut merged = Recording::default();
@@ -286,15 +289,16 @@ mod tests {
         for invalid_name in
             ["", "=1+1", "a\nb", "system/cpus", &"x".repeat(METRIC_NAME_BYTES_MAX + 1)]
         {
-            assert_eq!(recorder.record(report(invalid_name, None), 0).len(), 1, "{invalid_name}");
+            let problems = recorder.record(report(invalid_name, None), NOW_WALL_MS);
+            assert_eq!(problems.len(), 1, "{invalid_name}");
         }
         // 70 points in each series exceed `RECORDING_POINTS_MAX`.
         for index in 0..70 * SERIES_MAX {
-            assert!(
-                recorder.record(report(&format!("m{}", index % SERIES_MAX), None), 0).is_empty()
-            );
+            let name = format!("m{}", index % SERIES_MAX);
+            assert!(recorder.record(report(&name, None), NOW_WALL_MS).is_empty());
         }
-        assert!(recorder.record(report("more", None), 0)[0].contains("already has 1000 series"));
+        let problems = recorder.record(report("more", None), NOW_WALL_MS);
+        assert!(problems[0].contains("already has 1000 series"));
         let batch = recorder.take_batch();
         assert!(
             batch.series.values().map(|series| series.points.len()).sum::<usize>()

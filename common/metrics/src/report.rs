@@ -101,21 +101,23 @@ impl Report {
     /// The report in the socket protocol, with a line for each value and each problem.
     #[must_use]
     pub fn to_lines(&self) -> String {
-        let fields = [
+        let reserved_fields = [
             ("step", self.step),
             ("total_steps", self.total_steps),
             ("_rank", self.rank.map(u64::from)),
             ("_time_ms", self.wall_ms),
         ];
-        let common_fields: String = fields
+        let reserved_fields_json: String = reserved_fields
             .iter()
             .filter_map(|(key, value)| Some(format!(",\"{key}\":{}", (*value)?)))
             .collect();
         let value_lines = self.values.iter().map(|(name, value)| {
-            format!("{{{}:{value:?}{common_fields}}}\n", Value::from(&**name))
+            format!("{{{}:{value:?}{reserved_fields_json}}}\n", Value::from(name.as_str()))
         });
-        let problem_lines =
-            self.problems.iter().map(|text| format!("{{\"_warning\":{}}}\n", Value::from(&**text)));
+        let problem_lines = self
+            .problems
+            .iter()
+            .map(|text| format!("{{\"_warning\":{}}}\n", Value::from(text.as_str())));
         value_lines.chain(problem_lines).collect()
     }
 }
@@ -239,12 +241,12 @@ mod tests {
 
     #[test]
     fn an_oversized_line_does_not_affect_the_next() {
-        let mut lines = LineSplitter::default();
-        (0..3).for_each(|_| assert!(lines.push(&[b'x'; REPORT_BYTES_MAX]).is_empty()));
-        let [oversized_line, next_line] = &lines.push(b"\r\n{\"a\":1}\n{")[..] else {
+        let mut splitter = LineSplitter::default();
+        (0..3).for_each(|_| assert!(splitter.push(&[b'x'; REPORT_BYTES_MAX]).is_empty()));
+        let [oversized_line, next_line] = &splitter.push(b"\r\n{\"a\":1}\n{")[..] else {
             panic!("two lines")
         };
         assert!(Report::parse(oversized_line).problems[0].contains("exceeds"));
-        assert_eq!((&**next_line, lines.unfinished()), ("{\"a\":1}", &b"{"[..]));
+        assert_eq!((&**next_line, splitter.unfinished()), ("{\"a\":1}", &b"{"[..]));
     }
 }

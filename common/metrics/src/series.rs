@@ -37,10 +37,11 @@ pub struct Series {
 impl Series {
     /// Adds the points of `other` that this series lacks.
     pub fn merge(&mut self, other: Series) {
-        let last_position = self.points.len().saturating_sub(1);
+        // The old points are sorted, so the check for order starts at the last of them.
+        let last_old_position = self.points.len().saturating_sub(1);
         self.is_downsampled |= other.is_downsampled;
         self.points.extend(other.points);
-        if !self.points[last_position..].is_sorted_by(|a, b| a.index < b.index) {
+        if !self.points[last_old_position..].is_sorted_by(|a, b| a.index < b.index) {
             self.points.sort_by_key(|point| point.index);
             self.points.dedup_by_key(|point| point.index);
         }

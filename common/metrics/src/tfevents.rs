@@ -86,8 +86,8 @@ impl Tensor {
 #[derive(Debug, Default)]
 pub struct EventReader {
     buffer: Vec<u8>,
-    /// Bytes at the start of the unread input that belong to a record that was already parsed, or
-    /// is too large to parse.
+    /// How many of the next input bytes to discard: the rest of a record that was already parsed,
+    /// or that is too large to parse.
     skip_bytes: u64,
     /// The tags that are known to be scalars. A writer may name the plugin only with the first
     /// value of a tag.
@@ -117,8 +117,9 @@ impl EventReader {
             };
             let body_bytes = u64::from_le_bytes(len_field).saturating_add(CHECKSUM_BYTES as u64);
             if body_bytes <= EVENT_BYTES_MAX {
-                let Some(record) = body.get(..body_bytes as usize) else { break };
-                let event = verify_checksum(record).and_then(|data| Event::decode(data).ok());
+                let Some(event_with_checksum) = body.get(..body_bytes as usize) else { break };
+                let event =
+                    verify_checksum(event_with_checksum).and_then(|data| Event::decode(data).ok());
                 reports.push(event.map_or_else(
                     || Report::from_problem("skipped a damaged event"),
                     |event| self.event_to_report(event),
@@ -213,6 +214,11 @@ fn verify_checksum(bytes: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
+    fn record_at_step(step: u64, value: f64) -> Vec<u8> {
+        let wall_ms = 0;
+        scalar_record("a", step, wall_ms, value)
+    }
+
     /// Parses `file` in chunks. Returns the values, and the number of problems.
     fn read_in_chunks(file: &[u8], chunk_bytes: usize) -> (Vec<f64>, usize) {
         let mut reader = EventReader::default();
@@ -224,8 +230,7 @@ mod tests {
 
     #[test]
     fn any_damage_is_reported_and_gives_no_wrong_value() {
-        let file =
-            [file_header(), scalar_record("a", 1, 0, 0.0), scalar_record("a", 2, 0, 2.0)].concat();
+        let file = [file_header(), record_at_step(1, 0.0), record_at_step(2, 2.0)].concat();
         assert_eq!(read_in_chunks(&file, 1), (vec![0.0, 2.0], 0));
         for offset in 0..file.len() {
             let mut damaged = file.clone();
@@ -240,9 +245,9 @@ mod tests {
 
     #[test]
     fn a_large_event_is_skipped() {
-        let large = scalar_record(&"x".repeat(EVENT_BYTES_MAX as usize), 1, 0, 1.0);
+        let large_record = scalar_record(&"x".repeat(EVENT_BYTES_MAX as usize), 1, 0, 1.0);
         assert_eq!(
-            read_in_chunks(&[large, scalar_record("a", 2, 0, 2.0)].concat(), 1 << 20),
+            read_in_chunks(&[large_record, record_at_step(2, 2.0)].concat(), 1 << 20),
             (vec![2.0], 0)
         );
     }
