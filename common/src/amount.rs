@@ -29,7 +29,7 @@ pub enum AmountError {
     /// The unit is not known.
     #[error("unknown unit {0}; valid units are B, KiB, MiB, GiB, TiB, PiB, KB, MB, GB, TB, PB")]
     UnitUnknown(String),
-    /// The fraction is not a multiple of the smallest step, which the text names.
+    /// The amount is not a multiple of the smallest step. The field describes that step.
     #[error("smaller than the smallest step of {0}")]
     TooFine(&'static str),
     /// The amount is larger than the type can hold.
@@ -47,8 +47,9 @@ impl Cpus {
     }
 }
 
-/// Parses `digits[.digits]` or `.digits` units, and returns the amount in steps, the smallest
-/// representable amount. `step_name` describes one step in errors.
+/// Parses a decimal number of units, written as `digits[.digits]` or `.digits`. Returns the amount
+/// as a number of steps, where a step is the smallest representable amount. `step_name` describes
+/// one step in errors.
 fn parse_decimal(
     text: &str,
     steps_per_unit: u64,
@@ -86,19 +87,19 @@ impl FromStr for Cpus {
 
     /// Parses `4`, `0.5` or `1.250`; the smallest step is 0.001.
     fn from_str(text: &str) -> Result<Cpus, AmountError> {
-        let milli = parse_decimal(text, 1000, "0.001 CPUs")?;
-        u32::try_from(milli).map(Cpus).map_err(|_| AmountError::TooLarge)
+        let millicores = parse_decimal(text, 1000, "0.001 CPUs")?;
+        u32::try_from(millicores).map(Cpus).map_err(|_| AmountError::TooLarge)
     }
 }
 
 impl fmt::Display for Cpus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let whole = self.0 / 1000;
-        let milli = self.0 % 1000;
-        if milli == 0 {
+        let thousandths = self.0 % 1000;
+        if thousandths == 0 {
             return write!(f, "{whole}");
         }
-        let fraction = format!("{milli:03}");
+        let fraction = format!("{thousandths:03}");
         write!(f, "{whole}.{}", fraction.trim_end_matches('0'))
     }
 }
@@ -137,6 +138,7 @@ impl FromStr for Bytes {
             let value = parse_decimal(number, 1, "1 byte")?;
             return if value == 0 { Ok(Bytes(0)) } else { Err(AmountError::UnitMissing) };
         }
+        // `G` and `Gi` are abbreviations of `GiB`.
         let is_abbreviation_of = |name: &str| {
             let binary_letter = name.strip_suffix("iB").filter(|_| unit.len() < 3);
             binary_letter.is_some_and(|letter| {
@@ -252,11 +254,11 @@ mod tests {
 
     #[test]
     fn cpus_parse_and_display() {
-        for (text, milli, displayed) in
+        for (text, millicores, displayed) in
             [("4", 4000, "4"), ("0.5", 500, "0.5"), ("1.250", 1250, "1.25"), ("0.001", 1, "0.001")]
         {
             let cpus: Cpus = text.parse().unwrap();
-            assert_eq!((cpus.0, cpus.to_string().as_str()), (milli, displayed), "{text}");
+            assert_eq!((cpus.0, cpus.to_string().as_str()), (millicores, displayed), "{text}");
         }
     }
 
@@ -309,8 +311,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn displayed_amounts_parse_back(milli in any::<u32>(), bytes in any::<u64>()) {
-            prop_assert_eq!(Cpus(milli).to_string().parse::<Cpus>().unwrap(), Cpus(milli));
+        fn displayed_amounts_parse_back(millicores in any::<u32>(), bytes in any::<u64>()) {
+            let cpus = Cpus(millicores);
+            prop_assert_eq!(cpus.to_string().parse::<Cpus>().unwrap(), cpus);
             prop_assert_eq!(Bytes(bytes).to_string().parse::<Bytes>().unwrap(), Bytes(bytes));
         }
 

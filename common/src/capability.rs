@@ -1,15 +1,16 @@
 //! The capabilities of agents: what each allows, and the version that introduced it.
 //!
-//! Agents report capabilities by name, and a job runs only on nodes that report all the
-//! capabilities that it needs. `yard doctor` uses this table to list what an old agent cannot do.
+//! Agents report capabilities by name, some with a value. A job runs only on nodes that report all
+//! the capabilities that it needs. `yard doctor` uses this table to list what an old agent cannot
+//! do.
 
 /// The description of one capability: a row of [`AGENT_FEATURES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgentFeature {
     /// The name of the capability.
     pub name: &'static str,
-    /// The first version in which all agents know the capability. A job that needs a capability of
-    /// 0.3.0 or later also needs the feature level of that version.
+    /// The first version in which all agents know the capability. If it is 0.3.0 or later, a job
+    /// that needs the capability also needs the feature level of that version.
     pub since: &'static str,
     /// Whether a node may lack the capability even though its agent knows it.
     pub support: Support,
@@ -44,6 +45,7 @@ macro_rules! capabilities {
     };
 }
 
+// The columns are: constant, name, since, support, allows.
 capabilities! {
     /// The agent executes launch specs. Earlier agents parse the job's text.
     LAUNCH "launch" "0.2.0" Always "launchers and job fields added after 0.1.0",
@@ -68,7 +70,8 @@ capabilities! {
     IMAGE "images" "0.2.0" Probed "images",
     IMAGE_ROOT "images.root" "0.2.0" Probed "image.root",
     IMAGE_SQUASHFS "images.squashfs" "0.2.0" Probed "squashfs images",
-    /// The agent acts as an arbiter, and stops ranks before the fence time expires and kills them.
+    /// The agent acts as an arbiter. If its node loses its lease, the ranks get the stop signal
+    /// first, and are killed when the fence time expires.
     FENCING "fencing" "0.2.0" Always "isolation.lease",
     /// The reported value is the server's port, unless all nodes are on one host.
     SERVE "serve" "0.2.0" Probed "file servers",

@@ -210,10 +210,10 @@ impl ExitCause {
         }
     }
 
-    /// Whether the cause is blamed on the node where it occurred: users are shown that, and it
-    /// counts as a failure of the node. A node is not blamed for problems with the job's own
-    /// requests, nor for events that may be intentional, such as the stop of an agent, its node, or
-    /// the coordinators.
+    /// Whether the cause is blamed on the node where it occurred. Users then see the node named as
+    /// the culprit, and the failure counts against that node. A node is not blamed for problems
+    /// with the job's own requests, nor for events that may be intentional, such as the stop of an
+    /// agent, its node, or the coordinators.
     #[must_use]
     pub fn blames_machine(self) -> bool {
         match self {
@@ -292,8 +292,8 @@ impl PrepareStep {
         }
     }
 
-    /// Whether a failure is blamed on the node, rather than on something that the job names and
-    /// that would fail in the same way on every node.
+    /// Whether a failure is blamed on the node. It is not if its cause is something that the job
+    /// names, because the step would fail in the same way on every node.
     fn blames_machine(self) -> bool {
         match self {
             PrepareStep::GpuCheck

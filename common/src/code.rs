@@ -7,6 +7,9 @@ macro_rules! codes {
     ($($(#[$doc:meta])* $variant:ident = $number:literal, $title:literal;)+) => {
         /// A stable error code. `Y1...`: problems in a job file; `Y2...`: requests that the state
         /// machine rejects; `Y3...`: problems of coordinators and services.
+        ///
+        /// The variant names are public API. In them, `Folder` means a data directory, and `Member`
+        /// a coordinator.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum ErrorCode {
             $($(#[$doc])* $variant,)+

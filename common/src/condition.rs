@@ -57,16 +57,16 @@ pub enum ConditionKind {
     #[n(14)]
     Missing,
     /// Leftover job files cannot be deleted. This condition is informational: the agent sends it
-    /// with the node's unreplicated details, never in a command.
+    /// with the node's details, which do not go through Raft.
     #[n(15)]
     Litter,
     /// A volume is unresponsive or denies access on this node. This condition is informational,
-    /// like `Litter`; a capability keeps jobs that need the volume off the node.
+    /// like `Litter`: the node's capabilities already keep away the jobs that need the volume.
     #[n(16)]
     Volume,
 }
 
-/// The new work that a condition blocks. The public API calls it `BlockScope`.
+/// The new work that a condition blocks. The public API calls this type `Bars`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BlockScope {
     /// No work: the condition only informs operators.

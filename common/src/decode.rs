@@ -59,8 +59,8 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
         return file_error(message, fix);
     }
     if bytes.starts_with(b"PK\x03\x04") {
-        let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-        return if contains(b"xl/") || contains(b"opendocument.spreadsheet") {
+        let archive_contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        return if archive_contains(b"xl/") || archive_contains(b"opendocument.spreadsheet") {
             file_error("this is a workbook (.xlsx or .ods), not a text file", SAVE_AS_CSV_FIX)
         } else {
             // The entry names are at the end of an archive, which may have been truncated.
@@ -75,17 +75,19 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
         Err(error) => error,
     };
     let (valid_prefix, invalid_rest) = bytes.split_at(error.valid_up_to());
-    let line_start = valid_prefix.rsplit(|byte| *byte == b'\n').next().unwrap_or(valid_prefix);
+    let valid_line_prefix =
+        valid_prefix.rsplit(|byte| *byte == b'\n').next().unwrap_or(valid_prefix);
     let is_delimiter = |byte: &u8| byte.is_ascii_whitespace() || b",;\"'=:".contains(byte);
-    let word_start = line_start.rsplit(is_delimiter).next().unwrap_or(line_start);
-    let word_end = invalid_rest.split(is_delimiter).next().unwrap_or(invalid_rest);
+    let valid_word_prefix =
+        valid_line_prefix.rsplit(is_delimiter).next().unwrap_or(valid_line_prefix);
+    let invalid_word_suffix = invalid_rest.split(is_delimiter).next().unwrap_or(invalid_rest);
     let message = format!(
         "the file is not UTF-8 here: {}",
-        escape_invalid_bytes(&[word_start, word_end].concat())
+        escape_invalid_bytes(&[valid_word_prefix, invalid_word_suffix].concat())
     );
     Err(NoText {
         line: one_based(valid_prefix.iter().filter(|byte| **byte == b'\n').count()),
-        column: one_based(String::from_utf8_lossy(line_start).chars().count()),
+        column: one_based(String::from_utf8_lossy(valid_line_prefix).chars().count()),
         message,
         fix: "save the file as UTF-8",
     })
@@ -143,7 +145,7 @@ pub struct LookAlike {
 pub fn find_look_alike(line: &str) -> Option<LookAlike> {
     let mut open_quote = None;
     for (index, c) in line.chars().enumerate() {
-        let (name, plain) = match (open_quote, c) {
+        let (name, replacement) = match (open_quote, c) {
             (Some(quote), _) => {
                 open_quote = Some(quote).filter(|quote| *quote != c);
                 continue;
@@ -161,7 +163,7 @@ pub fn find_look_alike(line: &str) -> Option<LookAlike> {
             (None, '\u{2010}'..='\u{2015}' | '\u{2212}') => ("a typographic dash", "-"),
             _ => continue,
         };
-        return Some(LookAlike { column: one_based(index), name, replacement: plain });
+        return Some(LookAlike { column: one_based(index), name, replacement });
     }
     None
 }

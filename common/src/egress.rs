@@ -19,6 +19,8 @@ pub struct Cidr {
 }
 
 impl Cidr {
+    /// The network that contains `address`, and has `host_bits` variable low bits: 0 for a single
+    /// host.
     fn new(address: impl Into<IpAddr>, host_bits: u8) -> Cidr {
         let address = match address.into() {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -54,6 +56,7 @@ impl FromStr for Cidr {
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address.to_ipv4_mapped() {
+            // The first 96 bits of a mapped address are the fixed prefix `::ffff:0:0`.
             Some(address) => write!(f, "{address}/{}", self.prefix - 96),
             None => write!(f, "{}/{}", self.address, self.prefix),
         }

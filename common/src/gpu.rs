@@ -159,7 +159,7 @@ impl GpuRequest {
     }
 }
 
-/// A set of one node's devices, by their positions in its device list. The first word has the bits
+/// A set of one node's devices, by their positions in its device list. The first field has the bits
 /// of positions 0 to 63, and the second those of 64 to 127.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct DeviceSet(#[n(0)] u64, #[n(1)] u64);

@@ -1,13 +1,14 @@
-//! The heartbeat interval grows with the fleet, so that the coordinators' load does not.
+//! The heartbeat interval grows with the fleet (the number of nodes), so that the coordinators'
+//! load stays constant.
 //!
 //! Each coordinator proposes an interval. A node takes the shortest proposal, shortens it further
-//! if its lease requires that, and announces the result in every renewal. The safety of leases and
-//! fences does not depend on the interval.
+//! if its lease requires that, and announces the result in every lease renewal. The safety of
+//! leases and fences does not depend on the interval.
 
 /// The interval in small clusters, and of agents that announce no interval.
 pub const INTERVAL_MS_MIN: u64 = 500;
-/// The longest interval. The leader trusts a node's report of its lease for only a little longer
-/// than this.
+/// The longest interval. It must stay below the time for which the leader trusts a node's report
+/// that it holds its lease.
 pub const INTERVAL_MS_MAX: u64 = 4_000;
 /// A fleet of up to this many nodes uses the shortest interval.
 const SMALL_FLEET_NODES_MAX: usize = 1_000;
@@ -31,14 +32,15 @@ pub fn recommended_lease_ms(node_count: usize) -> Option<u64> {
         .then(|| INTERVALS_PER_LEASE_MIN * proposed_interval_ms(node_count))
 }
 
-/// Clamps an interval to the allowed range, and so that a lease survives a hung connection.
+/// Shortens an interval so that the lease survives a hung connection, and then clamps it to the
+/// allowed range.
 #[must_use]
 pub fn clamp_interval_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     interval_ms.min(lease_ms / INTERVALS_PER_LEASE_MIN).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX)
 }
 
-/// The extra time without a heartbeat that does not count against a node with a longer interval, so
-/// that every node becomes suspect after two of its own intervals.
+/// The additional time for which a node with a longer interval than the minimum may send no
+/// heartbeat. With it, every node becomes suspect after two of its own intervals.
 #[must_use]
 pub fn extra_grace_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     2 * (clamp_interval_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)

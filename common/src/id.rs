@@ -128,8 +128,8 @@ dense_id!(/// The version of a node's desired set. It is assigned in apply, and 
     Generation(u64));
 dense_id!(/// The sequence number of a node's report. For one node id, it only increases.
     Sequence(u64));
-dense_id!(/// Identifies a node's lease. A committed command increments it to release the
-    /// coordinators from their promises not to renew the previous lease.
+dense_id!(/// Identifies a node's lease. A coordinator's promise not to renew a lease applies to
+    /// one id, so a committed command that increments the id releases all such promises.
     LeaseId(u64));
 dense_id!(/// One execution of a task: 1, 2, 3 and so on. 0 means that there was no attempt yet.
     AttemptNumber(u32));

@@ -110,7 +110,8 @@ pub struct BadReference {
     pub message: &'static str,
     /// What to do.
     pub fix: String,
-    /// Identifies the problem in every version, however `message` and `fix` are worded.
+    /// A stable identifier of the problem. Unlike `message` and `fix`, it is the same in every
+    /// version.
     pub key: String,
 }
 
@@ -324,8 +325,9 @@ pub fn registry_host(text: &str) -> Result<String, BadReference> {
     let text = text.split('/').next().unwrap_or_default().to_ascii_lowercase();
     let (name, port) = text.split_once(':').unwrap_or((&text, "443"));
     let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    let dns_name_bytes_max = 253;
     let has_valid_start_and_length =
-        name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() < 254;
+        name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() <= dns_name_bytes_max;
     if !has_valid_start_and_length
         || !name.bytes().all(is_host_byte)
         || port.parse::<u16>().is_err()
@@ -375,7 +377,7 @@ mod tests {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let tag_and_digest = format!("a/b:1@{digest}");
         let canonical_digest = format!("docker.io/a/b@{digest}");
-        for (written, canonical) in [
+        for (input, canonical) in [
             ("ubuntu", "docker.io/library/ubuntu:latest"),
             ("python:3.12-slim", "docker.io/library/python:3.12-slim"),
             ("docker://pytorch/pytorch:2.5", "docker.io/pytorch/pytorch:2.5"),
@@ -394,7 +396,7 @@ mod tests {
             ("oci://layout.v2:v1", "oci:layout.v2:v1"),
             ("nvidia+pytorch+25.01.sqsh", "nvidia+pytorch+25.01.sqsh"),
         ] {
-            let reference: Reference = written.parse().unwrap();
+            let reference: Reference = input.parse().unwrap();
             assert_eq!(reference.to_string(), canonical);
             assert_eq!(canonical.parse::<Reference>().unwrap().to_string(), canonical);
         }
@@ -402,7 +404,7 @@ mod tests {
 
     #[test]
     fn invalid_references_are_rejected_with_a_fix() {
-        for (written, fix) in [
+        for (input, fix) in [
             ("https://nvcr.io/nvidia/pytorch", "write nvcr.io/nvidia/pytorch"),
             ("docker pull ubuntu:24.04", "write ubuntu:24.04"),
             ("Team/App:RC1", "write team/app:RC1"),
@@ -419,8 +421,8 @@ mod tests {
             ("none", "write host"),
             ("docker-daemon:app:1", "docker save"),
         ] {
-            let error = written.parse::<Reference>().unwrap_err();
-            assert!(error.fix.contains(fix), "{written}: {error}");
+            let error = input.parse::<Reference>().unwrap_err();
+            assert!(error.fix.contains(fix), "{input}: {error}");
         }
     }
 }

@@ -105,9 +105,10 @@ pub const MAINTENANCE_MS_MAX: u64 = 10 * 60 * 1_000;
 
 // --- Nodes ----------------------------------------------------------------------------------
 
-/// One message between an agent and a shim; a longer message closes the connection.
+/// Size of one message between an agent and a shim; a longer message closes the connection.
 pub const SHIM_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// The details of one assignment, its job's spec included.
+/// Size of the details that a node receives for one assignment, including the job's spec and the
+/// launch spec.
 pub const DETAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Bytes of one read from a rank's log.
 pub const LOG_READ_BYTES_MAX: usize = 256 * 1024;
@@ -139,9 +140,9 @@ pub const LOG_EXPORT_LAG_BYTES_MAX: u64 = 256 << 20;
 /// Bytes that the export process writes at a time. Each chunk is flushed before the next is sent,
 /// so a hung file system ties up at most this much of the node's memory.
 pub const LOG_EXPORT_PIECE_BYTES_MAX: usize = 4 * LOG_READ_BYTES_MAX;
-/// One message to the export process.
+/// Size of one message to the export process.
 pub const LOG_EXPORT_MESSAGE_BYTES_MAX: usize = LOG_EXPORT_PIECE_BYTES_MAX + 16 * 1024;
-/// A file on the node that records the destination or the progress of a log export.
+/// Size of a file on the node that records the destination or the progress of a log export.
 pub const LOG_EXPORT_RECORD_BYTES_MAX: usize = 64 * 1024;
 
 // --- Capabilities and path checks -----------------------------------------------------------
@@ -170,13 +171,12 @@ pub const SETUP_TIMEOUT_MS_DEFAULT: u64 = 15 * 60 * 1_000;
 pub const MEMBERS_MAX: usize = 32;
 /// Queued outgoing messages of one stream; a sender waits while the queue is full.
 pub const STREAM_QUEUE_LEN_MAX: usize = 8;
-/// Concurrent log and file requests that an agent serves, including those that follow a log;
-/// further requests are refused.
+/// Concurrent data calls (log and file requests) that an agent serves, including those that follow
+/// a log; further calls are refused.
 pub const DATA_CALLS_MAX: usize = 128;
-/// Refusals of log and file requests that an agent sends concurrently; further requests get no
-/// reply.
+/// Refusals of data calls that an agent sends concurrently; further calls get no reply.
 pub const DATA_REFUSALS_MAX: usize = 64;
-/// Samples in one response.
+/// Assignments in one request for usage samples or for a checkpoint; further ones are ignored.
 pub const SAMPLES_MAX: usize = 10_000;
 /// Arguments of the command of an exec session.
 pub const EXEC_ARGUMENTS_MAX: usize = 1_024;
@@ -214,16 +214,17 @@ pub const UNAUTHENTICATED_CONNECTION_TIMEOUT_MS: u64 = 30_000;
 pub const CSR_BYTES_MAX: usize = 8 * 1024;
 /// The timeout of a call without a client certificate.
 pub const UNAUTHENTICATED_CALL_TIMEOUT_MS: u64 = 15_000;
-/// A configuration file of a daemon, or the contexts of a user.
+/// Size of a daemon's configuration file, or of the file with a user's contexts.
 pub const CONFIG_FILE_BYTES_MAX: usize = 256 * 1024;
 
 // --- Wire -----------------------------------------------------------------------------------
 
-/// One internal message, between agents and coordinators.
+/// Size of one internal message, between agents and coordinators.
 pub const INTERNAL_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The encoded `yard-core` value in an internal message: a desired set, reports or a command.
+/// Size of the encoded `yard-core` value in an internal message: a desired set, reports or a
+/// command.
 pub const PAYLOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The payload of an internal message that is always small: a lease, a fence or an inventory.
+/// Size of a payload that is always small: a lease, a fence or an inventory.
 pub const SMALL_PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 /// Rows of one page of a list; a request for more gets this many.
 pub const PAGE_ROWS_MAX: usize = 1_000;
@@ -233,7 +234,7 @@ pub const SUMMARY_RUNS_MAX: usize = 1_000;
 
 // --- Coordinators ---------------------------------------------------------------------------
 
-/// One gRPC frame from an agent to a coordinator: an internal message and its envelope.
+/// Size of one gRPC frame from an agent to a coordinator: an internal message and its envelope.
 pub const INTERNAL_FRAME_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX + 64 * 1024;
 /// Concurrent calls on one connection; further calls wait at the client.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 256;
@@ -275,7 +276,8 @@ pub const CODE_BYTES_MAX: u64 = 256 << 20;
 pub const CODE_FILES_MAX: usize = 50_000;
 /// Size of a code bundle's file list, with its paths and hashes.
 pub const CODE_LIST_BYTES_MAX: usize = 8 << 20;
-/// Files, directories and links of one evacuated output. With more, its machine is kept.
+/// Files, directories and links of one evacuated output. If an output has more, its VM is not
+/// deleted.
 pub const EVACUATED_FILES_MAX: usize = 250_000;
 
 // --- Fencing --------------------------------------------------------------------------------
@@ -311,9 +313,11 @@ pub const IMAGES_PRELOADED_MAX: usize = 16;
 
 // --- Outputs --------------------------------------------------------------------------------
 
-/// Top-level entries of undeclared files that are named in a message; the largest come first.
+/// Undeclared output files and directories that a message names. Only top-level entries are named,
+/// largest first.
 pub const UNDECLARED_NAMES_MAX: usize = 4;
-/// Rows after which a listing of all attempts of a job stops, on a node and in the answer.
+/// Rows in a listing of the outputs of all attempts of a job. Both the node and the coordinator
+/// truncate a longer listing.
 pub const OUTPUT_ROWS_MAX: usize = 256;
 
 // --- Repairs --------------------------------------------------------------------------------
@@ -336,7 +340,7 @@ pub const MOUNT_USES_BYTES_MAX: usize = 64 * 1024;
 
 /// Webhooks of the portal.
 pub const WEBHOOKS_MAX: usize = 128;
-/// The lifetimes that a session may have, in milliseconds: from one minute to 30 days.
+/// The lifetimes that a portal session may have, in milliseconds: from one minute to 30 days.
 pub const SESSION_LIFETIME_RANGE_MS: std::ops::RangeInclusive<u64> = 60_000..=30 * 24 * 3_600_000;
 
 // --- Relations ------------------------------------------------------------------------------
