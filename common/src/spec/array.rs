@@ -253,8 +253,9 @@ impl ParamValues {
         };
         let parts: Vec<&str> =
             text.split([',', ' ']).map(str::trim).filter(|part| !part.is_empty()).collect();
-        let are_values = text.contains(',') || parts.iter().all(|part| part.parse::<f64>().is_ok());
-        let is_list = parts.len() > 1 && are_values;
+        let parts_are_values =
+            text.contains(',') || parts.iter().all(|part| part.parse::<f64>().is_ok());
+        let is_list = parts.len() > 1 && parts_are_values;
         let list_fix = is_list.then(|| format!("write [{}]", parts.join(", ")));
         // `seed: 5` could mean the seed 5, or five seeds.
         let number_fix = text.parse::<u32>().ok().map(|number| {
@@ -419,13 +420,13 @@ mod tests {
     proptest! {
         #[test]
         fn parsed_indices_equal_the_listed_indices(
-            listed in proptest::collection::vec(0u32..40, 1..20),
+            listed_indices in proptest::collection::vec(0u32..40, 1..20),
         ) {
-            let text = listed.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+            let text = listed_indices.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
             let indices = Indices::parse(&text).unwrap();
             let parsed: Vec<u32> =
                 indices.ranges().iter().flat_map(|range| range.indices()).collect();
-            let mut expected = listed;
+            let mut expected = listed_indices;
             expected.sort_unstable();
             expected.dedup();
             prop_assert_eq!(indices.count() as usize, expected.len());

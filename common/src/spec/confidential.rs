@@ -1,11 +1,11 @@
-//! Recognizes `env` variables whose names suggest a secret. Secrets do not belong in a job file:
-//! every user who may see the job can read it, and it is stored in logs and backups. If a job has
-//! such values anyway, they are masked when the job is shown.
+//! Recognizes *confidential* variables: `env` variables whose names suggest a secret. Secrets do
+//! not belong in a job file: every user who may see the job can read it, and it is stored in logs
+//! and backups. If a job has such values anyway, they are hidden when the job is shown.
 
 use super::JobSpec;
 use super::text::Text;
 
-/// The text that replaces a masked value.
+/// The text that replaces a hidden value.
 pub const HIDDEN: &str = "***";
 
 /// Suffixes of the names of secrets.

@@ -118,12 +118,12 @@ impl<'a> Records<'a> {
             let (part, after_quote) = rest.split_once('"').ok_or("the quote is not closed")?;
             value.push_str(part);
             // A doubled quote is a literal quote; a single one closes the field.
-            let Some(after_quote) = after_quote.strip_prefix('"') else {
+            let Some(after_doubled_quote) = after_quote.strip_prefix('"') else {
                 self.remaining = after_quote;
                 break;
             };
             value.push('"');
-            rest = after_quote;
+            rest = after_doubled_quote;
         }
         // Normalize the line breaks of all operating systems to `\n`.
         let value = value.replace("\r\n", "\n").replace('\r', "\n");

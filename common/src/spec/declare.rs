@@ -12,7 +12,7 @@
 ///
 /// - `short "x"`: a single value is read as the field `x`, and written in that short form.
 /// - `reads "x"`: the short form is read but never written, because older versions do not know it.
-/// - `manual`: the type implements `Part` itself, using `read_record` and `write_record`.
+/// - `manual`: the type implements `SpecValue` itself, using `read_record` and `write_record`.
 /// - `check f`: `f(&value, &map, walk)` reports problems that involve several fields.
 macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident manual $($rest:tt)*) => {
@@ -82,6 +82,8 @@ macro_rules! record {
             }
         }
     };
+    // The rules that start with `@` are internal. `@items` declares the struct and its methods; the
+    // others expand the part for one field.
     (
         @items $(#[$doc:meta])*
         pub struct $name:ident $(check $check:path)? {
@@ -151,6 +153,7 @@ macro_rules! record {
     }};
     (@key [$field:ident $key:literal]) => { $key };
     (@key [$field:ident]) => { stringify!($field) };
+    // Without `short`, `reads` or `manual`, the value is always a mapping.
     ($(#[$doc:meta])* pub struct $name:ident $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
         impl SpecValue for $name {

@@ -53,8 +53,9 @@ pub(super) fn classify_line(line: &str) -> Line<'_> {
     }
 }
 
-/// Parses the text after `#YARD` into a field path and a value. Accepts ` nodes=2`, ` nodes: 2`, `
-/// --nodes 2` and ` --nodes=2`, each with an optional trailing comment.
+/// Parses the text after `#YARD` into a field path and a value. After whitespace or a colon, it
+/// accepts `nodes=2`, `nodes: 2`, `--nodes 2` and `--nodes=2`, each with an optional trailing
+/// comment.
 fn parse_assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     let invalid_directive = || {
         let fix = "write #YARD key=value, such as #YARD nodes=2";
@@ -67,14 +68,14 @@ fn parse_assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     let text = without_comment(after_colon).trim();
     let is_key_char = |c: char| c.is_ascii_alphanumeric() || "_-.[]".contains(c);
     let key_end = text.find(|c: char| !is_key_char(c)).unwrap_or(text.len());
-    let (key, tail) = text.split_at(key_end);
+    let (key, after_key) = text.split_at(key_end);
     let flag = key.strip_prefix("--");
-    let tail = tail.trim_start();
-    let explicit_value = tail.strip_prefix('=').or_else(|| tail.strip_prefix(':'));
+    let after_key = after_key.trim_start();
+    let explicit_value = after_key.strip_prefix('=').or_else(|| after_key.strip_prefix(':'));
     let value = match (explicit_value, flag) {
         (Some(value), _) => value.trim(),
-        (None, Some(_)) if tail.is_empty() => "true",
-        (None, Some(_)) => tail,
+        (None, Some(_)) if after_key.is_empty() => "true",
+        (None, Some(_)) => after_key,
         (None, None) => return Err(invalid_directive()),
     };
     let path = match flag {

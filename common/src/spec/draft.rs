@@ -28,6 +28,7 @@ pub struct Draft {
     directive_warnings: Vec<Warning>,
     /// Notes on how ambiguous content of the parameter file was interpreted.
     notes: Vec<String>,
+    /// The name of the job file or script, if there is one.
     file: Option<String>,
     /// Whether the file could be parsed. If not, validation reports only the problems found so far.
     is_parsed: bool,
@@ -155,7 +156,7 @@ impl Draft {
         self.warnings_with(&|_| None)
     }
 
-    /// Like [`Draft::directive_warnings`], and also checks the shell scripts that the job's commands run.
+    /// Like [`Draft::warnings`], and also checks the shell scripts that the job's commands run.
     /// `read_script` returns the text of a script, given its path in the command.
     #[must_use]
     pub fn warnings_with(&self, read_script: &dyn Fn(&str) -> Option<String>) -> Vec<Warning> {
@@ -206,17 +207,21 @@ impl Draft {
         let Some(Node { value: Value::Map(lists), .. }) = after.map(|(_, node)| node) else {
             return Vec::new();
         };
-        let mut names = Vec::new();
+        let mut references = Vec::new();
         for (_, list) in lists.iter_mut().filter(|(_, list)| !list.is_null()) {
             match &mut list.value {
-                Value::Scalar(name, _) => names.push(name),
-                Value::List(items) => names.extend(items.iter_mut().filter_map(|item| {
-                    if let Value::Scalar(name, _) = &mut item.value { Some(name) } else { None }
+                Value::Scalar(reference, _) => references.push(reference),
+                Value::List(items) => references.extend(items.iter_mut().filter_map(|item| {
+                    if let Value::Scalar(reference, _) = &mut item.value {
+                        Some(reference)
+                    } else {
+                        None
+                    }
                 })),
                 Value::Map(_) => {}
             }
         }
-        names
+        references
     }
 
     /// The path of the parameter file that `array.each` names.
@@ -515,18 +520,18 @@ fn insert_at_path(root: &mut Node, segments: &[String], node: Node) -> Result<()
     if segments.len() > JOB_FILE_DEPTH_MAX || segments.iter().any(String::is_empty) {
         return Err(invalid_path("this is not a valid field path"));
     }
-    let mut current = root;
+    let mut current_node = root;
     for segment in segments {
-        if current.is_null() {
-            current.value = Value::Map(Vec::new());
+        if current_node.is_null() {
+            current_node.value = Value::Map(Vec::new());
         }
-        current = match &mut current.value {
+        current_node = match &mut current_node.value {
             Value::Map(entries) => {
                 let existing_index = entries.iter().position(|(key, _)| key.text == *segment);
                 let index = existing_index.unwrap_or_else(|| {
                     let key = Key { text: segment.clone(), at: node.at.clone() };
-                    let null = Value::Scalar(String::new(), Style::Plain);
-                    entries.push((key, Node { value: null, at: node.at.clone() }));
+                    let null_value = Value::Scalar(String::new(), Style::Plain);
+                    entries.push((key, Node { value: null_value, at: node.at.clone() }));
                     entries.len() - 1
                 });
                 let (_, child) = &mut entries[index];
@@ -544,6 +549,6 @@ fn insert_at_path(root: &mut Node, segments: &[String], node: Node) -> Result<()
             }
         };
     }
-    *current = node;
+    *current_node = node;
     Ok(())
 }

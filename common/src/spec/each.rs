@@ -67,7 +67,7 @@ impl Each {
         }
     }
 
-    /// A placeholder for rows that were removed from a spec.
+    /// The value that replaces the rows in the copy of a spec that agents receive.
     pub(super) fn placeholder() -> Each {
         Each::File(LocalPath::rows_placeholder())
     }
@@ -92,8 +92,9 @@ impl Row {
 
     /// Whether `other` has the same parameter names, in any order.
     fn has_same_names(&self, other: &Row) -> bool {
-        let other_has = |name: &Ident| other.0.iter().any(|(other_name, _)| other_name == name);
-        self.0.len() == other.0.len() && self.0.iter().all(|(name, _)| other_has(name))
+        let other_has_name =
+            |name: &Ident| other.0.iter().any(|(other_name, _)| other_name == name);
+        self.0.len() == other.0.len() && self.0.iter().all(|(name, _)| other_has_name(name))
     }
 
     fn joined_names(&self) -> String {

@@ -42,7 +42,7 @@ macro_rules! features {
                 Features::NONE.missing_for("launch", &value)
             }
 
-            /// A workaround for when the feature is unavailable.
+            /// The workaround that an error suggests while the feature is unavailable.
             #[must_use]
             pub fn meanwhile(self) -> &'static str {
                 match self { $(Feature::$variant => $workaround,)* }
@@ -239,8 +239,8 @@ impl Features {
         Feature::ALL.iter().copied().filter(move |feature| self.has(*feature))
     }
 
-    /// The first feature that the field at `path` needs with this value, and that the set lacks.
-    /// `path` contains no list indices.
+    /// The first feature that the set lacks, and that the field at `path` needs. `path` contains no
+    /// list indices. `value` returns the field's value, and is called only if the path matches.
     pub(crate) fn missing_for_field(self, path: &str, value: &dyn Fn() -> Json) -> Option<Feature> {
         let path = ["roles.", "any_of."]
             .iter()

@@ -229,7 +229,7 @@ fn check_node_selector(selector: &NodeSelector, map: &MapView<'_>, walk: &mut Wa
     let at = map.get("exclude_nodes").map_or(map.at, |node| &node.at);
     let only_nodes: std::collections::BTreeSet<_> = selector.only_nodes.iter().collect();
     if let Some(conflicting_node) =
-        selector.exclude_nodes.iter().find(|node| only_nodes.contains(node))
+        selector.exclude_nodes.iter().find(|node_name| only_nodes.contains(node_name))
     {
         let message = "this node is also in place.only_nodes";
         let issue = Issue::new(ErrorCode::Conflict, message, "remove it from one of the two lists");

@@ -140,9 +140,9 @@ impl Gpus {
             models.extend(model);
             counts.push(count);
         }
-        let count: Option<GpuCount> = counts.iter().flatten().next().copied();
-        let mismatch_index = counts.iter().position(|item_count| *item_count != count);
-        if let (Some(count), Some(mismatch_index)) = (count, mismatch_index) {
+        let first_count: Option<GpuCount> = counts.iter().flatten().next().copied();
+        let mismatch_index = counts.iter().position(|item_count| *item_count != first_count);
+        if let (Some(count), Some(mismatch_index)) = (first_count, mismatch_index) {
             let corrected_items: Vec<String> = models
                 .iter()
                 .map(|model: &Model| format!("{model}:{}", format_count(count)))
@@ -160,21 +160,21 @@ impl Gpus {
         }
         // A model without a count means one GPU, as in Slurm's GRES.
         let default_count = if items.is_empty() { GpuCount::None } else { GpuCount::Whole(1) };
-        Some(Gpus { count: count.unwrap_or(default_count), model: models, ..Gpus::NONE })
+        Some(Gpus { count: first_count.unwrap_or(default_count), model: models, ..Gpus::NONE })
     }
 
-    /// Normalizes the model names. Unless `memory` is set, requires the largest memory size that a
-    /// name includes, as in `a100-80gb`.
+    /// Normalizes the model names. A name may include a memory size, as `a100-80gb` does. Unless
+    /// `memory` is set, the largest such size becomes the minimum.
     fn normalize_models(&mut self) {
-        let mut memory = None;
+        let mut largest_memory = None;
         let models = std::mem::take(&mut self.model);
-        for (model, bytes) in models.into_iter().filter_map(normalize_model) {
-            memory = memory.max(bytes);
+        for (model, memory_in_name) in models.into_iter().filter_map(normalize_model) {
+            largest_memory = largest_memory.max(memory_in_name);
             if !self.model.contains(&model) {
                 self.model.push(model);
             }
         }
-        if let Some(bytes) = memory.filter(|_| self.memory == GpuMemory::ANY) {
+        if let Some(bytes) = largest_memory.filter(|_| self.memory == GpuMemory::ANY) {
             self.memory = GpuMemory(bytes);
         }
     }
@@ -378,7 +378,7 @@ fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
     const GPU_MEMORY_GB_MAX: u64 = 400;
     let mut memory = None;
     let mut words = Vec::new();
-    for word in model.0.split('-').filter(|word| !IGNORED_WORDS.contains(word)) {
+    for word in model.as_str().split('-').filter(|word| !IGNORED_WORDS.contains(word)) {
         let size_gb = word.strip_suffix("gb").or_else(|| word.strip_suffix('g'));
         match size_gb.and_then(|size_gb| size_gb.parse::<u64>().ok()) {
             Some(size_gb) => {
@@ -392,19 +392,21 @@ fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
     if name.is_empty() {
         return None;
     }
+    // Agents report every Titan card as `titan`, whatever words follow.
     if name != "titan" && model_words(&words).concat() != name {
         // The name has more words than agents would report, so keep it as a custom name.
         return Some((model, None));
     }
-    let is_number = |text: &str| text.len() == 4 && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_model_number =
+        |text: &str| text.len() == 4 && text.bytes().all(|byte| byte.is_ascii_digit());
     let name = match (name.strip_prefix("rtx").or_else(|| name.strip_prefix("gtx")), &name) {
         // Drop the suffix of `rtx3080ti` or `rtx6000ada`.
-        (Some(rest), name) if rest.get(..4).is_some_and(is_number) => {
+        (Some(rest), name) if rest.get(..4).is_some_and(is_model_number) => {
             name[.."rtx0000".len()].to_string()
         }
-        (None, name) if is_number(name) => model_name_from_number(name),
+        (None, name) if is_model_number(name) => model_name_from_number(name),
         // `a6000` is the workstation card RTX A6000.
-        (None, name) if name.strip_prefix('a').is_some_and(is_number) => format!("rtx{name}"),
+        (None, name) if name.strip_prefix('a').is_some_and(is_model_number) => format!("rtx{name}"),
         (_, name) => name.clone(),
     };
     Some((Model(name), memory))

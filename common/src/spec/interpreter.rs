@@ -114,7 +114,7 @@ const LONG_VALUE_OPTIONS: [&str; 3] = ["rcfile", "init-file", "init-command"];
 /// An argument of a command that an interpreter runs as inline code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Code {
-    /// The argument's index in the command.
+    /// The argument's index in the command. The program has index 0.
     pub at: usize,
     /// The interpreter that runs the code.
     pub by: &'static Interpreter,
@@ -132,8 +132,9 @@ pub fn code(words: &[&str]) -> Vec<Code> {
         // The arguments after a script belong to that script: `train.py --kind node -e 3`. A shell
         // is recognized even there.
         if !is_after_script || interpreter.is_shell() {
-            is_after_script |=
+            let runs_script =
                 interpreter.collect_code_arguments(words, index + 1, &mut code_arguments);
+            is_after_script |= runs_script;
         }
     }
     code_arguments.retain(|code| code.at < words.len());
@@ -195,15 +196,16 @@ impl Interpreter {
         let mut has_seen_operand = false;
         let mut next_index = first_index;
         while let Some(word) = words.get(next_index) {
+            let word_index = next_index;
             next_index += 1;
             let option = word.strip_prefix(['-', '+']).filter(|letters| !letters.is_empty());
             let Some(letters) = option else {
                 match self.code_position {
                     OperandAfterOption | FirstOperand if operand_is_code => {
-                        mark_as_code(next_index - 1)
+                        mark_as_code(word_index)
                     }
                     Remote if has_seen_operand => {
-                        (next_index - 1..words.len()).for_each(&mut mark_as_code)
+                        (word_index..words.len()).for_each(&mut mark_as_code)
                     }
                     Remote | OptionAnywhere => {
                         has_seen_operand = true;
@@ -222,7 +224,7 @@ impl Interpreter {
                 operand_is_code &=
                     self.code_position != FirstOperand || !LONG_CODE_OPTIONS.contains(&name);
                 match (LONG_CODE_OPTIONS.contains(&name), value) {
-                    (true, Some(_)) => mark_as_code(next_index - 1),
+                    (true, Some(_)) => mark_as_code(word_index),
                     (true, None) => {
                         mark_as_code(next_index);
                         next_index += 1;
@@ -249,7 +251,7 @@ impl Interpreter {
                     }
                 }
                 OptionGroup::CodeAttached => {
-                    mark_as_code(next_index - 1);
+                    mark_as_code(word_index);
                     if self.code_position == LastOption {
                         return false;
                     }
@@ -290,7 +292,7 @@ impl Interpreter {
             } else if letter == 'm' && self.code_position == LastOption
                 || letter == 'f' && self.code_position == FirstOperand
             {
-                // `python -m CALLBACKS` or `awk -f FILE`.
+                // `python -m MODULE` or `awk -f FILE`.
                 return OptionGroup::RunsFile;
             }
         }
@@ -331,8 +333,8 @@ pub fn plain_text(text: &str) -> Cow<'_, str> {
 /// `[/usr/bin/env, python3, -uc]` becomes `[/usr/bin/env, python3, -u]`. Also returns the
 /// interpreter. Returns `None` if the prefix is not known to have such an equivalent.
 #[must_use]
-pub fn with_file(shell: &[&str]) -> Option<(&'static Interpreter, Vec<String>)> {
-    let (last_word, leading_words) = shell.split_last()?;
+pub fn with_file(command_prefix: &[&str]) -> Option<(&'static Interpreter, Vec<String>)> {
+    let (last_word, leading_words) = command_prefix.split_last()?;
     let is_env = |word: &&str| word.rsplit('/').next() == Some("env");
     let program_index = match leading_words.first() {
         // Skip `env` with its options and variable assignments.

@@ -101,7 +101,7 @@ pub(crate) fn parse_lenient_json(text: &str, problems: &mut Problems) -> Option<
 }
 
 fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> {
-    let mut reader = Parser {
+    let mut parser = Parser {
         text,
         is_lenient,
         position: 0,
@@ -111,9 +111,9 @@ fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> 
         problems,
     };
     let root_depth = 0;
-    let result = reader.parse_value(root_depth).and_then(|node| {
-        reader.skip_space_and_comments();
-        if reader.position == text.len() {
+    let result = parser.parse_value(root_depth).and_then(|node| {
+        parser.skip_space_and_comments();
+        if parser.position == text.len() {
             Ok(node)
         } else {
             Err("unexpected text after the JSON value".into())
@@ -122,9 +122,9 @@ fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> 
     match result {
         Ok(node) => Some(node),
         Err(ParseError { code, message }) => {
-            let at = reader.location();
+            let at = parser.location();
             let issue = Issue::new(code, message, "correct the JSON at this position");
-            reader.problems.push(issue_to_problem(issue, at, String::new(), String::new()));
+            parser.problems.push(issue_to_problem(issue, at, String::new(), String::new()));
             None
         }
     }
@@ -229,6 +229,7 @@ impl Parser<'_> {
     }
 
     fn parse_list(&mut self, depth: usize) -> Result<Value, ParseError> {
+        // Skip the opening bracket.
         self.position += 1;
         let mut items = Vec::new();
         if self.consume(b']') {
@@ -249,6 +250,7 @@ impl Parser<'_> {
     }
 
     fn parse_map(&mut self, depth: usize) -> Result<Value, ParseError> {
+        // Skip the opening brace.
         self.position += 1;
         let mut entries = Vec::new();
         let mut seen_keys = BTreeSet::new();
@@ -305,6 +307,7 @@ impl Parser<'_> {
     }
 
     fn parse_string(&mut self) -> Result<String, ParseError> {
+        // Skip the opening quote.
         self.position += 1;
         let mut string = String::new();
         loop {
@@ -342,6 +345,7 @@ impl Parser<'_> {
     /// Parses `\uXXXX`, or a surrogate pair of two such escapes.
     fn parse_unicode_escape(&mut self) -> Result<char, ParseError> {
         let mut parse_code_unit = || -> Result<u32, ParseError> {
+            // An escape has six bytes: `\u` and four hexadecimal digits.
             let digits = self.text.get(self.position + 2..self.position + 6);
             let is_hex = |text: &&str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
             let is_escape = self.text[self.position..].starts_with("\\u");

@@ -1,13 +1,13 @@
 //! The JSON Schema of the job file, for editors. It is derived from the `record!` declarations.
 //!
-//! The schema accepts every valid job file, and rejects unknown fields, unknown keywords and
+//! The schema accepts every valid job file, and rejects unknown fields, unknown enum values, and
 //! misplaced lists and mappings. Formats, ranges and rules between fields are left to validation.
 
 use super::job::JobFields;
 use super::json::Json;
 use super::walk::Outline;
 
-/// The newest draft that all versions of yaml-language-server support.
+/// The newest draft of JSON Schema that all versions of yaml-language-server support.
 const DRAFT: &str = "http://json-schema.org/draft-07/schema#";
 
 /// The JSON types of a YAML scalar. Our parser reads a scalar's text, whatever its type.
@@ -16,11 +16,11 @@ const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
 /// The JSON Schema of the job file, as compact JSON.
 #[must_use]
 pub fn json_schema() -> String {
-    let extensions = vec![(r"^(x-|\$schema$)".into(), Json::Bool(true))];
+    let extension_keys = vec![(r"^(x-|\$schema$)".into(), Json::Bool(true))];
     Schema::record(JobFields::fields())
         .with("$schema", text(DRAFT))
         .with("title", text("Trainyard job file"))
-        .with("patternProperties", Json::Map(extensions))
+        .with("patternProperties", Json::Map(extension_keys))
         .into_json()
         .to_string()
 }
@@ -28,7 +28,9 @@ pub fn json_schema() -> String {
 /// The values that a field accepts. The default accepts any value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Schema {
+    /// The accepted JSON types; empty if the type is not restricted.
     types: Vec<&'static str>,
+    /// The JSON Schema keywords other than `type`, each with its value.
     keywords: Vec<(String, Json)>,
 }
 
@@ -40,10 +42,10 @@ impl Schema {
     /// One of `words`, in any case. Editors suggest the lowercase spelling.
     pub(crate) fn words(words: &[&str]) -> Schema {
         let patterns: Vec<String> = words.iter().map(|word| case_insensitive(word)).collect();
-        let listed = Json::List(words.iter().map(|word| text(word)).collect());
+        let enum_values = Json::List(words.iter().map(|word| text(word)).collect());
         let pattern = text(&format!("^({})$", patterns.join("|")));
         Schema::any_of([
-            Schema::default().with("enum", listed),
+            Schema::default().with("enum", enum_values),
             Schema::of_types(&["string"]).with("pattern", pattern),
         ])
     }
@@ -60,15 +62,19 @@ impl Schema {
 
     /// A mapping that has only these fields.
     pub(crate) fn record(fields: Vec<Outline>) -> Schema {
-        let required = fields.iter().filter(|field| field.default.is_none());
-        let required: Vec<Json> = required.map(|field| text(field.key)).collect();
+        let required_fields = fields.iter().filter(|field| field.default.is_none());
+        let required_keys: Vec<Json> = required_fields.map(|field| text(field.key)).collect();
         let schema = Schema::of_types(&["object", "null"])
             .with_fields(fields)
             .with("additionalProperties", Json::Bool(false));
-        if required.is_empty() { schema } else { schema.with("required", Json::List(required)) }
+        if required_keys.is_empty() {
+            schema
+        } else {
+            schema.with("required", Json::List(required_keys))
+        }
     }
 
-    /// Describes some keys of a mapping.
+    /// Describes these fields of a mapping, without forbidding other keys.
     pub(crate) fn with_fields(self, fields: Vec<Outline>) -> Schema {
         self.with("properties", Json::Map(fields.into_iter().map(property).collect()))
     }
@@ -86,8 +92,8 @@ impl Schema {
 
     /// Also accepts the values that leave an optional field unset.
     pub(crate) fn or_none(self) -> Schema {
-        let unset = Json::List(vec![Json::Null, text("none")]);
-        Schema::any_of([self, Schema::default().with("enum", unset)])
+        let unset_values = Json::List(vec![Json::Null, text("none")]);
+        Schema::any_of([self, Schema::default().with("enum", unset_values)])
     }
 
     fn of_types(types: &[&'static str]) -> Schema {
@@ -112,6 +118,7 @@ impl Schema {
     }
 }
 
+/// The entry for a field in `properties`: its key and its schema.
 fn property(field: Outline) -> (String, Json) {
     let description = format!("{}\n\nType: {}", field.description, field.type_name);
     let schema = (field.schema)().with("description", Json::Text(description));
@@ -125,14 +132,14 @@ fn property(field: Outline) -> (String, Json) {
 
 /// A pattern that matches `word` in any case; the patterns of JSON Schema have no flags.
 fn case_insensitive(word: &str) -> String {
-    let class = |character: char| {
+    let to_character_class = |character: char| {
         if character.is_ascii_alphabetic() {
             format!("[{}{}]", character.to_ascii_lowercase(), character.to_ascii_uppercase())
         } else {
             format!("[{character}]")
         }
     };
-    word.chars().map(class).collect()
+    word.chars().map(to_character_class).collect()
 }
 
 fn text(text: &str) -> Json {

@@ -44,12 +44,12 @@ fn lint_env(env: &Node, walk: &mut Walk<'_>) {
         Value::Scalar(text, _) => text.clone(),
         Value::List(_) | Value::Map(_) => String::new(),
     };
-    let unexpanded: Vec<_> =
+    let unexpanded_entries: Vec<_> =
         entries.iter().filter(|(_, node)| expects_shell(&text_of(node))).collect();
-    if let Some((_, first_node)) = unexpanded.first() {
+    if let Some((_, first_node)) = unexpanded_entries.first() {
         // The message names only the first few.
         let names: Vec<&str> =
-            unexpanded.iter().take(3).map(|(key, _)| key.text.as_str()).collect();
+            unexpanded_entries.iter().take(3).map(|(key, _)| key.text.as_str()).collect();
         let first_name = names[0];
         let value = text_of(first_node);
         let message = format!("~ and variables are not replaced in env: {}", names.join(", "));

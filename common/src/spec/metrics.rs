@@ -66,7 +66,7 @@ impl Scalar for LogPattern {
     const WHAT: &'static str = "a regular expression";
 
     fn parse(text: &str) -> Result<LogPattern, Issue> {
-        let problem = match RegexBuilder::new(text).size_limit(COMPILED_BYTES_MAX).build() {
+        let message = match RegexBuilder::new(text).size_limit(COMPILED_BYTES_MAX).build() {
             Ok(regex) if regex.capture_names().flatten().next().is_some() => {
                 return Ok(LogPattern(text.into()));
             }
@@ -74,7 +74,7 @@ impl Scalar for LogPattern {
             Err(error) => format!("invalid regular expression: {error}"),
         };
         let fix = r"name each value, as in 'step (?P<step>\d+): loss (?P<loss>[-+.\w]+)'";
-        Err(Issue::new(ErrorCode::UnknownValue, problem, fix))
+        Err(Issue::new(ErrorCode::UnknownValue, message, fix))
     }
 
     fn to_json(&self) -> Json {

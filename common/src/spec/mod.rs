@@ -156,8 +156,9 @@ impl JobSpec {
             },
             (None, Some(sweep)) => Some(sweep.count()),
             (None, None) => {
-                let workers = self.batch.as_ref().map_or(1, |batch| batch.workers.get());
-                Some(self.search.as_ref().map_or(workers, search::Search::count))
+                let count_without_search =
+                    self.batch.as_ref().map_or(1, |batch| batch.workers.get());
+                Some(self.search.as_ref().map_or(count_without_search, search::Search::count))
             }
         }
     }
@@ -177,8 +178,9 @@ impl JobSpec {
     }
 
     /// The canonical form for agents that parse the job's text. It has a placeholder instead of the
-    /// rows of `array.each`, and omits the fields that only coordinators use, because an old agent
-    /// would reject the job if these had a key or a name that it does not know.
+    /// rows of `array.each`. It omits the fields that only coordinators use, including all of
+    /// `retry` except `retry.on`, because an old agent would reject the job if these had a key or a
+    /// name that it does not know.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
         const COORDINATOR_ONLY_FIELDS: [&str; 9] = [

@@ -45,9 +45,9 @@ const ALIASES: [(&str, &str); 38] = [
     ("spot_policy", "spot"),
 ];
 
-/// The known word that is nearest to `word`, if one is near enough to be a likely match.
+/// The candidate that is nearest to `word`, if one is near enough to be a likely match.
 #[must_use]
-pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if word.is_empty() || word.len() > WORD_BYTES_MAX {
         return None;
     }
@@ -56,8 +56,8 @@ pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&
         ALIASES.iter().any(|(alias, term)| *term == candidate && normalize(alias) == word)
     };
     let distance_max = (word.len() / 3).clamp(1, 3);
-    let mut best: Option<(usize, &str)> = None;
-    for candidate in known {
+    let mut best_match: Option<(usize, &str)> = None;
+    for candidate in candidates {
         if is_alias(candidate) {
             return Some(candidate);
         }
@@ -65,11 +65,11 @@ pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&
         let is_prefix = word.len() >= 3 && normalized_candidate.starts_with(&word);
         let distance = if is_prefix { 1 } else { edit_distance(&word, &normalized_candidate) };
         let is_near = distance <= distance_max && distance < normalized_candidate.len();
-        if is_near && best.is_none_or(|(best_distance, _)| distance < best_distance) {
-            best = Some((distance, candidate));
+        if is_near && best_match.is_none_or(|(best_distance, _)| distance < best_distance) {
+            best_match = Some((distance, candidate));
         }
     }
-    best.map(|(_, candidate)| candidate)
+    best_match.map(|(_, candidate)| candidate)
 }
 
 /// Lowercases a word and removes its separators, so that `timeLimit`, `time-limit` and `time_limit`

@@ -72,8 +72,8 @@ pub(super) const SETUP_COMMANDS: [&str; 13] = [
 ];
 
 /// The fix for a job whose nodes run independent copies of its command.
-const INDEPENDENT_COPIES_FIX: &str = "write the launcher of your framework, such as launch: torch or \
-    mpi; or let the command select its work by YARD_RANK";
+const INDEPENDENT_COPIES_FIX: &str = "write the launcher of your framework, such as launch: torch \
+    or mpi; or let the command select its work by YARD_RANK";
 
 /// A command of the job, and how many copies of it are started.
 #[derive(Clone, Copy, Debug)]
@@ -83,6 +83,8 @@ struct CommandCopies<'a> {
     node_count: u32,
 }
 
+/// Checks the job's command, and that of each role, for a launcher program that conflicts with
+/// `launch`.
 pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     // The `custom` launcher exists for commands that start the other processes themselves.
     if job.launch == Launch::Custom {
@@ -93,9 +95,9 @@ pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
         let copies = CommandCopies { command, copies_per_node, node_count: job.nodes.max() };
         walk.within("command", |walk| {
             let launcher_program = check_launcher_program(job, copies, node, walk);
-            let needs_no_launcher = copies.node_count == 1 || job.launch != Launch::Plain;
+            let is_plain_multi_node = copies.node_count != 1 && job.launch == Launch::Plain;
             if launcher_program.is_none()
-                && !needs_no_launcher
+                && is_plain_multi_node
                 && !mentions_yard_variables(job, command)
             {
                 let node_count = copies.node_count;

@@ -93,8 +93,8 @@ pub fn pieces(word: &str) -> impl Iterator<Item = Piece<'_>> {
         // Search past an unclosed `${` at the start, so that the piece is not empty.
         let search_start = usize::from(rest.starts_with("${"));
         let end = rest[search_start..].find("${").map_or(rest.len(), |end| end + search_start);
-        let (text, tail) = rest.split_at(end);
-        rest = tail;
+        let (text, after_text) = rest.split_at(end);
+        rest = after_text;
         Some(Piece::Text(text))
     })
 }

@@ -124,9 +124,9 @@ impl SpecValue for After {
                     entry.map(|(_, key)| (*key, jobs))
                 });
                 let (key, jobs) = slurm_form.unwrap_or(("ok", text));
-                let jobs = Value::Scalar(jobs.to_string(), *style);
-                let jobs = Node { value: jobs, at: node.at.clone() };
-                After::read_record(&long_form(&jobs, key), walk)
+                let value = Value::Scalar(jobs.to_string(), *style);
+                let jobs_node = Node { value, at: node.at.clone() };
+                After::read_record(&long_form(&jobs_node, key), walk)
             }
         }
     }
@@ -272,12 +272,12 @@ impl Checkpoint {
 
 fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
     check_not_zero("every", checkpoint.every, map, walk);
-    let conflicts = [
+    let incompatible_with_published = [
         ("format", checkpoint.format.is_some(), "the program would not find its checkpoints"),
         ("per_task", checkpoint.per_task == Some(false), "tasks cannot share one"),
     ];
-    for (key, is_set, consequence) in conflicts {
-        let is_conflict = is_set && checkpoint.mode == CheckpointMode::Published;
+    for (key, has_incompatible_value, consequence) in incompatible_with_published {
+        let is_conflict = has_incompatible_value && checkpoint.mode == CheckpointMode::Published;
         let Some(node) = map.get(key).filter(|_| is_conflict) else { continue };
         let message =
             format!("mode: published gives each attempt its own directory, so {consequence}");
@@ -307,8 +307,8 @@ words! {
         /// The task restarts elsewhere once the lease expires; the old ranks are killed later,
         /// after the fence time.
         Fenced = "fenced",
-        /// The old attempt is dead before the new one starts: none of its instructions runs after
-        /// the new attempt's first.
+        /// The old attempt is dead before the new one starts, so the two never run at the same
+        /// time.
         Strict = "strict",
         /// For hours, the task is not rescheduled and its ranks are not killed.
         Tolerant = "tolerant",

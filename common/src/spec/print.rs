@@ -98,23 +98,24 @@ impl SchemaWriter<'_> {
                 &description,
             );
         }
-        let key = format!("{margin}{}:", quote_if_needed(field.key));
+        let key_prefix = format!("{margin}{}:", quote_if_needed(field.key));
         let subfield_margin: String = margin.replace('-', " ");
         if let Some(Json::Map(values)) = value
             && !field.subfields.is_empty()
             && values.len() == field.subfields.len()
         {
-            self.write_wrapped_line(&key, &description);
+            self.write_wrapped_line(&key_prefix, &description);
             for (subfield, (_, value)) in field.subfields.iter().zip(values) {
                 self.write_field(subfield, Some(value), &path, format!("{subfield_margin}  "));
             }
             return;
         }
         match value {
-            Some(value) => {
-                self.write_wrapped_line(&format!("{key} {}", to_flow_style(value)), &description)
-            }
-            None => self.write_wrapped_line(&key, &format!("Required. {description}")),
+            Some(value) => self.write_wrapped_line(
+                &format!("{key_prefix} {}", to_flow_style(value)),
+                &description,
+            ),
+            None => self.write_wrapped_line(&key_prefix, &format!("Required. {description}")),
         }
         let comment_prefix = if margin.contains('#') { "  " } else { "#   " };
         for (index, subfield) in field.subfields.iter().enumerate() {
@@ -135,7 +136,9 @@ impl SchemaWriter<'_> {
         loop {
             let comment_chars_max = LINE_CHARS_MAX - COMMENT_COLUMN;
             let end = match remaining_comment.char_indices().nth(comment_chars_max) {
-                Some((limit, _)) => remaining_comment[..limit].rfind(' ').unwrap_or(limit),
+                Some((limit_offset, _)) => {
+                    remaining_comment[..limit_offset].rfind(' ').unwrap_or(limit_offset)
+                }
                 None => remaining_comment.len(),
             };
             write_commented_line(self.out, text, &remaining_comment[..end]);

@@ -8,7 +8,7 @@ use crate::ErrorCode;
 use crate::limits::JOB_FILE_PROBLEMS_MAX;
 use std::fmt;
 
-/// The length to which [`shown`] truncates a text.
+/// The length to which [`shown`] truncates a text, in characters.
 const SHOWN_CHARS_MAX: usize = 60;
 
 /// An error in a job file.
@@ -200,18 +200,18 @@ impl std::error::Error for Problems {}
 /// terminal's cursor, be invisible or disguise the text.
 #[must_use]
 pub fn shown(text: &str) -> String {
-    let mut out = String::new();
+    let mut excerpt = String::new();
     for (index, c) in text.chars().enumerate() {
         if index == SHOWN_CHARS_MAX {
-            out.push_str("...");
+            excerpt.push_str("...");
             break;
         }
         match c {
-            '\'' | '"' | '\\' => out.push(c),
-            _ => out.extend(c.escape_debug()),
+            '\'' | '"' | '\\' => excerpt.push(c),
+            _ => excerpt.extend(c.escape_debug()),
         }
     }
-    out
+    excerpt
 }
 
 #[cfg(test)]

@@ -96,9 +96,9 @@ impl Python {
     pub fn options(&self) -> Option<PythonOptions> {
         let is_isolated = self.build_isolation.unwrap_or(self.preinstall.is_empty());
         let options = PythonOptions {
-            extras: self.extras.iter().map(|name| name.0.clone()).collect(),
-            groups: self.groups.iter().map(|name| name.0.clone()).collect(),
-            preinstall: self.preinstall.iter().map(|line| line.0.clone()).collect(),
+            extras: self.extras.iter().map(|ExtraName(name)| name.clone()).collect(),
+            groups: self.groups.iter().map(|ExtraName(name)| name.clone()).collect(),
+            preinstall: self.preinstall.iter().map(|Requirement(line)| line.clone()).collect(),
             no_build_isolation: !is_isolated,
         };
         (options != PythonOptions::default() || self.build_isolation.is_some()).then_some(options)
@@ -178,11 +178,12 @@ fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
         walk.within("file", |walk| walk.report(map.at, python.file.to_string(), issue));
     }
     for (key, names) in [("extras", &python.extras), ("groups", &python.groups)] {
-        if let Some(first_name) = names.first().filter(|_| !python.format().is_project()) {
+        if let Some(ExtraName(first_name)) = names.first().filter(|_| !python.format().is_project())
+        {
             let message = format!("{} has no {key}: they belong to a project", python.file);
             let fix = "set file to pyproject.toml or uv.lock, or write -e .[EXTRA] in the file";
             let issue = Issue::new(ErrorCode::Conflict, message, fix);
-            walk.within(key, |walk| walk.report(map.at, first_name.0.clone(), issue));
+            walk.within(key, |walk| walk.report(map.at, first_name.clone(), issue));
         }
     }
 }

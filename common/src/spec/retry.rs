@@ -233,8 +233,9 @@ impl SpecValue for RetryRules {
                     .enumerate()
                     .map(|(index, (name, _, _))| (*name, index))
                     .collect();
-                let lookup = super::scalar::parse_word(&key.text, &indexed_names, |(name, _)| name);
-                let (_, index) = match lookup {
+                let parse_result =
+                    super::scalar::parse_word(&key.text, &indexed_names, |(name, _)| name);
+                let (_, index) = match parse_result {
                     Ok(indexed_name) => indexed_name,
                     Err(issue) => return walk.report(&key.at, key.text.clone(), issue),
                 };

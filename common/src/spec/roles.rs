@@ -1,5 +1,5 @@
-//! Validates `roles`: the launcher must support them, and it must be clear which roles decide when
-//! the job finishes.
+//! Validates `roles`: the launcher must support them, and the set of *deciding* roles must be
+//! valid. A role decides if the job waits for it to finish.
 
 use super::job::JobFields;
 use super::problem::Issue;
@@ -55,8 +55,8 @@ fn tensorflow_name_issue(job: &JobFields) -> Option<Issue> {
     conflict(message, "write chief, master, worker, ps or evaluator")
 }
 
-/// Requires that either all roles decide when the job finishes, or only the first one, on a single
-/// node. Finishing when any one of several nodes exits is not supported.
+/// Requires that either all roles are deciding roles, or only the first, which must then have a
+/// single node. Finishing when any one of several nodes exits is not supported.
 fn deciding_roles_issue(job: &JobFields) -> Option<Issue> {
     let (first, others) = job.roles.split_first()?;
     let all_decide = job.roles.iter().all(|role| role.decides);

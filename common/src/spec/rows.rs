@@ -48,7 +48,8 @@ fn is_json(file: &str, text: &str) -> bool {
         || matches!(extension, Some("jsonl" | "ndjson" | "json"))
 }
 
-/// A syntax error at a position in the parameter file. [`read_rows`] fills in the file name.
+/// A syntax error at a position in the parameter file; line 0 means the whole file. [`read_rows`]
+/// fills in the file name.
 pub(super) fn syntax_problem(line: u32, column: u32, message: &str, fix: &str) -> Problem {
     let at = At { line, column, origin: Origin::File };
     issue_to_problem(Issue::new(ErrorCode::Syntax, message, fix), at, String::new(), String::new())
@@ -92,7 +93,8 @@ impl Rows {
                 value @ (Value::Map(_) | Value::Scalar(..)) => vec![Node { value, ..node }],
             };
             for item in items {
-                let row = self.relocate(item, 0);
+                let line_offset = 0;
+                let row = self.relocate(item, line_offset);
                 if !self.push_row(row) {
                     break;
                 }

@@ -10,9 +10,7 @@ use super::interpreter;
 use super::job::{JobFields, REGROW_AFTER_DEFAULT};
 use super::lints;
 use super::nested;
-use super::placeholder::{
-    INPUT_PREFIX, OUTPUT_PREFIX, PARAM_PREFIX, Piece, check as check_placeholders, pieces,
-};
+use super::placeholder::{INPUT_PREFIX, OUTPUT_PREFIX, PARAM_PREFIX, Piece, check, pieces};
 use super::policy::check_not_zero;
 use super::problem::Issue;
 use super::roles;
@@ -127,9 +125,9 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             self.report_conflict(key, format!("{key} cannot be combined with roles"), fix);
         }
         // Without a first choice, the job would start with the defaults: one node and no GPU.
-        let is_written = |key: &str, is_set: bool| is_set || !self.has_no_problems(key);
+        let is_set_or_invalid = |key: &str, is_set: bool| is_set || !self.has_no_problems(key);
         let has_first_choice =
-            is_written("nodes", has_nodes) || is_written("resources", has_resources);
+            is_set_or_invalid("nodes", has_nodes) || is_set_or_invalid("resources", has_resources);
         if !job.any_of.is_empty() && job.roles.is_empty() && !has_first_choice {
             let message = "any_of lists alternatives, but the job has no first choice";
             let fix = "write nodes and resources of the first choice at the top";
@@ -150,17 +148,18 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             let fix = "write a fixed number of nodes in every role";
             self.report_conflict("roles", "a gang of several roles cannot change its size", fix);
         }
-        let role_nodes: u64 = job.roles.iter().map(|role| u64::from(role.nodes.max())).sum();
+        let role_node_count: u64 = job.roles.iter().map(|role| u64::from(role.nodes.max())).sum();
         let node_ranges = || {
             std::iter::once(job.nodes).chain(job.any_of.iter().map(|alternative| alternative.nodes))
         };
-        let nodes_max = node_ranges().map(Nodes::max).max().map_or(0, u64::from).max(role_nodes);
+        let nodes_max =
+            node_ranges().map(Nodes::max).max().map_or(0, u64::from).max(role_node_count);
         let nodes_with_spares = nodes_max + u64::from(job.spares.get());
         if nodes_with_spares > GANG_NODES_MAX.into() {
             let message = format!(
                 "{nodes_with_spares} nodes with spares, at most {GANG_NODES_MAX} are allowed"
             );
-            let key = if role_nodes > 0 { "roles" } else { "spares" };
+            let key = if role_node_count > 0 { "roles" } else { "spares" };
             self.report(
                 key,
                 Issue::new(ErrorCode::OutOfRange, message, "request fewer nodes or spares"),
@@ -185,12 +184,14 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             let fix = "write 1h or less: the surviving nodes are idle for that long";
             self.report("regrow_after", Issue::new(ErrorCode::OutOfRange, message, fix));
         }
-        let allowed_nodes = job.place.only_nodes.len() as u64;
-        let nodes_needed = node_ranges().map(Nodes::min).min().map_or(0, u64::from).max(role_nodes);
+        let allowed_node_count = job.place.only_nodes.len() as u64;
+        let nodes_needed =
+            node_ranges().map(Nodes::min).min().map_or(0, u64::from).max(role_node_count);
         let nodes_needed = nodes_needed + u64::from(job.spares.get());
-        if allowed_nodes > 0 && allowed_nodes < nodes_needed {
-            let message =
-                format!("the job needs {nodes_needed} nodes, and only {allowed_nodes} may be used");
+        if allowed_node_count > 0 && allowed_node_count < nodes_needed {
+            let message = format!(
+                "the job needs {nodes_needed} nodes, and only {allowed_node_count} may be used"
+            );
             self.report_conflict("place", message, "name more nodes in only_nodes");
         }
     }
@@ -256,14 +257,16 @@ impl<'n> RuleChecker<'_, '_, 'n> {
 
         let job = self.job;
         let is_declared = |name: &str| self.declares_variable(name);
-        // Placeholders are not replaced in inline scripts, such as the argument of `python -c`.
-        let expandable_args = |args: &[Text], start: usize| -> IndexedArgs {
+        // Returns the arguments from `first_index` on, without inline code such as the argument of
+        // `python -c`, in which placeholders are not replaced.
+        let expandable_args = |args: &[Text], first_index: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
-            let scripts = interpreter::code(&texts);
-            let is_script = |index: usize| scripts.iter().any(|script| script.at == index);
-            let args = args.iter().cloned().enumerate().skip(start);
-            args.filter(|(index, _)| !is_script(*index))
-                .map(|(index, arg)| (index - start, arg))
+            let code_arguments = interpreter::code(&texts);
+            let is_inline_code =
+                |index: usize| code_arguments.iter().any(|code_argument| code_argument.at == index);
+            let args = args.iter().cloned().enumerate().skip(first_index);
+            args.filter(|(index, _)| !is_inline_code(*index))
+                .map(|(index, arg)| (index - first_index, arg))
                 .collect()
         };
         let args_of = |command: &Command| match command {
@@ -284,7 +287,7 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         let mut issues = Vec::new();
         for (key, role_index, args) in arg_lists {
             for (index, arg) in args {
-                let result = check_placeholders(arg.as_str(), &is_declared);
+                let result = check(arg.as_str(), &is_declared);
                 if let Some(issue) =
                     result.err().or_else(|| self.first_unset_placeholder_issue(key, arg.as_str()))
                 {
@@ -293,14 +296,14 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             }
         }
         for (key, role_index, index, issue) in issues {
-            let list = match role_index {
+            let args_node = match role_index {
                 None => self.map.get(key),
                 Some(role_index) => {
                     let role = self.map.get(key).and_then(|roles| roles.item(role_index));
                     role.and_then(|role| role.get("command"))
                 }
             };
-            let item = list.and_then(|list| list.item(index)).or(list);
+            let item = args_node.and_then(|args_node| args_node.item(index)).or(args_node);
             let at = item.map_or(self.map.at, |node| &node.at);
             let value = item.map_or(String::new(), Node::shown);
             let field = match role_index {
@@ -315,8 +318,11 @@ impl<'n> RuleChecker<'_, '_, 'n> {
     fn check_shell(&mut self) {
         let job = self.job;
         let is_exec = |command: &Command| matches!(command, Command::Exec(_));
-        let is_list = job.command.as_ref().is_some_and(is_exec);
-        if job.shell != default_shell() && is_list && job.prepare.as_ref().is_none_or(is_exec) {
+        let is_exec_command = job.command.as_ref().is_some_and(is_exec);
+        if job.shell != default_shell()
+            && is_exec_command
+            && job.prepare.as_ref().is_none_or(is_exec)
+        {
             let message = "a command that is a list runs without a shell";
             self.report_conflict(
                 "shell",
@@ -383,20 +389,20 @@ impl<'n> RuleChecker<'_, '_, 'n> {
     /// reported as an unknown placeholder.
     fn declares_variable(&self, name: &str) -> bool {
         let field_has_id =
-            |key: &str, upper_id: &str| match self.map.get(key).map(|node| &node.value) {
+            |key: &str, uppercase_id: &str| match self.map.get(key).map(|node| &node.value) {
                 Some(Value::Map(entries)) => {
-                    entries.iter().any(|(key, _)| id_matches(&key.text, upper_id))
+                    entries.iter().any(|(entry_key, _)| id_matches(&entry_key.text, uppercase_id))
                 }
                 Some(Value::List(items)) => items.iter().any(|item| match &item.value {
-                    Value::Scalar(text, _) => text.eq_ignore_ascii_case(upper_id),
+                    Value::Scalar(text, _) => text.eq_ignore_ascii_case(uppercase_id),
                     Value::List(_) | Value::Map(_) => false,
                 }),
                 Some(Value::Scalar(ids, _)) => {
-                    ids.split(',').any(|id| id_matches(id.trim(), upper_id))
+                    ids.split(',').any(|id| id_matches(id.trim(), uppercase_id))
                 }
                 None => false,
             };
-        let is_upper = !name.bytes().any(|byte| byte.is_ascii_lowercase());
+        let is_uppercase = !name.bytes().any(|byte| byte.is_ascii_lowercase());
         let is_declared = if let Some(param) = name.strip_prefix(PARAM_PREFIX) {
             let each = self.map.get("array").and_then(|array| array.get("each"));
             // A parameter file may define any parameter. Inline rows all have the same keys.
@@ -417,7 +423,7 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         } else {
             name.strip_prefix(OUTPUT_PREFIX).is_some_and(|output| field_has_id("outputs", output))
         };
-        is_declared && is_upper
+        is_declared && is_uppercase
     }
 
     fn check_array_and_sweep(&mut self) {
@@ -493,9 +499,9 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             self.report_conflict("secrets", message, "set it in one of the two");
         }
         let find_duplicate = |ids: &mut dyn Iterator<Item = &Ident>| {
-            let mut upper_ids: Vec<String> = ids.map(Ident::upper).collect();
-            upper_ids.sort_unstable();
-            upper_ids.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0].clone())
+            let mut uppercase_ids: Vec<String> = ids.map(Ident::upper).collect();
+            uppercase_ids.sort_unstable();
+            uppercase_ids.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0].clone())
         };
         let duplicate_input = find_duplicate(&mut job.inputs.keys());
         let duplicate_output = find_duplicate(&mut job.outputs.0.keys());
@@ -509,6 +515,7 @@ impl<'n> RuleChecker<'_, '_, 'n> {
 
     /// Checks `python` and `workdir`, whose relative paths refer to the job's code.
     fn check_code_paths(&mut self) {
+        // An invalid `code` field counts as present, so that it causes no second problem here.
         let has_code = self.job.code.is_some() || !self.has_no_problems("code");
         if self.job.python.is_some() && !has_code {
             let message = "this file must be in the job's code, but the job uploads no code";
@@ -609,17 +616,17 @@ impl<'n> RuleChecker<'_, '_, 'n> {
     }
 }
 
-/// Whether `node` is a mapping with a key that matches `upper_id`. See [`id_matches`].
-fn has_matching_key(node: &Node, upper_id: &str) -> bool {
+/// Whether `node` is a mapping with a key that matches `uppercase_id`. See [`id_matches`].
+fn has_matching_key(node: &Node, uppercase_id: &str) -> bool {
     match &node.value {
-        Value::Map(entries) => entries.iter().any(|(key, _)| id_matches(&key.text, upper_id)),
+        Value::Map(entries) => entries.iter().any(|(key, _)| id_matches(&key.text, uppercase_id)),
         Value::Scalar(..) | Value::List(_) => false,
     }
 }
 
-/// Whether an id in the job file becomes `upper_id` in the name of an environment variable.
-fn id_matches(id: &str, upper_id: &str) -> bool {
-    id.replace('.', "_").eq_ignore_ascii_case(upper_id)
+/// Whether an id in the job file becomes `uppercase_id` in the name of an environment variable.
+fn id_matches(id: &str, uppercase_id: &str) -> bool {
+    id.replace('.', "_").eq_ignore_ascii_case(uppercase_id)
 }
 
 impl Node {

@@ -249,11 +249,11 @@ impl SpecValue for InheritEnv {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<InheritEnv> {
         let is_all = |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text == "all");
         // Both `all` and `[all]` are accepted.
-        let unwrapped = match &node.value {
+        let possible_keyword = match &node.value {
             Value::List(items) if items.len() == 1 => &items[0],
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node,
         };
-        if is_all(unwrapped) {
+        if is_all(possible_keyword) {
             return Some(InheritEnv::All);
         }
         Vec::read(node, walk).map(InheritEnv::Names)

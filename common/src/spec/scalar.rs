@@ -16,22 +16,23 @@ use std::str::FromStr;
 /// unusual notation.
 pub(crate) fn check_unambiguous(text: &str) -> Result<(), Issue> {
     const BOOLEANS: [&str; 6] = ["y", "n", "yes", "no", "on", "off"];
-    let lower = text.to_ascii_lowercase();
-    let is_capitalized_boolean = matches!(lower.as_str(), "true" | "false") && lower != text;
-    let misreading = if BOOLEANS.contains(&lower.as_str()) || is_capitalized_boolean {
+    let lowercase = text.to_ascii_lowercase();
+    let is_capitalized_boolean =
+        matches!(lowercase.as_str(), "true" | "false") && lowercase != text;
+    let misreading = if BOOLEANS.contains(&lowercase.as_str()) || is_capitalized_boolean {
         "a boolean"
-    } else if is_sexagesimal(&lower) {
+    } else if is_sexagesimal(&lowercase) {
         "a base-60 number"
-    } else if is_non_decimal(&lower) {
+    } else if is_non_decimal(&lowercase) {
         "a number in another base"
-    } else if has_digit_separators(&lower) {
+    } else if has_digit_separators(&lowercase) {
         "a number with separators"
-    } else if is_special_float(&lower) {
+    } else if is_special_float(&lowercase) {
         "infinity or NaN"
     } else {
         return Ok(());
     };
-    let boolean_hint = match lower.as_str() {
+    let boolean_hint = match lowercase.as_str() {
         "y" | "yes" | "on" | "true" => " for the text, or true",
         "n" | "no" | "off" | "false" => " for the text, or false",
         _ => "",
@@ -66,14 +67,15 @@ fn is_sexagesimal(text: &str) -> bool {
     let is_digits = |part: &str| {
         !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_')
     };
-    let is_first_valid = parts.next().is_some_and(|part| is_digits(part) && !part.starts_with('_'));
-    let mut other_count = 0;
-    let are_others_valid = parts.all(|part| {
-        other_count += 1;
+    let is_first_part_valid =
+        parts.next().is_some_and(|part| is_digits(part) && !part.starts_with('_'));
+    let mut later_part_count = 0;
+    let are_later_parts_valid = parts.all(|part| {
+        later_part_count += 1;
         let whole = part.split_once('.').map_or(part, |(whole, _)| whole);
         is_digits(whole) && whole.len() <= 2 && (whole.len() == 1 || whole.as_bytes()[0] < b'6')
     });
-    is_first_valid && are_others_valid && other_count > 0
+    is_first_part_valid && are_later_parts_valid && later_part_count > 0
 }
 
 /// Whether `text` is a non-decimal number, such as `0o17`, `0x1f` or `0b101`. This includes `0123`,
@@ -255,10 +257,10 @@ pub(crate) fn parse_integer(text: &str, min: i64, max: i64) -> Result<i64, Issue
     if min <= value && value <= max {
         return Ok(value);
     }
-    let nearest = value.clamp(min, max);
+    let nearest_bound = value.clamp(min, max);
     let message = format!("from {min} to {max} is allowed");
     let issue = Issue::new(ErrorCode::OutOfRange, message, "write a number in this range");
-    Err(issue.with_nearest(Some(nearest.to_string())))
+    Err(issue.with_nearest(Some(nearest_bound.to_string())))
 }
 
 fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Result<T, Issue> {
@@ -266,28 +268,28 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
     text.parse().map_err(|error: AmountError| {
         let is_amount = |text: &String| text.parse::<T>().is_ok();
         let fix_for = |text: &str| format!("write {text}");
-        let (code, nearest) = match &error {
+        let (code, suggestion) = match &error {
             AmountError::UnitMissing => {
                 let fix = format!("write {text}GiB or {text}MiB");
                 return Issue::new(ErrorCode::BadUnit, error.to_string(), fix);
             }
             // French units end in `o` for octet: suggest `64GB` for `64Go`.
             AmountError::UnitUnknown(unit) if unit.to_ascii_lowercase().ends_with('o') => {
-                let in_bytes = text.get(..text.len() - 1).map(|text| format!("{text}B"));
-                (ErrorCode::BadUnit, in_bytes)
+                let with_byte_unit = text.get(..text.len() - 1).map(|text| format!("{text}B"));
+                (ErrorCode::BadUnit, with_byte_unit)
             }
             AmountError::UnitUnknown(_) => (ErrorCode::BadUnit, None),
             AmountError::NotANumber => (ErrorCode::WrongType, None),
             AmountError::TooFine(_) | AmountError::TooLarge => (ErrorCode::OutOfRange, None),
         };
-        let nearest = nearest.or_else(|| with_decimal_point(text)).filter(is_amount);
-        let fix = match (&nearest, &error) {
-            (Some(nearest), _) => fix_for(nearest),
+        let suggestion = suggestion.or_else(|| with_decimal_point(text)).filter(is_amount);
+        let fix = match (&suggestion, &error) {
+            (Some(suggestion), _) => fix_for(suggestion),
             (None, AmountError::TooFine(_)) => "round it".into(),
             (None, AmountError::TooLarge) => "write a smaller amount".into(),
             (None, _) => format!("write for example {example}"),
         };
-        Issue::new(code, error.to_string(), fix).with_nearest(nearest)
+        Issue::new(code, error.to_string(), fix).with_nearest(suggestion)
     })
 }
 

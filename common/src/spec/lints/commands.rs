@@ -16,6 +16,8 @@ const VALUE_SUFFIXES: [&str; 6] = ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME
 /// Variables that look like secrets, but that programs read as paths.
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
+/// Runs the lints of this module and of [`super::launchers`]. `root` is the tree from which `job`
+/// was read.
 pub(in crate::spec) fn check(
     job: &JobFields,
     root: &Node,
@@ -43,10 +45,10 @@ pub(in crate::spec) fn check(
     for (field, words) in [("command", command_words), ("args", &job.args)] {
         // The words after `--` on the command line have passed through the user's own shell.
         let is_from_command_line = |node: &&Node| node.at.origin == Origin::Flag("--".into());
-        let finding =
+        let warning =
             words.iter().find_map(|word| variables::lint_command_line_argument(word.as_str()));
         if let (Some(node), Some((message, fix))) =
-            (root.get(field).filter(is_from_command_line), finding)
+            (root.get(field).filter(is_from_command_line), warning)
         {
             walk.within(field, |walk| walk.warn(&node.at, message, fix));
         }
@@ -62,44 +64,44 @@ fn lint_command(
     read_script: ReadScript<'_>,
 ) -> Vec<LintWarning> {
     let args = args.iter().map(Text::as_str);
-    let (hidden_failure, findings) = match command {
+    let (hidden_failure, other_warnings) = match command {
         Command::Shell(text) => {
             let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
             let text = plain_text(text.as_str());
             let is_shell = !steps::effective_shell(&shell, &text).is_empty();
-            let unset_variable = is_shell.then(|| variables::lint_script(job, &text)).flatten();
+            let unset_variable_warning =
+                is_shell.then(|| variables::lint_script(job, &text)).flatten();
             let replaces_placeholders = false;
-            let literal_variable = args
+            let literal_variable_warning = args
                 .filter_map(|word| variables::lint_literal_argument(word, replaces_placeholders))
                 .next();
             (
                 steps::find_in_shell_text(&shell, &text, read_script),
-                [unset_variable, literal_variable, None],
+                [unset_variable_warning, literal_variable_warning, None],
             )
         }
         Command::Exec(words) => {
             let words: Vec<&str> = words.iter().map(Text::as_str).chain(args).collect();
             let code_arguments = interpreter::code(&words);
-            let mut scripts =
+            let mut shell_code_arguments =
                 code_arguments.iter().filter(|code| steps::is_posix_shell(code.by.name()));
-            let unset_variable =
-                scripts.find_map(|code| variables::lint_script(job, words[code.at]));
-            let mut data_indexes = (0..words.len())
+            let unset_variable_warning =
+                shell_code_arguments.find_map(|code| variables::lint_script(job, words[code.at]));
+            let mut non_code_indexes = (0..words.len())
                 .filter(|index| code_arguments.iter().all(|code| code.at != *index));
             let replaces_placeholders = true;
-            let literal_variable = data_indexes.find_map(|index| {
+            let literal_variable_warning = non_code_indexes.find_map(|index| {
                 variables::lint_literal_argument(words[index], replaces_placeholders)
             });
-            let leading_assignment = words.first().and_then(|word| lint_leading_assignment(word));
+            let assignment_warning = words.first().and_then(|word| lint_leading_assignment(word));
             (
                 steps::find_in_arguments(&words, read_script),
-                [unset_variable, literal_variable, leading_assignment],
+                [unset_variable_warning, literal_variable_warning, assignment_warning],
             )
         }
     };
-    let hidden_failure =
-        hidden_failure.map(|hidden_failure| (hidden_failure.message(), hidden_failure.fix()));
-    findings.into_iter().chain([hidden_failure]).flatten().collect()
+    let failure_warning = hidden_failure.map(|failure| (failure.message(), failure.fix()));
+    other_warnings.into_iter().chain([failure_warning]).flatten().collect()
 }
 
 /// Warns if the first item of an argument list is `NAME=value`, which only a shell would interpret.
@@ -149,10 +151,10 @@ mod tests {
     }
 
     fn assert_one_warning(yaml: &str, expected_parts: &[&str]) {
-        let actual = yaml_warnings(yaml);
+        let warnings = yaml_warnings(yaml);
         let is_expected =
-            actual.len() == 1 && expected_parts.iter().all(|part| actual[0].contains(part));
-        assert!(is_expected, "{yaml}: {actual:?}");
+            warnings.len() == 1 && expected_parts.iter().all(|part| warnings[0].contains(part));
+        assert!(is_expected, "{yaml}: {warnings:?}");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! alone, or wait forever for the others.
 //!
 //! Only problems that are visible in the text of the command and of its shell scripts are reported.
-//! Any other program may start the launcher, so the nodes check at run time whether the ranks
-//! connect.
+//! An unknown program may start the launcher itself, and gets no warning; for that case, the nodes
+//! check at run time whether the ranks connect.
 
 use super::shell;
 use super::steps::ReadScript;
@@ -66,6 +66,8 @@ const UTILITIES: [&str; 10] =
 const REMOTE_START_MARKERS: [&str; 8] =
     ["mpirun", "mpiexec", "orterun", "horovodrun", "ssh", "pdsh", "YARD_RSH", "YARD_HOST"];
 
+/// Warns about a multi-node command that does not use its launcher, and about `INT` as the
+/// checkpoint signal.
 pub(super) fn check(
     job: &JobFields,
     root: &Node,
@@ -77,15 +79,15 @@ pub(super) fn check(
         && node_count > 1
     {
         // The client sets `custom` for a script that names no launcher.
-        let is_implied = |node: &Node| node.at.origin == Origin::Flag("script".into());
+        let is_set_by_client = |node: &Node| node.at.origin == Origin::Flag("script".into());
         let commands = job_commands(job, read_script);
-        let finding = if job.launch == Launch::Custom && root.get("launch").is_some_and(is_implied)
-        {
-            lint_first_node_script(node_count, &commands.concat())
-        } else {
-            lint_launcher_use(job.launch, node_count, &commands)
-        };
-        if let Some((message, fix)) = finding {
+        let warning =
+            if job.launch == Launch::Custom && root.get("launch").is_some_and(is_set_by_client) {
+                lint_first_node_script(node_count, &commands.concat())
+            } else {
+                lint_launcher_use(job.launch, node_count, &commands)
+            };
+        if let Some((message, fix)) = warning {
             walk.within("command", |walk| walk.warn(&node.at, message, fix));
         }
     }
@@ -112,7 +114,11 @@ fn lint_first_node_script(node_count: u32, words: &[String]) -> Option<LintWarni
 }
 
 /// Warns if the commands call the launcher of `launch` incorrectly, or clearly do not call it.
-fn lint_launcher_use(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Option<LintWarning> {
+fn lint_launcher_use(
+    launch: Launch,
+    node_count: u32,
+    commands: &[Vec<String>],
+) -> Option<LintWarning> {
     let launcher = LAUNCHERS.iter().find(|launcher| launcher.launch == launch)?;
     let invocation = launcher.invocation;
     let mut is_called = false;
@@ -120,10 +126,10 @@ fn lint_launcher_use(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Op
     for words in commands {
         if let Some(launcher_index) = launcher.find_in_command(words) {
             is_called = true;
-            if let Some(finding) =
-                launcher.lint_invocation(words, launcher_index, is_env_activated, nodes)
+            if let Some(warning) =
+                launcher.lint_invocation(words, launcher_index, is_env_activated, node_count)
             {
-                return Some(finding);
+                return Some(warning);
             }
         }
         is_env_activated |= words.iter().any(|word| word.ends_with("activate"));
@@ -131,7 +137,7 @@ fn lint_launcher_use(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Op
     (!is_called && runs_only_python(commands)).then(|| {
         let message = format!(
             "launch: {launch} expects the command to call {invocation}; without it, each of \
-             {nodes} nodes runs an independent copy"
+             {node_count} nodes runs an independent copy"
         );
         let fix =
             format!("write `{invocation} SCRIPT` instead of `python SCRIPT`, or use launch: torch");
@@ -167,15 +173,15 @@ impl Launcher {
         words: &[String],
         launcher_index: usize,
         is_env_activated: bool,
-        nodes: u32,
+        node_count: u32,
     ) -> Option<LintWarning> {
         let invocation = self.invocation;
         let flags = launcher_flags(&words[launcher_index + 1..]);
         let is_set = |flag: &&&str| flags.iter().any(|given_flag| given_flag == **flag);
         if let Some(flag) = self.single_node_flags.iter().find(is_set) {
             let message = format!(
-                "{invocation} {flag} is for one node: the {nodes} nodes of this job would hang or \
-                 train separately"
+                "{invocation} {flag} is for one node: the {node_count} nodes of this job would \
+                 hang or train separately"
             );
             return Some((message, format!("remove {flag}")));
         }
@@ -190,7 +196,7 @@ impl Launcher {
         (self.is_wrapped && bypasses_wrapper && !sets_rank).then(|| {
             let message = format!(
                 "`{}` bypasses the wrapper that passes the job's nodes to {invocation}, so each of \
-                 {nodes} nodes would train alone",
+                 {node_count} nodes would train alone",
                 words[..=launcher_index].join(" ")
             );
             let fix = format!(
@@ -307,8 +313,11 @@ mod tests {
             ("torchrun", "torchrun --standalone --nproc_per_node 1 w.py", "remove --standalone"),
             ("torchrun", "python -m torch.distributed.run --nnodes 1 w.py", "remove --nnodes=1"),
         ] {
-            let actual = warnings(launch, 2, command);
-            assert!(actual.len() == 1 && actual[0].contains(expected), "{command}: {actual:?}");
+            let actual_warnings = warnings(launch, 2, command);
+            assert!(
+                actual_warnings.len() == 1 && actual_warnings[0].contains(expected),
+                "{command}: {actual_warnings:?}"
+            );
             assert_eq!(warnings(launch, 1, command), [""; 0], "{command}");
         }
     }

@@ -44,6 +44,7 @@ pub(super) struct AndOrList {
     pub(super) is_background: bool,
 }
 
+/// Statements that are joined by `|`.
 #[derive(Clone, Debug)]
 pub(super) struct Pipeline {
     pub(super) commands: Vec<Statement>,
@@ -55,13 +56,16 @@ pub(super) struct Pipeline {
 pub(super) enum Statement {
     /// The words of a simple command, without its redirections.
     Simple(Vec<Token>),
+    /// `{ ...; }`
     Group(CommandList),
+    /// `( ... )`
     Subshell(CommandList),
     /// `if` or `case`: the tokens of the first condition or of the subject, and the body of each
     /// branch.
     Branches(Vec<Token>, Vec<CommandList>),
     /// The body of `for`, `while` and `until`.
     Loop(CommandList),
+    /// A function definition, with the name and the body.
     Function(String, CommandList),
 }
 
@@ -78,6 +82,7 @@ pub(super) fn tokenize(script: &str) -> Option<Vec<Token>> {
         if after_digits.starts_with(['<', '>']) {
             rest = after_digits;
         }
+        // These begin like operators, but start an arithmetic command or a process substitution.
         let starts_word = ["((", "<(", ">("].iter().any(|start| rest.starts_with(start));
         let operator =
             OPERATORS.iter().find(|operator| !starts_word && rest.starts_with(**operator));
@@ -118,20 +123,22 @@ fn after_here_document<'a>(text: &'a str, delimiter: &str) -> &'a str {
     &text[end..]
 }
 
-/// Scans the word at the start of `source`, which is never empty. Returns `None` if a quote or
-/// bracket is not closed.
+/// Scans the word at the start of `source`. The word has at least one character. Returns `None` if
+/// a quote or bracket is not closed.
 fn scan_word(source: &str) -> Option<Token> {
     let mut offset = 0;
     let mut text = String::new();
     let mut in_double_quotes = false;
     while let Some(c) = source[offset..].chars().next() {
         let rest = &source[offset + c.len_utf8()..];
-        let takes_parenthesis = match c {
+        // After these characters, a parenthesis is part of the word: `$(a)`, `<(a)`, `a=(b c)`.
+        let may_precede_parenthesis = match c {
             '$' => true,
             '<' | '>' | '(' => offset == 0,
             _ => !in_double_quotes && "=@!+*?".contains(c),
         };
-        let literal_len = match c {
+        // The number of bytes that are copied to `text` unchanged.
+        let verbatim_len = match c {
             '\\' => {
                 let escaped = rest.chars().next()?;
                 text.extend((in_double_quotes && !"$`\"\\\n".contains(escaped)).then_some('\\'));
@@ -153,12 +160,14 @@ fn scan_word(source: &str) -> Option<Token> {
             '`' => rest.find('`')? + 2,
             '$' if rest.starts_with('{') => 1 + bracketed_len(rest, '{', '}')?,
             '(' if offset == 0 => bracketed_len(source, '(', ')')?,
-            _ if takes_parenthesis && rest.starts_with('(') => 1 + bracketed_len(rest, '(', ')')?,
+            _ if may_precede_parenthesis && rest.starts_with('(') => {
+                1 + bracketed_len(rest, '(', ')')?
+            }
             _ if offset > 0 && !in_double_quotes && " \t\r\n;&|()<>".contains(c) => break,
             _ => c.len_utf8(),
         };
-        text.push_str(&source[offset..offset + literal_len]);
-        offset += literal_len;
+        text.push_str(&source[offset..offset + verbatim_len]);
+        offset += verbatim_len;
     }
     (!in_double_quotes).then(|| Token { raw: source[..offset].into(), text, is_operator: false })
 }
@@ -191,6 +200,7 @@ pub(super) fn parse(script: &str) -> Option<CommandList> {
 }
 
 struct Parser<'a> {
+    /// The tokens that have not been consumed yet.
     rest: &'a [Token],
     depth: usize,
 }
@@ -247,11 +257,11 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_pipeline(&mut self, is_fallback: bool) -> Option<Pipeline> {
-        let mut commands = vec![self.parse_statement()?];
+        let mut statements = vec![self.parse_statement()?];
         while self.consume(&["|", "|&"]) {
-            commands.push(self.parse_statement()?);
+            statements.push(self.parse_statement()?);
         }
-        Some(Pipeline { commands, is_fallback })
+        Some(Pipeline { commands: statements, is_fallback })
     }
 
     fn parse_statement(&mut self) -> Option<Statement> {

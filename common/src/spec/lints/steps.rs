@@ -16,13 +16,13 @@ const SCRIPTS_MAX: usize = 8;
 const CALL_DEPTH_MAX: usize = 4;
 
 /// Programs that only print or configure, so that their failure does not mean that the job failed.
-const HARMLESS_PROGRAMS: &str = ": ! [ [[ alias awk basename break cat cd chmod column continue cut date \
-    declare df dirname disown du echo egrep exit export false file find free getopts grep hash \
-    head hostname ibstat id ifconfig ip jobs kill let ln local locale logger ls lsblk lscpu \
-    md5sum mkdir mkfifo mktemp nproc nvidia-smi pgrep pkill popd printenv printf ps pushd pwd \
-    read readlink readonly realpath return rm rmdir rocm-smi sed seq set sha256sum shift shopt \
-    sleep sort stat sync tail tee test top touch tr trap tree true tty type typeset ulimit umask \
-    uname uniq unset uptime wc whereis which whoami yes";
+const HARMLESS_PROGRAMS: &str = ": ! [ [[ alias awk basename break cat cd chmod column continue \
+    cut date declare df dirname disown du echo egrep exit export false file find free getopts \
+    grep hash head hostname ibstat id ifconfig ip jobs kill let ln local locale logger ls lsblk \
+    lscpu md5sum mkdir mkfifo mktemp nproc nvidia-smi pgrep pkill popd printenv printf ps pushd \
+    pwd read readlink readonly realpath return rm rmdir rocm-smi sed seq set sha256sum shift \
+    shopt sleep sort stat sync tail tee test top touch tr trap tree true tty type typeset ulimit \
+    umask uname uniq unset uptime wc whereis which whoami yes";
 /// Options with which any program only prints information.
 const QUERY_OPTIONS: &str = "--version -V --help -h";
 /// Tools that only print information when they run one of [`QUERY_SUBCOMMANDS`].
@@ -120,9 +120,10 @@ pub(super) fn effective_shell(shell: &[&str], text: &str) -> Vec<String> {
 }
 
 pub(super) fn is_posix_shell(program: &str) -> bool {
-    Interpreter::of(program).is_some_and(|interpreter| {
+    let is_shell = Interpreter::of(program).is_some_and(|interpreter| {
         interpreter.is_shell() && interpreter.extension().ends_with("sh")
-    }) && !["csh", "fish"].iter().any(|other| program.ends_with(other))
+    });
+    is_shell && !["csh", "fish"].iter().any(|non_posix_shell| program.ends_with(non_posix_shell))
 }
 
 /// Whether a program only prints or configures.
@@ -154,14 +155,14 @@ impl ShellOptions {
     /// Applies the arguments of `set`, or of a shell.
     fn apply<'w>(&mut self, mut words: impl Iterator<Item = &'w str>) {
         while let Some(word) = words.next().filter(|word| word.starts_with(['-', '+'])) {
-            let setting = Some(word.starts_with('-'));
+            let is_enabled = Some(word.starts_with('-'));
             let letters = if word.starts_with("--") { "" } else { word };
-            let long_option = if letters.contains('o') { words.next() } else { None };
-            if letters.contains('e') || long_option == Some("errexit") {
-                self.errexit = setting;
+            let option_name = if letters.contains('o') { words.next() } else { None };
+            if letters.contains('e') || option_name == Some("errexit") {
+                self.errexit = is_enabled;
             }
-            if long_option == Some("pipefail") {
-                self.pipefail = setting;
+            if option_name == Some("pipefail") {
+                self.pipefail = is_enabled;
             }
         }
     }
@@ -178,7 +179,7 @@ struct Step {
 }
 
 impl FailureSearch<'_> {
-    /// Analyzes a script that `shell`, a program and its options, runs.
+    /// Analyzes the script `text`. `shell` is the program that runs it, followed by its options.
     fn analyze_script(&mut self, shell: &[String], text: &str, file: Option<&str>) {
         let Some((program, arguments)) = shell.split_first() else { return };
         if self.remaining_scripts == 0 {
@@ -289,16 +290,18 @@ impl ShellState<'_, '_> {
     }
 
     fn visit_and_or_list(&mut self, and_or_list: &AndOrList) -> Option<Step> {
-        let mut first_step: Option<Step> = None;
+        let mut first_unhandled_step: Option<Step> = None;
         for pipeline in &and_or_list.pipelines {
             // `a || b` handles the failure of `a`, and `a && break` is a retry.
             let is_control_flow = first_program(pipeline)
                 .is_some_and(|name| list_contains("break continue exit return", name));
-            let unhandled_step = first_step.filter(|_| !pipeline.is_fallback && !is_control_flow);
+            let earlier_step =
+                first_unhandled_step.filter(|_| !pipeline.is_fallback && !is_control_flow);
             let step = self.visit_pipeline(pipeline);
-            first_step = unhandled_step.map(|step| Step { is_before_and: true, ..step }).or(step);
+            first_unhandled_step =
+                earlier_step.map(|step| Step { is_before_and: true, ..step }).or(step);
         }
-        first_step
+        first_unhandled_step
     }
 
     fn visit_pipeline(&mut self, pipeline: &Pipeline) -> Option<Step> {

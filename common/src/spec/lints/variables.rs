@@ -110,40 +110,44 @@ fn lint_unset_variable(
     let name = reference.name;
     let built_in_names =
         || PLACEHOLDERS.iter().chain(ENVIRONMENT_ONLY).chain(&CLIENT_VARIABLES).copied();
-    let warning =
+    let empty_variable_warning =
         |reason: &str, fix: String| Some((format!("${} is empty: {reason}", shown(name)), fix));
-    if built_in_names().any(|known| known == name) {
+    if built_in_names().any(|known_name| known_name == name) {
         let needs_checkpoint =
             ["YARD_CHECKPOINT_", "YARD_RESUME_"].iter().any(|prefix| name.starts_with(prefix));
         return match name {
             _ if reference.is_guarded => None,
-            _ if needs_checkpoint && job.checkpoint.is_none() => {
-                warning("the job has no `checkpoint`", "add checkpoint: {dir: /shared/path}".into())
-            }
+            _ if needs_checkpoint && job.checkpoint.is_none() => empty_variable_warning(
+                "the job has no `checkpoint`",
+                "add checkpoint: {dir: /shared/path}".into(),
+            ),
             "YARD_CODE_DIR" if job.code.is_none() => {
-                warning("the job uploads no code", "add --code . or code: .".into())
+                empty_variable_warning("the job uploads no code", "add --code . or code: .".into())
             }
             "YARD_JOB_MOUNT_ROOT" if job.mounts.is_empty() => {
-                warning("the job has no `mounts`", "add the volume to mounts".into())
+                empty_variable_warning("the job has no `mounts`", "add the volume to mounts".into())
             }
             _ => None,
         };
     }
-    if declared_names.iter().any(|known| known == name) {
+    if declared_names.iter().any(|known_name| known_name == name) {
         return None;
     }
-    let kinds = [(OUTPUT_PREFIX, "output"), (INPUT_PREFIX, "input"), (PARAM_PREFIX, "parameter")];
-    let kind =
-        kinds.iter().find_map(|(prefix, kind)| Some((name.strip_prefix(prefix)?, prefix, kind)));
-    let suggestion = match kind {
+    let prefixes_and_kinds =
+        [(OUTPUT_PREFIX, "output"), (INPUT_PREFIX, "input"), (PARAM_PREFIX, "parameter")];
+    let prefix_match = prefixes_and_kinds
+        .iter()
+        .find_map(|(prefix, kind)| Some((name.strip_prefix(prefix)?, prefix, kind)));
+    let suggestion = match prefix_match {
         Some((id, prefix, _)) => {
-            let ids = declared_names.iter().filter_map(|known| known.strip_prefix(prefix));
+            let ids =
+                declared_names.iter().filter_map(|known_name| known_name.strip_prefix(prefix));
             nearest(id, ids).map(|id| format!("{prefix}{id}"))
         }
         None => nearest(name, built_in_names().chain(declared_names.iter().map(String::as_str)))
             .map(String::from),
     };
-    let fix = match (suggestion, kind) {
+    let fix = match (suggestion, prefix_match) {
         (Some(suggestion), _) => format!("write ${suggestion}"),
         (None, _) if reference.is_guarded => return None,
         (None, Some((id, _, &"output"))) => format!("add --outputs {}", shown(id).to_lowercase()),
@@ -151,9 +155,11 @@ fn lint_unset_variable(
         (None, Some(_)) => "add it to sweep, or to the file of --each".into(),
         (None, None) => "use a variable that docs/reference/environment.md lists".into(),
     };
-    match kind {
-        Some((_, _, kind)) => warning(&format!("the job declares no such {kind}"), fix),
-        None => warning("Trainyard sets no such variable", fix),
+    match prefix_match {
+        Some((_, _, kind)) => {
+            empty_variable_warning(&format!("the job declares no such {kind}"), fix)
+        }
+        None => empty_variable_warning("Trainyard sets no such variable", fix),
     }
 }
 
