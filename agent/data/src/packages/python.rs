@@ -41,13 +41,13 @@ impl VersionRequest {
         let mut pin_and_source = variables.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
         let candidates =
             packages.working_directory.ancestors().map(|directory| directory.join(VERSION_FILE));
-        let file = candidates
+        let version_file = candidates
             .take_while(|path| path.starts_with(&packages.code_directory))
             .find(|path| path.is_file());
-        let file = file
+        let relative_version_file = version_file
             .as_ref()
             .and_then(|file| file.strip_prefix(&packages.code_directory).ok()?.to_str());
-        if let Some(file) = file.filter(|_| pin_and_source.is_none()) {
+        if let Some(file) = relative_version_file.filter(|_| pin_and_source.is_none()) {
             let text = read_as_utf8(&packages.code_directory, file)?;
             let mut lines = text.lines().map(str::trim);
             let first_line = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
@@ -77,15 +77,14 @@ pub(super) fn find_interpreter(
     node: &str,
 ) -> Result<(Python, Option<String>), PackageFailure> {
     let pinned_path = request.pin.as_ref().and_then(|(pin, _)| find_pinned(pin, search_path, uv));
-    let no_python =
+    let no_python_message =
         || format!("node {node} has no python3 in {search_path}; install Python, or set env.PATH");
     let chosen_path = pinned_path.clone().or_else(|| find_program("python3", search_path));
-    let mut python = query_version(
-        chosen_path.ok_or_else(|| PackageFailure::job_error(no_python()))?,
-    )
-    .map_err(|reason| {
-        PackageFailure::node_error(format!("cannot run Python on node {node}: {reason}"))
-    })?;
+    let mut python =
+        query_version(chosen_path.ok_or_else(|| PackageFailure::job_error(no_python_message()))?)
+            .map_err(|reason| {
+            PackageFailure::node_error(format!("cannot run Python on node {node}: {reason}"))
+        })?;
     let range = request.requires_python.as_deref().unwrap_or_default();
     if pinned_path.is_none() && !range_allows(range, python.version_number()) {
         let versioned_paths = MINOR_VERSIONS
@@ -98,14 +97,15 @@ pub(super) fn find_interpreter(
             .find(|candidate| range_allows(range, candidate.version_number()))
             .unwrap_or(python);
     }
-    let actual = version_components(python.version_number());
+    let actual_version = version_components(python.version_number());
     let unmet_pin = request.pin.clone().filter(|(pin, _)| {
-        let requested = version_components(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
+        let pinned_version =
+            version_components(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
         // For a path or a range, only check that an interpreter was found.
-        if requested.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
+        if pinned_version.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
             pinned_path.is_none()
         } else {
-            !actual.starts_with(&requested)
+            !actual_version.starts_with(&pinned_version)
         }
     });
     let unmet_range =
@@ -129,15 +129,15 @@ fn version_components(version: &str) -> Vec<u32> {
 
 /// Whether a version is in a range such as `>=3.10,<3.13` (PEP 440).
 fn range_allows(range: &str, version: &str) -> bool {
-    let actual = version_components(version);
+    let actual_version = version_components(version);
     range.split(',').all(|clause| {
         let version_start = clause.find(|c: char| c.is_ascii_digit()).unwrap_or(clause.len());
         let operator = clause[..version_start].trim();
-        let requested = version_components(&clause[version_start..]);
+        let clause_version = version_components(&clause[version_start..]);
         let padded = |parts: &[u32]| [0, 1, 2].map(|index| parts.get(index).copied().unwrap_or(0));
-        let ordering = padded(&actual).cmp(&padded(&requested));
+        let ordering = padded(&actual_version).cmp(&padded(&clause_version));
         let is_equal = if clause.contains('*') {
-            actual.starts_with(&requested)
+            actual_version.starts_with(&clause_version)
         } else {
             ordering == Ordering::Equal
         };
@@ -150,7 +150,8 @@ fn range_allows(range: &str, version: &str) -> bool {
             "<" => ordering.is_lt(),
             "~=" => {
                 ordering.is_ge()
-                    && actual.starts_with(&requested[..requested.len().saturating_sub(1)])
+                    && actual_version
+                        .starts_with(&clause_version[..clause_version.len().saturating_sub(1)])
             }
             _ => true,
         }
@@ -162,8 +163,8 @@ fn find_pinned(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBu
     if pin.starts_with('/') {
         return Some(PathBuf::from(pin)).filter(|path| path.exists());
     }
-    let number = pin.trim_start_matches(|c: char| !c.is_ascii_digit());
-    let mut parts = number.splitn(3, '.');
+    let version_number = pin.trim_start_matches(|c: char| !c.is_ascii_digit());
+    let mut parts = version_number.splitn(3, '.');
     let major = parts.next()?;
     let minor = parts.next()?;
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -173,7 +174,7 @@ fn find_pinned(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBu
     versioned_path.or_else(|| find_with_uv(uv?, pin))
 }
 
-/// Finds an interpreter through uv, which also knows those that it has installed itself.
+/// Finds an interpreter through uv, which also knows the interpreters that uv has installed.
 fn find_with_uv(uv: &Path, request: &str) -> Option<PathBuf> {
     let mut command = Command::new(uv);
     command.args(["python", "find", "--no-project", "--system", request]);

@@ -80,13 +80,13 @@ impl RequestedPackages {
         let relative_directory =
             Path::new(file).parent().filter(|_| file_kind != PackageFile::Requirements);
         let relative_directory = relative_directory.unwrap_or(Path::new(""));
-        let directory = code_directory.join(relative_directory);
+        let working_directory = code_directory.join(relative_directory);
         let reader =
             RequirementsReader { code_directory, working_dir: relative_directory, variables };
         let empty_request = || RequestedPackages {
             code_directory: code_directory.into(),
             file: file.into(),
-            working_directory: directory.clone(),
+            working_directory: working_directory.clone(),
             ..RequestedPackages::default()
         };
         let mut packages = empty_request();
@@ -135,19 +135,22 @@ impl RequestedPackages {
         file_kind: PackageFile,
         options: &PythonOptions,
     ) -> Result<(), PackageFailure> {
-        let file = Path::new(&self.file).with_file_name(pyproject::PYPROJECT_FILE);
-        let name = file.to_string_lossy();
-        let project = Pyproject::read(&self.code_directory, &name)?;
-        let groups = project.group_requirements(&options.groups)?;
-        let dependencies = [project.dependencies(&options.extras)?, groups.clone()].concat();
+        let pyproject_path = Path::new(&self.file).with_file_name(pyproject::PYPROJECT_FILE);
+        let pyproject_name = pyproject_path.to_string_lossy();
+        let project = Pyproject::read(&self.code_directory, &pyproject_name)?;
+        let group_requirements = project.group_requirements(&options.groups)?;
+        let dependencies =
+            [project.dependencies(&options.extras)?, group_requirements.clone()].concat();
         self.requires_python = project.requires_python();
         let mut local_paths = pyproject::source_paths(&self.working_directory);
         if file_kind == PackageFile::Lock {
             let text = read_as_utf8(&self.code_directory, &self.file)?;
             let lock = UvLock::parse(&self.file, &text)?;
-            if let Some(missing) = lock.first_missing(&dependencies) {
-                let reason =
-                    format!("{} is out of date with {name}: it has no {missing}", self.file);
+            if let Some(missing_package) = lock.first_missing(&dependencies) {
+                let reason = format!(
+                    "{} is out of date with {pyproject_name}: it has no {missing_package}",
+                    self.file
+                );
                 return Err(PackageFailure::job_error(format!("{reason}; run: uv lock")));
             }
             self.format = DependencyFormat::UvLock;
@@ -166,8 +169,9 @@ impl RequestedPackages {
         if file_kind == PackageFile::Project && project.is_package {
             let editable = format!("-e {}", project_requirement(&options.extras));
             self.format = DependencyFormat::PackageProject;
-            self.requirement_lines = [vec![editable], groups].concat();
-            let path = requirements::normalize_path(file.parent().unwrap_or(Path::new("")));
+            self.requirement_lines = [vec![editable], group_requirements].concat();
+            let path =
+                requirements::normalize_path(pyproject_path.parent().unwrap_or(Path::new("")));
             let path = path.unwrap_or_default().to_string_lossy().into_owned();
             self.projects.push(LocalProject { path, line: None, is_editable: true });
         }
@@ -176,15 +180,14 @@ impl RequestedPackages {
         Ok(())
     }
 
-    /// Adds the inputs outside the package file: uv's settings, and the installed files of the
-    /// node.
+    /// Adds the inputs outside the package file: uv's settings, and the contents of `node_files`.
     fn add_external_inputs(&mut self) {
         let uv_indexes = pyproject::uv_indexes(&self.working_directory);
-        let lines = || self.index_lines.iter();
-        self.replaces_index =
-            uv_indexes.replaces_default || lines().any(|line| requirements::replaces_index(line));
+        let index_lines = || self.index_lines.iter();
+        self.replaces_index = uv_indexes.replaces_default
+            || index_lines().any(|line| requirements::replaces_index(line));
         self.names_index =
-            uv_indexes.names_any || lines().any(|line| requirements::names_index(line));
+            uv_indexes.names_any || index_lines().any(|line| requirements::names_index(line));
         self.cache_key_parts.push(pyproject::fingerprint(&self.working_directory));
         self.cache_key_parts.extend(self.node_files.iter().map(|path| local::fingerprint(path)));
     }
@@ -203,11 +206,11 @@ impl RequestedPackages {
         }
         let replaces_index = |line: &String| requirements::replaces_index(line);
         let has_own_index = self.index_lines.iter().any(replaces_index);
-        let inherited =
+        let inherited_lines =
             main.index_lines.iter().filter(|line| !(has_own_index && replaces_index(line)));
-        let inherited: Vec<String> = inherited.cloned().collect();
-        self.requirement_lines = [&inherited[..], lines].concat();
-        self.index_lines.extend(inherited);
+        let inherited_lines: Vec<String> = inherited_lines.cloned().collect();
+        self.requirement_lines = [&inherited_lines[..], lines].concat();
+        self.index_lines.extend(inherited_lines);
         self.pins.clone_from(&main.pins);
         self.add_external_inputs();
         Ok(())
@@ -256,9 +259,9 @@ pub(super) fn read_as_utf8(code_directory: &Path, file: &str) -> Result<String, 
 /// Replaces a file of the job. A symlink is replaced rather than followed, since its target may not
 /// belong to the job.
 pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), PackageFailure> {
-    let temporary = path.with_extension("yard");
-    fs::write(&temporary, text)
-        .and_then(|()| fs::rename(&temporary, path))
+    let temporary_path = path.with_extension("yard");
+    fs::write(&temporary_path, text)
+        .and_then(|()| fs::rename(&temporary_path, path))
         .map_err(PackageFailure::write_error_at(path))
 }
 

@@ -22,7 +22,8 @@ const EXTRA_INDEX_OPTIONS: [&str; 1] = ["--extra-index-url"];
 /// The information that is collected from requirements files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
-    /// Each line without its comment, and the hashes of the job's files that are installed.
+    /// Inputs of the cache key: each line without its comment, and the hashes of the job's files
+    /// that are installed.
     pub(super) cache_key_parts: Vec<String>,
     /// The requirements that can serve as constraints.
     pub(super) pins: Vec<String>,
@@ -101,17 +102,18 @@ impl RequirementsReader<'_> {
         let mut source_number = 0;
         let mut root_text = Some(text);
         while let Some(source) = sources.get(source_number).cloned() {
+            // From here on, this is the 1-based number of `source`, and the index of the next one.
             source_number += 1;
             let text = root_text.take().map_or_else(|| self.load_and_rewrite(&source.name), Ok)?;
             for (line_number, line) in logical_lines(&text) {
-                let included =
+                let included_source =
                     self.read_line(&source, &line, &mut requirements).map_err(|reason| {
                         PackageFailure::job_error(format!(
                             "{} line {line_number}: {reason}",
                             source.name
                         ))
                     })?;
-                sources.extend(included.filter(|file| !sources.contains(file)));
+                sources.extend(included_source.filter(|included| !sources.contains(included)));
                 requirements.cache_key_parts.push(format!("{source_number} {line}"));
             }
             if sources.len() > PACKAGE_FILES_MAX {
@@ -132,8 +134,8 @@ impl RequirementsReader<'_> {
         requirements: &mut Requirements,
     ) -> Result<Option<RequirementsSource>, String> {
         let line = &*expand_variables(raw_line, self.variables);
-        let constraint = option_value(line, &CONSTRAINT_OPTIONS);
-        if let Some(path) = option_value(line, &INCLUDE_OPTIONS).or(constraint) {
+        let constraint_path = option_value(line, &CONSTRAINT_OPTIONS);
+        if let Some(path) = option_value(line, &INCLUDE_OPTIONS).or(constraint_path) {
             if path.contains("://") {
                 return Ok(None);
             }
@@ -142,13 +144,15 @@ impl RequirementsReader<'_> {
                 .ok_or_else(|| not_uploaded_message(path))?;
             return Ok(Some(RequirementsSource::from_file(
                 file,
-                source.is_constraint || constraint.is_some(),
+                source.is_constraint || constraint_path.is_some(),
             )));
         }
         if let Some(path) = option_value(line, &FIND_LINKS_OPTIONS) {
-            // Installers resolve the path relative to the file first.
-            let bases = [&*source.directory, self.working_dir].into_iter();
-            let path_in_code = bases.filter_map(|base| self.path_in_code(base, path)).next();
+            // Installers resolve the path against the file's directory first, and then against the
+            // working directory.
+            let base_directories = [&*source.directory, self.working_dir].into_iter();
+            let path_in_code =
+                base_directories.filter_map(|base| self.path_in_code(base, path)).next();
             let links_path = path_in_code.map(|path| self.code_directory.join(path));
             requirements
                 .cache_key_parts
@@ -309,8 +313,8 @@ fn option_value<'a>(line: &'a str, names: &[&str]) -> Option<&'a str> {
 /// server.
 fn local_path(requirement: &str, is_editable: bool) -> Option<String> {
     let target = match requirement.split_once('@') {
-        // `name @ file:///path`. Without a name before it, `@` starts a revision or ends
-        // credentials.
+        // `name @ file:///path`. If no package name precedes the `@`, it starts a revision or ends
+        // credentials instead.
         Some((name, target)) if !name.contains(['/', ':']) => target.trim(),
         _ => requirement,
     };
@@ -384,15 +388,16 @@ mod tests {
 
     #[test]
     fn files_are_read_as_any_editor_saves_them() {
-        let plain = "six==1.16.0\ntorch>=2 # the latest\n";
-        let windows = plain.replace('\n', "\r\n");
-        let mac = plain.replace('\n', "\r");
-        let with_byte_order_marks = format!("\u{feff}{}", plain.replace("torch", "\u{feff}torch"));
+        let unix_text = "six==1.16.0\ntorch>=2 # the latest\n";
+        let windows_text = unix_text.replace('\n', "\r\n");
+        let mac_text = unix_text.replace('\n', "\r");
+        let with_byte_order_marks =
+            format!("\u{feff}{}", unix_text.replace("torch", "\u{feff}torch"));
         for bytes in [
-            plain.into(),
-            utf16(&windows),
-            windows.into(),
-            mac.into(),
+            unix_text.into(),
+            utf16(&windows_text),
+            windows_text.into(),
+            mac_text.into(),
             with_byte_order_marks.into(),
         ] {
             let code = code_with_files(&[("r.txt", &bytes)]);
@@ -400,10 +405,10 @@ mod tests {
                 read_requirements(&code, "r.txt").unwrap().pins,
                 ["six==1.16.0", "torch>=2"]
             );
-            assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), plain);
+            assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), unix_text);
         }
-        let mixed = code_with_files(&[("r.txt", b"six\nn\0u\0m\0p\0y\0\r\0\n\0")]);
-        let message = read_requirements(&mixed, "r.txt").unwrap_err().message;
+        let mixed_encoding_code = code_with_files(&[("r.txt", b"six\nn\0u\0m\0p\0y\0\r\0\n\0")]);
+        let message = read_requirements(&mixed_encoding_code, "r.txt").unwrap_err().message;
         assert!(message.starts_with("r.txt line 2: the file is UTF-32, or mixes"), "{message}");
     }
 
@@ -490,8 +495,8 @@ mod tests {
             format!("-e {library}\nmylib @ file://{library}\n").as_bytes(),
         )]);
         let requirements = read_requirements(&code, "r.txt").unwrap();
-        let tracked = ["pyproject.toml", "setup.py", "setup.cfg", ""];
-        assert_eq!(requirements.node_files, tracked.map(|name| home.path().join(name)));
+        let tracked_names = ["pyproject.toml", "setup.py", "setup.cfg", ""];
+        assert_eq!(requirements.node_files, tracked_names.map(|name| home.path().join(name)));
         assert_eq!(requirements.projects, []);
     }
 

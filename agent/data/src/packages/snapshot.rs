@@ -1,5 +1,6 @@
 //! Saves the result of installing a job's own projects, so that the next job with the same code
-//! builds nothing: the overlay, and the files that the builds wrote into the code directory.
+//! builds nothing. The result is the overlay (the directory that the projects are installed into),
+//! and the files that the builds wrote into the code directory.
 //!
 //! The next job has another scratch directory, so the old directory's path is replaced in text
 //! files and symlinks.
@@ -51,8 +52,9 @@ impl CodeSnapshot {
             self.original_stamps.get(path) != Some(&file_stamp(metadata))
         });
         built_files.extend(list_files(overlay));
-        // An absolute `RUNPATH` cannot be relocated. `$ORIGIN_FILE` paths can, so the placeholder
-        // `/program` makes them expand outside the scratch directory.
+        // A binary whose `RUNPATH` names the scratch directory cannot be relocated. Entries that
+        // start with `$ORIGIN` can, so they are expanded against the placeholder `/program`, which
+        // is outside the scratch directory.
         let has_scratch_run_path = |(path, metadata): &(PathBuf, Metadata)| {
             let is_in_scratch =
                 |library_directory: &PathBuf| library_directory.starts_with(scratch);
@@ -92,34 +94,35 @@ fn file_stamp(metadata: &Metadata) -> FileStamp {
 
 /// The files and symlinks below a directory, without bytecode and without mounted volumes.
 fn list_files(root: &Path) -> Vec<(PathBuf, Metadata)> {
-    let device = root.metadata().map(|metadata| metadata.dev()).ok();
+    let root_device = root.metadata().map(|metadata| metadata.dev()).ok();
     let mut entries = Vec::new();
-    let mut pending = vec![root.to_path_buf()];
-    while let Some(directory) = pending.pop() {
+    let mut pending_directories = vec![root.to_path_buf()];
+    while let Some(directory) = pending_directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
             if metadata.is_file() || metadata.is_symlink() {
                 entries.push((entry.path(), metadata));
-            } else if metadata.is_dir() && Some(metadata.dev()) == device {
-                pending.extend((entry.file_name() != "__pycache__").then(|| entry.path()));
+            } else if metadata.is_dir() && Some(metadata.dev()) == root_device {
+                pending_directories
+                    .extend((entry.file_name() != "__pycache__").then(|| entry.path()));
             }
         }
     }
     entries
 }
 
-/// Copies files from below `from` to below `to`. If `relocation` is given, its old path is replaced
-/// by its new path in text files and symlinks.
+/// Copies files from below `source_root` to below `target_root`. If `relocation` is given, its old
+/// path is replaced by its new path in text files and symlinks.
 fn copy_files(
     entries: &[(PathBuf, Metadata)],
-    from: &Path,
-    to: &Path,
+    source_root: &Path,
+    target_root: &Path,
     relocation: Option<(&str, &str)>,
 ) -> io::Result<()> {
     let relocate =
         |text: &str| relocation.map_or(text.to_string(), |(old, new)| text.replace(old, new));
     for (path, metadata) in entries {
-        let target = to.join(path.strip_prefix(from).map_err(io::Error::other)?);
+        let target = target_root.join(path.strip_prefix(source_root).map_err(io::Error::other)?);
         target.parent().map_or(Ok(()), fs::create_dir_all)?;
         if target.symlink_metadata().is_ok() {
             fs::remove_file(&target)?;

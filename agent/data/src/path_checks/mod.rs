@@ -47,7 +47,8 @@ pub struct PathChecker {
 /// The state of one path check.
 #[derive(Debug)]
 struct CheckState {
-    /// The latest result: `None` until there is one, and `Some(None)` if the path exists.
+    /// The latest result: `None` until there is one, `Some(None)` if the path exists, and otherwise
+    /// the missing path.
     result: Option<Option<AbsentPath>>,
     /// When the result last changed.
     changed_wall_ms: u64,
@@ -64,22 +65,22 @@ impl PathChecker {
     /// Runs the requested checks until `stop` is cancelled.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut states: BTreeMap<PathCheck, CheckState> = BTreeMap::new();
-        let mut running: JoinSet<CheckOutcome> = JoinSet::new();
+        let mut processes: JoinSet<CheckOutcome> = JoinSet::new();
         // Results that were published earlier remain valid until a new check replaces them.
         let previous_results = self.results.borrow().clone();
         loop {
-            let requested = self.requested_checks.borrow_and_update().clone();
-            if let Some(requested_checks) = &requested {
+            let latest_request = self.requested_checks.borrow_and_update().clone();
+            if let Some(requested_checks) = &latest_request {
                 states.retain(|check, _| requested_checks.contains(check));
                 for check in requested_checks.iter().take(PATH_CHECKS_MAX) {
                     states
                         .entry(check.clone())
                         .or_insert_with(|| CheckState::new(check, &previous_results));
                 }
-                self.start_due_checks(&mut states, &mut running);
+                self.start_due_checks(&mut states, &mut processes);
                 self.publish(&states);
             }
-            let due_at = states.values().map(|state| state.due_at).min();
+            let wake_at = states.values().map(|state| state.due_at).min();
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = self.requested_checks.changed() => {
@@ -87,12 +88,12 @@ impl PathChecker {
                         return;
                     }
                 }
-                Some(Ok((check, result))) = running.join_next(), if !running.is_empty() => {
+                Some(Ok((check, result))) = processes.join_next(), if !processes.is_empty() => {
                     if let Some(state) = states.get_mut(&check) {
                         state.finish(result);
                     }
                 }
-                () = sleep_until(due_at.unwrap_or_else(Instant::now)), if due_at.is_some() => {}
+                () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
             }
         }
     }
@@ -101,7 +102,7 @@ impl PathChecker {
     fn start_due_checks(
         &self,
         states: &mut BTreeMap<PathCheck, CheckState>,
-        running: &mut JoinSet<CheckOutcome>,
+        processes: &mut JoinSet<CheckOutcome>,
     ) {
         let now = Instant::now();
         for (check, state) in states.iter_mut().filter(|(_, state)| state.due_at <= now) {
@@ -109,7 +110,7 @@ impl PathChecker {
                 let reason = "does not answer".into();
                 state.set_result(Some(AbsentPath { path: check.path.clone(), reason }));
                 state.due_at = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
-            } else if running.len() < CHECK_PROCESSES_MAX {
+            } else if processes.len() < CHECK_PROCESSES_MAX {
                 state.is_running = true;
                 state.due_at = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
                 let mut command = Command::new(&self.program);
@@ -118,7 +119,7 @@ impl PathChecker {
                     &self.search_path,
                     &self.dropped_groups,
                 ));
-                running.spawn(run_check(command, check.clone()));
+                processes.spawn(run_check(command, check.clone()));
             } else {
                 state.due_at = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
             }
@@ -155,14 +156,16 @@ impl CheckState {
         }
     }
 
-    fn set_result(&mut self, result: Option<AbsentPath>) {
-        if self.result.as_ref() != Some(&result) {
-            self.result = Some(result);
+    /// Records a result, which is `None` if the path exists.
+    fn set_result(&mut self, absent_path: Option<AbsentPath>) {
+        if self.result.as_ref() != Some(&absent_path) {
+            self.result = Some(absent_path);
             self.changed_wall_ms = wall_ms();
         }
     }
 
-    /// Records the result of a check process that has exited, and schedules the next check.
+    /// Records the result of a check process that has exited (see [`CheckOutcome`]), and schedules
+    /// the next check.
     fn finish(&mut self, result: Option<Option<AbsentPath>>) {
         self.is_running = false;
         if let Some(result) = result {

@@ -1,7 +1,8 @@
 //! The process that checks one path: `yard look LOGIN MOUNTED DIRECTORIES PATH`.
 //!
-//! If `MOUNTED` is not empty, `PATH` must be a mount point. Otherwise a `PATH` that is not absolute
-//! is a program name, which is looked up in the search path `DIRECTORIES`.
+//! `LOGIN` names the requesting user. If `MOUNTED` is not empty, `PATH` must be a mount point.
+//! Otherwise a `PATH` that is not absolute is a program name, which is looked up in the search path
+//! `DIRECTORIES`.
 //!
 //! The process first switches to the requesting user, since root may be unable to read a home
 //! directory on a network share. If the file system hangs, only this process blocks. It prints the
@@ -35,8 +36,8 @@ pub(super) fn command_arguments(
 /// Runs `yard look` with the arguments that follow the subcommand.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let values: Vec<String> = arguments.collect();
-    let [login, mounted_flag, search_path, path] = values.as_slice() else {
+    let arguments: Vec<String> = arguments.collect();
+    let [login, mounted_flag, search_path, path] = arguments.as_slice() else {
         eprintln!("usage: look LOGIN MOUNTED DIRECTORIES PATH");
         return ExitCode::from(EXIT_USAGE);
     };
@@ -127,8 +128,8 @@ fn unescape(text: &str) -> String {
     let mut parts = text.split('\\');
     let mut decoded = parts.next().unwrap_or_default().to_string();
     for part in parts {
-        let code = part.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match code {
+        let escaped_byte = part.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        match escaped_byte {
             Some(byte) => decoded.extend([char::from(byte)].into_iter().chain(part[3..].chars())),
             None => decoded.extend(['\\'].into_iter().chain(part.chars())),
         }
@@ -136,6 +137,7 @@ fn unescape(text: &str) -> String {
     decoded
 }
 
+/// Checks that a directory of `search_path` contains the program `name`.
 fn check_program(search_path: &str, name: &str) -> Option<AbsentPath> {
     let mut candidates =
         search_path.split(':').map(|directory| PathBuf::from(directory).join(name));

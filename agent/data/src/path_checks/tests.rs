@@ -46,6 +46,7 @@ async fn wait_for_result(
 #[tokio::test]
 async fn a_path_that_appears_later_is_reported_as_present() {
     let directory = tempfile::tempdir().unwrap();
+    // `$5` is the path to check.
     let script = "[ -e \"$5\" ] || printf '%s\\0is not there' \"$5\"";
     let (checker, requests_tx) = checker_with_script(directory.path(), script);
     let mut results = checker.results.subscribe();

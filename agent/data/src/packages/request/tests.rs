@@ -70,16 +70,16 @@ fn only_the_dependencies_of_a_project_change_its_environment() {
 
 #[test]
 fn extras_and_groups_are_expanded_for_pip() {
-    let lines = |text: &str| {
+    let requirement_lines_of = |text: &str| {
         let packages = read_with_options(&[("pyproject.toml", text)], &options_with("all", "dev"));
         packages.unwrap().requirement_lines.join(" ")
     };
     assert_eq!(
-        lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}")),
+        requirement_lines_of(&format!("{PROJECT}{EXTRAS_AND_GROUPS}")),
         "six wandb torch[opt]==2.6 ruff pytest"
     );
     assert_eq!(
-        lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}{BUILD_SYSTEM}")),
+        requirement_lines_of(&format!("{PROJECT}{EXTRAS_AND_GROUPS}{BUILD_SYSTEM}")),
         "-e .[all] ruff pytest"
     );
 }
@@ -101,17 +101,17 @@ fn an_unknown_extra_or_group_is_refused_with_the_known_ones() {
 
 #[test]
 fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
-    let preinstall = |line: &str| {
+    let read_preinstall = |line: &str| {
         let options = PythonOptions { preinstall: vec![line.into()], ..Default::default() };
         let files = [("r.txt", "-i https://a\ntorch[opt]==2.6\nflash-attn")];
         read_with_options(&files, &options).map(|packages| packages.preinstall.unwrap())
     };
-    let torch = preinstall("torch").unwrap();
+    let torch = read_preinstall("torch").unwrap();
     assert_eq!(torch.requirement_lines, ["-i https://a", "torch"]);
     assert_eq!((torch.pins, torch.replaces_index), (vec!["torch==2.6".into()], true));
-    assert_eq!(preinstall("-i https://b").unwrap().requirement_lines, ["-i https://b"]);
+    assert_eq!(read_preinstall("-i https://b").unwrap().requirement_lines, ["-i https://b"]);
     assert!(
-        preinstall("-e .")
+        read_preinstall("-e .")
             .unwrap_err()
             .message
             .contains("cannot contain the editable install -e .")
@@ -154,13 +154,14 @@ fn a_change_in_a_library_of_the_node_changes_the_environment() {
     let requirements = format!("six @ file://{library}\n");
     let pyproject_file = ("pyproject.toml", &*pyproject);
     let files = [pyproject_file, ("uv.lock", &*lock), ("r.txt", &*requirements)];
-    for (len, file) in (1..).zip(files) {
-        let original_key_parts = read(&[file, pyproject_file]).unwrap().cache_key_parts;
-        fs::write(home.path().join("a.py"), "1".repeat(len)).unwrap();
+    for (content_len, package_file) in (1..).zip(files) {
+        let original_key_parts = read(&[package_file, pyproject_file]).unwrap().cache_key_parts;
+        // Another length in each round changes the fingerprint even within one mtime tick.
+        fs::write(home.path().join("a.py"), "1".repeat(content_len)).unwrap();
         assert_ne!(
-            read(&[file, pyproject_file]).unwrap().cache_key_parts,
+            read(&[package_file, pyproject_file]).unwrap().cache_key_parts,
             original_key_parts,
-            "{file:?}"
+            "{package_file:?}"
         );
     }
 }
