@@ -21,28 +21,31 @@ const DEVICES_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DevicePattern(String);
 
-/// The character devices and directories that the patterns match now. `dev` is the node's `/dev`.
-/// The device files of single GPUs never match: a job gets those of its own GPUs only.
+/// The character devices and directories that the patterns match now. `dev_directory` is the node's
+/// `/dev`. The device files of individual GPUs never match: a job gets those of its own GPUs only.
 pub(crate) fn matching_devices(
     patterns: &[DevicePattern],
-    dev: &Path,
+    dev_directory: &Path,
     has_gpus: bool,
 ) -> Vec<String> {
     let applies_to_job = |pattern: &&DevicePattern| has_gpus || !pattern.is_for_gpus();
-    let is_device = |path: &PathBuf| {
+    let is_device_or_directory = |path: &PathBuf| {
         path.metadata()
             .is_ok_and(|metadata| metadata.is_dir() || metadata.file_type().is_char_device())
     };
-    let paths = patterns.iter().filter(applies_to_job).flat_map(|pattern| pattern.expand(dev));
-    let relative_name = |path: PathBuf| Some(path.strip_prefix(dev).ok()?.to_str()?.to_string());
-    let mut names: Vec<String> = paths.filter(is_device).filter_map(relative_name).collect();
+    let paths =
+        patterns.iter().filter(applies_to_job).flat_map(|pattern| pattern.expand(dev_directory));
+    let relative_name =
+        |path: PathBuf| Some(path.strip_prefix(dev_directory).ok()?.to_str()?.to_string());
+    let mut names: Vec<String> =
+        paths.filter(is_device_or_directory).filter_map(relative_name).collect();
     names.retain(|name| !is_reserved(name));
     names.sort();
     names.dedup();
     names.iter().take(DEVICES_MAX).map(|name| format!("/dev/{name}")).collect()
 }
 
-/// Whether a path relative to `/dev` is a standard device or a single GPU.
+/// Whether a path relative to `/dev` is a standard device or the device file of one GPU.
 fn is_reserved(path: &str) -> bool {
     let first_component = path.split('/').next().unwrap_or_default();
     let is_gpu =
@@ -56,11 +59,13 @@ impl DevicePattern {
         self.0.starts_with("/dev/nvidia") || GPU_DEVICES.contains(&&*self.0)
     }
 
-    fn expand(&self, dev: &Path) -> Vec<PathBuf> {
-        let relative = self.0.trim_start_matches("/dev/");
-        let Some(prefix) = relative.strip_suffix('*') else { return vec![dev.join(relative)] };
+    fn expand(&self, dev_directory: &Path) -> Vec<PathBuf> {
+        let relative_pattern = self.0.trim_start_matches("/dev/");
+        let Some(prefix) = relative_pattern.strip_suffix('*') else {
+            return vec![dev_directory.join(relative_pattern)];
+        };
         let (directory, prefix) = prefix.rsplit_once('/').unwrap_or(("", prefix));
-        let entries = fs::read_dir(dev.join(directory)).into_iter().flatten().flatten();
+        let entries = fs::read_dir(dev_directory.join(directory)).into_iter().flatten().flatten();
         let entries =
             entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
         entries.map(|entry| entry.path()).collect()
@@ -72,14 +77,15 @@ impl FromStr for DevicePattern {
 
     fn from_str(text: &str) -> Result<DevicePattern, &'static str> {
         let text = text.trim_end_matches('/');
-        let relative = text.strip_prefix("/dev/").ok_or("a device must be below /dev")?;
-        if relative.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+        let relative_pattern = text.strip_prefix("/dev/").ok_or("a device must be below /dev")?;
+        if relative_pattern.split('/').any(|part| ["", ".", ".."].contains(&part)) {
             return Err("the path must not contain //, . or ..");
         }
-        if relative.strip_suffix('*').unwrap_or(relative).contains(['*', '?', '[']) {
+        if relative_pattern.strip_suffix('*').unwrap_or(relative_pattern).contains(['*', '?', '['])
+        {
             return Err("the only wildcard is a * at the end");
         }
-        if is_reserved(relative) {
+        if is_reserved(relative_pattern) {
             return Err("containers get the standard devices and their own GPUs automatically");
         }
         Ok(DevicePattern(text.into()))
@@ -97,7 +103,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
-    /// The matches in a mock `/dev`, whose devices are links to `/dev/null`.
+    /// The names that match in a mock `/dev`, separated by spaces. Its devices are links to
+    /// `/dev/null`.
     fn matches(patterns: &[&str], has_gpus: bool) -> String {
         let dev = tempfile::tempdir().unwrap();
         for name in ["nvidia0", "nvidia-fs0", "nvidia-fs1", "gdrdrv", "xpmem", "null"] {
@@ -113,14 +120,20 @@ mod tests {
     #[test]
     fn gpu_jobs_get_imex_gdrcopy_and_gds_by_default() {
         let expected = "gdrdrv nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1";
-        assert_eq!(matches(&GPU_DEVICES, true), expected);
-        assert_eq!(matches(&GPU_DEVICES, false), "");
-        assert_eq!(matches(&["/dev/xpmem", "/dev/absent", "/dev/xp*"], false), "xpmem");
+        let has_gpus = true;
+        assert_eq!(matches(&GPU_DEVICES, has_gpus), expected);
+        let has_gpus = false;
+        assert_eq!(matches(&GPU_DEVICES, has_gpus), "");
+        assert_eq!(matches(&["/dev/xpmem", "/dev/absent", "/dev/xp*"], has_gpus), "xpmem");
     }
 
     #[test]
     fn a_wildcard_exposes_no_gpu_and_replaces_no_standard_device() {
-        assert_eq!(matches(&["/dev/n*"], true), "nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1");
+        let has_gpus = true;
+        assert_eq!(
+            matches(&["/dev/n*"], has_gpus),
+            "nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1"
+        );
         for invalid_pattern in
             ["/etc", "/dev", "/dev/../etc", "/dev/*/a", "/dev/nvidia3", "/dev/shm/a"]
         {

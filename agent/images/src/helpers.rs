@@ -4,9 +4,9 @@
 //! The protocol is that of `docker/docker-credential-helpers`: `PROGRAM get` reads the registry
 //! from stdin, and writes `{"Username": ..., "Secret": ...}` to stdout.
 //!
-//! **Invariants:** a helper serves only the workspaces and repositories that its table lists. It
-//! receives no text from a job, and none of its output reaches a job or a log, except for the plain
-//! words of its error message.
+//! **Invariants:** a helper serves only the workspaces and repositories that its configuration
+//! table lists. It receives no text from a job, and none of its output reaches a job or a log,
+//! except for its error message, in which everything but plain words is masked.
 
 use crate::limits::{
     HELPER_MESSAGE_WORDS_MAX, HELPER_OUTPUT_BYTES_MAX, HELPER_TIMEOUT_MS, HELPER_WORD_BYTES_MAX,
@@ -27,7 +27,7 @@ use yard_runtime::config::Section;
 
 /// The length limit of a helper's `workspaces` and `env` lists.
 const LIST_LEN_MAX: usize = 64;
-/// The entry of `workspaces` that stands for all of them.
+/// The entry of `workspaces` that matches every workspace.
 const ALL_WORKSPACES: &str = "*";
 /// The variables of the agent that a helper inherits.
 const INHERITED_VARIABLES: [&str; 10] = [
@@ -48,7 +48,7 @@ const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
 const TOKEN_USER: &str = "<token>";
 /// The user name with which Azure Container Registry accepts such a token as a password.
 const AZURE_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
-/// Suffixes of the words that may precede a secret in an error message.
+/// Suffixes of the words that may precede a secret in an error message, as in `password: ...`.
 const SECRET_LABELS: [&str; 5] = ["password", "secret", "token", "key", "bearer"];
 
 /// A credential helper, and the pulls that it serves.
@@ -128,8 +128,8 @@ impl CredentialHelper {
         self.workspaces.iter().any(|workspace| workspace == ALL_WORKSPACES)
     }
 
-    /// The name under which the node's image records list the access that a registry granted to
-    /// this helper.
+    /// This helper's name in the node's image records, which note to whom a registry granted
+    /// access.
     #[must_use]
     pub fn grantee_name(&self) -> String {
         format!("helper {}", self.name)
@@ -229,20 +229,20 @@ fn masked_error_message(output: &[u8], env: &[Variable]) -> Option<String> {
         return None;
     }
     let mut words = Vec::new();
-    let mut follows_label = false;
+    let mut follows_secret_label = false;
     for word in line.split_whitespace().take(HELPER_MESSAGE_WORDS_MAX) {
         let bare_word = word.trim_matches(['(', ')', '.', ',', ':', ';', '\'', '"']);
         let is_status_code =
             bare_word.len() <= 3 && bare_word.bytes().all(|byte| byte.is_ascii_digit());
         let is_plain = bare_word.bytes().all(|byte| byte.is_ascii_alphabetic()) || is_status_code;
         let is_shown = is_plain
-            && !follows_label
+            && !follows_secret_label
             && word.len() <= HELPER_WORD_BYTES_MAX
             && env.iter().all(|variable| variable.value != bare_word);
         words.push(if is_shown { word } else { "***" });
-        let label = bare_word.to_ascii_lowercase();
-        follows_label = SECRET_LABELS.iter().any(|suffix| label.ends_with(suffix))
-            || follows_label && matches!(bare_word, "" | "=" | "is");
+        let lowercase_word = bare_word.to_ascii_lowercase();
+        follows_secret_label = SECRET_LABELS.iter().any(|suffix| lowercase_word.ends_with(suffix))
+            || follows_secret_label && matches!(bare_word, "" | "=" | "is");
     }
     Some(words.join(" "))
 }
@@ -326,39 +326,39 @@ mod tests {
 
     #[test]
     fn a_helper_must_name_its_workspaces_and_a_plain_registry() {
-        let problem = |registry, workspaces| {
+        let problems_of = |registry, workspaces| {
             read_helpers(&helper_table("a", registry, workspaces)).unwrap_err()
         };
-        assert!(problem("r.example", "[]").contains("serves no workspace"));
+        assert!(problems_of("r.example", "[]").contains("serves no workspace"));
         for registry in ["https://r.example", "r.example/team/*", "r.example/app:1"] {
-            assert!(problem(registry, "['*']").contains("HOST/PATH"), "{registry}");
+            assert!(problems_of(registry, "['*']").contains("HOST/PATH"), "{registry}");
         }
     }
 
     #[test]
     fn a_helpers_output_is_parsed_as_credentials() {
-        let credentials = |text: &str| {
+        let parse_as_pair = |text: &str| {
             parse_credentials(text.as_bytes()).map(|parsed| parsed.user + ":" + &parsed.password)
         };
-        let ecr = r#"{"ServerURL":"r.example","Username":"AWS","Secret":"p"}"#;
-        assert_eq!(credentials(ecr).unwrap(), "AWS:p");
-        let azure = r#"{"username":"<token>","secret":"t"}"#;
-        assert_eq!(credentials(azure).unwrap(), format!("{AZURE_TOKEN_USER}:t"));
-        assert_eq!(credentials("credentials not found in native keychain"), None);
-        assert_eq!(credentials(r#"{"Username":"AWS","Secret":""}"#), None);
+        let ecr_output = r#"{"ServerURL":"r.example","Username":"AWS","Secret":"p"}"#;
+        assert_eq!(parse_as_pair(ecr_output).unwrap(), "AWS:p");
+        let azure_output = r#"{"username":"<token>","secret":"t"}"#;
+        assert_eq!(parse_as_pair(azure_output).unwrap(), format!("{AZURE_TOKEN_USER}:t"));
+        assert_eq!(parse_as_pair("credentials not found in native keychain"), None);
+        assert_eq!(parse_as_pair(r#"{"Username":"AWS","Secret":""}"#), None);
     }
 
     #[test]
     fn the_error_of_a_helper_is_quoted_without_secrets() {
         let env = ["PASS=sesame".parse::<Variable>().unwrap()];
-        let message = |text: &str| masked_error_message(text.as_bytes(), &env).unwrap_or_default();
+        let mask = |text: &str| masked_error_message(text.as_bytes(), &env).unwrap_or_default();
         let plain_message = "credentials not found in native keychain";
-        assert_eq!(message(&format!("\n{plain_message}\nmore")), plain_message);
-        assert_eq!(message("401: ya29.a0Af and 'sesame' expired"), "401: *** and *** expired");
-        assert_eq!(message("password is hunter, not ann:p@ss"), "password *** *** not ***");
+        assert_eq!(mask(&format!("\n{plain_message}\nmore")), plain_message);
+        assert_eq!(mask("401: ya29.a0Af and 'sesame' expired"), "401: *** and *** expired");
+        assert_eq!(mask("password is hunter, not ann:p@ss"), "password *** *** not ***");
         for possible_secret in [r#"{"Username": "AWS", "Secret": "p"}"#, "hunter", ""] {
-            assert_eq!(message(possible_secret), "");
+            assert_eq!(mask(possible_secret), "");
         }
-        assert_eq!(message(&"a ".repeat(999)).split(' ').count(), HELPER_MESSAGE_WORDS_MAX);
+        assert_eq!(mask(&"a ".repeat(999)).split(' ').count(), HELPER_MESSAGE_WORDS_MAX);
     }
 }

@@ -1,4 +1,4 @@
-//! Downloads and unpacks one layer. This happens only once, however many jobs wait for the layer.
+//! Downloads and unpacks one layer. A layer is fetched only once, even if many jobs wait for it.
 //!
 //! ```text
 //! source --> blob on disk --> digest, decompress --> unpack
@@ -94,17 +94,23 @@ struct TrackedLayers {
 }
 
 impl PullProgress {
-    /// Starts tracking the `missing` layers. `cached_bytes` of the image's `total_bytes` are
+    /// Starts tracking the `missing_layers`. `cached_bytes` of the image's `total_bytes` are
     /// already present.
-    pub(crate) fn begin(&self, total_bytes: u64, cached_bytes: u64, missing: Vec<Arc<FetchState>>) {
-        *lock(&self.layers) = TrackedLayers { total_bytes, cached_bytes, missing };
+    pub(crate) fn begin(
+        &self,
+        total_bytes: u64,
+        cached_bytes: u64,
+        missing_layers: Vec<Arc<FetchState>>,
+    ) {
+        *lock(&self.layers) = TrackedLayers { total_bytes, cached_bytes, missing: missing_layers };
     }
 
     /// The completed and the total bytes.
     pub(crate) fn completed_and_total(&self) -> (u64, u64) {
-        let TrackedLayers { total_bytes, cached_bytes, missing } = &*lock(&self.layers);
+        let TrackedLayers { total_bytes, cached_bytes, missing: missing_layers } =
+            &*lock(&self.layers);
         let unpacked_bytes =
-            missing.iter().map(|layer| layer.unpacked_bytes.load(Ordering::Relaxed));
+            missing_layers.iter().map(|layer| layer.unpacked_bytes.load(Ordering::Relaxed));
         let completed_bytes = unpacked_bytes.fold(*cached_bytes, u64::saturating_add);
         (completed_bytes.min(*total_bytes), *total_bytes)
     }
@@ -199,10 +205,10 @@ async fn download_and_unpack(
         Ok((file.metadata()?.len(), Arc::new(file), worker_entry.create_unpack_directory()?))
     };
     let (existing_bytes, file, unpack_directory) = run_blocking(prepare).await?;
-    let size = blob.size.unwrap_or(0);
+    let total_bytes = blob.size.unwrap_or(0);
     let progress = watch::Sender::new(DownloadProgress {
-        downloaded_bytes: existing_bytes.min(size),
-        total_bytes: size,
+        downloaded_bytes: existing_bytes.min(total_bytes),
+        total_bytes,
     });
     let shared_download =
         SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
@@ -235,7 +241,7 @@ async fn download_and_unpack(
 }
 
 /// Downloads the rest of a blob to its file, and retries if a remote source fails. Fails if the
-/// disk of `directory` is nearly full.
+/// file system of `directory` is nearly full.
 async fn download(
     source: &Source<'_>,
     blob: &Blob,
@@ -245,8 +251,10 @@ async fn download(
 ) -> Result<(), ImageFailure> {
     let mut retries = RetryBudget::new();
     loop {
-        let at_start = *progress.borrow();
-        if at_start.total_bytes > 0 && at_start.downloaded_bytes >= at_start.total_bytes {
+        let progress_before_try = *progress.borrow();
+        if progress_before_try.total_bytes > 0
+            && progress_before_try.downloaded_bytes >= progress_before_try.total_bytes
+        {
             return Ok(());
         }
         let failure = match download_once(source, blob, file, directory, progress).await {
@@ -254,7 +262,7 @@ async fn download(
             Err(failure) if source.is_remote() => failure,
             Err(failure) => return Err(failure),
         };
-        if progress.borrow().downloaded_bytes > at_start.downloaded_bytes {
+        if progress.borrow().downloaded_bytes > progress_before_try.downloaded_bytes {
             retries = RetryBudget::new();
         }
         retries.wait_or_fail(failure).await?;
@@ -268,19 +276,18 @@ async fn download_once(
     directory: &Path,
     progress: &watch::Sender<DownloadProgress>,
 ) -> Result<(), ImageFailure> {
-    let DownloadProgress { downloaded_bytes: mut downloaded, total_bytes: mut size } =
-        *progress.borrow();
-    let mut stream = source.open(blob, BlobRole::Layer, downloaded).await?;
+    let DownloadProgress { mut downloaded_bytes, mut total_bytes } = *progress.borrow();
+    let mut stream = source.open(blob, BlobRole::Layer, downloaded_bytes).await?;
     while let Some(data) = source.read_next(&mut stream).await? {
         if data.is_empty() {
             continue;
         }
-        size = blob.size.or(stream.size()).unwrap_or(0);
+        total_bytes = blob.size.or(stream.size()).unwrap_or(0);
         let file = Arc::clone(file);
         let directory = directory.to_path_buf();
-        let offset = downloaded;
-        downloaded += data.len() as u64;
-        if downloaded > size {
+        let offset = downloaded_bytes;
+        downloaded_bytes += data.len() as u64;
+        if downloaded_bytes > total_bytes {
             return Err(ImageFailure::job_error(format!(
                 "layer {} is larger than its declared size",
                 blob.digest
@@ -291,11 +298,12 @@ async fn download_once(
             None => Ok(file.write_all_at(&data, offset)?),
         };
         run_blocking(write).await?;
-        progress.send_replace(DownloadProgress { downloaded_bytes: downloaded, total_bytes: size });
+        progress.send_replace(DownloadProgress { downloaded_bytes, total_bytes });
     }
-    let truncated_message =
-        || format!("layer {} is truncated: got {downloaded} of {size} bytes", blob.digest);
-    if size > 0 && downloaded == size {
+    let truncated_message = || {
+        format!("layer {} is truncated: got {downloaded_bytes} of {total_bytes} bytes", blob.digest)
+    };
+    if total_bytes > 0 && downloaded_bytes == total_bytes {
         Ok(())
     } else if source.is_remote() {
         Err(ImageFailure::source_error(truncated_message()))
@@ -314,16 +322,19 @@ struct TailReader {
 
 impl TailReader {
     fn read(&mut self, runtime: &Handle, buffer: &mut [u8]) -> io::Result<usize> {
-        let aborted = |_| io::Error::from(io::ErrorKind::ConnectionAborted);
+        let to_aborted_error = |_| io::Error::from(io::ErrorKind::ConnectionAborted);
         let offset = self.offset;
         let progress = &mut self.download.progress;
-        progress.has_changed().map_err(aborted)?;
+        // Fail if the download was aborted, which drops the progress sender.
+        progress.has_changed().map_err(to_aborted_error)?;
         let is_readable = |current: &DownloadProgress| {
             current.downloaded_bytes > offset
                 || (current.total_bytes > 0 && offset >= current.total_bytes)
         };
-        let downloaded_bytes =
-            runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.downloaded_bytes;
+        let downloaded_bytes = runtime
+            .block_on(progress.wait_for(is_readable))
+            .map_err(to_aborted_error)?
+            .downloaded_bytes;
         let len =
             usize::try_from(downloaded_bytes - offset).unwrap_or(usize::MAX).min(buffer.len());
         self.download.file.read_exact_at(&mut buffer[..len], offset)?;
@@ -373,8 +384,8 @@ fn unpack_and_verify(
     if let Err(failure @ ImageFailure { blame: Blame::Node, .. }) = unpack_result {
         return Err(failure);
     }
-    // Hash the rest of the blob, past the end of the archive or an error. Only the digest shows
-    // whether the image or the transfer is corrupt.
+    // Hash the rest of the blob, even past the end of the archive or an unpacking error. Only the
+    // digest shows whether the image itself is corrupt, or its transfer was.
     io::copy(
         &mut FnReader(|buffer: &mut [u8]| tail_reader.read(&runtime, buffer)),
         &mut io::sink(),

@@ -6,8 +6,9 @@
 //! ```
 //!
 //! - `pull` fetches a whole image: `manifest` parses its metadata, `layer` fetches and unpacks one
-//!   layer, and `source` selects where the bytes come from. `store` caches layers, and `records`
-//!   tracks which digest each reference resolved to, and for which credentials.
+//!   layer, and `source` selects where the bytes come from.
+//! - `store` caches layers, and `records` tracks which digest each reference resolved to, and for
+//!   which credentials.
 //! - `reader` is an unprivileged process that accesses a registry, or reads a user's file.
 //! - `root` is the process that builds an attempt's mount namespace from the layers.
 //! - `operator` lists, pulls and removes images for `yard image`; `preload` is the pool's preload
@@ -158,7 +159,7 @@ pub struct ImageFailure {
     pub message: String,
 }
 
-/// The party that is responsible for a [`ImageFailure`].
+/// The party that is responsible for an [`ImageFailure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Blame {
@@ -204,8 +205,9 @@ impl ImageFailure {
         ImageFailure { blame: Blame::Node, message: message.into() }
     }
 
-    /// The failed step to report to the coordinator. A full disk is not reported as `Disk`, which
-    /// counts against the node: one huge image would take one node after another out of service.
+    /// The failed step to report to the coordinator. A full disk is not reported as
+    /// `PrepareStep::Disk`, which counts against the node: one huge image would take one node after
+    /// another out of service.
     pub fn step(&self) -> PrepareStep {
         match self.blame {
             Blame::Job | Blame::Credentials => PrepareStep::ImageRefused,

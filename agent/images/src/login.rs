@@ -1,4 +1,5 @@
-//! Registry credentials in the formats that users have: `USER:PASSWORD`, or Docker's `config.json`.
+//! Parses registry credentials in the formats that users have: `USER:PASSWORD`, or Docker's
+//! `config.json`.
 
 use data_encoding::BASE64_NOPAD;
 use minicbor::{Decode, Encode};
@@ -53,6 +54,7 @@ impl RegistryCredentials {
         })
     }
 
+    /// Parses `USER:PASSWORD`.
     fn from_pair(text: &str) -> Option<RegistryCredentials> {
         let (user, password) = text.split_once(':')?;
         // Only the user is checked for whitespace: a Google service account key is a multi-line

@@ -12,8 +12,8 @@ use yard_common::image::{Digest, Reference};
 /// The annotations by which an OCI layout names its images.
 const NAME_ANNOTATIONS: [&str; 2] =
     ["org.opencontainers.image.ref.name", "io.containerd.image.name"];
-/// The limit on the total size of an image's `ENV`, `ENTRYPOINT` and `WORKDIR`. Linux allows 128
-/// KiB for one variable.
+/// The limit on the total size of an image's `ENV`, `ENTRYPOINT` and `WORKDIR`. It equals Linux's
+/// limit for one environment variable.
 const CONFIG_BYTES_MAX: usize = 128 * 1024;
 /// How many characters of a text from an image a message quotes.
 const QUOTED_CHARS_MAX: usize = 80;
@@ -131,9 +131,12 @@ pub(crate) fn node_architecture() -> &'static str {
     }
 }
 
-fn parse_json<T: DeserializeOwned>(kind: &str, bytes: &[u8]) -> Result<T, ImageFailure> {
-    let invalid_json =
-        |_| ImageFailure::job_error(format!("the image's {kind} is invalid; rebuild the image"));
+fn parse_json<T: DeserializeOwned>(document_name: &str, bytes: &[u8]) -> Result<T, ImageFailure> {
+    let invalid_json = |_| {
+        ImageFailure::job_error(format!(
+            "the image's {document_name} is invalid; rebuild the image"
+        ))
+    };
     serde_json::from_slice(bytes).map_err(invalid_json)
 }
 
@@ -221,7 +224,7 @@ pub(crate) fn parse_document(bytes: &[u8], architecture: &str) -> Result<Documen
     }
 }
 
-/// Selects the image for an architecture. Of several, takes the lowest CPU variant.
+/// Selects the image for an architecture. If several match, selects the lowest CPU variant.
 fn select_by_platform(manifests: &[Descriptor], architecture: &str) -> Result<Blob, ImageFailure> {
     let is_compatible = |manifest: &&Descriptor| {
         manifest.platform.as_ref().is_none_or(|platform| platform.runs_on(architecture))
@@ -234,6 +237,7 @@ fn select_by_platform(manifests: &[Descriptor], architecture: &str) -> Result<Bl
     chosen.ok_or_else(|| platform_mismatch(platforms, architecture))?.to_blob()
 }
 
+/// Returns the layers unchanged if their number is within the limit.
 fn check_layer_count(layers: Vec<Blob>) -> Result<Vec<Blob>, ImageFailure> {
     match layers.len() {
         1..=IMAGE_LAYERS_MAX => Ok(layers),
@@ -250,9 +254,9 @@ pub(crate) fn parse_config(bytes: &[u8], architecture: &str) -> Result<ImageConf
         return Err(platform_mismatch([&file.platform].into_iter(), architecture));
     }
     let RunConfig { env, working_dir, entrypoint, user } = file.config.unwrap_or_default();
-    let texts = || env.iter().chain(&entrypoint).flatten().chain(&working_dir);
-    if texts().map(String::len).sum::<usize>() > CONFIG_BYTES_MAX
-        || texts().any(|text| text.contains('\0'))
+    let config_strings = || env.iter().chain(&entrypoint).flatten().chain(&working_dir);
+    if config_strings().map(String::len).sum::<usize>() > CONFIG_BYTES_MAX
+        || config_strings().any(|text| text.contains('\0'))
     {
         let message = format!(
             "the image's ENV, ENTRYPOINT and WORKDIR contain a NUL byte or exceed \
@@ -379,14 +383,14 @@ mod tests {
 
     #[test]
     fn an_index_resolves_to_the_lowest_variant_of_the_architecture() {
-        let platform = |digest_byte, os, architecture, variant| {
+        let index_entry = |digest_byte, os, architecture, variant| {
             let platform = json!({"os": os, "architecture": architecture, "variant": variant});
             descriptor(digest_byte, json!({"platform": platform}))
         };
         let index = json_bytes(&json!({"manifests": [
-            platform(1, "windows", "amd64", ""), platform(2, "linux", "amd64", "v4"),
-            platform(3, "linux", "amd64", ""), platform(4, "linux", "arm64", "v8"),
-            platform(5, "unknown", "unknown", ""),
+            index_entry(1, "windows", "amd64", ""), index_entry(2, "linux", "amd64", "v4"),
+            index_entry(3, "linux", "amd64", ""), index_entry(4, "linux", "arm64", "v8"),
+            index_entry(5, "unknown", "unknown", ""),
         ]}));
         for (architecture, digest_byte) in [("amd64", 3), ("arm64", 4)] {
             let Ok(Document::Index(blob)) = parse_document(&index, architecture) else { panic!() };

@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::interval;
 use yard_agent_base::cache;
 use yard_common::image::{Digest, Local, Reference, Remote};
-use yard_core::launch::PullPolicy as Policy;
+use yard_core::launch::PullPolicy;
 use yard_core::locality::LocalityKey;
 
 /// The interval between progress reports.
@@ -47,7 +47,7 @@ pub async fn pull_for_all_jobs(
     credentials: Option<RegistryCredentials>,
     report_progress: impl Fn(u64, u64),
 ) -> Result<Digest, ImageFailure> {
-    let requester = Requester::of_node(credentials, Policy::Always);
+    let requester = Requester::of_node(credentials, PullPolicy::Always);
     let reference = Reference::Registry(remote);
     let mut pull = ImagePull::new(images, reference.clone(), requester).for_node();
     let progress = Arc::clone(&pull.progress);
@@ -66,11 +66,10 @@ pub async fn pull_for_all_jobs(
         }
     };
     let largest_layer_path = images.store.entry_path(&image.largest_layer_key);
-    cache::record_locality_key(
-        &images.paths,
-        LocalityKey::of_image(&reference, ""),
-        &largest_layer_path,
-    )?;
+    // Only the keys of image files depend on an account.
+    let no_account = "";
+    let locality_key = LocalityKey::of_image(&reference, no_account);
+    cache::record_locality_key(&images.paths, locality_key, &largest_layer_path)?;
     Ok(image.digest)
 }
 
@@ -84,7 +83,7 @@ pub async fn check_remote(
     credentials: Option<RegistryCredentials>,
 ) -> Result<(), ImageFailure> {
     let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-    let requester = Requester::of_node(credentials, Policy::Always);
+    let requester = Requester::of_node(credentials, PullPolicy::Always);
     let source = Source::new(images, Reference::Registry(remote.clone()), requester);
     let replies = source
         .request_from_reader(&ReaderRequest::ResolveDigest(
@@ -95,10 +94,11 @@ pub async fn check_remote(
     replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
-/// Checks that an image file exists. A reader process checks it, because its storage may hang.
+/// Checks that an image file exists. The check runs in a reader process, because the file's storage
+/// may hang.
 ///
 /// # Errors
-/// If it is missing, or its storage fails.
+/// If the file is missing, or its storage fails.
 pub async fn check_file(images: &Images, file: &Local) -> Result<(), ImageFailure> {
     let replies = images
         .readers
@@ -118,7 +118,7 @@ impl Images {
     }
 
     /// The cache entries that must not be evicted, since they would be fetched again immediately:
-    /// those of preloaded images, and of running pulls without an assignment. Blocks.
+    /// those of preloaded images, and of running pulls without an assignment. Does blocking I/O.
     pub fn protected_entries(&self) -> Vec<PathBuf> {
         // Read the pulls' keys before the records: a pull that finishes in between has written its
         // record.
@@ -151,22 +151,22 @@ pub async fn list_images(
         let describe = |record: Record| {
             let keys = record.image.cache_keys();
             // The first entry belongs to this image alone, whereas layers may be shared.
-            let own_key = &keys[0];
+            let unshared_key = &keys[0];
             let last_used = images
                 .store
-                .last_used_at(own_key)
+                .last_used_at(unshared_key)
                 .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             let image = ImageInfo {
                 digest: record.image.digest.to_string(),
                 layer_count: u32::try_from(record.image.layer_keys.len()).unwrap_or(u32::MAX),
                 size_bytes: keys.iter().map(entry_bytes).sum(),
                 last_used_wall_ms: last_used.map_or(0, |since_epoch| since_epoch.as_secs() * 1_000),
-                is_in_use: keys_in_use.contains(own_key),
+                is_in_use: keys_in_use.contains(unshared_key),
                 is_preloaded: images.is_preloaded(&record),
                 reference: record.reference,
             };
-            // The map sorts the images, and merges the records of one image for different
-            // credentials.
+            // As a map key, the pair sorts the images, and merges the records that one image has
+            // for different credentials.
             ((image.reference.clone(), image.digest.clone()), image)
         };
         let infos: BTreeMap<_, _> = images.complete_records().into_iter().map(describe).collect();
@@ -193,19 +193,20 @@ pub async fn remove_image(
                     record.image.digest.hex().starts_with(digest_prefix)
                 })
         };
-        let (selected, other_records): (Vec<_>, Vec<_>) =
+        let (selected_records, other_records): (Vec<_>, Vec<_>) =
             images.complete_records().into_iter().partition(matches_name);
         let keys_in_use = cache::keys_in_use(&images.paths)?;
-        if selected.is_empty() {
+        if selected_records.is_empty() {
             let message = format!("not cached on {node}; see `yard image ls --node {node}`");
             return Err(ImageFailure::job_error(message));
         }
         // An image's first cache entry belongs to it alone, whereas layers may be shared.
-        if selected.iter().any(|record| keys_in_use.contains(&record.image.cache_keys()[0])) {
+        if selected_records.iter().any(|record| keys_in_use.contains(&record.image.cache_keys()[0]))
+        {
             let message = format!("in use by a job on {node}; wait for the job to finish");
             return Err(ImageFailure::node_error(message));
         }
-        if selected.iter().any(|record| images.is_preloaded(record)) {
+        if selected_records.iter().any(|record| images.is_preloaded(record)) {
             let message =
                 format!("preloaded by the pool of {node}; change the pool's --preload first");
             return Err(ImageFailure::node_error(message));
@@ -213,13 +214,13 @@ pub async fn remove_image(
         let keys_of = |records: &[Record]| -> BTreeSet<String> {
             records.iter().flat_map(|record| record.image.cache_keys()).collect()
         };
-        selected
+        selected_records
             .iter()
             .for_each(|record| images.records.remove(&record.reference, &record.grantee));
         let mut freed_bytes = 0;
         let should_continue = || true;
         let _marker_guard = images.store.lock_marker_rewrites();
-        for key in keys_of(&selected).difference(&keys_of(&other_records)) {
+        for key in keys_of(&selected_records).difference(&keys_of(&other_records)) {
             let path = images.store.entry_path(key);
             let bytes = cache.entry_bytes(&path);
             freed_bytes += if cache.evict(&path, &should_continue)? { bytes } else { 0 };

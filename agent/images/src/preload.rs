@@ -24,8 +24,8 @@ impl PreloadList {
     pub(crate) fn new(paths: &Paths) -> PreloadList {
         let file = paths.images().join("wanted");
         let text = fs::read_to_string(&file).unwrap_or_default();
-        let saved = text.lines().map(String::from).collect();
-        PreloadList { file, saved, received: watch::Sender::default() }
+        let saved_references = text.lines().map(String::from).collect();
+        PreloadList { file, saved: saved_references, received: watch::Sender::default() }
     }
 
     /// Replaces the list.

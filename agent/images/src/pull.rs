@@ -20,7 +20,7 @@ use yard_agent_base::disk;
 use yard_agent_sys::Identity;
 use yard_common::image::{Digest, Format, Local, Reference, Remote};
 use yard_core::agent::AssignmentId;
-use yard_core::launch::PullPolicy as Policy;
+use yard_core::launch::PullPolicy;
 use yard_runtime::digest::Sha256;
 
 /// How many nested indexes may lead to a manifest.
@@ -37,7 +37,8 @@ pub struct ImagePull<'a> {
     pub(crate) progress: Arc<PullProgress>,
     /// For an image file: its size, inode and timestamps, by which changes are detected.
     file_stamp: String,
-    /// Keeps the digest of the image file available to concurrent pulls until it is recorded.
+    /// For a squashfs file: keeps the shared state with the file's digest alive, so that concurrent
+    /// pulls need not hash the file again before the digest is recorded.
     hash_state: Option<Arc<FetchState>>,
     /// Whether peers must be bypassed: they are waiting for this node to resolve the image, so they
     /// have nothing to serve yet.
@@ -78,8 +79,9 @@ impl Images {
 }
 
 impl<'a> ImagePull<'a> {
-    /// The grantee names in image records whose access applies to all jobs: that of anonymous
-    /// pulls, and that of the cluster's credentials.
+    /// The grantees whose access to an image applies to all jobs: anonymous pulls, and the
+    /// cluster's credentials. A grantee is the party to whom a registry granted access, as image
+    /// records name it.
     pub const SHARED_GRANTEE_NAMES: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
@@ -115,7 +117,7 @@ impl<'a> ImagePull<'a> {
         ImagePull { claims_file: Some(claims_file), ..self }
     }
 
-    /// Makes this a pull for an operator or a pool. Its first layers are protected from eviction
+    /// Makes this a pull for an operator or a pool. Its finished layers are protected from eviction
     /// while the others download.
     pub(crate) fn for_node(self) -> ImagePull<'a> {
         let mut keys_by_pull = lock(&self.source.images().claimed_keys);
@@ -125,8 +127,8 @@ impl<'a> ImagePull<'a> {
         self
     }
 
-    /// If the node's record for the tag has another digest, pins the reference to `digest`, which
-    /// it resolved to earlier. The pull then does not overwrite that newer record.
+    /// Pins the reference to `digest`, an earlier resolution of its tag, if the node's record for
+    /// the tag has another digest. The pull then does not overwrite that newer record.
     pub fn pin_digest(&mut self, digest: Digest) {
         let has_tag_moved = self.read_record().is_some_and(|record| record.image.digest != digest);
         if has_tag_moved && let Reference::Registry(remote) = &mut self.source.reference {
@@ -142,17 +144,17 @@ impl<'a> ImagePull<'a> {
         requester.grantee_names().find_map(|name| records.get(&reference, name))
     }
 
-    /// The name under which the grant of access is recorded. A digest from another node proves
-    /// nothing about this node's credentials, which may be anonymous and so stand for all jobs. In
-    /// that case, the grant is recorded only for the job's workspace.
+    /// The name under which the grant of access is recorded. A digest that another node resolved
+    /// does not prove that this requester has access, and a grant to an anonymous requester would
+    /// apply to all jobs. In that case, the grant is recorded only for the job's workspace.
     fn grantee(&self, previous_record: Option<&Record>) -> String {
         let requester = &self.source.requester;
-        let has_access = self.is_resolved_locally
+        let has_proven_access = self.is_resolved_locally
             || previous_record.is_some_and(|record| record.grantee == requester.grantee_name);
         requester
             .workspace_grantee_name
             .as_ref()
-            .filter(|_| !has_access)
+            .filter(|_| !has_proven_access)
             .unwrap_or(&requester.grantee_name)
             .clone()
     }
@@ -195,13 +197,14 @@ impl<'a> ImagePull<'a> {
             return Ok(previous_digest);
         }
         let request = ReaderRequest::ResolveDigest(remote.repository, previous_digest.to_string());
-        // Registries delete images that have lost their tag. Fetching reports other failures.
-        let is_gone = !self.is_cached(previous_digest).await
+        // Registries delete images that have lost their tag. Any other failure is ignored here, and
+        // reported by `fetch`.
+        let is_deleted = !self.is_cached(previous_digest).await
             && self
                 .request_digest(&request)
                 .await
                 .is_err_and(|failure| failure.blame == Blame::Job);
-        if is_gone {
+        if is_deleted {
             let digest = self.resolve().await?;
             self.note = Some(format!(
                 "{previous_digest} of the previous attempt is no longer available; using {digest}"
@@ -226,7 +229,7 @@ impl<'a> ImagePull<'a> {
         let images = self.source.images();
         let reference = self.source.reference.clone();
         let mut offline_pull =
-            ImagePull::new(images, reference, Requester::of_node(None, Policy::Never));
+            ImagePull::new(images, reference, Requester::of_node(None, PullPolicy::Never));
         let Ok(PlatformManifest { config, layers, .. }) = offline_pull.load_manifest(digest).await
         else {
             return false;
@@ -240,7 +243,7 @@ impl<'a> ImagePull<'a> {
 
     async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, ImageFailure> {
         let policy = self.source.requester.pull_policy;
-        if policy == Policy::Never
+        if policy == PullPolicy::Never
             && let Some(digest) = self.previously_granted(remote).await?
         {
             return Ok(digest);
@@ -252,7 +255,8 @@ impl<'a> ImagePull<'a> {
             let failure = match self.request_digest(&request).await {
                 Ok(digest) => {
                     return match self.verify_access(remote, remote.digest.unwrap_or(digest)).await {
-                        // Docker Hub still resolves tags when its rate limit blocks pulls.
+                        // Docker Hub still resolves tags while its rate limit blocks pulls, so the
+                        // access check alone may fail.
                         Err(failure) => {
                             self.fall_back_to_cache(remote, &failure).await?.ok_or(failure)
                         }
@@ -261,7 +265,7 @@ impl<'a> ImagePull<'a> {
                 }
                 Err(failure) => failure,
             };
-            if failure.blame.is_refusal() && policy != Policy::Never {
+            if failure.blame.is_refusal() && policy != PullPolicy::Never {
                 // Forget the grant, so that revoked access stays revoked during a registry outage.
                 let Source { reference, requester, .. } = &self.source;
                 let records = &self.source.images().records;
@@ -281,7 +285,9 @@ impl<'a> ImagePull<'a> {
         remote: &Remote,
         failure: &ImageFailure,
     ) -> Result<Option<Digest>, ImageFailure> {
-        if (failure.blame, self.source.requester.pull_policy) != (Blame::Source, Policy::Missing) {
+        if (failure.blame, self.source.requester.pull_policy)
+            != (Blame::Source, PullPolicy::Missing)
+        {
             return Ok(None);
         }
         let cached_digest = self.previously_granted(remote).await?;
@@ -332,15 +338,16 @@ impl<'a> ImagePull<'a> {
         let grantee_names: Vec<String> = self.source.requester.grantee_names().cloned().collect();
         run_blocking(move || {
             let is_granted = |record: &&Record| {
-                let Ok(Reference::Registry(recorded)) = record.reference.parse() else {
+                let Ok(Reference::Registry(recorded_remote)) = record.reference.parse() else {
                     return false;
                 };
                 let matches_reference = match remote.digest {
                     Some(digest) => record.image.digest == digest,
-                    None => recorded.digest.is_none() && recorded.tag == remote.tag,
+                    None => recorded_remote.digest.is_none() && recorded_remote.tag == remote.tag,
                 };
                 matches_reference
-                    && (&recorded.host, &recorded.repository) == (&remote.host, &remote.repository)
+                    && (&recorded_remote.host, &recorded_remote.repository)
+                        == (&remote.host, &remote.repository)
                     && (grantee_names.contains(&record.grantee)
                         || ImagePull::SHARED_GRANTEE_NAMES.contains(&&*record.grantee))
                     && record.image.cache_keys().iter().all(|key| images.store.is_complete(key))
@@ -420,7 +427,7 @@ impl<'a> ImagePull<'a> {
         };
         // Without contacting the registry, the node has learned no new grant to record.
         let has_contacted_source =
-            !self.source.is_remote() || requester.pull_policy != Policy::Never;
+            !self.source.is_remote() || requester.pull_policy != PullPolicy::Never;
         if previous_record.as_ref() != Some(&record) && has_contacted_source && !self.is_unconfirmed
         {
             let images = Arc::clone(self.source.images());
@@ -437,9 +444,10 @@ impl<'a> ImagePull<'a> {
             }
             Reference::File(file) if file.format == Format::DockerArchive => {
                 let archive_image = self.read_archive_image(&file).await?;
-                let config =
+                let config_bytes =
                     self.load_document(&archive_image.config_blob()?, BlobRole::Config).await?;
-                self.fetch_layers(digest, &config, archive_image.layer_blobs(&config)?).await?
+                self.fetch_layers(digest, &config_bytes, archive_image.layer_blobs(&config_bytes)?)
+                    .await?
             }
             Reference::File(_) | Reference::Registry(_) => {
                 let PlatformManifest { config, layers, .. } = self.load_manifest(digest).await?;
@@ -566,9 +574,9 @@ impl<'a> ImagePull<'a> {
         let config = manifest::parse_config(config, node_architecture())?;
         // overlayfs rejects duplicate directories. Of a repeated layer, keep only the highest copy,
         // which covers the others.
-        let mut seen = BTreeSet::new();
+        let mut seen_digests = BTreeSet::new();
         blobs.reverse();
-        blobs.retain(|blob| seen.insert(blob.digest));
+        blobs.retain(|blob| seen_digests.insert(blob.digest));
         blobs.reverse();
         let key_of = |blob: &Blob| source.cache_key(BlobRole::Layer, blob.digest);
         let layer_keys: Vec<String> = blobs.iter().map(key_of).collect();
@@ -584,7 +592,8 @@ impl<'a> ImagePull<'a> {
         let fetch_state_of =
             |blob: &Blob| source.images().fetch_states.get_or_create(&key_of(blob));
         let fetch_states: Vec<_> = blobs.iter().map(fetch_state_of).collect();
-        // An archive does not list the sizes of its layers, but its own size is a close estimate.
+        // An archive does not list the sizes of its layers, but its own size, the first field of
+        // its stamp, is a close estimate.
         let file_size = self.file_stamp.split(' ').next().and_then(|size| size.parse().ok());
         let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
         self.progress.begin(
@@ -613,8 +622,8 @@ impl<'a> ImagePull<'a> {
         })
     }
 
-    /// Unpacks a squashfs as the job's user, so that neither the kernel nor root parses a user's
-    /// file.
+    /// Unpacks a squashfs as the job's user, so that neither the kernel nor a process of root
+    /// parses a user's file.
     async fn unsquash(&self, file: &Local, digest: Digest) -> Result<PulledImage, ImageFailure> {
         let images = self.source.images();
         let key = self.source.cache_key(BlobRole::Layer, digest);
@@ -632,7 +641,7 @@ impl<'a> ImagePull<'a> {
             .unzip();
         let keeps_blob = false;
         let prepare = move || {
-            // Check under the lock before clearing the entry: other jobs may be running in it.
+            // Check under the lock before clearing the entry: running jobs may have it mounted.
             let entry = store.lock_entry(&entry_key)?;
             if entry.is_complete() {
                 return Ok(None);
@@ -704,7 +713,7 @@ mod tests {
     fn anonymous_pull<'a>(
         images: &'a Arc<Images>,
         workspace: &str,
-        policy: Policy,
+        policy: PullPolicy,
     ) -> ImagePull<'a> {
         let requester = Requester {
             workspace_grantee_name: Some(workspace.into()),
@@ -740,14 +749,15 @@ mod tests {
         let paths = Paths::new(directory.path());
         let program = directory.path().join("absent");
         let images = Images::new(&paths, program, Settings::default(), CgroupSupport::none());
-        let mut gang_pull = anonymous_pull(&images, "vision", Policy::Missing);
+        let mut gang_pull = anonymous_pull(&images, "vision", PullPolicy::Missing);
         store_image_from_peer(&gang_pull.source);
         gang_pull.fetch(MANIFEST_DIGEST).await.unwrap();
         assert_eq!(
-            anonymous_pull(&images, "vision", Policy::Never).resolve().await.unwrap(),
+            anonymous_pull(&images, "vision", PullPolicy::Never).resolve().await.unwrap(),
             MANIFEST_DIGEST
         );
-        let failure = anonymous_pull(&images, "speech", Policy::Never).resolve().await.unwrap_err();
+        let failure =
+            anonymous_pull(&images, "speech", PullPolicy::Never).resolve().await.unwrap_err();
         assert!(failure.message.contains("image.pull is never"), "{}", failure.message);
     }
 }

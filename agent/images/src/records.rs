@@ -1,6 +1,6 @@
 //! Records of which image each reference resolved to on this node: one file per reference and
-//! grantee. With a record, a cached image starts without reading its manifest and configuration,
-//! and even while its registry is unreachable.
+//! grantee (the party that was granted access to the image). With a record, a cached image starts
+//! without reading its manifest and configuration, and even while its registry is unreachable.
 
 use crate::limits::IMAGE_RECORDS_MAX;
 use crate::pulled::PulledImage;

@@ -49,7 +49,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Reads the section.
+    /// Reads the `[images]` section.
     pub fn read(section: &mut Section<'_>) -> Settings {
         section.describe("CA certificates for registries, in addition to the system's");
         let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
@@ -69,7 +69,7 @@ impl Settings {
             section.list_or::<AbsPath>("cdi_dirs", default_cdi_dirs, LIST_LEN_MAX, "\"/etc/cdi\"");
         section.describe("Additional devices that containers get if the node has them");
         let default_devices = Settings::default().device_patterns;
-        let devices =
+        let device_patterns =
             section.list_or("devices", default_devices, LIST_LEN_MAX, "\"/dev/nvidia-fs*\"");
         let helpers = section.named_sections("helpers", LIST_LEN_MAX, CredentialHelper::read);
         let mut helpers: Vec<CredentialHelper> = helpers.into_iter().flatten().collect();
@@ -84,7 +84,7 @@ impl Settings {
             no_proxy,
             plain_http_hosts: plain_http_hosts.into_iter().map(|Host(host)| host).collect(),
             cdi_dirs: cdi_dirs.iter().map(ToString::to_string).collect(),
-            device_patterns: devices,
+            device_patterns,
             helpers,
         }
     }
@@ -109,7 +109,7 @@ impl Settings {
         devices::matching_devices(&self.device_patterns, Path::new("/dev"), has_gpus)
     }
 
-    /// Reads the additional CA certificates for a registry, as PEM texts. Blocks.
+    /// Reads the additional CA certificates for a registry, as PEM texts. Does blocking I/O.
     pub(crate) fn read_ca_certificates(&self, host: &str) -> Result<Vec<String>, String> {
         let listings = CA_CERTIFICATE_DIRECTORIES
             .iter()

@@ -34,8 +34,8 @@ const BACKOFF_MAX_MS: u64 = 3_000;
 
 /// The requester of an image: its identity, credentials and pull policy.
 pub struct Requester<'a> {
-    /// The name under which the node's image records list the requester: that of its registry
-    /// credentials, or of its account.
+    /// The name under which the node's image records list the requester's access: the name of its
+    /// registry credentials or, for an image file, of its account.
     pub grantee_name: String,
     /// The name of the job's workspace in those records, if the job has no credentials of its own.
     /// Access that a peer obtained is recorded under this name, since the peer may have used a
@@ -60,7 +60,10 @@ pub struct Requester<'a> {
 
 impl Requester<'_> {
     /// The node itself as a requester. `credentials`, if given, are ones that all jobs may use.
-    pub(crate) fn of_node(credentials: Option<RegistryCredentials>, pull: PullPolicy) -> Self {
+    pub(crate) fn of_node(
+        credentials: Option<RegistryCredentials>,
+        pull_policy: PullPolicy,
+    ) -> Self {
         let [anonymous_name, shared_credentials_name] = crate::ImagePull::SHARED_GRANTEE_NAMES;
         let name = if credentials.is_some() { shared_credentials_name } else { anonymous_name };
         Requester {
@@ -71,7 +74,7 @@ impl Requester<'_> {
             }),
             identity: None,
             volume: None,
-            pull_policy: pull,
+            pull_policy,
             peer: None,
         }
     }
@@ -159,8 +162,15 @@ impl<'a> Source<'a> {
         reference: Reference,
         requester: Requester<'a>,
     ) -> Self {
-        let peers_disabled = AtomicBool::new(requester.peer.is_none() || !is_remote(&reference));
-        Source { images, reference, requester, reader_setup: OnceCell::new(), peers_disabled }
+        let are_peers_disabled =
+            AtomicBool::new(requester.peer.is_none() || !is_remote(&reference));
+        Source {
+            images,
+            reference,
+            requester,
+            reader_setup: OnceCell::new(),
+            peers_disabled: are_peers_disabled,
+        }
     }
 
     pub(crate) fn images(&self) -> &'a Arc<Images> {
@@ -181,9 +191,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The cache key of a blob. Manifests and configurations have other keys than layers: otherwise
-    /// an image that names a layer as its configuration would mark that layer complete, without its
-    /// files.
+    /// The cache key of a blob. Manifests and configurations use a different scope than layers:
+    /// otherwise an image that names a layer as its configuration would mark that layer complete,
+    /// without its files.
     pub(crate) fn cache_key(&self, role: BlobRole, digest: Digest) -> String {
         match role {
             BlobRole::Layer => store::cache_key(self.cache_scope(), digest),
@@ -215,12 +225,12 @@ impl<'a> Source<'a> {
                 let ca_certificates =
                     settings.read_ca_certificates(&host).map_err(ImageFailure::node_error)?;
                 let is_plain_http = settings.plain_http_hosts.contains(&host);
-                let proxy = (settings.proxy, settings.no_proxy);
+                let proxy_and_no_proxy = (settings.proxy, settings.no_proxy);
                 Ok(RegistryAccess {
                     host,
                     credentials,
                     ca_certificates,
-                    proxy_and_no_proxy: proxy,
+                    proxy_and_no_proxy,
                     is_plain_http,
                 })
             };
@@ -243,8 +253,8 @@ impl<'a> Source<'a> {
         self.images().readers.send_request(self.reader_setup().await?, request).await
     }
 
-    /// Opens a blob at `offset`, from the peer if possible. The offset is 0 for files and
-    /// manifests.
+    /// Opens a blob at `offset`, from the peer if possible. The offset must be 0 for image files
+    /// and manifests.
     pub(crate) async fn open(
         &self,
         blob: &Blob,
@@ -307,7 +317,7 @@ impl<'a> Source<'a> {
         stream: &mut OpenBlob,
     ) -> Result<Option<Bytes>, ImageFailure> {
         match stream {
-            OpenBlob::Reader(answer) => Ok(answer.next().await?.map(Bytes::from)),
+            OpenBlob::Reader(replies) => Ok(replies.next().await?.map(Bytes::from)),
             OpenBlob::Peer(pieces, total_size) => {
                 let received = match timeout(PEER_TIMEOUT, pieces.next()).await {
                     Ok(message) => message.transpose(),
@@ -332,7 +342,7 @@ impl OpenBlob {
     pub(crate) fn size(&self) -> Option<u64> {
         match self {
             OpenBlob::Peer(_, size) => *size,
-            OpenBlob::Reader(answer) => answer.size,
+            OpenBlob::Reader(replies) => replies.size,
         }
     }
 }

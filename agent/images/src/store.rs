@@ -10,8 +10,8 @@
 //!   whole                 the completion marker, written last; its mtime is the last use
 //! ```
 //!
-//! No job waits for a flush. Until an entry is flushed, its marker contains the boot id, and is
-//! valid only during that boot.
+//! No job waits for an entry to be flushed to disk. Until it is, the entry's marker contains the
+//! boot id, and is valid only during that boot.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
@@ -87,9 +87,11 @@ impl Store {
         let path = self.entry_path(key);
         // Eviction locks the entry exclusively and then checks the claims. So with a shared lock,
         // either the entry is already gone, or a later eviction sees the claim.
-        let Ok(lock) = File::open(&path) else { return false };
-        let marker =
-            lock.try_lock_shared().ok().and_then(|()| open_valid_marker(&path, &self.boot_id));
+        let Ok(entry_directory) = File::open(&path) else { return false };
+        let marker = entry_directory
+            .try_lock_shared()
+            .ok()
+            .and_then(|()| open_valid_marker(&path, &self.boot_id));
         marker.is_some_and(|marker| marker.set_modified(SystemTime::now()).is_ok())
     }
 
@@ -112,15 +114,19 @@ impl Store {
         builder.recursive(true).mode(0o711).create(parent)?;
         loop {
             builder.mode(0o700).create(&path)?;
-            let lock = match File::open(&path) {
+            let locked_directory = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                lock => lock?,
+                locked_directory => locked_directory?,
             };
-            lock.lock()?;
+            locked_directory.lock()?;
             // The entry may have been evicted while this thread waited for the lock.
-            let locked_inode = lock.metadata()?.ino();
+            let locked_inode = locked_directory.metadata()?.ino();
             if path.metadata().is_ok_and(|current| current.ino() == locked_inode) {
-                return Ok(LockedEntry { path, boot_id: self.boot_id.clone(), lock });
+                return Ok(LockedEntry {
+                    path,
+                    boot_id: self.boot_id.clone(),
+                    lock: locked_directory,
+                });
             }
         }
     }
@@ -164,7 +170,8 @@ impl LockedEntry {
     /// Removes the entry with its directory.
     pub(crate) fn discard(&self) {
         // Any leftovers are removed by the cache's next eviction pass.
-        let _ = self.clear(false).and_then(|()| fs::remove_dir(&self.path));
+        let keeps_blob = false;
+        let _ = self.clear(keeps_blob).and_then(|()| fs::remove_dir(&self.path));
     }
 
     /// Opens or creates the file for the downloaded blob.

@@ -5,10 +5,10 @@
 /// certificate verifier.
 pub(super) fn advice(host: &str, cause: &str) -> String {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    let name_type = if name.parse::<std::net::Ipv4Addr>().is_ok() { "IP" } else { "DNS" };
+    let alt_name_type = if name.parse::<std::net::Ipv4Addr>().is_ok() { "IP" } else { "DNS" };
     let reissue_fix = format!(
         "an operator can reissue it with `openssl req -x509 -addext basicConstraints=CA:FALSE \
-         -addext subjectAltName={name_type}:{name} ...`, and put the new certificate into \
+         -addext subjectAltName={alt_name_type}:{name} ...`, and put the new certificate into \
          images.ca in agent.toml"
     );
     let cause_mentions = |phrases: &[&str]| phrases.iter().any(|phrase| cause.contains(phrase));

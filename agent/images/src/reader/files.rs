@@ -39,7 +39,7 @@ pub(super) struct Volume {
     job_path: String,
     /// The path by which this process reaches the volume. It replaces `job_path` in requests.
     reader_path: String,
-    /// Keeps the descriptor open that `reader_path` refers to.
+    /// Keeps open the descriptor that `reader_path` refers to.
     _mount: Option<OwnedFd>,
 }
 
@@ -47,17 +47,17 @@ impl Volume {
     /// Opens the volume, before the reader drops its privileges. `unsquashfs` inherits the
     /// descriptor.
     pub(super) fn open(
-        ImageVolume { job_path: target, mount_point: mount, source_path: path }: ImageVolume,
+        ImageVolume { job_path, mount_point, source_path }: ImageVolume,
     ) -> io::Result<Volume> {
         let open_mount_point = |mount_point| {
             rustix::fs::open(mount_point, OFlags::PATH | OFlags::DIRECTORY, Mode::empty())
         };
-        let mount = mount.map(open_mount_point).transpose()?;
-        let prefix = mount.as_ref().map(|fd| format!("/proc/self/fd/{}/", fd.as_raw_fd()));
+        let mount_fd = mount_point.map(open_mount_point).transpose()?;
+        let prefix = mount_fd.as_ref().map(|fd| format!("/proc/self/fd/{}/", fd.as_raw_fd()));
         Ok(Volume {
-            job_path: target,
-            reader_path: prefix.unwrap_or_default() + &path,
-            _mount: mount,
+            job_path,
+            reader_path: prefix.unwrap_or_default() + &source_path,
+            _mount: mount_fd,
         })
     }
 
@@ -107,7 +107,8 @@ pub(super) fn handle_request(
         ReaderRequest::CheckFileExists(path) => {
             let path = main_file(Path::new(path));
             match path.metadata() {
-                // With root squashing, a job's user may have access that the agent lacks.
+                // On an NFS share with `root_squash`, a job's user may have access that the agent
+                // lacks.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
                 metadata => metadata.map(drop).map_err(read_failure(&path)),
             }
@@ -141,7 +142,8 @@ fn main_file(path: &Path) -> PathBuf {
     if path.is_dir() { path.join("index.json") } else { path.into() }
 }
 
-/// Converts a read error into a failure. Only storage errors are worth a retry.
+/// Returns a function that converts a read error into a failure. Only storage errors are worth a
+/// retry.
 fn read_failure(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
     move |error| {
         let path = path.display();
@@ -274,7 +276,7 @@ fn unsquash(path: &str, replies: &mut ReplyWriter) -> Result<(), ImageFailure> {
     let last_line = loop {
         match receiver.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(last_line) => break last_line,
-            // If the agent is gone, kill the child: only the agent monitors free disk space.
+            // If the agent has exited, kill `unsquashfs`: only the agent monitors free disk space.
             Err(_) => replies.send_keepalive().inspect_err(|_| drop(child.kill()))?,
         }
     };

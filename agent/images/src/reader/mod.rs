@@ -59,7 +59,8 @@ const INHERITED_VARIABLES: [&str; 8] = [
     "SSL_CERT_DIR",
 ];
 
-/// The identity and the source of a reader.
+/// The first message to a reader: the user that it runs as, and the registry or volume that it
+/// reads.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ReaderSetup {
     /// The uid, gid and all groups to switch to. If `None`, the reader keeps the agent's identity.
@@ -73,7 +74,8 @@ pub(crate) struct ReaderSetup {
     pub(crate) volume: Option<ImageVolume>,
 }
 
-/// The volume that holds a job's image file. The node mounts it at another path than the job sees.
+/// The volume that holds a job's image file. Its path on the node differs from the path that the
+/// job sees.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ImageVolume {
     /// The path at which the job sees the volume.
@@ -99,7 +101,7 @@ pub(crate) struct RegistryAccess {
     /// Additional CA certificates, as PEM texts.
     #[n(2)]
     pub(crate) ca_certificates: Vec<String>,
-    /// The proxy, and the hosts that bypass it.
+    /// The proxy's URL, and the hosts that bypass the proxy (as in `NO_PROXY`).
     #[n(3)]
     pub(crate) proxy_and_no_proxy: (Option<String>, Option<String>),
     /// Whether to use plain HTTP.
@@ -214,9 +216,9 @@ impl ReaderPool {
         request: &ReaderRequest,
     ) -> Result<ReplyStream, ImageFailure> {
         let idle_reader = {
-            let mut idle = lock(&self.idle);
-            let position = idle.iter().rposition(|(_, reader)| reader.setup == *setup);
-            position.map(|position| idle.remove(position)).map(|(_, reader)| reader)
+            let mut idle_readers = lock(&self.idle);
+            let position = idle_readers.iter().rposition(|(_, reader)| reader.setup == *setup);
+            position.map(|position| idle_readers.remove(position)).map(|(_, reader)| reader)
         };
         if let Some(mut reader) = idle_reader
             && reader.socket.write_all(&encode_frame(request)).await.is_ok()
@@ -228,8 +230,8 @@ impl ReaderPool {
         Ok(ReplyStream { pool: setup.volume.is_none().then(|| self.clone()), ..replies })
     }
 
-    /// Sends a request to a new reader that starts in `directory`, which its user may be unable to
-    /// reach by its path.
+    /// Sends a request to a new reader whose working directory is `directory`. The reader can use
+    /// that directory even if its user cannot reach it by its path.
     pub(crate) async fn send_request_in(
         &self,
         directory: &Path,
@@ -265,16 +267,16 @@ impl ReaderPool {
     }
 
     fn return_to_pool(self, reader: Reader) {
-        let mut idle = lock(&self.idle);
-        idle.push((Instant::now() + IDLE_TIMEOUT, reader));
-        if idle.len() > IDLE_READERS_MAX {
-            idle.remove(0);
+        let mut idle_readers = lock(&self.idle);
+        idle_readers.push((Instant::now() + IDLE_TIMEOUT, reader));
+        if idle_readers.len() > IDLE_READERS_MAX {
+            idle_readers.remove(0);
         }
-        let idle = Arc::downgrade(&self.idle);
+        let idle_readers = Arc::downgrade(&self.idle);
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
-            if let Some(idle) = idle.upgrade() {
-                lock(&idle).retain(|(expires_at, _)| *expires_at > Instant::now());
+            if let Some(idle_readers) = idle_readers.upgrade() {
+                lock(&idle_readers).retain(|(expires_at, _)| *expires_at > Instant::now());
             }
         });
     }
@@ -284,13 +286,13 @@ impl ReplyStream {
     /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the response.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, ImageFailure> {
         while let Some(reader) = &mut self.reader {
-            let timed_out = |_| {
+            let to_timeout_failure = |_| {
                 let limit = format_duration(READ_TIMEOUT.as_millis());
                 ImageFailure::source_error(format!("no data received for {limit}"))
             };
             match timeout(READ_TIMEOUT, reader.read_reply())
                 .await
-                .map_err(timed_out)?
+                .map_err(to_timeout_failure)?
                 .map_err(connection_lost)?
             {
                 Reply::Size(size) => self.size = Some(size),

@@ -33,9 +33,9 @@ impl ReplyWriter {
         Ok(ReplyWriter { socket: self.socket.try_clone()? })
     }
 
-    /// Sends the total size.
-    pub(super) fn send_size(&mut self, bytes: u64) -> Result<(), ImageFailure> {
-        self.send(&Reply::Size(bytes))
+    /// Sends the total size of the response.
+    pub(super) fn send_size(&mut self, total_bytes: u64) -> Result<(), ImageFailure> {
+        self.send(&Reply::Size(total_bytes))
     }
 
     /// Sends the next bytes.

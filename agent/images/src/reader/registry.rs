@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use oci_client::client::{
     BlobResponse, Certificate, CertificateEncoding, ClientConfig, ClientProtocol,
 };
-use oci_client::errors::{OciDistributionError as Error, OciErrorCode};
+use oci_client::errors::{OciDistributionError, OciErrorCode};
 use oci_client::manifest::{
     IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE,
     OCI_IMAGE_MEDIA_TYPE,
@@ -77,7 +77,7 @@ fn build_client(access: &RegistryAccess) -> Result<Client, ImageFailure> {
 
 impl Registry {
     pub(super) fn new(access: RegistryAccess) -> Result<Registry, ImageFailure> {
-        // The library includes no crypto provider, and uses the default one of the process.
+        // `oci-client` includes no crypto provider, and uses the default one of the process.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
         Ok(Registry { runtime, client: build_client(&access)?, access, authenticated_for: None })
@@ -107,7 +107,7 @@ impl Registry {
         Arc::clone(&self.runtime).block_on(async {
             let is_token_reused = self.authenticated_for.as_ref() == Some(repository);
             match self.try_request(&image, request, replies).await {
-                // The library falls back to anonymous access if it cannot renew a token, so
+                // `oci-client` falls back to anonymous access if it cannot renew a token, so
                 // authenticate again.
                 Err(failure) if is_token_reused && failure.blame.is_refusal() => {
                     self.authenticated_for = None;
@@ -118,7 +118,7 @@ impl Registry {
         })
     }
 
-    /// Authenticates if necessary, and makes one try of a request.
+    /// Authenticates if necessary, and sends a request once, without retries.
     async fn try_request(
         &mut self,
         image: &Reference,
@@ -154,11 +154,16 @@ impl Registry {
         }
     }
 
-    async fn check_blob(&self, image: &Reference, digest: &str) -> Result<(), Error> {
+    async fn check_blob(
+        &self,
+        image: &Reference,
+        digest: &str,
+    ) -> Result<(), OciDistributionError> {
         if matches!(self.client.blob_exists(image, digest).await, Ok(true)) {
             return Ok(());
         }
-        // The storage behind a registry may not support HEAD. A GET also reports the cause.
+        // The storage behind a registry may not support HEAD, so GET the first byte. Unlike HEAD, a
+        // GET also reports why it failed.
         let offset = 0;
         let len = Some(1);
         self.client.pull_blob_stream_partial(image, digest, offset, len).await.map(drop)
@@ -171,7 +176,7 @@ impl Registry {
         })
     }
 
-    /// Authenticates for the image's repository. The library would do so automatically, but would
+    /// Authenticates for the image's repository. `oci-client` would do so automatically, but would
     /// mistake an unavailable token service for a refusal.
     async fn authenticate(&mut self, image: &Reference) -> Result<(), ImageFailure> {
         while self.authenticated_for.as_deref() != Some(image.repository()) {
@@ -247,7 +252,8 @@ fn may_use_plain_http(access: &RegistryAccess) -> bool {
     !access.is_plain_http && (name == "localhost" || is_loopback)
 }
 
-/// The root cause of an error. The outer errors contain URLs, which may be signed.
+/// The root cause of an error. The outer errors are omitted, since they contain URLs, which may be
+/// signed.
 fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
@@ -255,8 +261,8 @@ fn root_cause(mut error: &dyn std::error::Error) -> String {
     error.to_string().chars().filter(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect()
 }
 
-/// Whether a token service's response is a refusal rather than an outage. The library does not keep
-/// the HTTP status.
+/// Whether a token service's response is a refusal rather than an outage. The text decides, because
+/// `oci-client` does not keep the HTTP status.
 fn is_refusal(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
@@ -268,40 +274,41 @@ fn is_refusal(text: &str) -> bool {
 }
 
 /// Converts an error into a failure for the user. It includes no text from the server.
-fn classify_error(access: &RegistryAccess, error: &Error) -> ImageFailure {
+fn classify_error(access: &RegistryAccess, error: &OciDistributionError) -> ImageFailure {
     let host = &access.host;
-    let refused = || {
+    let refusal_failure = || {
         ImageFailure::credentials_error(match access.credentials {
             Some(_) => format!("{host} rejected the credentials, or has no such image"),
             None => format!("{host} has no such image, or requires credentials: set image.login"),
         })
     };
-    let missing =
+    let not_found_failure =
         || ImageFailure::job_error(format!("{host} has no such image; check its name and tag"));
-    let rate_limited = || {
+    let rate_limit_failure = || {
         ImageFailure::source_error(format!(
             "{host} is rate-limiting requests; authenticate with image.login, or retry later"
         ))
     };
     match error {
-        Error::UnauthorizedError { .. } | Error::ServerError { code: 401 | 403, .. } => refused(),
-        Error::ServerError { code: 404, .. } => missing(),
-        Error::ServerError { code: 429, .. } => rate_limited(),
-        Error::ServerError { code, .. } => {
+        OciDistributionError::UnauthorizedError { .. }
+        | OciDistributionError::ServerError { code: 401 | 403, .. } => refusal_failure(),
+        OciDistributionError::ServerError { code: 404, .. } => not_found_failure(),
+        OciDistributionError::ServerError { code: 429, .. } => rate_limit_failure(),
+        OciDistributionError::ServerError { code, .. } => {
             ImageFailure::source_error(format!("{host} returned HTTP status {code}"))
         }
-        Error::AuthenticationFailure(text) if is_refusal(text) => refused(),
-        Error::AuthenticationFailure(_) => ImageFailure::source_error(format!(
+        OciDistributionError::AuthenticationFailure(text) if is_refusal(text) => refusal_failure(),
+        OciDistributionError::AuthenticationFailure(_) => ImageFailure::source_error(format!(
             "cannot get an access token for {host}; retry later"
         )),
-        Error::RegistryError { envelope, .. } => {
+        OciDistributionError::RegistryError { envelope, .. } => {
             match envelope.errors.first().map(|error| &error.code) {
-                Some(OciErrorCode::Unauthorized | OciErrorCode::Denied) => refused(),
-                Some(OciErrorCode::Toomanyrequests) => rate_limited(),
-                _ => missing(),
+                Some(OciErrorCode::Unauthorized | OciErrorCode::Denied) => refusal_failure(),
+                Some(OciErrorCode::Toomanyrequests) => rate_limit_failure(),
+                _ => not_found_failure(),
             }
         }
-        Error::RequestError(_) => match root_cause(error) {
+        OciDistributionError::RequestError(_) => match root_cause(error) {
             reason if reason.contains(NO_TLS_ERROR) => ImageFailure::node_error(format!(
                 "{host} does not use TLS; an operator can allow plain HTTP with \
                  images.plain_http in agent.toml"

@@ -87,8 +87,8 @@ pub(super) struct FileMount {
     pub(super) is_read_only: bool,
 }
 
-/// The files, variables and hooks to add to a container, merged from the [`ContainerEdits`] of a
-/// spec or found without one.
+/// The files, variables and hooks to add to a container. They are merged from the
+/// [`ContainerEdits`] of a spec or, if the node has no spec, located by the `gpus` module.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Edits {
     pub(super) files: Vec<FileMount>,
@@ -164,9 +164,9 @@ fn parse_spec(text: &str) -> Result<Spec, String> {
 
 impl Spec {
     /// The edits for exactly these GPUs, or `None` if the spec lacks one of them. Each GPU is given
-    /// as its UUID and the minor number of its device file, and is matched by either. Devices that
-    /// the spec names by index are not matched by that name, since indexes change with the bus
-    /// order.
+    /// as its UUID and the minor number of its device file, and is matched by either. A GPU is
+    /// never matched by its index, which specs also use as a name, since indexes change with the
+    /// bus order.
     pub(super) fn edits_for(&self, gpus: &[(&str, Option<u32>)]) -> Option<Edits> {
         let find_device = |(uuid, minor): &(&str, Option<u32>)| {
             let by_uuid = self.devices.iter().find(|device| device.name == *uuid);

@@ -8,7 +8,7 @@ use super::tree::Tree;
 use serde::Deserialize;
 use yard_agent_base::elf;
 
-/// Where images have a newer `libcuda`, for nodes with older drivers.
+/// The directories in which images ship a newer `libcuda`, for nodes with older drivers.
 const COMPAT_DIRECTORIES: [&str; 2] = ["/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real"];
 /// GPU models without forward compatibility: CUDA fails on them with error 804.
 const CONSUMER_MODELS: [&str; 4] = ["GeForce", "TITAN", "Quadro", "RTX"];
@@ -21,7 +21,7 @@ const NOTE_HEADER_BYTES: usize = 12;
 #[derive(Debug)]
 pub(super) struct CompatLibrary {
     directory: &'static str,
-    /// The driver branch that the library belongs to, such as 575.
+    /// The driver branch (major version) that the library belongs to, such as 575.
     branch: u32,
     /// The driver branches that the library supports; `None` if it predates the note.
     supported_branches: Option<Vec<u32>>,
@@ -30,11 +30,11 @@ pub(super) struct CompatLibrary {
 /// Which `libcuda` ranks use.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LibcudaChoice {
-    /// The node's, which is new enough.
+    /// The node's `libcuda`, which is new enough.
     Node,
-    /// The image's, in this directory.
+    /// The image's `libcuda`, which is in this directory.
     Image(&'static str),
-    /// The node's, although the image's is newer. Holds the reason why the image's cannot be used.
+    /// The node's `libcuda`, because the image's newer one cannot be used. The field is the reason.
     Unsupported(String),
 }
 

@@ -42,7 +42,8 @@ const DRIVER_PROGRAMS: [&str; 4] = [
 const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
 /// Devices for graphics. They are created on demand, so a CDI spec may list one that is missing.
 const GRAPHICS_DEVICES: [&str; 2] = ["/dev/nvidia-modeset", "/dev/dri"];
-/// The node's files that cuFile reads, if there is a device for GPUDirect Storage.
+/// The node's files that NVIDIA's cuFile library reads. They are mounted if the container gets a
+/// device for GPUDirect Storage.
 const GDS_FILES: [&str; 2] = ["/run/udev", "/etc/cufile.json"];
 /// The command that regenerates the node's CDI spec, for error messages.
 const CDI_GENERATE_COMMAND: &str = "nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml";
@@ -62,8 +63,8 @@ pub struct Gpus {
 }
 
 impl Gpus {
-    /// Returns the edits that give a container these GPUs. Adds the choice of `libcuda` and notes
-    /// for the user to `info`.
+    /// Returns the edits that give a container these GPUs. Also stores in `info` which `libcuda`
+    /// ranks use, and any notes for the user.
     pub(super) fn container_edits(
         &self,
         tree: &Tree,
@@ -93,15 +94,17 @@ impl Gpus {
         }
     }
 
-    /// The devices and driver files, from a CDI spec or else located by name.
+    /// The edits for the devices and the driver's files: from a CDI spec if one lists the GPUs, and
+    /// otherwise from a search for the files by name.
     fn driver_edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, ImageFailure> {
         let node_gpus = self.device_files.list_gpus();
         let minor_of =
             |uuid: &str| node_gpus.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
-        let gpus: Vec<_> = self.uuids.iter().map(|uuid| (&**uuid, minor_of(uuid))).collect();
+        let uuids_and_minors: Vec<_> =
+            self.uuids.iter().map(|uuid| (&**uuid, minor_of(uuid))).collect();
         let mut no_spec_reason = "the node has no CDI spec".to_string();
         for (path, spec) in cdi::read_specs(&self.cdi_dirs) {
-            no_spec_reason = match spec.map(|spec| spec.edits_for(&gpus)) {
+            no_spec_reason = match spec.map(|spec| spec.edits_for(&uuids_and_minors)) {
                 Ok(Some(edits)) => return Ok(edits),
                 Ok(None) => format!("the CDI spec {} does not list the job's GPUs", path.display()),
                 Err(error) => format!("cannot read the CDI spec {}: {error}", path.display()),
@@ -115,7 +118,7 @@ impl Gpus {
             return Ok(Edits::default());
         }
         // A MIG instance has no minor number of its own.
-        let minors = gpus.iter().map(|(_, minor)| *minor).collect::<Option<Vec<u32>>>();
+        let minors = uuids_and_minors.iter().map(|(_, minor)| *minor).collect::<Option<Vec<u32>>>();
         let mig_failure = || {
             ImageFailure::node_error(format!(
                 "{no_spec_reason}; MIG requires a valid CDI spec: ask an operator to run \

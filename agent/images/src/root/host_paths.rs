@@ -1,5 +1,5 @@
-//! Host paths, the paths of the node that a job sees in its container, and the directory in which
-//! its ranks start.
+//! Opens the host paths (the paths of the node that a job sees in its container), and chooses the
+//! directory in which the job's ranks start.
 //!
 //! A path that cannot be opened is the job's fault only if it would fail on every node. Otherwise
 //! one node with a broken share would fail each job that is placed on it, without a retry.
@@ -92,9 +92,8 @@ impl WorkdirMount {
         }
     }
 
-    /// Chooses the directory in which ranks start, and creates it if it is the image's `WORKDIR`.
     /// Call this before the job's home directory is created in the image: otherwise that empty
-    /// directory could stand in for a working directory that the node lacks.
+    /// directory could be mistaken for a working directory that the node lacks.
     pub(super) fn prepare_start_directory(
         &self,
         tree: &Tree,
@@ -108,10 +107,12 @@ impl WorkdirMount {
             (Some(ImageWorkdir(Some(image_workdir))), _) => {
                 tree.make_directory(Path::new(image_workdir))?;
                 match self {
-                    WorkdirMount::Mounted if !request.host_paths.contains(workdir) => notes.push(format!(
-                        "image: ranks start in {image_workdir}, the image's WORKDIR; to start in \
-                         {workdir}, pass `--workdir .`"
-                    )),
+                    WorkdirMount::Mounted if !request.host_paths.contains(workdir) => {
+                        notes.push(format!(
+                            "image: ranks start in {image_workdir}, the image's WORKDIR; to start \
+                             in {workdir}, pass `--workdir .`"
+                        ));
+                    }
                     WorkdirMount::Broken(error) => notes.push(format!(
                         "image: the host path {workdir} is not mounted in the container: {error}"
                     )),
@@ -186,9 +187,9 @@ fn cannot_mount_message(path: &Path, error: &io::Error) -> String {
     format!("the host path {} cannot be mounted in the container: {error}", path.display())
 }
 
-/// Whether a private directory of another account keeps the user from reaching `path`. This tells
-/// that case from other causes of `EACCES`: a file server that rejects the node, and an unmounted
-/// mount point with mode 0.
+/// Whether a private directory of another account keeps the user from reaching `path`. This
+/// distinguishes that case from other causes of `EACCES`: a file server that rejects the node, and
+/// an unmounted mount point with mode 0.
 fn is_in_private_directory(path: &Path, user_ids: (u32, u32)) -> bool {
     let (user_uid, _) = user_ids;
     let fs_identity = FsIdentityGuard::switch_to(user_ids);

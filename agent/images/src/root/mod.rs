@@ -5,8 +5,8 @@
 //!
 //! `tree` creates the mounts, `owners` decides which files of the image the job owns, and
 //! `host_paths` opens the node's paths that the job sees. `accounts` writes the files in `/etc`,
-//! `gpus` and `cdi` add devices and their drivers, and `probe` checks whether a node supports all
-//! this.
+//! `gpus`, `cdi` and `compat` add devices and their drivers, and `probe` checks whether a node
+//! supports all this.
 //!
 //! **Invariants.** Files of the node (the request, layers, accounts, CDI files and hooks) are
 //! opened in the node's mount namespace. Paths that a job names are opened as its user in the job's
@@ -53,6 +53,8 @@ const TMP_DIRECTORIES: [&str; 2] = ["/var/tmp", "/tmp"];
 const HIDDEN_NAMES_MAX: usize = 4;
 /// The exit code of `image-root` if the job's working directory is missing or cannot be entered.
 pub const EXIT_NO_WORKDIR: u8 = 66;
+/// The exit code of `image-root` for any failure that the job has not caused.
+const EXIT_NODE_FAILURE: u8 = 1;
 
 /// The result of staging an image, which the agent passes to the shim.
 #[derive(Clone, Debug, Encode, Decode)]
@@ -255,10 +257,10 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (exit_code, message) = match build_and_send() {
         Ok(()) => return ExitCode::SUCCESS,
         Err(SetupError::Workdir(message)) => (EXIT_NO_WORKDIR, message),
-        Err(SetupError::Other(ImageFailure { blame: Blame::Job, message: why })) => {
-            (EXIT_JOB_ERROR, why)
+        Err(SetupError::Other(ImageFailure { blame: Blame::Job, message })) => {
+            (EXIT_JOB_ERROR, message)
         }
-        Err(SetupError::Other(ImageFailure { message: why, .. })) => (1, why),
+        Err(SetupError::Other(ImageFailure { message, .. })) => (EXIT_NODE_FAILURE, message),
     };
     eprintln!("image: {message}");
     ExitCode::from(exit_code)
@@ -269,8 +271,8 @@ fn node_failure<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> ImageFailure 
     move |error| ImageFailure::node_error(format!("the node cannot {action}: {}", error.into()))
 }
 
-/// The note that tells the user about `names`, the image's files in a temporary directory that the
-/// job's own hides. Returns `None` if there are no such files.
+/// A note for the user that the job's own temporary directory hides `names`, the image's files in
+/// `directory`. Returns `None` if there are no such files.
 fn hidden_files_note(directory: &str, mut names: Vec<String>) -> Option<String> {
     names.sort_unstable();
     let listed_names =
@@ -306,7 +308,8 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     let mut info = RootInfo::default();
     let tree = owners::mount_image(request, image_user.as_ref(), is_rootless, &mut info.notes)?;
     accounts::write_etc_files(&tree, request, &mut info)?;
-    // The job's own temporary directories are about to hide the image's.
+    // The job's own temporary directories are about to be mounted over those of the image, so list
+    // the files that they will hide.
     info.notes.extend(
         TMP_DIRECTORIES
             .iter()
@@ -315,8 +318,9 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     let system_binds = tree.mount_private_directories(request)?;
     info.start_directory =
         workdir.prepare_start_directory(&tree, request, &job_binds, &mut info.notes)?;
-    // The home directory may be in `/tmp`, which is only now mounted. Ignore errors: some accounts
-    // have a home directory that cannot be created, such as `/dev/null`.
+    // Create the home directory only now, because it may be in `/tmp`, which was just mounted.
+    // Ignore errors: some accounts have a home directory that cannot be created, such as
+    // `/dev/null`.
     let _ = tree.make_home(Path::new(accounts::home_directory(request)));
     let edits =
         request.gpus.as_ref().map(|gpus| gpus.container_edits(&tree, &mut info)).transpose()?;

@@ -77,17 +77,18 @@ fn swapping_id_map(id_a: u32, id_b: u32) -> String {
 /// unless its uid there is 0. NVIDIA's `update-ldcache` hook needs them to create namespaces and to
 /// mount. Ranks are not children of this process.
 pub(super) fn make_capabilities_ambient() -> Result<(), Errno> {
-    let current = capabilities(None)?;
-    set_capabilities(None, CapabilitySets { inheritable: current.permitted, ..current })?;
+    let current_sets = capabilities(None)?;
+    set_capabilities(None, CapabilitySets { inheritable: current_sets.permitted, ..current_sets })?;
+    let is_enabled = true;
     let all_capabilities = (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit));
     all_capabilities
-        .filter(|capability| current.permitted.contains(*capability))
-        .try_for_each(|capability| configure_capability_in_ambient_set(capability, true))
+        .filter(|capability| current_sets.permitted.contains(*capability))
+        .try_for_each(|capability| configure_capability_in_ambient_set(capability, is_enabled))
 }
 
 /// The line of an ID map for a single user or group.
-fn map_line(inside: u32, outside: u32) -> String {
-    format!("{inside} {outside} 1\n")
+fn map_line(inside_id: u32, outside_id: u32) -> String {
+    format!("{inside_id} {outside_id} 1\n")
 }
 
 /// Writes the uid and gid maps of a process's user namespace, and opens that namespace. `process`

@@ -1,8 +1,8 @@
 //! Which files of an image the job owns: those of the image's `USER`, or with `image.root` those of
 //! root (docs/adr/0070).
 //!
-//! Ranks always run as the job's account. An ID-mapped mount swaps the file ownership of that
-//! account and the image's account, in the image's layers only.
+//! Ranks always run as the job's account. Within the image's layers, an ID-mapped mount swaps two
+//! owners: that account and the image's account.
 
 use super::accounts::{ID_COLUMN, NAME_COLUMN};
 use super::tree::{TEXT_BYTES_MAX, Tree};
@@ -24,7 +24,7 @@ pub(super) struct ImageUser {
 }
 
 impl ImageUser {
-    /// Looks the `USER` up in the image's account files.
+    /// Looks up the image's `USER` in its account files.
     pub(super) fn look_up(request: &RootRequest) -> Option<ImageUser> {
         // Skip reading the account files if `USER` is absent or root.
         non_root_user_name(request)?;
@@ -38,18 +38,19 @@ impl ImageUser {
 
     /// Resolves `user` or `user:group`, each a name or a number, as the OCI image specification
     /// describes. A user without an entry in `passwd` has group 0.
-    fn parse(text: &str, passwd_text: &str, group_text: &str) -> Option<ImageUser> {
-        let (user, group) = text.split_once(':').unwrap_or((text, ""));
-        let account = find_entry(passwd_text, user);
-        let uid =
-            parse_id(user).or_else(|| parse_id(account.get(ID_COLUMN)?)).filter(|uid| *uid != 0)?;
+    fn parse(user_and_group: &str, passwd_text: &str, group_text: &str) -> Option<ImageUser> {
+        let (user, group) = user_and_group.split_once(':').unwrap_or((user_and_group, ""));
+        let passwd_fields = find_entry(passwd_text, user);
+        let uid = parse_id(user)
+            .or_else(|| parse_id(passwd_fields.get(ID_COLUMN)?))
+            .filter(|uid| *uid != 0)?;
         let gid = match group {
-            "" => account.get(PRIMARY_GID_COLUMN).and_then(|gid| parse_id(gid)),
+            "" => passwd_fields.get(PRIMARY_GID_COLUMN).and_then(|gid| parse_id(gid)),
             group => {
                 parse_id(group).or_else(|| parse_id(find_entry(group_text, group).get(ID_COLUMN)?))
             }
         };
-        let home = account.get(HOME_COLUMN).map(PathBuf::from);
+        let home = passwd_fields.get(HOME_COLUMN).map(PathBuf::from);
         Some(ImageUser { ids: (uid, gid.unwrap_or(0)), home })
     }
 }
@@ -98,11 +99,11 @@ pub(super) fn mount_image(
                 (tree, " and own that user's files in the image")
             }
             // Continue without the ID map: most images work without access to that user's files.
-            Err(ImageFailure { message: why, .. }) => {
+            Err(ImageFailure { message: reason, .. }) => {
                 let tree = mount_unmapped()?;
                 add_note(&format!(
                     " and cannot access that user's private files, which requires Linux 5.19 \
-                     ({why})"
+                     ({reason})"
                 ));
                 return Ok(tree);
             }
@@ -117,8 +118,9 @@ pub(super) fn mount_image(
 
 /// Gives the job's user the home and working directories that appear to belong to `owner_uid`.
 ///
-/// A job with uid 0 expects the access of both root and `USER`, but an ID map can give it the files
-/// of only one of them. This covers the most important directories of the other.
+/// A job with uid 0 expects to access the files of both root and `USER`, but an ID map can give it
+/// the files of only one of these accounts. This function adds the most important directories of
+/// the other account.
 fn chown_home_and_work_directories(
     tree: &Tree,
     request: &RootRequest,

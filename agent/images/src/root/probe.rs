@@ -58,9 +58,9 @@ pub fn capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
         lock(&PROBE_RESULTS).insert(data_directory.into(), result.clone());
         result
     });
-    let new_capability = |name: &str, detail: Option<String>, error: Option<String>| Capability {
+    let new_capability = |name: &str, details: Option<String>, error: Option<String>| Capability {
         name: name.into(),
-        details: detail.unwrap_or_default().into(),
+        details: details.unwrap_or_default().into(),
         unavailable_reason: error
             .map(|error| error[..error.floor_char_boundary(LABEL_BYTES_MAX)].into()),
     };
@@ -83,41 +83,47 @@ fn probe_node(data_directory: &Path, program: &Path) -> ProbeResult {
             as_root_error: error,
         };
     }
-    let probe_error = |as_root: bool| {
+    let run_and_get_error = |as_root: bool| {
         run_probe(data_directory, program, as_root).unwrap_or_else(|error| Some(error.to_string()))
     };
-    // Running as root requires everything that a plain image does. If that probe succeeds, the
-    // plain one is unnecessary.
-    let as_root_error = probe_error(true);
-    let image_error = if as_root_error.is_some() { probe_error(false) } else { None };
+    // Running ranks as root requires everything that running them as the user does. So if the probe
+    // as root succeeds, the other probe is unnecessary.
+    let as_root = true;
+    let as_root_error = run_and_get_error(as_root);
+    let as_root = false;
+    let image_error = if as_root_error.is_some() { run_and_get_error(as_root) } else { None };
     ProbeResult { probed_at: Instant::now(), image_error, as_root_error }
 }
 
-/// Builds the root of an empty image. Returns the reason if that fails.
+/// Builds the root file system of an empty image. Returns `Ok(None)` on success, and
+/// `Ok(Some(reason))` if `yard image-root` fails.
 fn run_probe(data_directory: &Path, program: &Path, as_root: bool) -> io::Result<Option<String>> {
     let directory = Paths::new(data_directory).images().join("probe");
     let _ = remove(&directory, &mut || true);
     DirBuilder::new().recursive(true).mode(0o700).create(directory.join("store/layer"))?;
-    let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
-    fs::create_dir(path("tmp"))?;
+    let path_of = |name: &str| directory.join(name).to_string_lossy().into_owned();
+    fs::create_dir(path_of("tmp"))?;
     let ids =
         if geteuid().is_root() { NOBODY_IDS } else { (geteuid().as_raw(), getegid().as_raw()) };
     let request = RootRequest {
-        store_directory: path("store"),
+        store_directory: path_of("store"),
         layers: vec!["layer".into()],
-        writable_layer: path("top"),
-        tmp_directory: path("tmp"),
+        writable_layer: path_of("top"),
+        tmp_directory: path_of("tmp"),
         user: User { name: "nobody".into(), home: "/".into(), ids, groups: Vec::new() },
         workdir: "/".into(),
         runs_as_root: as_root,
         ..RootRequest::default()
     };
-    fs::write(path("order"), minicbor::to_vec(request).map_err(io::Error::other)?)?;
+    fs::write(path_of("order"), minicbor::to_vec(request).map_err(io::Error::other)?)?;
     let (receiving_socket, child_socket) = UnixDatagram::pair()?;
     let mut command = Command::new(program);
-    let output =
-        command.args(["image-root", &path("order")]).stdin(OwnedFd::from(child_socket)).output()?;
-    // Closing the sockets destroys the namespace.
+    let output = command
+        .args(["image-root", &path_of("order")])
+        .stdin(OwnedFd::from(child_socket))
+        .output()?;
+    // The child has sent the namespace's descriptor over the socket, so closing the sockets
+    // destroys the namespace.
     drop((receiving_socket, command));
     let _ = remove(&directory, &mut || true);
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -43,7 +43,7 @@ const DANGLING_SYMLINKS_MAX: u32 = 8;
 pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// How many names are read from a directory of the image.
 const DIRECTORY_ENTRIES_MAX: usize = 4_096;
-/// The device number of `/dev/ptmx`.
+/// The major and minor device numbers of `/dev/ptmx`.
 const PTMX_MAJOR: u32 = 5;
 const PTMX_MINOR: u32 = 2;
 /// The mode bits that let the group and others enter a directory.
@@ -283,8 +283,8 @@ impl Tree {
         self.create_directory_all(path, DANGLING_SYMLINKS_MAX).map_err(creation_failure(path))
     }
 
-    /// Creates the home directory. An existing one in `/home` is given to the user, whoever owns it
-    /// in the image.
+    /// Creates the home directory. If it already exists in `/home`, the user becomes its owner,
+    /// regardless of its owner in the image.
     pub(super) fn make_home(&self, path: &Path) -> Result<(), ImageFailure> {
         let home = self.make_directory(path)?;
         if path.parent() == Some(Path::new("/home")) {
@@ -293,7 +293,8 @@ impl Tree {
         self.allow_traversal(path)
     }
 
-    /// Gives a directory of the image to the user, if it exists and belongs to `owner_uid`.
+    /// Makes the user the owner of a directory of the image, if it exists and belongs to
+    /// `owner_uid`.
     pub(super) fn chown_if_owned_by(
         &self,
         path: &Path,
@@ -308,8 +309,8 @@ impl Tree {
         self.chown_to_user(&directory, OsStr::new(".")).map_err(creation_failure(path))
     }
 
-    /// Lets the user traverse the ancestors of a path. For example, the home directory in Ubuntu's
-    /// image is accessible to only one uid.
+    /// Lets the user traverse the ancestors of a path, which the image may not allow: for example,
+    /// the home directory in Ubuntu's image is accessible to only one uid.
     fn allow_traversal(&self, path: &Path) -> Result<(), ImageFailure> {
         let Some((uid, _)) = self.owner else { return Ok(()) };
         path.ancestors().skip(1).try_for_each(|ancestor| {
@@ -382,12 +383,13 @@ impl Tree {
         &self,
         request: &RootRequest,
     ) -> Result<Vec<Bind>, ImageFailure> {
-        let shm = request.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
+        let shm_size_option =
+            request.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
         let with_devices = MsFlags::MS_NOSUID;
         let without_devices = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         for (path, fs_type, flags, options) in [
             ("/dev", "tmpfs", with_devices, "mode=755,size=1m"),
-            ("/dev/shm", "tmpfs", without_devices, &format!("mode=1777{shm}")),
+            ("/dev/shm", "tmpfs", without_devices, &format!("mode=1777{shm_size_option}")),
         ] {
             let mount_point = self.make_directory(Path::new(path))?;
             let mount_result = mount(
@@ -405,7 +407,7 @@ impl Tree {
             .iter()
             .try_for_each(create_symlink)
             .map_err(node_failure("create symlinks in /dev"))?;
-        let node_pts = self.set_up_terminals(&dev)?;
+        let node_pts_directory = self.set_up_terminals(&dev)?;
         let to_failure = node_failure("mount devices and kernel file systems in the container");
         // Do not follow a symlink: the user owns the parent directory, and could have replaced the
         // job's temporary directory with one.
@@ -418,7 +420,7 @@ impl Tree {
             STANDARD_DEVICES.iter().map(|name| Path::new("/dev").join(name)).collect();
         let other_paths =
             ["/proc", "/sys"].into_iter().chain(request.has_rdma.then_some(RDMA_DIRECTORY));
-        paths.extend(other_paths.chain(node_pts).map(Into::into));
+        paths.extend(other_paths.chain(node_pts_directory).map(Into::into));
         paths.retain(|path| path.exists());
         let bind_in_place = |path: PathBuf| {
             let is_read_only = path == Path::new("/sys");
@@ -427,8 +429,8 @@ impl Tree {
         paths.into_iter().map(bind_in_place).collect::<io::Result<_>>().map_err(to_failure)
     }
 
-    /// Sets up `/dev/ptmx`. Returns the node's `/dev/pts` if it is to be mounted, so that the
-    /// terminal of `yard exec` has a name in the container.
+    /// Sets up `/dev/ptmx`. Returns the node's `/dev/pts` if the caller must bind-mount it, which
+    /// gives the terminal of `yard exec` a name in the container.
     fn set_up_terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, ImageFailure> {
         let mode = Mode::from_raw_mode(0o666);
         let to_failure = node_failure("set up /dev/ptmx");

@@ -6,7 +6,8 @@
 //!
 //! **Invariants:** the agent may be root, and the archive is untrusted. So each name is resolved
 //! with the layer's directory as its root, and its last component is never followed. Whiteouts are
-//! the only devices that are created, and opaque marks the only overlayfs attributes.
+//! the only devices that are created, and opaque marks are the only overlayfs attributes that are
+//! set.
 
 mod gaps;
 mod patch;
@@ -52,7 +53,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 4_096;
 const PATH_MEMORY_BYTES_MAX: usize = 256 << 20;
 /// The memory that such a path takes in addition to its text.
 const PATH_OVERHEAD_BYTES: usize = 128;
-/// How often `open_in` tries to open a path.
+/// How many times `open_in_root` tries to open a path.
 const OPEN_TRIES_MAX: usize = 1_000;
 /// How many characters of a path an error message shows.
 const MESSAGE_PATH_CHARS_MAX: usize = 200;
@@ -72,10 +73,11 @@ struct Attributes {
 struct Layer<'a> {
     path: &'a Path,
     root_fd: OwnedFd,
-    /// Whether the agent is root, so that files get their owners. Otherwise the agent owns all
-    /// files, and keeps them readable.
+    /// Whether the agent is root, and so can give files the owners that the archive names.
+    /// Otherwise the agent owns all files, and keeps them readable.
     is_agent_root: bool,
-    /// The parent of the last entry, as the archive names it. The next entry is usually there too.
+    /// The parent directory of the previous entry: its path as the archive names it, and the open
+    /// directory. The next entry usually has the same parent.
     last_parent: Option<(PathBuf, OpenDirectory)>,
     /// The mode and the mtime, in seconds, of each directory. They are applied last, after the
     /// directory's contents are written.
@@ -232,8 +234,8 @@ fn read_attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attribu
     Ok(parsed)
 }
 
-/// Whether an extended attribute is copied from the archive. Only those that describe the file
-/// itself are: others could control overlayfs.
+/// Whether an extended attribute is copied from the archive. Only attributes that describe the file
+/// itself are copied, since others could control overlayfs.
 fn is_preserved_xattr(name: &[u8]) -> bool {
     let is_user_attribute = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     is_user_attribute || name == b"security.capability" || name.starts_with(b"system.posix_acl_")
@@ -462,8 +464,8 @@ impl Layer<'_> {
         self.make_whiteout(parent, name)
     }
 
-    /// Hides `name` in the lower layers. If this layer already has a file of that name, the file
-    /// stays, and a directory becomes opaque.
+    /// Hides `name` in the lower layers. If this layer already has an entry of that name, the entry
+    /// stays; if it is a directory, it becomes opaque.
     fn make_whiteout(&mut self, parent: &OpenDirectory, name: &OsStr) -> Result<(), Errno> {
         match mknodat(&parent.dir_fd, name, FileType::CharacterDevice, Mode::empty(), 0) {
             Err(Errno::EXIST) => {
@@ -529,20 +531,20 @@ fn create_directory(dir_fd: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(directory)
 }
 
-/// Creates a file with `make`, replacing any earlier entry of that name.
+/// Creates a file by calling `create`, and replaces any earlier entry of that name.
 fn create_or_replace<T>(
     dir_fd: &OwnedFd,
     name: &OsStr,
-    make: impl Fn() -> Result<T, Errno>,
+    create: impl Fn() -> Result<T, Errno>,
 ) -> io::Result<T> {
-    match make() {
+    match create() {
         Err(Errno::EXIST) => {
             if unlinkat(dir_fd, name, AtFlags::empty()).is_err() {
                 remove_tree(
                     &Path::new(&format!("/proc/self/fd/{}", dir_fd.as_raw_fd())).join(name),
                 )?;
             }
-            Ok(make()?)
+            Ok(create()?)
         }
         result => Ok(result?),
     }

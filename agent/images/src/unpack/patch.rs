@@ -1,5 +1,5 @@
-//! Patch layers, with which overlayfs shows the same files as extracting the layers' archives in
-//! order would (docs/adr/0070).
+//! Patch layers make overlayfs show the files that would result from extracting the layers'
+//! archives in order (docs/adr/0070).
 //!
 //! A patch is mounted directly above the layer whose `Gaps` it fills. It contains only directories
 //! and hard links, and is cached under a key that is derived from all layers up to that one.
@@ -41,7 +41,7 @@ pub(crate) fn patch_keys(layer_keys: &[String]) -> Vec<String> {
 }
 
 /// Creates the patches that these unpacked layers need. Returns the keys of the entries to mount,
-/// the lowest first. Blocks.
+/// the lowest first. Does blocking I/O.
 pub(crate) fn create_patches(
     store: &Store,
     layer_keys: &[String],
@@ -128,12 +128,12 @@ fn write_patch(
 struct Patch<'a> {
     /// The directory that the patch is written to.
     patch_directory: &'a Path,
-    /// The layers below `layer`, with their patches.
+    /// The layers below the patched layer, with their patches.
     lower: &'a LayerStack,
     /// The directory of the layer that is being patched.
     layer: &'a Path,
     gaps: &'a Gaps,
-    /// The stack of `lower`, `layer`, and this patch.
+    /// The stack of the lower layers, the patched layer, and this patch.
     merged: LayerStack,
     /// For each directory of the patch, the path on the node from which it gets its attributes;
     /// `None` for default attributes.
@@ -141,9 +141,9 @@ struct Patch<'a> {
 }
 
 impl Patch<'_> {
-    /// An implicit directory wrongly hides the lower layers' entry at `path`. Restores that entry:
-    /// the attributes of a directory, or a symlink to a directory. Returns whether a symlink was
-    /// restored.
+    /// Restores the lower layers' entry at `path`, which an implicit directory (see [`Gaps`])
+    /// wrongly hides: the attributes of a directory, or a symlink to a directory. Returns whether a
+    /// symlink was restored.
     fn restore_hidden_entry(&mut self, path: &Path) -> io::Result<bool> {
         let Some(lower_file) = self.lower.find(path)? else { return Ok(false) };
         let upper_file = LayerStack(vec![self.layer.into()]).find(path)?;
@@ -167,15 +167,16 @@ impl Patch<'_> {
         self.hard_link(&lower_file.path, path).map(|()| true)
     }
 
-    /// Moves the contents of an implicit directory to the target of the restored symlink, by hard
-    /// links.
+    /// Hard-links the contents of an implicit directory into the target of the symlink that was
+    /// restored at `path`.
     fn redirect_contents(&mut self, path: &Path) -> io::Result<()> {
         let mut pending_directories = vec![(path.to_path_buf(), path.to_path_buf())];
-        while let Some((from, to)) = pending_directories.pop() {
-            let source = self.layer.join(&from);
-            let is_implicit = self.gaps.implicit_directories.contains(&from);
-            let to = if is_implicit { self.merged.resolve(&to)? } else { to };
-            let directory = self.ensure_directory(&to)?;
+        while let Some((layer_path, target_path)) = pending_directories.pop() {
+            let source = self.layer.join(&layer_path);
+            let is_implicit = self.gaps.implicit_directories.contains(&layer_path);
+            let target_path =
+                if is_implicit { self.merged.resolve(&target_path)? } else { target_path };
+            let directory = self.ensure_directory(&target_path)?;
             if is_opaque(&source) {
                 make_opaque(File::open(directory)?)?;
             }
@@ -183,13 +184,13 @@ impl Patch<'_> {
                 let entry = entry?;
                 let name = entry.file_name();
                 if entry.file_type()?.is_dir() {
-                    pending_directories.push((from.join(&name), to.join(&name)));
+                    pending_directories.push((layer_path.join(&name), target_path.join(&name)));
                 } else {
-                    self.hard_link(&entry.path(), &to.join(&name))?;
+                    self.hard_link(&entry.path(), &target_path.join(&name))?;
                 }
             }
             if !is_implicit {
-                self.attribute_sources.insert(to, Some(source));
+                self.attribute_sources.insert(target_path, Some(source));
             }
         }
         Ok(())
@@ -213,7 +214,7 @@ impl Patch<'_> {
         Ok(())
     }
 
-    /// Creates a directory and its parents in the patch, if they are missing. Each is to get the
+    /// Creates a directory and its parents in the patch, if they are missing. Each later gets the
     /// attributes of the directory that is visible at its path. Returns the directory's path on the
     /// node.
     fn ensure_directory(&mut self, path: &Path) -> io::Result<PathBuf> {

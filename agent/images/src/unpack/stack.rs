@@ -1,7 +1,7 @@
 //! Path lookup in unpacked layers that are not mounted, by the rules of overlayfs.
 //!
-//! **Invariant:** the kernel follows no symlink of a layer. A name is looked up only in layers in
-//! which its parent is a directory, and only the agent can change a layer.
+//! **Invariant:** the kernel never follows a symlink of a layer. A name is looked up only in layers
+//! in which its parent is a directory, and only the agent can change a layer.
 
 use rustix::fs::{XattrFlags, fsetxattr, lgetxattr};
 use rustix::io::Errno;
@@ -36,13 +36,13 @@ impl LayerStack {
         // The layers that contribute to the directory `prefix`, the highest first.
         let mut layers: Vec<&PathBuf> = all_layers.iter().rev().collect();
         let mut prefix = PathBuf::new();
-        let mut visible = None;
+        let mut visible_file = None;
         for name in path {
             if layers.is_empty() {
                 return Ok(None);
             }
             prefix.push(name);
-            visible = None;
+            visible_file = None;
             for layer in std::mem::take(&mut layers) {
                 let path = layer.join(&prefix);
                 let metadata = match path.symlink_metadata() {
@@ -52,15 +52,15 @@ impl LayerStack {
                 let hides_lower = !metadata.is_dir() || is_opaque(&path);
                 layers.extend(metadata.is_dir().then_some(layer));
                 // The only devices in a layer are whiteouts.
-                if visible.is_none() && !metadata.file_type().is_char_device() {
-                    visible = Some((path, metadata));
+                if visible_file.is_none() && !metadata.file_type().is_char_device() {
+                    visible_file = Some((path, metadata));
                 }
                 if hides_lower {
                     break;
                 }
             }
         }
-        Ok(visible.map(|(path, metadata)| VisibleFile {
+        Ok(visible_file.map(|(path, metadata)| VisibleFile {
             path,
             metadata,
             layer_count: layers.len(),

@@ -64,7 +64,8 @@ fn build_image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<LayerStack
 }
 
 fn text_in(image: &LayerStack, path: &str) -> Option<String> {
-    image.read_text(Path::new(path), 100)
+    let bytes_max = 100;
+    image.read_text(Path::new(path), bytes_max)
 }
 
 fn metadata_in(image: &LayerStack, path: &str) -> fs::Metadata {
@@ -75,8 +76,8 @@ fn unpack_bytes(archive: &[u8]) -> (TempDir, PathBuf, Result<(), ImageFailure>) 
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("root");
     fs::create_dir(&root).unwrap();
-    let outcome = unpack(archive, &root);
-    (directory, root, outcome)
+    let unpack_result = unpack(archive, &root);
+    (directory, root, unpack_result)
 }
 
 fn read_xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
@@ -93,7 +94,7 @@ fn is_opaque(path: &Path) -> bool {
 #[test]
 fn unpacking_preserves_names_links_modes_and_times_as_root() {
     let long_path = format!("usr/{}/{}", "d".repeat(200), "f".repeat(250));
-    let (_directory, root, outcome) = unpack_entries(&[
+    let (_directory, root, unpack_result) = unpack_entries(&[
         (EntryType::Directory, "./usr/", ""),
         (EntryType::Regular, &long_path, "long"),
         (EntryType::Regular, "usr/a", "first"),
@@ -103,22 +104,32 @@ fn unpacking_preserves_names_links_modes_and_times_as_root() {
         (EntryType::Regular, "lib/c", "by a link"),
         (EntryType::Char, "dev/null", ""),
     ]);
-    outcome.unwrap();
-    let text = |path: &str| fs::read_to_string(root.join(path)).unwrap();
-    assert_eq!([text(&long_path), text("usr/b"), text("usr/c")], ["long", "second", "by a link"]);
-    let file = root.join("usr/a").metadata().unwrap();
-    let directory = root.join("usr").metadata();
-    assert_eq!((file.mode() & 0o7777, file.nlink(), file.mtime()), (0o4750, 2, 1_000_000));
-    let directory = directory.unwrap();
-    assert_eq!((directory.mode() & 0o7077, directory.mtime()), (0o1050, 1_000_000));
+    unpack_result.unwrap();
+    let read_text = |path: &str| fs::read_to_string(root.join(path)).unwrap();
+    assert_eq!(
+        [read_text(&long_path), read_text("usr/b"), read_text("usr/c")],
+        ["long", "second", "by a link"]
+    );
+    let file_metadata = root.join("usr/a").metadata().unwrap();
+    let directory_metadata = root.join("usr").metadata();
+    assert_eq!(
+        (file_metadata.mode() & 0o7777, file_metadata.nlink(), file_metadata.mtime()),
+        (0o4750, 2, 1_000_000)
+    );
+    let directory_metadata = directory_metadata.unwrap();
+    // The mask omits the owner's bits, which a non-root agent always sets.
+    assert_eq!(
+        (directory_metadata.mode() & 0o7077, directory_metadata.mtime()),
+        (0o1050, 1_000_000)
+    );
     assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
-    assert_eq!((file.uid(), file.gid(), directory.uid()), (70, 80, 70));
+    assert_eq!((file_metadata.uid(), file_metadata.gid(), directory_metadata.uid()), (70, 80, 70));
     assert!(!root.join("dev/null").exists());
 }
 
 #[test]
 fn deletions_become_overlayfs_whiteouts_and_opaque_marks() {
-    let (_directory, root, outcome) = unpack_entries(&[
+    let (_directory, root, unpack_result) = unpack_entries(&[
         (EntryType::Regular, "a/.wh.gone", ""),
         (EntryType::Regular, "b/.wh..wh..opq", ""),
         (EntryType::Regular, ".wh.c", ""),
@@ -126,7 +137,7 @@ fn deletions_become_overlayfs_whiteouts_and_opaque_marks() {
         (EntryType::Directory, "d", ""),
         (EntryType::Regular, ".wh.d", ""),
     ]);
-    outcome.unwrap();
+    unpack_result.unwrap();
     let whiteout = root.join("a/gone").symlink_metadata().unwrap();
     assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
     let opaque_flags = ["a", "b", "c", "d"].map(|name| is_opaque(&root.join(name)));
@@ -144,15 +155,15 @@ fn extended_attributes_are_kept_except_those_of_overlayfs() {
     header.set_size(0);
     header.set_mode(0o644);
     archive.append_data(&mut header, "file", io::empty()).unwrap();
-    let (_directory, root, outcome) = unpack_bytes(&archive.into_inner().unwrap());
-    outcome.unwrap();
+    let (_directory, root, unpack_result) = unpack_bytes(&archive.into_inner().unwrap());
+    unpack_result.unwrap();
     let values = names.map(|name| read_xattr(&root.join("file"), name));
     assert_eq!(values, [Some(b"/etc".to_vec()), None, None]);
 }
 
 #[test]
 fn names_and_links_cannot_escape_the_layer() {
-    let (directory, root, outcome) = unpack_entries(&[
+    let (directory, root, unpack_result) = unpack_entries(&[
         (EntryType::Regular, "../../a", ""),
         (EntryType::Symlink, "up", "../.."),
         (EntryType::Regular, "up/b", ""),
@@ -160,7 +171,7 @@ fn names_and_links_cannot_escape_the_layer() {
         (EntryType::Regular, "c", "in place of the link"),
         (EntryType::Regular, ".wh...", ""),
     ]);
-    assert_eq!(outcome.unwrap_err().blame, Blame::Job);
+    assert_eq!(unpack_result.unwrap_err().blame, Blame::Job);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     assert!(["a", "b", "c"].iter().all(|name| root.join(name).symlink_metadata().is_ok()));
 
@@ -178,8 +189,8 @@ fn names_and_links_cannot_escape_the_layer() {
 #[test]
 fn an_overlong_name_is_rejected() {
     let name = "a".repeat(2 * IMAGE_HEADER_BYTES_MAX as usize);
-    let (_, _, outcome) = unpack_entries(&[(EntryType::Regular, &name, "")]);
-    assert!(outcome.unwrap_err().message.contains("too long"));
+    let (_, _, unpack_result) = unpack_entries(&[(EntryType::Regular, &name, "")]);
+    assert!(unpack_result.unwrap_err().message.contains("too long"));
 }
 
 #[test]
@@ -191,6 +202,8 @@ fn an_implicit_directory_keeps_the_attributes_of_the_lower_layer() {
     let upper = files.map(|name| (EntryType::Regular, name, "upper"));
     let highest = [(EntryType::Regular, "a/b/y", "highest")];
     let patched = build_image(&store, &[&lower, &upper, &highest]).unwrap();
+    // `append_entry` gives directories the mode 0o1550, and the default is 0o755. The mask omits
+    // the owner's bits, which a non-root agent always sets.
     let modes = directories.map(|name| metadata_in(&patched, name).mode() & 0o7077);
     assert_eq!(modes, [0o1050, 0o1050, 0o1050, 0o055, 0o055]);
     let LayerStack(layer_directories) = &patched;
