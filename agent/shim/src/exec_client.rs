@@ -51,7 +51,8 @@ pub fn send_request(
     let raw_fds: Vec<_> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     let control_messages = [ControlMessage::ScmRights(&raw_fds)];
     let control_messages = if raw_fds.is_empty() { &[][..] } else { &control_messages[..] };
-    // Descriptors must accompany at least one byte, which precedes the request.
+    // Descriptors can be sent only with at least one byte of data, so a dummy byte precedes the
+    // request.
     let payload = [IoSlice::new(&[0])];
     sendmsg::<()>(stream.as_raw_fd(), &payload, control_messages, MsgFlags::MSG_NOSIGNAL, None)
         .map_err(io::Error::from)?;

@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn nodes_of_a_gang_reach_each_other() {
         let directory = tempfile::tempdir().unwrap();
-        // The path is too long for a socket address.
+        // This path is too long for a socket address, and must work nevertheless.
         let long_path = directory.path().join("x".repeat(120)).join("gang");
         let gang = LocalGang::new(long_path.clone(), AllocationId(7));
         let listener = gang.listen(1).unwrap();

@@ -1,11 +1,12 @@
 //! The shim, which runs one assignment and outlives the agent, and the code that launches its
 //! ranks.
 //!
-//! - `shim` prepares, starts, watches and kills ranks, and records each step before it takes it.
+//! - `shim` prepares, starts, watches and kills ranks, and records each step in advance.
 //! - `prepare` sets up an assignment step by step, and tears it down; `launch` turns its launch
 //!   spec into processes.
-//! - `gang_tree` defines the tree in which the shims of a gang are connected, and `gang` connects
-//!   them if all run on one host; `network_check` tests whether their nodes reach each other.
+//! - `gang_tree` defines the tree in which the shims of a gang are connected, and `local_gang`
+//!   connects them if all run on one host; `network_check` tests whether their nodes reach each
+//!   other.
 //! - `pmi` serves ranks of MPICH and Intel MPI, and `pmix` those of Open MPI.
 //! - `checkpoints` selects the checkpoint to resume from, and reports new ones (docs/adr/0054).
 //! - `metric_reader` finds training metrics in a job's logs and files (docs/adr/0072).

@@ -4,43 +4,44 @@ pub(crate) use yard_common::limits::*;
 
 // --- Shims -----------------------------------------------------------------------------------
 
-/// The length of the path of a shim's directory.
+/// The maximum length of the path of a shim's directory.
 pub(crate) const SHIM_PATH_BYTES_MAX: usize = 4_096;
-/// How many tasks of a chain may start beyond the last exit that is durable on disk. After a power
-/// loss, this many tasks after the last known exit count as started.
+/// How many tasks of a chain may start after the last task whose exit is durable on disk. After a
+/// power loss, that many further tasks are assumed to have started.
 pub(crate) const SHIM_STARTS_AHEAD_MAX: u32 = 32;
 /// How long the reports of task starts and exits may be delayed to send them in one batch, in
-/// milliseconds. An exit after which no task starts is reported immediately.
+/// milliseconds. An exit is reported immediately if no further task starts after it.
 pub(crate) const SHIM_BATCH_DELAY_MS: u64 = 20;
-/// How long an exit may wait for the agent to make it durable, in milliseconds; then the shim
-/// flushes its record itself.
+/// How long the shim waits for the agent to make a task's exit durable, in milliseconds. After
+/// that, the shim flushes its own record of the exit.
 pub(crate) const SHIM_FLUSH_DELAY_MS: u64 = 25;
 const _: () = assert!(SHIM_BATCH_DELAY_MS < SHIM_FLUSH_DELAY_MS);
 /// How long the ranks of a node may keep running after one of them has failed, in milliseconds. A
 /// shorter grace period of the job takes precedence.
 pub(crate) const SIBLING_RANK_GRACE_MS: u64 = 5_000;
-/// Concurrent remote commands that a job's launcher may request from one shim.
+/// How many concurrent remote commands a job's launcher may request from one shim.
 pub(crate) const REMOTE_COMMANDS_MAX: usize = 1_024;
-/// Arguments of one remote command.
+/// The maximum number of arguments of one remote command.
 pub(crate) const REMOTE_COMMAND_ARGUMENTS_MAX: usize = 1_024;
-/// The size of one remote command request. Linux passes no longer command line to a shell.
+/// The maximum size of one remote command request. Linux cannot pass a longer command line to a
+/// shell.
 pub(crate) const REMOTE_COMMAND_BYTES_MAX: usize = 128 * 1024;
-/// Remote command requests that a shim holds in memory: partly read, or waiting to run. Further
+/// How many remote command requests a shim holds in memory, partly read or waiting to run. Further
 /// ones stay in their sockets, where they count as the job's memory.
 pub(crate) const REMOTE_COMMANDS_BUFFERED_MAX: usize = 8;
-/// The length of one PMI line from an MPI rank to its shim. Libraries send at most 1 KiB.
+/// The maximum length of one PMI line from an MPI rank to its shim. Libraries send at most 1 KiB.
 pub(crate) const PMI_LINE_BYTES_MAX: usize = 4 * 1024;
-/// The total size of the data that the ranks of a gang exchange through PMI or PMIx. Each rank
-/// contributes a few KiB.
+/// The maximum total size of the data that the ranks of a gang exchange through PMI or PMIx. Each
+/// rank contributes a few KiB.
 pub(crate) const PMI_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The largest record file of a shim that is read.
+/// The size limit for reading a shim's record file.
 pub(crate) const SHIM_RECORD_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// The lowest default limit on the processes and threads of an assignment.
+/// The lower bound of an assignment's default limit on processes and threads (`pids.max`).
 pub(crate) const ASSIGNMENT_PIDS_MIN: u32 = 1_024;
 
 // --- Log export ------------------------------------------------------------------------------
 
-/// Files that one log export process keeps open. It closes the least recently used ones.
+/// How many files one log export process keeps open. It closes the least recently used ones.
 pub(crate) const LOG_EXPORT_FILES_MAX: usize = 64;
 /// How long creating a job's log export directory may take before the attempt fails, in
 /// milliseconds.
@@ -48,37 +49,40 @@ pub(crate) const LOG_EXPORT_DIR_TIMEOUT_MS: u64 = 30 * 1_000;
 
 // --- Usage samples and exec sessions ---------------------------------------------------------
 
-/// Assignments per node whose resource usage is sampled.
+/// For how many assignments per node the resource usage is sampled.
 pub(crate) const SAMPLED_ASSIGNMENTS_MAX: usize = 4_096;
-/// Concurrent `yard exec` sessions of one assignment. Further ones are rejected.
+/// How many concurrent `yard exec` sessions one assignment may have. Further ones are rejected.
 pub(crate) const EXEC_SESSIONS_MAX: usize = 16;
 
 // --- Stall detection -------------------------------------------------------------------------
 
-/// TCP connections of a node, and open files of an assignment, that are scanned for traffic.
+/// How many TCP connections of a node, and how many open files of an assignment, are scanned for
+/// traffic.
 pub(crate) const STALL_SOCKETS_MAX: usize = 262_144;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
 /// The minimum interval between two checkpoint reports of a node that enter the Raft log, in
-/// milliseconds. Of the reports in between, only the last is sent. Also the minimum interval
-/// between periodic checkpoint requests, and between scans for new checkpoints.
+/// milliseconds. Of the reports in between, only the last is sent. This is also the minimum
+/// interval between periodic checkpoint requests, and between scans for new checkpoints.
 pub(crate) const CHECKPOINT_INTERVAL_MS_MIN: u64 = 1_000;
-/// Processes of a job on one node that wait for the reply to a report. Further ones are rejected.
+/// How many processes of a job on one node may wait for the reply to a checkpoint report. Further
+/// ones are rejected.
 pub(crate) const CHECKPOINT_WAITERS_MAX: usize = 256;
 /// How long creating the directory of an attempt's checkpoints may take, in milliseconds.
 pub(crate) const CHECKPOINT_DIR_TIMEOUT_MS: u64 = 60_000;
-/// Levels of subdirectories that are searched for checkpoints, or for the files of one checkpoint.
+/// How many levels of subdirectories are searched for checkpoints, or for the files of one
+/// checkpoint.
 pub(crate) const CHECKPOINT_DEPTH_MAX: usize = 4;
-/// Directory entries after which that search enters no more subdirectories.
+/// The number of directory entries after which that search enters no more subdirectories.
 pub(crate) const CHECKPOINT_ENTRIES_MAX: usize = 100_000;
-/// Notes about checkpoints that are shown at the start of an attempt. Further ones are dropped.
+/// How many notes about checkpoints are shown at the start of an attempt. Further ones are dropped.
 pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;
 
 // --- Metrics ---------------------------------------------------------------------------------
 
-/// Open connections to the metrics socket of an assignment. Further ones are rejected.
+/// How many connections to an assignment's metrics socket may be open. Further ones are rejected.
 pub(crate) const METRIC_CLIENTS_MAX: usize = 256;
-/// Directory entries that are searched below `metrics.tensorboard`. If there are more, the job gets
-/// a warning.
+/// How many directory entries are searched below `metrics.tensorboard`. If there are more, the job
+/// gets a warning.
 pub(crate) const METRIC_DIRECTORY_ENTRIES_MAX: usize = 10_000;

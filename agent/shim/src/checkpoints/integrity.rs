@@ -62,9 +62,9 @@ fn is_complete_archive(file: &File, len: u64) -> io::Result<bool> {
 /// A safetensors file consists of the length of a header, that header in JSON, and the data that
 /// the header describes.
 fn is_complete_safetensors(file: &File, len: u64) -> io::Result<bool> {
-    let prefix = read_at(file, 0, len.min(SAFETENSORS_PREFIX_BYTES))?;
-    let Ok(prefix) = prefix.try_into() else { return Ok(false) };
-    let header_len = u64::from_le_bytes(prefix);
+    let length_prefix = read_at(file, 0, len.min(SAFETENSORS_PREFIX_BYTES))?;
+    let Ok(length_prefix) = length_prefix.try_into() else { return Ok(false) };
+    let header_len = u64::from_le_bytes(length_prefix);
     if header_len > JSON_BYTES_MAX.min(len - SAFETENSORS_PREFIX_BYTES) {
         return Ok(false);
     }
@@ -87,6 +87,7 @@ fn is_complete_json(file: &File, len: u64) -> io::Result<bool> {
     let mut is_escaped = false;
     for byte in BufReader::new(file.take(len)).bytes() {
         match byte? {
+            // A NUL byte is never valid JSON, so this part of the file was not written.
             0 => return Ok(false),
             _ if is_escaped => is_escaped = false,
             b'\\' => is_escaped = true,
@@ -117,7 +118,8 @@ impl Pickle {
         Ok(Pickle { bytes, is_whole: second_entry_offset.is_some() })
     }
 
-    /// Whether it is certain that no dictionary has this key.
+    /// Whether it is certain that no dictionary has this key. Returns false if only a part of the
+    /// pickle was read.
     pub(super) fn lacks_key(&self, key: &str) -> bool {
         self.is_whole && match_offsets(&self.bytes, key.as_bytes()).next().is_none()
     }
@@ -125,16 +127,17 @@ impl Pickle {
     /// The first integer that is stored under this key. Opcodes are named as in Python's
     /// `pickletools`.
     pub(super) fn find_integer(&self, key: &str) -> Option<u64> {
-        // `X` is BINUNICODE.
+        // The opcode `X` is BINUNICODE, which is followed by the string's length and its bytes.
         let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
         match_offsets(&self.bytes, &encoded_key).find_map(|offset| {
-            let value = match &self.bytes[offset + encoded_key.len()..] {
-                // BINPUT and LONG_BINPUT store the key in the memo.
+            let value_bytes = match &self.bytes[offset + encoded_key.len()..] {
+                // Skip a BINPUT (`q`) or LONG_BINPUT (`r`), which stores the key in pickle's memo
+                // table.
                 [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
                 rest => rest,
             };
-            // BININT1, BININT2 and BININT.
-            match *value {
+            // The opcodes BININT1 (`K`), BININT2 (`M`) and BININT (`J`).
+            match *value_bytes {
                 [b'K', byte0, ..] => Some(byte0.into()),
                 [b'M', byte0, byte1, ..] => Some(u16::from_le_bytes([byte0, byte1]).into()),
                 [b'J', byte0, byte1, byte2, byte3, ..] => {

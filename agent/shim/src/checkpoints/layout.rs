@@ -16,14 +16,13 @@ pub(super) const LAST_CKPT: &str = "last.ckpt";
 /// How many bytes of a sharded model's index file are read.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
-/// A file or directory that is named like a checkpoint. Candidates are ordered from oldest to
-/// newest.
+/// A file or directory that is named like a checkpoint. The derived order is from oldest to newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
     /// The step in its name; `None` if the step is stored inside the checkpoint.
     pub(super) step: Option<u64>,
-    /// The modification time, if `step` is `None`. A file that is overwritten is thus a new
-    /// candidate.
+    /// The modification time, if `step` is `None`. It makes an overwritten file differ from its
+    /// earlier version.
     modified_at: Option<SystemTime>,
     pub(super) path: PathBuf,
 }
@@ -38,7 +37,7 @@ pub(super) struct CompleteCheckpoint {
 /// The newest checkpoints of a directory.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// The complete checkpoints, best first.
+    /// The complete checkpoints, best first, as [`CompleteCheckpoint::preference_key`] ranks them.
     pub(super) complete: Vec<CompleteCheckpoint>,
     /// Incomplete checkpoints that a program might load instead of the best one, with their
     /// defects.
@@ -46,10 +45,10 @@ pub(super) struct Scan {
 }
 
 impl CompleteCheckpoint {
-    /// The key by which checkpoints are ranked: the best has the greatest. Within one step,
-    /// `last.ckpt` and then other `last*.ckpt` files are preferred, because a run that resumes from
-    /// one of them keeps writing to it, while a run that resumes from another file may start a new
-    /// one.
+    /// The key by which checkpoints are ranked: the best checkpoint has the greatest key. Within
+    /// one step, `last.ckpt` and then other `last*.ckpt` files are preferred, because a run that
+    /// resumes from one of them keeps writing to it, while a run that resumes from another file may
+    /// start a new one.
     pub(super) fn preference_key(&self) -> (u64, bool, bool) {
         (self.step, file_name(&self.path) == LAST_CKPT, file_name(&self.path).starts_with("last"))
     }
@@ -60,8 +59,8 @@ pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|component| component.to_str()).unwrap_or_default()
 }
 
-/// Examines checkpoints, newest first. Stops at the first candidate with a step in its name after
-/// two complete ones are found.
+/// Examines checkpoints, newest first, until two complete ones are found. Candidates without a step
+/// in their name are all examined, since their order is unknown.
 pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Scan> {
     let mut scan = Scan::default();
     for candidate in list_candidates(format, directory)? {
@@ -70,7 +69,7 @@ pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Sc
             break;
         }
         match examine(format, &candidate) {
-            Ok(complete) => scan.complete.extend(complete),
+            Ok(checkpoint) => scan.complete.extend(checkpoint),
             Err(_) if is_older_than_best => {}
             Err(defect) => scan.incomplete.push((candidate.path, defect)),
         }
@@ -249,12 +248,12 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
             .find(|name| checkpoint.join(name).is_dir())
             .ok_or("the model weights are missing")?;
     }
-    for index in names.iter().filter(|name| name.ends_with(".index.json")) {
-        shard_file_names(&checkpoint.join(index))
+    for index_name in names.iter().filter(|name| name.ends_with(".index.json")) {
+        shard_file_names(&checkpoint.join(index_name))
             .iter()
             .try_for_each(|shard| require_file(checkpoint, shard))?;
     }
-    // With `save_only_model`, none of these files is written.
+    // With the Trainer's `save_only_model`, none of the following files is written.
     if !(has_name_containing("rng_state")
         || has_name_containing("optimizer")
         || has_name_containing("scheduler")
@@ -271,9 +270,10 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
     }
     // Expect one RNG file per rank of the run that saved the checkpoint. This attempt's world size
     // may differ: the job may have been resized, and a launcher may start any number of workers.
-    let arguments = Pickle::read(&checkpoint.join("training_args.bin")).ok();
-    let world_size = arguments.and_then(|pickle| pickle.find_integer("num_processes"));
+    let training_arguments = Pickle::read(&checkpoint.join("training_args.bin")).ok();
+    let world_size = training_arguments.and_then(|pickle| pickle.find_integer("num_processes"));
     let rng_file_count = names.iter().filter(|name| name.starts_with("rng_state_")).count() as u64;
+    // A single rank would have written `rng_state.pth`, so there are at least two.
     let rank_count = world_size.unwrap_or(rng_file_count).max(2);
     (0..rank_count).try_for_each(|rank| require_file(checkpoint, &format!("rng_state_{rank}.pth")))
 }

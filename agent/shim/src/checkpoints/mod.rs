@@ -62,8 +62,8 @@ pub(crate) struct CheckpointFilesInput {
     /// Whether all nodes write a marker file, to check that they share the directory.
     #[n(8)]
     pub(crate) checks_sharing: bool,
-    /// The task's last checkpoint that the cluster knows. For `watch`, the checkpoint that `resume`
-    /// chose.
+    /// The task's last checkpoint that the cluster has a record of. For the `watch` subcommand,
+    /// this is instead the checkpoint that `resume` chose.
     #[n(9)]
     pub(crate) last_checkpoint: Option<CheckpointLocation>,
     /// The checkpoint before `last_checkpoint`.
@@ -95,7 +95,7 @@ pub(crate) struct ResumeChoice {
     pub(crate) resume_from: Option<CheckpointLocation>,
     /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
     pub(crate) previous: Option<CheckpointLocation>,
-    /// Lines for the user.
+    /// Notes for the user.
     pub(crate) notes: Vec<String>,
 }
 
@@ -126,9 +126,9 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let failure = match (arguments.next().as_deref(), read_request::<CheckpointFilesInput>()) {
         (Some("watch"), Ok((input, _))) => return watch::run(&input),
         (Some("resume"), Ok((input, mut result_file))) => {
-            let result = resume::prepare(&input).and_then(|resume| {
+            let result = resume::prepare(&input).and_then(|choice| {
                 let line =
-                    serde_json::to_string(&resume).expect("strings and numbers serialize to JSON");
+                    serde_json::to_string(&choice).expect("strings and numbers serialize to JSON");
                 result_file
                     .write_line(&line)
                     .map_err(|error| format!("cannot store the result: {error}").into())

@@ -1,25 +1,30 @@
 //! Finds the checkpoints that a task reported after the backup from which the cluster was restored
-//! (docs/adr/0068). Each report leaves a record next to the checkpoints for this purpose.
+//! (docs/adr/0068). For this purpose, each report also writes a record, a small file next to the
+//! checkpoints.
 
 use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, may_exist};
 use std::fs;
 use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, CheckpointRecord};
 
-/// The checkpoint to resume from, if the storage has a better one than the cluster knows.
+/// The checkpoint to resume from, if the storage has one that is at least as new as the cluster's
+/// last.
 pub(super) fn newer_checkpoint(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
-    let directory = record::records_directory(input.directory(), &input.attempt.to_string());
+    let records_directory =
+        record::records_directory(input.directory(), &input.attempt.to_string());
     let known_checkpoint = input.last_checkpoint.clone().filter(may_exist);
-    let is_at_least_known = |record: &CheckpointRecord| {
+    let is_not_older_than_known = |record: &CheckpointRecord| {
         let (_, recorded_step) = &record.last;
         known_checkpoint.as_ref().is_none_or(|(_, known_step)| recorded_step >= known_step)
     };
-    let local_choice = match newest_recorded_checkpoints(input, directory).filter(is_at_least_known)
+    let local_choice = match newest_recorded_checkpoints(input, records_directory)
+        .filter(is_not_older_than_known)
     {
-        None if known_checkpoint.is_none() => infer_successors(input, directory),
+        None if known_checkpoint.is_none() => infer_successors(input, records_directory),
         record => record,
     };
-    let CheckpointRecord { last, previous } = agree_with_gang(input, directory, local_choice?);
+    let CheckpointRecord { last, previous } =
+        agree_with_gang(input, records_directory, local_choice?);
     let (path, step) = &last;
     let note = format!(
         "the cluster was restored from a backup; attempt {} resumes from {} (step {})",
@@ -57,14 +62,17 @@ fn newest_recorded_checkpoints(
         numbered_entries(directory, &record::file_name_prefix(&input.display_task_id), "");
     records.iter().rev().find_map(|(_, path)| {
         let CheckpointRecord { last, previous } = CheckpointRecord::read(path)?;
-        let mut existing = std::iter::once(last).chain(previous).filter(may_exist);
-        Some(CheckpointRecord { last: existing.next()?, previous: existing.next() })
+        let mut existing_checkpoints = std::iter::once(last).chain(previous).filter(may_exist);
+        Some(CheckpointRecord {
+            last: existing_checkpoints.next()?,
+            previous: existing_checkpoints.next(),
+        })
     })
 }
 
 /// Infers the newest checkpoints from file names, since agents before 0.5.0 write no records.
 ///
-/// If the checkpoint that the cluster knows is gone, the job has replaced it, and the later ones
+/// If the cluster's last checkpoint no longer exists, the job has replaced it, and the later ones
 /// have the same name with a higher step. The highest is skipped because it may be incomplete,
 /// unless it is the only one: a job deletes a checkpoint only after it has completed the next.
 fn infer_successors(input: &CheckpointFilesInput, directory: &Path) -> Option<CheckpointRecord> {
@@ -103,8 +111,8 @@ fn agree_with_gang(
     let path =
         directory.join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation));
     let writer_id = format!("{}-{}", input.allocation, input.node_rank);
-    // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so
-    // their nodes keep their own choices.
+    // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so on
+    // a bucket each node keeps its own choice.
     let _ = local_choice.write(&path, &writer_id, |source, target| fs::hard_link(source, target));
     CheckpointRecord::read(&path).unwrap_or(local_choice)
 }
@@ -115,7 +123,7 @@ mod tests {
     use super::*;
     use tempfile::TempDir;
 
-    /// Task 3 of job 7 in published mode, after a restore from a backup that knows
+    /// Task 3 of job 7 in published mode, after a restore from a backup whose last checkpoint is
     /// `attempt-1/step-010`.
     struct RestoredTask {
         root: TempDir,
@@ -157,9 +165,11 @@ mod tests {
         /// Writes a checkpoint, and records it as a report does.
         fn save_and_report(&self, attempt: u32, step: u64) -> CheckpointLocation {
             let get_variable = |name: &str| match name {
+                // The value ends in the assignment's tag, which starts with the allocation id.
                 "YARD_ASSIGNMENT" => Some(format!("/var/lib/a-b/{}-0", attempt * 5)),
                 "YARD_ATTEMPT" => Some(attempt.to_string()),
                 "YARD_JOB_ID" => Some("7".into()),
+                // `YARD_TASK_INDEX`, and `YARD_NODE_RANK`, whose value does not matter.
                 _ => Some("3".into()),
             };
             let location = self.save(attempt, step);
@@ -184,11 +194,11 @@ mod tests {
         let mut task = RestoredTask::new();
         task.save_and_report(1, 50);
         task.save_and_report(2, 30);
-        let (newest, _) = task.save_and_report(2, 40);
+        let (newest_path, _) = task.save_and_report(2, 40);
         task.save_and_report(2, 35);
         task.save(2, 45);
         assert_eq!(task.chosen_steps(), [Some(40), Some(30)]);
-        fs::remove_file(&*newest).unwrap();
+        fs::remove_file(&*newest_path).unwrap();
         assert_eq!(task.chosen_steps(), [Some(30), None]);
         task.input.display_task_id = "7.4".into();
         assert_eq!(task.chosen_steps(), [Some(10), None], "the records of another task");

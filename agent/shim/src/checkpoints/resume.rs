@@ -16,25 +16,26 @@ use yard_common::spec::policy::CheckpointFormat;
 const SET_ASIDE_DIRECTORY: &str = ".set-aside";
 /// How long a FUSE client may show a file that another node has moved.
 const STALE_LISTING_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often another node checks whether the first node has moved the files.
+/// How often the other nodes check whether the first node has moved the files.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Chooses the checkpoint, and prepares the directory.
+/// Chooses the checkpoint to resume from, and prepares the checkpoint directory.
 pub(super) fn prepare(input: &CheckpointFilesInput) -> Result<ResumeChoice, MountFailure> {
     let mut notes = Vec::new();
     if input.directory != input.root_directory && !input.is_published_mode {
-        // Ignore errors: in simple mode, the job itself reports a directory that cannot be created.
+        // Ignore errors: in `simple` mode, the job's own program reports a directory that cannot be
+        // created.
         let _ = fs::create_dir_all(input.directory());
         notes.extend(shared_files_note(input));
     }
-    let mut resume = match input.format() {
+    let mut choice = match input.format() {
         Some(format) => choose_from_directory(input, &format)?,
         None => choose_from_reports(input)?,
     };
-    resume.notes.splice(0..0, notes);
-    resume.notes.truncate(CHECKPOINT_NOTES_MAX);
-    sharing::write_marker(input, &resume.resume_from);
-    Ok(resume)
+    choice.notes.splice(0..0, notes);
+    choice.notes.truncate(CHECKPOINT_NOTES_MAX);
+    sharing::write_marker(input, &choice.resume_from);
+    Ok(choice)
 }
 
 /// A warning if `checkpoint.dir` holds files outside the per-task directories: the job may expect
@@ -54,9 +55,9 @@ fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
 fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, MountFailure> {
     if input.is_cluster_restored
-        && let Some(resume) = restore::newer_checkpoint(input)
+        && let Some(choice) = restore::newer_checkpoint(input)
     {
-        return Ok(resume);
+        return Ok(choice);
     }
     let previous = input.previous_checkpoint.clone().filter(may_exist);
     let Some(missing_last) = input.last_checkpoint.as_ref().filter(|last| !may_exist(last)) else {
@@ -136,31 +137,33 @@ fn choose_from_directory(
 ) -> Result<ResumeChoice, MountFailure> {
     let scan = layout::scan(format, input.directory());
     let scan = scan.map_err(|error| format!("cannot list {}: {error}", input.directory))?;
-    if let Some(last) = input.last_checkpoint.as_ref().filter(|_| scan.complete.is_empty()) {
-        let (last_path, _) = last;
+    if let Some(last_checkpoint) =
+        input.last_checkpoint.as_ref().filter(|_| scan.complete.is_empty())
+    {
+        let (last_path, _) = last_checkpoint;
         let incomplete_last =
             scan.incomplete.iter().find(|(path, _)| path == Path::new(&**last_path));
         let state = incomplete_last
             .map_or("does not exist".into(), |(_, defect)| format!("is corrupt ({defect})"));
-        let description = describe_last_checkpoint(input, last);
+        let description = describe_last_checkpoint(input, last_checkpoint);
         let node = input.node_name();
         let problem = format!("{description} {state} on node {node}, and no other one is complete");
         return Err(cannot_resume_failure(input, &problem));
     }
-    let stale_last = stale_last_ckpt(format, &scan);
+    let stale_last_ckpt_path = stale_last_ckpt(format, &scan);
     let mut notes = Vec::new();
     if input.node_rank == 0 {
-        notes = repair_directory(input, &scan, stale_last.as_deref())?;
+        notes = repair_directory(input, &scan, stale_last_ckpt_path.as_deref())?;
     } else if sharing::is_on_fuse(input.directory()) {
         wait_for_directory_repair(&scan);
     }
     let to_location = |path: &Path, step| (path.to_string_lossy().into(), step);
     let best = scan.complete.first();
-    let resume_from =
-        best.map(|best| to_location(stale_last.as_deref().unwrap_or(&best.path), best.step));
+    let resume_from = best
+        .map(|best| to_location(stale_last_ckpt_path.as_deref().unwrap_or(&best.path), best.step));
     let is_older = |checkpoint: &&CompleteCheckpoint| {
         best.is_some_and(|best| checkpoint.step < best.step)
-            && stale_last.as_ref() != Some(&checkpoint.path)
+            && stale_last_ckpt_path.as_ref() != Some(&checkpoint.path)
     };
     let previous = scan
         .complete
@@ -173,8 +176,8 @@ fn choose_from_directory(
     Ok(ResumeChoice { resume_from, previous, notes })
 }
 
-/// The note that tells the user where the attempt starts; `None` for a first attempt that starts
-/// from the beginning.
+/// A note for the user on where the attempt starts; `None` for a first attempt that starts from the
+/// beginning.
 fn start_note(
     input: &CheckpointFilesInput,
     format: &CheckpointFormat,
@@ -203,8 +206,9 @@ fn start_note(
     Some(format!("attempt {attempt} resumes from {path} (step {step}){remark}"))
 }
 
-/// The path of the `last.ckpt` next to the best checkpoint, if that file is incomplete or older.
-/// Scripts load that name, so it has to become a copy of the best checkpoint.
+/// The path of the `last.ckpt` next to the best checkpoint, if that file is incomplete or older
+/// than the best. Training scripts load `last.ckpt` by name, so it has to become a copy of the best
+/// checkpoint.
 fn stale_last_ckpt(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
     let best = scan.complete.first().filter(|_| *format == CheckpointFormat::Lightning)?;
     let last_ckpt = best.path.with_file_name(LAST_CKPT);
@@ -216,14 +220,15 @@ fn stale_last_ckpt(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
     ((is_incomplete || is_older) && best.path.is_file()).then_some(last_ckpt)
 }
 
-/// Sets incomplete checkpoints aside, and restores `last.ckpt`. Returns notes for the user.
+/// Moves incomplete checkpoints to [`SET_ASIDE_DIRECTORY`], and replaces a stale `last.ckpt`.
+/// Returns notes for the user.
 fn repair_directory(
     input: &CheckpointFilesInput,
     scan: &Scan,
-    stale_last: Option<&Path>,
+    stale_last_ckpt_path: Option<&Path>,
 ) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
-    if let Some((last_ckpt, best)) = stale_last.zip(scan.complete.first()) {
+    if let Some((last_ckpt, best)) = stale_last_ckpt_path.zip(scan.complete.first()) {
         // Copy rather than link: Lightning overwrites `last.ckpt` in place when `$TMPDIR` is on
         // another file system. Copy before moving the old file, so that a crash during the copy
         // leaves a `last.ckpt` to repair.
@@ -240,7 +245,9 @@ fn repair_directory(
             set_aside_path.display()
         ));
     }
-    for (path, defect) in scan.incomplete.iter().filter(|(path, _)| Some(&**path) != stale_last) {
+    for (path, defect) in
+        scan.incomplete.iter().filter(|(path, _)| Some(&**path) != stale_last_ckpt_path)
+    {
         let set_aside_path = set_aside(input, path)?;
         let name = file_name(path);
         let set_aside_path = set_aside_path.display();

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 /// How long a network file system may take to show a file that another node has closed.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most nodes that a message names.
+/// How often missing markers are checked again during that time.
+const MARKER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum number of nodes that a message names.
 const MESSAGE_NODES_MAX: usize = 4;
 /// How many bytes of a marker are read.
 const MARKER_BYTES_MAX: u64 = 32;
@@ -40,9 +42,9 @@ fn marker_content(resume_from: &Option<CheckpointLocation>) -> String {
     format!("{}\n", resume_from.as_ref().map_or(0, |(_, step)| *step))
 }
 
-/// Writes this node's marker. In simple mode the job creates the directory, so the marker may have
-/// to go into a directory above it. A node that cannot write its marker is reported as not sharing
-/// the directory.
+/// Writes this node's marker. In `simple` mode the job creates the directory later, so the marker
+/// is written to its nearest existing ancestor. A node that cannot write its marker is reported as
+/// not sharing the directory.
 pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<CheckpointLocation>) {
     if !input.checks_sharing {
         return;
@@ -73,14 +75,14 @@ fn take_marker(input: &CheckpointFilesInput, node_rank: usize) -> Option<String>
 /// Checks and removes the markers of all nodes. Runs on the first node.
 pub(super) fn check_markers(input: &CheckpointFilesInput) -> Option<SharingProblem> {
     // If this node wrote no marker, for example on FUSE, it cannot expect markers from the others.
-    let own_marker = input.checks_sharing.then(|| take_marker(input, 0)).flatten()?;
+    let first_node_marker = input.checks_sharing.then(|| take_marker(input, 0)).flatten()?;
     let mut missing_nodes: Vec<usize> = (1..input.node_names.len()).collect();
     let mut differing_nodes = vec![];
     let deadline = Instant::now() + VISIBILITY_TIMEOUT;
     loop {
         missing_nodes.retain(|node_rank| {
             let marker_text = take_marker(input, *node_rank);
-            if marker_text.as_ref().is_some_and(|text| *text != own_marker) {
+            if marker_text.as_ref().is_some_and(|text| *text != first_node_marker) {
                 differing_nodes.push(*node_rank);
             }
             marker_text.is_none()
@@ -88,7 +90,7 @@ pub(super) fn check_markers(input: &CheckpointFilesInput) -> Option<SharingProbl
         if missing_nodes.is_empty() || Instant::now() >= deadline {
             break;
         }
-        std::thread::sleep(VISIBILITY_TIMEOUT / 10);
+        std::thread::sleep(MARKER_POLL_INTERVAL);
     }
     let list_names = |node_ranks: &[usize]| {
         let node_names: Vec<&str> = node_ranks

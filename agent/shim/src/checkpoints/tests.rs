@@ -66,8 +66,8 @@ impl Fixture {
         resume::prepare(&self.input).unwrap()
     }
 
-    /// Saves a checkpoint as the Trainer does with three ranks. Returns the names of the required
-    /// files.
+    /// Saves a checkpoint as Hugging Face's Trainer does with three ranks. Returns the names of the
+    /// required files.
     fn save_trainer(&self, step: u64) -> Vec<&'static str> {
         let write = |name, bytes: &[u8]| self.write(&format!("checkpoint-{step}/{name}"), bytes);
         write("training_args.bin", &torch_archive(&[("num_processes", 3)]));
@@ -213,7 +213,7 @@ fn a_lost_checkpoint_is_an_error_that_names_its_node_unless_the_previous_one_exi
 #[test]
 fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     let mut fixture = Fixture::new(None);
-    let unshared = Fixture::new(None);
+    let unshared_fixture = Fixture::new(None);
     fixture.input.checks_sharing = true;
     let check_with_second_node = |root: &str, step| {
         sharing::write_marker(&fixture.input, &fixture.location("s", 1));
@@ -231,7 +231,7 @@ fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
         Some(SharingProblem::DifferentStep("n2".into()))
     );
     assert_eq!(
-        check_with_second_node(&unshared.input.root_directory, 1),
+        check_with_second_node(&unshared_fixture.input.root_directory, 1),
         Some(SharingProblem::NotShared("n2".into()))
     );
     assert_eq!(fs::read_dir(fixture.path_of("")).unwrap().count(), 0);

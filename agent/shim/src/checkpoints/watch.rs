@@ -24,7 +24,8 @@ use yard_common::spec::policy::CheckpointFormat;
 pub(crate) const FINISH_SIGNAL: Signal = Signal::SIGURG;
 /// The exit code if the nodes chose different checkpoints. Another attempt may succeed.
 pub(crate) const EXIT_NODES_DISAGREE: u8 = 75;
-/// The pause between two scans is this many times as long as a scan, up to [`PAUSE_MAX`].
+/// The ratio of the pause between two scans to the duration of a scan. [`PAUSE_MAX`] limits the
+/// pause.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
 /// The longest pause between two scans.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -65,12 +66,13 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         watcher.report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
     let mut is_final_scan = false;
+    // The parent pid changes when the shim exits.
     while getppid() == shim_pid {
         let scan_started_at = Instant::now();
-        let newest = watcher.scan();
+        let new_checkpoint = watcher.scan();
         let pause = (scan_started_at.elapsed() * PAUSE_TO_SCAN_RATIO).min(PAUSE_MAX);
-        if let Some(newest) = &newest {
-            watcher.report(newest);
+        if let Some(new_checkpoint) = &new_checkpoint {
+            watcher.report(new_checkpoint);
         }
         if is_final_scan {
             break;
@@ -105,7 +107,7 @@ fn print_warning(text: &str) {
 struct Watcher<'a> {
     input: &'a CheckpointFilesInput,
     format: CheckpointFormat,
-    /// The step that was reported last.
+    /// The step of the checkpoint that was reported last.
     last_reported_step: Option<u64>,
     /// Candidates that were found intact, and are not examined again.
     intact_candidates: BTreeSet<Candidate>,
@@ -123,8 +125,11 @@ impl Watcher<'_> {
             candidates.into_iter().filter(|candidate| candidate.step.is_none_or(is_new))
         {
             if !self.intact_candidates.contains(&candidate) {
-                let Ok(complete) = layout::examine(&self.format, &candidate) else { continue };
-                new_checkpoints.extend(complete.filter(|checkpoint| is_new(checkpoint.step)));
+                let Ok(complete_checkpoint) = layout::examine(&self.format, &candidate) else {
+                    continue;
+                };
+                new_checkpoints
+                    .extend(complete_checkpoint.filter(|checkpoint| is_new(checkpoint.step)));
             }
             intact_candidates.insert(candidate);
         }

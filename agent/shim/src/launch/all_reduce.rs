@@ -11,7 +11,7 @@ const ALL_REDUCE_SCRIPT: &str = include_str!("../prepare/all_reduce.py");
 /// takes seconds. `has_location` rules out a directory that is merely called `torch`.
 const TORCH_PROBE_SCRIPT: &str = "import importlib.util as u, sys; s = u.find_spec('torch'); \
                      sys.exit(0 if s and s.has_location else 1)";
-/// The most nodes that a message names.
+/// The maximum number of nodes that a message names.
 const MESSAGE_NODES_MAX: usize = 8;
 
 impl Sandbox {
@@ -49,7 +49,7 @@ impl Sandbox {
         let nodes = &self.input.assignment.nodes;
         let all_have_torch =
             self.gang_offers.len() > 1 && self.gang_offers.iter().all(|offer| offer.can_all_reduce);
-        // Reuse the first node's preflight port, with which the network check has finished.
+        // Reuse the first node's preflight port, which the network check no longer needs.
         let port = self.gang_offers.first().and_then(|offer| offer.preflight_ports.first());
         let (Some(port), Some(first_node)) = (port, nodes.first()) else { return Ok(None) };
         if !all_have_torch {

@@ -54,7 +54,7 @@ pub struct Assignment {
     /// The resources that are granted on this node.
     #[n(13)]
     pub amounts: Amounts,
-    /// The parameters of the chain's tasks.
+    /// The parameters of each task that this assignment runs.
     #[n(14)]
     pub params: Vec<TaskParams>,
     /// Always empty. Older agents require the field.
@@ -69,19 +69,19 @@ pub struct Assignment {
     /// How the task's previous attempt ended.
     #[n(18)]
     pub last_exit_cause: Option<ExitCause>,
-    /// The user-visible indexes of those tasks of the chain whose index differs from their position
-    /// within the job.
+    /// Maps the positions of the chain's tasks within the job to their user-visible indexes. Tasks
+    /// whose index equals their position are omitted.
     #[n(19)]
     #[cbor(default)]
     pub display_indexes: Vec<TaskIndexRun>,
     /// The attempt's time limit, from the job or its queue; `None` if unlimited.
     #[n(20)]
     pub time_limit_ms: Option<u64>,
-    /// The share of each granted GPU, in parts per 10,000.
+    /// The fraction of each granted GPU that the assignment gets, in parts per 10,000.
     #[n(21)]
     #[cbor(default)]
     pub gpu_parts: u16,
-    /// The cluster's feature level. Until it rises, the agent may be rolled back, so the shim
+    /// The cluster's feature level. Until it is raised, the agent may be downgraded, so the shim
     /// records only exit causes that an agent of this level can read.
     #[n(22)]
     #[cbor(default)]
@@ -91,8 +91,8 @@ pub struct Assignment {
     #[n(23)]
     #[cbor(default)]
     pub launch: Option<LaunchSpec>,
-    /// The pool's restrictions on outgoing connections, and the gang's IP addresses, which are
-    /// exempt.
+    /// The pool's restrictions on outgoing connections, paired with the gang's IP addresses, which
+    /// are exempt from them.
     #[n(24)]
     pub egress: Option<(Policy, Vec<String>)>,
 }
@@ -137,7 +137,7 @@ pub struct TaskParams {
     pub params: Vec<(String, String)>,
 }
 
-/// A run of tasks with consecutive indexes, in an array whose indexes have gaps.
+/// A range of tasks with consecutive user-visible indexes, in an array whose indexes have gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskIndexRun {
     /// The tasks' positions within the job.
@@ -160,19 +160,20 @@ impl Assignment {
         })
     }
 
-    /// This node's entry in `nodes`; `None` if it is missing, or belongs to another group.
+    /// This node's entry in `nodes`; `None` if that entry is missing, or belongs to another node
+    /// group.
     #[must_use]
     pub fn this_node(&self) -> Option<&GangNode> {
         self.nodes.get(self.node_rank as usize).filter(|node| node.group_index == self.group_index)
     }
 
-    /// Whether this shim communicates with the shims of the other nodes. `is_single_host` means
-    /// that all nodes run on this host, as in `yard dev`.
+    /// Whether this shim needs a link, a connection to the shims of the other nodes.
+    /// `is_single_host` means that all nodes run on this host, as in `yard dev`.
     pub fn needs_gang_link(&self, is_single_host: bool) -> bool {
         let needs_link = |launch: LaunchSpec| match launch.start_mode {
             StartMode::Program(_) => true,
             // The first rank may have its own way to reach the other nodes. So the link is optional
-            // here, and is skipped if some agent does not listen.
+            // here, and is skipped if some agent does not listen for other agents.
             StartMode::FirstRank => {
                 launch.has_preflight_check
                     || is_single_host
@@ -186,8 +187,9 @@ impl Assignment {
     /// A node that other nodes must connect to, but whose agent does not listen.
     pub(super) fn non_listening_node(&self) -> Option<&GangNode> {
         let last_node_rank = (self.nodes.len() as u32).checked_sub(1)?;
-        // In the gang's tree, the nodes up to the last node's parent have children.
         let is_single_host = false;
+        // Nodes connect to their parents in the gang's tree. The parents are exactly the nodes up
+        // to the last node's parent.
         let last_parent =
             parent(last_node_rank).filter(|_| self.needs_gang_link(is_single_host))?;
         self.nodes.iter().take(last_parent as usize + 1).find(|node| node.agent_port == 0)

@@ -1,4 +1,4 @@
-//! Keeps MPI off the container and VM bridges of a node.
+//! Prevents MPI from using the container and VM bridges of a node.
 //!
 //! Open MPI and UCX use every interface unless they are restricted. A bridge such as `docker0` has
 //! the same address on every node, so a rank that connects to it reaches its own node.
@@ -57,7 +57,8 @@ impl NetworkDevices {
 
     /// Sets variables that exclude the bridges, unless the job or its launcher selects interfaces.
     /// `command` is the job's command, which may select them with flags of `mpirun`. `gang_devices`
-    /// lists the devices of all nodes if that command starts their ranks, and is empty otherwise.
+    /// lists the network devices of all nodes if that command starts the ranks on other nodes, and
+    /// is empty otherwise.
     pub(super) fn exclude_bridges(
         &self,
         command: &str,
@@ -77,7 +78,7 @@ impl NetworkDevices {
         let prefixes = BRIDGE_PREFIXES.iter().copied();
         let prefixes =
             prefixes.filter(|prefix| !self.non_bridges.iter().any(|name| name.starts_with(prefix)));
-        // Setting the variable replaces Open MPI's default, so repeat that default.
+        // Setting `if_exclude` replaces Open MPI's default exclusions, so repeat them.
         let default_exclusions = ["127.0.0.1/8", "sppp"];
         let transport_exclusions =
             comma_separated(default_exclusions.into_iter().chain(prefixes).chain(bridges.clone()));
@@ -110,10 +111,10 @@ fn comma_separated<'a>(names: impl Iterator<Item = &'a str>) -> String {
 
 /// The active ports of the RDMA devices in a sysfs directory.
 pub(super) fn rdma_ports(sysfs_directory: &Path) -> Vec<String> {
-    let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+    let entries_of = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     let mut ports = Vec::new();
-    for device in entries(sysfs_directory) {
-        for port in entries(&device.path().join("ports")) {
+    for device in entries_of(sysfs_directory) {
+        for port in entries_of(&device.path().join("ports")) {
             if fs::read_to_string(port.path().join("state"))
                 .is_ok_and(|state| state.contains("ACTIVE"))
             {
@@ -137,12 +138,12 @@ mod tests {
         command: &str,
         job_variables: &[&str],
     ) -> Variables {
-        let names = |text: &str| text.split_whitespace().map(String::from).collect();
+        let split_names = |text: &str| text.split_whitespace().map(String::from).collect();
         let mut env =
             job_variables.iter().map(|name| (name.to_string(), "own".to_string())).collect();
         NetworkDevices {
-            bridges: names(bridges),
-            non_bridges: names(non_bridges),
+            bridges: split_names(bridges),
+            non_bridges: split_names(non_bridges),
             has_gang_address: false,
         }
         .exclude_bridges(command, &[], &mut env);

@@ -1,5 +1,5 @@
-//! Checkpoints in a sandbox: their directory, the programs that examine it, and how a job is asked
-//! for one (by a file that it polls, and by a signal if it names one).
+//! Checkpoints in a sandbox: their directory, the programs that examine it, and checkpoint
+//! requests. A request is a file that the job polls, and also a signal if the job names one.
 
 use super::Sandbox;
 use super::task::{Process, c_string};
@@ -55,14 +55,18 @@ impl Sandbox {
     /// The program that chooses the checkpoint to resume from; `None` if there is nothing to check.
     pub(crate) fn resume_chooser_process(&self) -> Result<Option<Process>, PrepareError> {
         let (_, AttemptNumber(attempt)) = self.first_task()?;
-        let is_needed = |spec: &&Checkpoint| {
-            spec.format.is_some()
-                || spec.per_task
-                || spec.checks_sharing
-                || spec.reports && (attempt > 1 || spec.restored)
+        let is_needed = |checkpoint_spec: &&Checkpoint| {
+            checkpoint_spec.format.is_some()
+                || checkpoint_spec.per_task
+                || checkpoint_spec.checks_sharing
+                || checkpoint_spec.reports && (attempt > 1 || checkpoint_spec.restored)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint.map(|spec| self.checkpoint_files_process(spec, RESUME_SUBCOMMAND)).transpose()
+        checkpoint
+            .map(|checkpoint_spec| {
+                self.checkpoint_files_process(checkpoint_spec, RESUME_SUBCOMMAND)
+            })
+            .transpose()
     }
 
     /// Applies the result of the process from `resume_chooser_process`, if it ran.
@@ -85,34 +89,40 @@ impl Sandbox {
     /// The program that watches for new checkpoints; `None` if this node needs none.
     pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
         let is_first_node = self.input.assignment.node_rank == 0;
-        let is_needed =
-            |spec: &&Checkpoint| is_first_node && (spec.format.is_some() || spec.checks_sharing);
+        let is_needed = |checkpoint_spec: &&Checkpoint| {
+            is_first_node && (checkpoint_spec.format.is_some() || checkpoint_spec.checks_sharing)
+        };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint.map(|spec| self.checkpoint_files_process(spec, "watch")).transpose()
+        checkpoint
+            .map(|checkpoint_spec| self.checkpoint_files_process(checkpoint_spec, "watch"))
+            .transpose()
     }
 
     /// Writes the input file for a subcommand of `yard checkpoint-files`, and returns its process.
     fn checkpoint_files_process(
         &self,
-        spec: &Checkpoint,
+        checkpoint_spec: &Checkpoint,
         subcommand: &str,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.input.assignment;
         let program_input = CheckpointFilesInput {
-            root_directory: spec.dir.to_string(),
-            directory: self.checkpoint_directory(spec, task, attempt).to_string_lossy().into(),
-            format: spec.format.clone(),
-            is_published_mode: spec.published,
+            root_directory: checkpoint_spec.dir.to_string(),
+            directory: self
+                .checkpoint_directory(checkpoint_spec, task, attempt)
+                .to_string_lossy()
+                .into(),
+            format: checkpoint_spec.format.clone(),
+            is_published_mode: checkpoint_spec.published,
             task_id: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
             node_names: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
             node_rank: assignment.node_rank as usize,
-            checks_sharing: spec.checks_sharing,
-            last_checkpoint: spec.resume.clone(),
-            previous_checkpoint: spec.previous.clone(),
-            reported_by: spec.reported_by.clone(),
-            is_cluster_restored: spec.restored,
+            checks_sharing: checkpoint_spec.checks_sharing,
+            last_checkpoint: checkpoint_spec.resume.clone(),
+            previous_checkpoint: checkpoint_spec.previous.clone(),
+            reported_by: checkpoint_spec.reported_by.clone(),
+            is_cluster_restored: checkpoint_spec.restored,
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation: self.input.id.allocation.0,
         };
@@ -123,7 +133,7 @@ impl Sandbox {
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
         let stdin = Some(file.map_err(|source| PrepareError::CreatePath { path, source })?);
-        // The watcher reports checkpoints with the same variables as `yard report`.
+        // The watcher reports checkpoints as `yard report` does, and needs the same variables.
         let variables = vec![
             c_string(&format!(
                 "YARD_SOCKET={}",
@@ -135,8 +145,8 @@ impl Sandbox {
                 &yard_agent_base::paths::assignment_tag(self.input.id),
             ))?,
         ];
-        let base = self.yard_tool_process(&["yard", "checkpoint-files", subcommand])?;
-        Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base })
+        let base_process = self.yard_tool_process(&["yard", "checkpoint-files", subcommand])?;
+        Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base_process })
     }
 
     /// The job's `checkpoint.resume_flag` with the checkpoint to resume from as its value; `None`
@@ -178,7 +188,7 @@ impl CheckpointRequester<'_> {
     }
 
     /// Creates the request file, which contains the reason. An existing file is left untouched: it
-    /// is either a pending request or something that the job put there.
+    /// is either a pending request or a file that the job has created.
     pub(crate) fn write_request(&self, reason: &str) -> io::Result<()> {
         let (uid, gid) = self.owner_ids;
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;

@@ -19,8 +19,8 @@ pub(crate) struct Container {
 }
 
 impl Container {
-    /// The path by which the shim reaches a symlink-free path of the image. The shim accesses it
-    /// only as the job's user.
+    /// Translates a symlink-free path in the image to the path by which the shim reaches it. The
+    /// shim accesses that path only as the job's user.
     pub(super) fn to_shim_path(&self, path: &Path) -> PathBuf {
         let root = format!("/proc/self/fd/{}/", self.root.directory.as_raw_fd());
         Path::new(&root).join(path.strip_prefix("/").unwrap_or(path))
@@ -34,19 +34,21 @@ impl Sandbox {
         else {
             return;
         };
-        let mut set = |name: &str, value: &str| drop(variables.insert(name.into(), value.into()));
+        let mut set_variable =
+            |name: &str, value: &str| drop(variables.insert(name.into(), value.into()));
         let (user_name, user_home) = if image.runs_as_root {
             ("root", "/root")
         } else {
             (&*self.account.name, &*self.account.home)
         };
-        set("PATH", DEFAULT_PATH);
-        set("SHELL", &root.info.shell);
-        config.env.iter().chain(&root.info.env).for_each(|(name, value)| set(name, value));
-        set("USER", user_name);
-        set("LOGNAME", user_name);
-        // Override the image's `HOME`, which belongs to its `USER` and is not writable for others.
-        set("HOME", if image.mounts_home { &self.account.home } else { user_home });
+        set_variable("PATH", DEFAULT_PATH);
+        set_variable("SHELL", &root.info.shell);
+        config.env.iter().chain(&root.info.env).for_each(|(name, value)| set_variable(name, value));
+        set_variable("USER", user_name);
+        set_variable("LOGNAME", user_name);
+        // Override the image's `HOME`, which belongs to its `USER` and is not writable by other
+        // users.
+        set_variable("HOME", if image.mounts_home { &self.account.home } else { user_home });
     }
 
     /// Adds the image's compatibility libraries for an older GPU driver to `LD_LIBRARY_PATH`. They

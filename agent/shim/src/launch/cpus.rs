@@ -8,9 +8,11 @@ use yard_core::launch::{CpuGroup, Mpi};
 /// The sysfs directory that describes the CPU topology.
 const SYSFS_TOPOLOGY_DIRECTORY: &str = "/sys/devices/system";
 
-/// The CPU share of one of a node's `rank_count` ranks; `None` if the rank may use all CPUs.
+/// The CPUs to bind one of a node's `rank_count` ranks to; `None` if the rank may use all CPUs.
 pub(super) fn rank_cpu_share(mpi: &Mpi, local_rank: u32, rank_count: u32) -> Option<CpuShare> {
-    let groups = match (mpi.within, mpi.binds) {
+    let binding_level = mpi.within;
+    let is_binding_requested = mpi.binds;
+    let groups = match (binding_level, is_binding_requested) {
         (Some(kind), _) => {
             let detected_groups = read_cpu_groups(kind, Path::new(SYSFS_TOPOLOGY_DIRECTORY));
             // If the kernel reports no topology, the rank is not bound.
@@ -36,11 +38,13 @@ fn read_cpu_groups(kind: CpuGroup, sysfs_directory: &Path) -> Vec<CpuList> {
         CpuGroup::Socket => "cpu/online",
     };
     let mut groups: Vec<CpuList> = Vec::new();
-    for number in read_list(online_file).unwrap_or_default().numbers() {
+    for node_or_cpu_number in read_list(online_file).unwrap_or_default().numbers() {
         let group = match kind {
-            CpuGroup::Numa => read_list(&format!("node/node{number}/cpulist")),
+            CpuGroup::Numa => read_list(&format!("node/node{node_or_cpu_number}/cpulist")),
             // Each CPU lists all CPUs of its socket.
-            CpuGroup::Socket => read_list(&format!("cpu/cpu{number}/topology/core_siblings_list")),
+            CpuGroup::Socket => {
+                read_list(&format!("cpu/cpu{node_or_cpu_number}/topology/core_siblings_list"))
+            }
         };
         groups.extend(group.filter(|group| !groups.contains(group)));
     }

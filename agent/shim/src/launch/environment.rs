@@ -16,8 +16,8 @@ use yard_core::launch::Variable;
 /// The variables of one process.
 pub(crate) type Variables = BTreeMap<String, String>;
 
-/// The `NAME=value` variable that marks every process of an assignment. Without a cgroup, the
-/// processes are found by searching `/proc` for it.
+/// The `NAME=value` variable that marks every process of the assignment with this `tag`. Without a
+/// cgroup, the processes are found by searching `/proc` for the marker.
 pub fn assignment_marker(settings: &NodeSettings, tag: &str) -> String {
     format!("YARD_ASSIGNMENT={}/{tag}", settings.data_directory)
 }
@@ -77,9 +77,9 @@ impl Sandbox {
         }
         let yard_package_path =
             python_package::search_path(&self.yard_program_directory()).display().to_string();
-        let job_path = env.remove("PYTHONPATH").filter(|path| !path.is_empty());
+        let job_python_path = env.remove("PYTHONPATH").filter(|path| !path.is_empty());
         let module_directory = self.script_module_directory().map(str::to_string);
-        let python_paths = [module_directory, job_path, Some(yard_package_path)];
+        let python_paths = [module_directory, job_python_path, Some(yard_package_path)];
         set(&mut env, "PYTHONPATH", Vec::from_iter(python_paths.into_iter().flatten()).join(":"));
         let marker = assignment_marker(
             &self.input.settings,
@@ -122,24 +122,25 @@ impl Sandbox {
         let log_directory = context.files.directory.display();
         set(env, "YARD_LOG_DIR", &log_directory);
         set(env, "YARD_METRICS_SOCKET", self.shim_dir.join(METRICS_SOCKET).display());
+        // The `AZ_BATCH*` variables, here and below, are for scripts written for Azure Batch AI.
         set(env, "AZ_BATCHAI_STDOUTERR_DIR", &log_directory);
         if let Some(checkpoint) = &self.launch.checkpoint {
             let directory = self.checkpoint_directory(checkpoint, context.task, context.attempt);
             set(env, "YARD_CHECKPOINT_DIR", directory.display());
-            let (resume_from, step) = checkpoint.resume.clone().unwrap_or_default();
+            let (resume_from, resume_step) = checkpoint.resume.clone().unwrap_or_default();
             set(env, "YARD_RESUME_FROM", resume_from);
-            set(env, "YARD_RESUME_STEP", step);
-            let (previous, step) = checkpoint.previous.clone().unwrap_or_default();
-            set(env, "YARD_RESUME_PREVIOUS", previous);
-            set(env, "YARD_RESUME_PREVIOUS_STEP", step);
+            set(env, "YARD_RESUME_STEP", resume_step);
+            let (previous_path, previous_step) = checkpoint.previous.clone().unwrap_or_default();
+            set(env, "YARD_RESUME_PREVIOUS", previous_path);
+            set(env, "YARD_RESUME_PREVIOUS_STEP", previous_step);
             let request_file = checkpoint::request_file_path(&self.scratch_dir);
             set(env, "YARD_CHECKPOINT_REQUEST", request_file.display());
         }
         if let Some(trial) = &self.launch.trial {
             set(env, "YARD_SEARCH_METRIC", &trial.objective.metric);
         }
-        if let Some(time_limit_wall_s) = context.time_limit_wall_s {
-            set(env, "YARD_END_TIME", time_limit_wall_s);
+        if let Some(deadline_wall_s) = context.time_limit_wall_s {
+            set(env, "YARD_END_TIME", deadline_wall_s);
         }
         let task_params = assignment.params.iter().find(|params| params.task == context.task);
         for (name, value) in task_params.iter().flat_map(|task_params| &task_params.params) {
@@ -209,9 +210,9 @@ impl Sandbox {
     fn cuda_index_of(&self, gpu: &GrantedGpu) -> usize {
         let settings = &self.input.settings;
         let granted_gpus = &self.input.assignment.gpus;
-        let are_others_hidden = settings.cgroups().isolates_gpus()
+        let are_other_gpus_hidden = settings.cgroups().isolates_gpus()
             && settings.gpu_device_files.device_rule(granted_gpus).is_some();
-        if are_others_hidden || self.launch.image.is_some() {
+        if are_other_gpus_hidden || self.launch.image.is_some() {
             granted_gpus.iter().filter(|other| other.index < gpu.index).count()
         } else {
             gpu.index as usize

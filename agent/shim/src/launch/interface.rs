@@ -13,7 +13,7 @@ use yard_core::launch::{StartMode, is_local_interface};
 /// Name prefixes of interfaces that cannot reach other nodes. The interfaces of overlay networks
 /// can, and are not listed.
 const HOST_ONLY_PREFIXES: [&str; 4] = ["docker", "virbr", "podman", "lxcbr"];
-/// The most interfaces that a message suggests.
+/// The maximum number of interfaces that a message suggests.
 const SUGGESTIONS_MAX: usize = 8;
 
 /// An address of an interface that is up.
@@ -22,7 +22,7 @@ pub(crate) struct InterfaceAddress {
     pub(crate) ip: IpAddr,
 }
 
-/// The interface that a job names, and what the job needs of it.
+/// The interface that a job names, and the job's requirements for it.
 #[derive(Clone, Copy)]
 struct Requirement<'a> {
     name: &'a str,
@@ -121,19 +121,27 @@ mod tests {
             is_distributed: true,
             gang_address,
         };
-        let check = |requirement: Requirement<'_>| {
+        let reason_for = |requirement: Requirement<'_>| {
             unusable_reason(requirement, &addresses).unwrap_or_default()
         };
-        assert_eq!(check(mpi_requirement("eth0")), "");
-        assert!(check(mpi_requirement("ib0")).ends_with("has no IP address (the node has eth0)"));
-        assert!(check(mpi_requirement("eth")).contains("does not exist"));
-        assert_eq!(check(Requirement { is_mpi: false, ..mpi_requirement("eth") }), "");
+        assert_eq!(reason_for(mpi_requirement("eth0")), "");
+        assert!(
+            reason_for(mpi_requirement("ib0")).ends_with("has no IP address (the node has eth0)")
+        );
+        assert!(reason_for(mpi_requirement("eth")).contains("does not exist"));
+        assert_eq!(reason_for(Requirement { is_mpi: false, ..mpi_requirement("eth") }), "");
         for name in ["docker0", "lo"] {
-            assert!(check(mpi_requirement(name)).starts_with("other nodes cannot reach"), "{name}");
-            assert_eq!(check(Requirement { is_distributed: false, ..mpi_requirement(name) }), "");
+            assert!(
+                reason_for(mpi_requirement(name)).starts_with("other nodes cannot reach"),
+                "{name}"
+            );
+            assert_eq!(
+                reason_for(Requirement { is_distributed: false, ..mpi_requirement(name) }),
+                ""
+            );
         }
         assert_eq!(
-            check(Requirement {
+            reason_for(Requirement {
                 gang_address: "172.17.0.1".parse().ok(),
                 ..mpi_requirement("docker0")
             }),

@@ -17,7 +17,7 @@ impl Assignment {
         if let Some(launch) = &self.launch {
             return Ok(launch.clone());
         }
-        let spec = JobSpec::from_json(&self.job_file_json)
+        let job_spec = JobSpec::from_json(&self.job_file_json)
             .map_err(|problems| PrepareError::UnsupportedSpec(problems.to_string()))?;
         let nodes: Vec<GangNode<'_>> = self
             .nodes
@@ -29,7 +29,7 @@ impl Assignment {
             })
             .collect();
         let gang = Gang::new(&nodes, self.node_rank as usize, self.amounts);
-        compile(&spec, &gang, &DataSources::NONE)
+        compile(&job_spec, &gang, &DataSources::NONE)
             .map_err(|error| PrepareError::UnsupportedSpec(error.to_string()))
     }
 }

@@ -18,8 +18,8 @@ use yard_core::launch::MetricSources;
 const READER_CONFIG_FILE: &str = "metric-sources";
 
 impl Sandbox {
-    /// The job's metric sources, if the rank that they name runs on this node. If that rank does
-    /// not exist, the last node gets the sources and reports the problem.
+    /// The job's metric sources, if the rank that they are read from runs on this node. If the gang
+    /// has no such rank, the last node gets the sources and reports the problem.
     fn metric_sources(&self) -> Option<&MetricSources> {
         let assignment = &self.input.assignment;
         let sources = self.launch.metrics.as_deref()?;
@@ -101,7 +101,7 @@ impl Sandbox {
     }
 }
 
-/// Expands `~/`, `$NAME` and `${NAME}`. An unknown variable is left as it is, so that it shows up
+/// Expands `~/`, `$NAME` and `${NAME}`. An unknown variable is left unexpanded, so that it appears
 /// in warnings.
 fn expand_path(path: &str, variables: &Variables) -> String {
     let path = path.strip_prefix("~/").map_or(path.into(), |rest| format!("$HOME/{rest}"));
@@ -111,8 +111,8 @@ fn expand_path(path: &str, variables: &Variables) -> String {
         let name_len = part
             .find(|character: char| !character.is_ascii_alphanumeric() && character != '_')
             .unwrap_or(part.len());
-        let braced = part.strip_prefix('{').and_then(|inner| inner.split_once('}'));
-        let (name, rest) = braced.unwrap_or(part.split_at(name_len));
+        let braced_name_and_rest = part.strip_prefix('{').and_then(|inner| inner.split_once('}'));
+        let (name, rest) = braced_name_and_rest.unwrap_or(part.split_at(name_len));
         match variables.get(name) {
             Some(value) => expanded.extend([value.as_str(), rest]),
             None => expanded.extend(["$", part]),

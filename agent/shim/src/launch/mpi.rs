@@ -60,7 +60,7 @@ impl Sandbox {
         let arguments = self.program_arguments(self.rank_program(), &variables);
         let value_of = |name: &str| variables.get(name).map_or("", String::as_str);
         let workdir = Path::new(OsStr::from_bytes(self.workdir.to_bytes()));
-        // All nodes use the MPI family of the first node.
+        // All nodes use the MPI family (Open MPI or MPICH) of the first node.
         let required_kind = self.gang_offers.first().and_then(|offer| offer.mpi_kind).or(mpi.kind);
         // Search as the job's user, who may have more access to a share than root.
         let fs_identity = FsIdentityGuard::switch_to(self.owner_ids());
@@ -73,7 +73,7 @@ impl Sandbox {
             SearchContext { path, library_path, workdir, to_shim_path },
         )?;
         drop(fs_identity);
-        // A single rank works with any MPI, so a wrong guess is harmless.
+        // A single rank works with any MPI, so a wrong guess is harmless and counts as certain.
         let is_single_rank = self.input.assignment.world_size() == 1;
         // The PMIx server cannot load an image's library, so the image's `mpirun` starts the ranks.
         let servable_open_mpi = detected.servable_open_mpi.filter(|_| self.container.is_none());
@@ -126,8 +126,8 @@ impl Sandbox {
         }
     }
 
-    /// The PMIx server process and the description of its namespace. `socket` is its standard
-    /// input.
+    /// The PMIx server process, and the description of its PMIx namespace. `socket` becomes the
+    /// server's standard input.
     pub(crate) fn pmix_server_process(
         &self,
         (task, attempt): (TaskIndex, AttemptNumber),
@@ -164,11 +164,11 @@ impl Sandbox {
             directory: format!("{tmp_directory}/{namespace_name}-{node_index}"),
         };
         // Start in `/`: in the job's working directory, the server would keep a volume busy.
-        let directory = Some(c"/".into());
-        Ok((Process { stdin: Some(socket), workdir: directory, ..server }, namespace))
+        let workdir = Some(c"/".into());
+        Ok((Process { stdin: Some(socket), workdir, ..server }, namespace))
     }
 
-    /// Keeps the processes of a multi-node job that may use MPI off this node's bridges.
+    /// Prevents the processes of a multi-node job that may use MPI from using this node's bridges.
     pub(super) fn avoid_bridges(&self, env: &mut Variables) {
         let assignment = &self.input.assignment;
         let may_use_mpi = self.launch.start_mode != StartMode::Ranks && assignment.nodes.len() > 1;
@@ -199,7 +199,7 @@ impl Sandbox {
             is_pmix_setting(name) || !foreign_prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
         let assignment = &self.input.assignment;
-        let local_size: i64 = assignment.this_node().map_or(0, |node| node.rank_count).into();
+        let local_rank_count: i64 = assignment.this_node().map_or(0, |node| node.rank_count).into();
         let rank = assignment.first_rank().saturating_add(local_rank).into();
         let world_size = assignment.world_size().into();
         let local_rank = local_rank.into();
@@ -210,14 +210,14 @@ impl Sandbox {
                 ("PMI_SIZE", world_size),
                 ("PMI_SPAWNED", 0),
                 ("MPI_LOCALRANKID", local_rank),
-                ("MPI_LOCALNRANKS", local_size),
+                ("MPI_LOCALNRANKS", local_rank_count),
             ]
             .to_vec(),
             MpiBootstrapProtocol::Pmix => vec![
                 ("OMPI_COMM_WORLD_RANK", rank),
                 ("OMPI_COMM_WORLD_SIZE", world_size),
                 ("OMPI_COMM_WORLD_LOCAL_RANK", local_rank),
-                ("OMPI_COMM_WORLD_LOCAL_SIZE", local_size),
+                ("OMPI_COMM_WORLD_LOCAL_SIZE", local_rank_count),
                 ("OMPI_COMM_WORLD_NODE_RANK", local_rank),
                 ("OMPI_UNIVERSE_SIZE", world_size),
                 // Open MPI 4 uses PMIx only under a launcher that it recognizes, so pose as IBM's

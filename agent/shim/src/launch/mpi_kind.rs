@@ -1,5 +1,5 @@
-//! Detects the MPI family of a job, its `MpiKind`, without running anything. The launcher must
-//! match the family, or each rank would run as a separate job of size 1.
+//! Detects the MPI family of a job (its `MpiKind`: Open MPI or MPICH), without running anything.
+//! The launcher must match the family, or each rank would run as a separate job of size 1.
 //!
 //! The job's setting takes precedence, then the library that its program is linked against. The
 //! fallback is the `mpirun` on its `PATH`, which usually belongs to the MPI that a Python binding
@@ -12,10 +12,10 @@ use yard_agent_base::prepare_error::MpiError;
 use yard_agent_base::search_path::candidate_paths;
 use yard_core::launch::MpiKind;
 
-/// The most words of a command that are tried as program names.
+/// The maximum number of words of a command that are tried as program names.
 const PROGRAM_CANDIDATES_MAX: usize = 64;
 
-/// The error for a program that has a library of one MPI family and is started for another.
+/// The error for a program that is linked against one MPI family, but is launched as the other.
 pub(crate) fn family_mismatch_error(
     program: PathBuf,
     library: String,
@@ -77,7 +77,8 @@ pub(super) fn detect(
             return Err(family_mismatch_error(program, library, kind, required_kind));
         }
         (_, Some((program, _, kind))) => (kind, Some(program)),
-        // Default to Open MPI: starting it then reports that `mpirun` is missing.
+        // Default to Open MPI. If it is not installed, the launch then reports that `mpirun` is
+        // missing.
         (required_kind, None) => {
             (required_kind.or_else(|| mpirun_kind(context)).unwrap_or(MpiKind::Openmpi), None)
         }
@@ -96,7 +97,7 @@ pub(crate) fn family_of_library(name: &str) -> Option<MpiKind> {
     match version.split('.').next()? {
         "12" => Some(MpiKind::Mpich),
         "20" | "40" => Some(MpiKind::Openmpi),
-        // Such as `libmpi_abi.so.1`, which both have.
+        // For example `libmpi_abi.so.1`, which both families have.
         _ => None,
     }
 }
@@ -197,14 +198,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let train = directory.path().join("train");
         fs::write(&train, "").unwrap();
-        // In `line`, `/` separates the arguments, and `%` stands for a slash.
+        // In `line`, `/` separates the arguments, and `%` stands for a slash within an argument.
         let finds_train = |line: &str| {
             let arguments: Vec<String> =
                 line.split('/').map(|argument| argument.replace('%', "/")).collect();
-            let path = directory.path().display().to_string();
+            let search_path = directory.path().display().to_string();
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
             let context = SearchContext {
-                path: &path,
+                path: &search_path,
                 library_path: "",
                 workdir: directory.path(),
                 to_shim_path,
@@ -224,11 +225,11 @@ mod tests {
     fn an_unlinked_program_gets_the_family_of_the_mpirun_on_the_path() {
         let directory = tempfile::tempdir().unwrap();
         let path_of = |name: &str| directory.path().join(name);
-        let path = directory.path().display().to_string();
+        let search_path = directory.path().display().to_string();
         let detect_kind = |required_kind| {
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
             let context = SearchContext {
-                path: &path,
+                path: &search_path,
                 library_path: "",
                 workdir: Path::new("/"),
                 to_shim_path,

@@ -3,8 +3,9 @@
 use minicbor::{Decode, Encode};
 use yard_core::launch::MpiKind;
 
-/// A node's offer to the rest of its gang: the ports and features that it can provide. It is sent
-/// in round 0 of the gang's all-gather, before the first task. The launcher uses later rounds.
+/// A node's offer to the rest of its gang: the ports and features that it can provide. The shims
+/// exchange data in numbered all-gather rounds. Offers are sent in round 0, before the first task,
+/// and the launcher uses later rounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct GangOffer {
     /// Ports that the node has reserved for the preflight.

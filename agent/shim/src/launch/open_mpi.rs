@@ -1,5 +1,5 @@
 //! Finds the PMIx library for a job's Open MPI, without running anything. With that library the
-//! shims start the ranks themselves ([`crate::pmix_library`]), and need no `mpirun`.
+//! shims start the ranks themselves ([`crate::pmix`]), and need no `mpirun`.
 //!
 //! Open MPI 5 works with any PMIx library. Version 4.1 does so only if it was built against the
 //! system's PMIx, as distributions build it. Such a build is recognized by two of its plugins (MCA
@@ -48,15 +48,15 @@ pub(super) fn find_servable(
     let directories = library_path_directories
         .chain(run_path.unwrap_or_default())
         .chain(library_directories(&installation_prefix(context)?));
-    let mut installation = None;
+    let mut directory_and_library = None;
     for directory in directories {
         let library = to_shim_path(&directory.join(MPI_LIBRARY))?;
         if library.is_file() {
-            installation = Some((directory, library));
+            directory_and_library = Some((directory, library));
             break;
         }
     }
-    let (directory, library) = installation?;
+    let (directory, library) = directory_and_library?;
     let links_pmix = elf::needed_libraries(&library).iter().any(|name| name == PMIX_LIBRARY);
     let has_components = |dir: &&str| {
         REQUIRED_COMPONENTS.iter().all(|component| is_file(&directory.join(dir).join(component)))
@@ -77,8 +77,8 @@ fn installation_prefix(context: SearchContext<'_>) -> Option<PathBuf> {
     for path in candidate_paths("mpirun", context.path) {
         let file = (context.to_shim_path)(Path::new(&path))?;
         if file.is_file() {
-            // A symlink in /usr/bin leads to the selected installation. Other paths are used
-            // unresolved.
+            // A symlink in `/usr/bin` leads to the selected installation, so use the resolved path
+            // there. Other paths are used unresolved.
             let mpirun = if path.starts_with("/usr/bin/") { file } else { path.into() };
             return Some(mpirun.parent()?.parent()?.to_path_buf());
         }
@@ -127,27 +127,27 @@ mod tests {
         install(root, &["lib/openmpi/mca_pmix_ext3x.so"]);
         assert_eq!(pmix_library(root, ""), None, "4.0 works only under mpirun");
         install(root, &["lib/openmpi/mca_schizo_jsm.so"]);
-        for (text, is_known) in [
+        for (text, is_supported_version) in [
             ("", false),
             ("O OpenPMIx 4.0.0 (PMIx Standard)", false),
             ("OpenPMIx 3.2.3", false),
             ("O OpenPMIx 4.2.2rc2 (PMIx Standard: 4.2)\0", true),
         ] {
             fs::write(root.join("lib/libpmix.so.2"), text).unwrap();
-            assert_eq!(pmix_library(root, "").is_some(), is_known, "{text}");
+            assert_eq!(pmix_library(root, "").is_some(), is_supported_version, "{text}");
         }
         assert_eq!(pmix_library(root, "").unwrap(), "lib/libpmix.so.2");
-        let other = tempfile::tempdir().unwrap();
-        install(other.path(), &["libmpi.so.40"]);
+        let other_installation = tempfile::tempdir().unwrap();
+        install(other_installation.path(), &["libmpi.so.40"]);
         assert_eq!(
-            pmix_library(root, &other.path().display().to_string()),
+            pmix_library(root, &other_installation.path().display().to_string()),
             None,
             "the library on LD_LIBRARY_PATH is loaded first"
         );
         assert_eq!(pmix_library(root, "/volume/lib"), None, "a volume cannot be searched");
     }
 
-    /// An ELF file with these dynamic entries, by tag and text, and no code.
+    /// An ELF file without code. `entries` are its dynamic entries, each a tag and a string.
     fn elf_file(entries: &[(u64, &str)]) -> Vec<u8> {
         const PT_LOAD: u64 = 1;
         const PT_DYNAMIC: u64 = 2;

@@ -2,7 +2,8 @@
 //!
 //! The rendezvous port is derived from the allocation, so all nodes agree on it without
 //! communicating. The first node checks whether another program holds it. If so, a single-node gang
-//! takes a spare port, and a multi-node gang is retried with another allocation.
+//! uses any other free port (a *spare port*), and a multi-node gang is retried with another
+//! allocation.
 //!
 //! **Invariant:** a spare port is never in [`RENDEZVOUS_PORTS`], where it would be the rendezvous
 //! port of another allocation.
@@ -76,6 +77,7 @@ mod tests {
         assert!(!is_free(port));
         drop(listener);
         assert!(is_free(port));
+        // The rendezvous port is derived from the allocation id.
         assert_eq!(default_port(AllocationId(24_007)), 20_007);
     }
 

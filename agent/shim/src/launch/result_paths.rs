@@ -1,5 +1,5 @@
-//! The directories in which a task saves its results. Those that the cluster does not store are
-//! recorded on the node, see [`yard_agent_base::result_paths`].
+//! The directories in which a task saves its results. If the cluster does not store such a
+//! directory, the node records its path: see [`yard_agent_base::result_paths`].
 
 use super::sandbox::Sandbox;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,8 @@ impl Sandbox {
         }
     }
 
-    /// Records one path, unless it is on a volume. A full disk is no reason to fail the task.
+    /// Records one path, unless it is on a volume. An error, such as a full disk, is only logged,
+    /// and does not fail the task.
     pub(crate) fn record_result_path(&self, task: TaskIndex, attempt: AttemptNumber, path: &Path) {
         if !self.is_on_volume(path)
             && let Err(error) = result_paths::add(&self.log_directory(task, attempt), path)

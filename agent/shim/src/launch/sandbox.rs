@@ -28,7 +28,7 @@ use yard_runtime::mask::Masker;
 const SCRIPTS_DIRECTORY: &str = "scripts";
 /// The subdirectory for wrapper programs, which come first on the job's `PATH`.
 const WRAPPERS_DIRECTORY: &str = "bin";
-/// The most symlinks that are followed in one path, as in the kernel.
+/// The maximum number of symlinks that are followed in one path, as in the kernel.
 const SYMLINKS_MAX: usize = 40;
 /// The name of the `prepare` script. It cannot collide with a job name, which begins with a letter
 /// or a digit.
@@ -41,8 +41,8 @@ pub(super) struct NamedProgram<'a> {
     name: &'a str,
 }
 
-/// The state that the prepare steps build for an assignment. It is always usable: a program can run
-/// in it even before the remaining steps have run.
+/// The state that the prepare steps build for an assignment. A program can run in the sandbox at
+/// any point, even before all steps have run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
     pub(crate) input: ShimInput,
@@ -61,13 +61,15 @@ pub(crate) struct Sandbox {
     pub(crate) process_limits: Vec<ProcessLimit>,
     /// Notes for the user, such as requests that this node could not satisfy.
     pub(crate) notes: Vec<String>,
-    /// The cgroup of the job's processes. `cgroup_handle` has the descriptors for entering it.
+    /// The cgroup of the job's processes.
     pub(crate) cgroup: Cgroup,
+    /// The descriptors with which a process enters that cgroup.
     pub(crate) cgroup_handle: Option<CgroupHandle>,
     /// The mount namespace that the job's processes enter, and the shim does not; `None` if they
     /// share the shim's.
     pub(crate) mount_namespace: Option<OwnedFd>,
-    /// Directories that are bind-mounted in that namespace, each as the job's path and the shim's.
+    /// Directories that are bind-mounted in that namespace, each as a pair of the path that the job
+    /// sees and the path that the shim sees.
     pub(crate) bind_mounts: Vec<(&'static str, PathBuf)>,
     /// While the image is being mounted, the socket pair over which the shim receives its
     /// namespace. The shim's end is first.
@@ -78,7 +80,7 @@ pub(crate) struct Sandbox {
     pub(crate) virtual_env: Option<yard_agent_data::packages::Activation>,
     /// Masks secret values in the job's logs; `None` if logs are stored as written.
     pub(crate) masker: Option<Arc<Masker>>,
-    /// The information that each node of the gang has sent, by node rank; empty until the exchange.
+    /// The offers of all nodes of the gang, by node rank; empty until they are exchanged.
     pub(crate) gang_offers: Vec<GangOffer>,
     /// The PMIx setup for Open MPI ranks; `None` if `mpirun` starts them.
     pub(crate) pmix_setup: Option<PmixSetup>,
@@ -191,9 +193,10 @@ impl Sandbox {
 
     /// Kills every process that is in the cgroup now.
     ///
-    /// Later processes join the cgroup themselves instead of being cloned into it: Linux 6.14 and
-    /// later, and kernels with that backport, immediately kill a process that is cloned into a
-    /// cgroup on which `cgroup.kill` was ever used.
+    /// Afterwards, new processes must join the cgroup themselves instead of being cloned into it,
+    /// so the descriptor for cloning is dropped: Linux 6.14 and later, and kernels with that
+    /// backport, immediately kill a process that is cloned into a cgroup on which `cgroup.kill` was
+    /// ever used.
     pub(crate) fn kill_processes(&mut self) {
         self.cgroup.kill();
         if let Some(cgroup_handle) = &mut self.cgroup_handle {
@@ -286,7 +289,8 @@ impl Sandbox {
         }
     }
 
-    /// The path by which the job's processes run `yard`. An image gets a small static helper.
+    /// The path by which the job's processes run `yard`. In an image, that program is a small
+    /// static helper.
     pub(crate) fn yard_program_path(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY).join("yard"),
@@ -302,7 +306,7 @@ impl Sandbox {
         self.workdir.to_str().ok().filter(|_| is_python)
     }
 
-    /// The means to request a checkpoint; `None` if the job has no checkpoints.
+    /// A requester of checkpoints; `None` if the job has no checkpoints.
     pub(crate) fn checkpoint_requester(&self) -> Option<CheckpointRequester<'_>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let signal = checkpoint.signal;
@@ -342,7 +346,7 @@ impl Sandbox {
     /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.
     pub(crate) fn oom_exit_cause(&self, oom_cause: OomCause) -> ExitCause {
         match oom_cause {
-            // Agents of feature level 0 cannot read this exit cause.
+            // Agents of feature level 0 cannot read `ExitCause::NodeOutOfMemory`.
             OomCause::Node if self.input.assignment.feature_level >= FeatureLevel(1) => {
                 ExitCause::NodeOutOfMemory
             }
@@ -353,10 +357,11 @@ impl Sandbox {
     /// The node rank of a host, given by name or by an address that is unique in the gang.
     pub(crate) fn node_rank_of(&self, host: &str) -> Option<u32> {
         let nodes = || (0..).zip(&self.input.assignment.nodes);
-        let by_name = nodes().find(|(_, node)| node.name == host);
-        let mut by_address = nodes().filter(|(_, node)| node.address == host);
-        let unique_by_address = || by_address.next().filter(|_| by_address.next().is_none());
-        let (node_rank, _) = by_name.or_else(unique_by_address)?;
+        let node_with_name = nodes().find(|(_, node)| node.name == host);
+        let mut nodes_with_address = nodes().filter(|(_, node)| node.address == host);
+        let only_node_with_address =
+            || nodes_with_address.next().filter(|_| nodes_with_address.next().is_none());
+        let (node_rank, _) = node_with_name.or_else(only_node_with_address)?;
         Some(node_rank)
     }
 

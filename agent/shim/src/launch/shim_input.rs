@@ -27,7 +27,8 @@ pub struct ShimInput {
     /// The node's settings.
     #[n(4)]
     pub settings: NodeSettings,
-    /// How much later the assignment's lease deadline is than that of other jobs, in milliseconds.
+    /// The time by which this assignment's lease deadline exceeds that of other assignments, in
+    /// milliseconds.
     #[n(5)]
     #[cbor(default)]
     pub lease_extra_ms: u64,
@@ -42,7 +43,7 @@ pub struct NodeSettings {
     /// The agent's data directory.
     #[n(1)]
     pub data_directory: String,
-    /// The boot of the node during which these settings were written.
+    /// The node's boot id at the time when these settings were written.
     #[n(2)]
     pub boot_id: BootId,
     /// The default `PATH` of jobs.
@@ -57,7 +58,7 @@ pub struct NodeSettings {
     /// The parent directory of the jobs' v2 cgroups.
     #[n(6)]
     pub cgroup_v2: Option<String>,
-    /// The controllers that are available there.
+    /// The controllers that are available in that directory.
     #[n(7)]
     pub cgroup_controllers: Vec<String>,
     /// The parent directories of the jobs' v1 cgroups, by controller.
@@ -79,7 +80,7 @@ pub struct NodeSettings {
     #[n(12)]
     #[cbor(default)]
     pub root_logins: Vec<String>,
-    /// Where the device files of GPUs are described.
+    /// The location of the information about the GPUs' device files.
     #[n(13)]
     #[cbor(default)]
     pub gpu_device_files: GpuDeviceFiles,
@@ -91,14 +92,14 @@ pub struct NodeSettings {
     #[n(15)]
     #[cbor(default)]
     pub volume_programs: Vec<(String, String)>,
-    /// Where Python packages come from.
+    /// The settings for installing Python packages.
     #[n(16)]
     #[cbor(default)]
     pub packages: packages::PackageSettings,
-    /// The size limit of the package and input cache; `None` for a default share of the disk.
+    /// The size limit of the package and input cache; `None` for a default fraction of the disk.
     #[n(17)]
     pub cache_bytes: Option<u64>,
-    /// Names or GIDs of the groups that jobs do not get.
+    /// Names or GIDs of the groups that are removed from the credentials of jobs.
     #[n(18)]
     #[cbor(default)]
     pub dropped_groups: Vec<String>,

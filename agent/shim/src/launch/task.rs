@@ -70,7 +70,7 @@ pub(crate) struct LogPipe {
     pub(crate) log_file: PathBuf,
 }
 
-/// What all processes of a task on this node have in common.
+/// The values that all processes of a task on this node share.
 #[derive(Debug)]
 pub(super) struct TaskContext {
     pub(super) task: TaskIndex,
@@ -97,7 +97,7 @@ pub(crate) struct TaskPlan {
     is_single_rank: bool,
     /// The log pipes of ranks that a launcher starts.
     pub(crate) log_pipes: Vec<LogPipe>,
-    /// The pipes on which those ranks report how they failed, by local rank.
+    /// The pipes on which those ranks report their exit, each with its local rank.
     pub(crate) exit_pipes: Vec<(u32, PathBuf)>,
     context: TaskContext,
     /// The variables of the gang's launcher and of its remote commands; `None` if the shim starts
@@ -187,18 +187,7 @@ impl Sandbox {
         attempt: AttemptNumber,
     ) -> Result<TaskPlan, PrepareError> {
         let assignment = &self.input.assignment;
-        let files = self.create_task_files(task, attempt)?;
-        files.append_notes(&self.notes, &self.account);
-        let time_limit_wall_s = assignment
-            .time_limit_ms
-            .and_then(|limit_ms| now_wall_s()?.checked_add(limit_ms / 1_000));
-        let context = TaskContext {
-            task,
-            attempt,
-            files,
-            rendezvous_port: self.choose_rendezvous_port()?,
-            time_limit_wall_s,
-        };
+        let context = self.start_context(task, attempt)?;
         let mpi = self.detect_mpi(&context)?;
         let protocol = self.bootstrap_protocol(mpi.as_ref());
         let role = self.node_role(protocol);
@@ -264,6 +253,27 @@ impl Sandbox {
         })
     }
 
+    /// The context of a task that is about to start. Creates its log directory, writes the notes
+    /// for the user there, and chooses the rendezvous port.
+    fn start_context(
+        &self,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+    ) -> Result<TaskContext, PrepareError> {
+        let log_files = self.create_task_files(task, attempt)?;
+        log_files.append_notes(&self.notes, &self.account);
+        let time_limit_ms = self.input.assignment.time_limit_ms;
+        let deadline_wall_s =
+            time_limit_ms.and_then(|limit_ms| now_wall_s()?.checked_add(limit_ms / 1_000));
+        Ok(TaskContext {
+            task,
+            attempt,
+            files: log_files,
+            rendezvous_port: self.choose_rendezvous_port()?,
+            time_limit_wall_s: deadline_wall_s,
+        })
+    }
+
     /// This node's role, given the MPI bootstrap protocol that its shim serves.
     fn node_role(&self, protocol: Option<MpiBootstrapProtocol>) -> NodeRole {
         let is_first_node = self.input.assignment.node_rank == 0;
@@ -293,7 +303,8 @@ impl Sandbox {
         preamble
     }
 
-    /// The log pipes for ranks that a launcher starts. Creates their directory.
+    /// Creates the directory of the log pipes for ranks that a launcher starts, and returns the
+    /// pipes' paths.
     fn log_pipes(&self, files: &TaskLogFiles) -> Result<Vec<LogPipe>, PrepareError> {
         let directory = self.shim_dir.join(RANK_PIPES_DIR);
         task_files::create_directories(&directory, 0o711)?;
@@ -339,11 +350,11 @@ impl Sandbox {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<TaskContext, PrepareError> {
-        let files = self.create_task_files(task, attempt)?;
+        let log_files = self.create_task_files(task, attempt)?;
         Ok(TaskContext {
             task,
             attempt,
-            files,
+            files: log_files,
             rendezvous_port: self.agreed_port(),
             time_limit_wall_s: None,
         })
@@ -381,13 +392,13 @@ impl Sandbox {
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv = ["yard", subcommand].map(str::to_string);
-        let base = yard_process(
+        let base_process = yard_process(
             &argv,
             &Variables::new(),
             self.create_task_files(task, attempt)?.stream_paths("prepare"),
         )?;
-        let directory = Some(c"/".into());
-        Ok(Process { stdin: Some(stdin), workdir: directory, is_privileged: true, ..base })
+        let workdir = Some(c"/".into());
+        Ok(Process { stdin: Some(stdin), workdir, is_privileged: true, ..base_process })
     }
 
     /// The process that unpacks the job's code from `archive` into `destination`.
@@ -398,13 +409,13 @@ impl Sandbox {
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv = ["yard".into(), "unpack".into(), destination.to_string_lossy().into_owned()];
-        let base = yard_process(
+        let base_process = yard_process(
             &argv,
             &Variables::new(),
             self.create_task_files(task, attempt)?.stream_paths("prepare"),
         )?;
         // The ranks' working directory does not exist until this program has created it.
-        Ok(Process { stdin: Some(archive), workdir: Some(c"/".into()), ..base })
+        Ok(Process { stdin: Some(archive), workdir: Some(c"/".into()), ..base_process })
     }
 
     /// A `yard` subcommand that runs with the job's environment.
@@ -417,9 +428,10 @@ impl Sandbox {
         let context = self.first_task_context()?;
         let variables = self.environment(&context, None);
         let argv = ["yard".to_string(), subcommand.to_string()];
-        let base = new_process(None, &argv, &variables, context.files.stream_paths("prepare"))?;
-        let paths = vec![c"/proc/self/exe".into()];
-        Ok(Process { executable_paths: paths, stdin: Some(stdin), workdir: Some(workdir), ..base })
+        let base_process =
+            new_process(None, &argv, &variables, context.files.stream_paths("prepare"))?;
+        let executable_paths = vec![c"/proc/self/exe".into()];
+        Ok(Process { executable_paths, stdin: Some(stdin), workdir: Some(workdir), ..base_process })
     }
 
     /// The process that checks whether this node can reach all nodes listed in `endpoints_file`.
@@ -435,8 +447,8 @@ impl Sandbox {
         yard_process(&argv, &Variables::new(), log_files)
     }
 
-    /// A program of the node that runs as the job's user before the first task, outside any image.
-    /// `argv[0]` is its path.
+    /// The process for a program of the node, which runs as the job's user before the first task,
+    /// outside any image. `argv[0]` is the program's path.
     pub(crate) fn tool_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv: Vec<String> = argv.iter().map(ToString::to_string).collect();
@@ -459,11 +471,12 @@ impl Sandbox {
 
     /// The first task of the chain, and its attempt.
     pub(crate) fn first_task(&self) -> Result<(TaskIndex, AttemptNumber), PrepareError> {
-        let first = self.input.chain.tasks().next();
-        first.ok_or_else(|| self.input.assignment.inconsistency_error())
+        let first_task = self.input.chain.tasks().next();
+        first_task.ok_or_else(|| self.input.assignment.inconsistency_error())
     }
 
-    /// The shell of an exec session: the user's login shell, or the job's if logins are disabled.
+    /// The shell of an exec session: the image's shell in a container. Otherwise the user's login
+    /// shell, or the job's shell if the account has logins disabled.
     fn exec_shell(&self) -> String {
         if let Some(container) = &self.container {
             return container.root.info.shell.clone();
@@ -484,7 +497,7 @@ impl TaskPlan {
 
     /// Appends a line to the findings of this task, see [`yard_core::launch::Finding`].
     pub(crate) fn log_finding(&self, line: &str) {
-        // A full disk is no reason to fail the task.
+        // Ignore errors: a full disk must not fail the task.
         let file = task_files::open_stream(
             &self.context.files.directory.join(yard_agent_base::logs::FINDINGS_FILE),
         );
@@ -500,12 +513,12 @@ impl TaskPlan {
         is_taken.then(|| PrepareError::PortInUse { port, node: node.clone() })
     }
 
-    /// Adds variables to the ranks of this node. `per_rank` is indexed by local rank.
+    /// Adds variables to the ranks of this node. `variables_by_rank` is indexed by local rank.
     pub(crate) fn add_variables(
         &mut self,
-        per_rank: &[pmix::RankVariables],
+        variables_by_rank: &[pmix::RankVariables],
     ) -> Result<(), PrepareError> {
-        for (process, variables) in self.processes.iter_mut().zip(per_rank) {
+        for (process, variables) in self.processes.iter_mut().zip(variables_by_rank) {
             for (name, value) in variables {
                 process.variables.push(c_string(&format!("{name}={value}"))?);
             }
@@ -558,25 +571,25 @@ impl TaskPlan {
     }
 
     /// The process of an exec session, with a rank's variables. If `arguments` is empty, the
-    /// process is a shell.
+    /// process is a shell. `terminal_type` becomes `TERM`.
     pub(crate) fn exec_process(
         &self,
         sandbox: &Sandbox,
         local_rank: u32,
         arguments: &[String],
-        term: Option<&str>,
+        terminal_type: Option<&str>,
     ) -> Result<Process, PrepareError> {
         let rank_process =
             self.processes.iter().find(|process| process.local_rank == Some(local_rank));
-        // For a rank that a launcher such as `mpirun` starts, use the variables common to all
-        // ranks.
+        // A rank that a launcher such as `mpirun` starts has no `Process` here, so use the
+        // variables common to all ranks.
         let mut variables =
             rank_process.map_or_else(|| self.non_rank_variables(sandbox), Process::parse_variables);
         // The exec session must not use the rank's MPI connection or identity.
         let mpi_prefixes = ["PMI_", "PMIX_", "OMPI_COMM_WORLD_", "JSM_"];
         variables.retain(|name, _| !mpi_prefixes.iter().any(|prefix| name.starts_with(prefix)));
-        if let Some(term) = term {
-            variables.insert("TERM".into(), term.into());
+        if let Some(terminal_type) = terminal_type {
+            variables.insert("TERM".into(), terminal_type.into());
         }
         // A shell command arrives as `/bin/bash -c LINE`, but an image may lack bash.
         let replaces_bash = sandbox.container.is_some()
@@ -606,11 +619,11 @@ pub(super) fn yard_process(
     variables: &Variables,
     log_files: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
-    let base = new_process(None, argv, variables, log_files)?;
+    let base_process = new_process(None, argv, variables, log_files)?;
     Ok(Process {
         executable_paths: vec![c"/proc/self/exe".into()],
         runs_outside_image: true,
-        ..base
+        ..base_process
     })
 }
 

@@ -31,7 +31,8 @@ pub(super) fn activate_submitted(
 
 /// Activates the virtual environment that the node prepared for the job.
 pub(super) fn activate_prepared(activation: &Activation, variables: &mut Variables) {
-    // Remove the variables of other installations: Python fails to start with their modules.
+    // Remove the variables of other Python installations, whose modules would keep this one from
+    // starting.
     for name in ENVIRONMENT_VARIABLE_NAMES.into_iter().chain(["PYTHONHOME"]) {
         variables.remove(name);
     }
@@ -124,9 +125,15 @@ mod tests {
         }
         let venv = venv.display();
         let conda = conda.display();
-        let both = format!("VIRTUAL_ENV: {venv}, CONDA_PREFIX: {conda}");
-        assert_eq!(path_and_warning(&both), (format!("{venv}/bin:{conda}/bin:/bin"), None));
-        assert_eq!(path_and_warning(&format!("{both}, PATH: /own")), ("/bin".into(), None));
+        let both_variables = format!("VIRTUAL_ENV: {venv}, CONDA_PREFIX: {conda}");
+        assert_eq!(
+            path_and_warning(&both_variables),
+            (format!("{venv}/bin:{conda}/bin:/bin"), None)
+        );
+        assert_eq!(
+            path_and_warning(&format!("{both_variables}, PATH: /own")),
+            ("/bin".into(), None)
+        );
         let (search_path, warning) =
             path_and_warning(&format!("VIRTUAL_ENV: /nowhere/v, CONDA_PREFIX: {conda}"));
         assert_eq!(search_path, format!("{conda}/bin:/bin"));

@@ -4,7 +4,7 @@ use super::Sandbox;
 use yard_agent_base::shim_dir::WORK_SOCKET;
 
 impl Sandbox {
-    /// The arguments in front of a worker's command; empty for other jobs.
+    /// The arguments that precede a worker's command; empty unless this is a batch scoring job.
     pub(super) fn worker_wrapper(&self) -> impl Iterator<Item = String> {
         self.launch.worker.iter().flat_map(|worker| {
             [

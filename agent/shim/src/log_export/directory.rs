@@ -1,4 +1,4 @@
-//! The directory of `logs.dir`, as the job's user sees it.
+//! Creates and opens files below `logs.dir`, as the job's user.
 //!
 //! **Invariant:** no symlink is followed below the directory that the job names, and only regular
 //! files are written.

@@ -14,7 +14,8 @@ pub enum WriterRequest {
         /// The file's path below the export directory.
         #[n(0)]
         path: String,
-        /// The length that was acknowledged so far, if known. A longer file is truncated to it.
+        /// The file length that the writer has acknowledged so far, if known. A longer file is
+        /// truncated to it.
         #[n(1)]
         len_max: Option<u64>,
     },
@@ -32,7 +33,7 @@ pub enum WriterRequest {
         #[cbor(with = "minicbor::bytes")]
         data: Vec<u8>,
     },
-    /// Flushes and closes the complete file at this path, so that it survives a power loss.
+    /// Flushes and closes the finished file at this path, so that it survives a power loss.
     #[n(2)]
     Close(#[n(0)] String),
 }

@@ -6,8 +6,8 @@
 //! blocks only that process, and root follows no path that a job controls.
 //!
 //! The shim runs `yard deliver DIR SUBDIR NODE` as the job's user, to create the attempt's
-//! subdirectory before the first task. `yard deliver` without arguments is the writing process; its
-//! first message names the user.
+//! subdirectory before the first task. `yard deliver` without arguments is the writer process. The
+//! first message that it receives names the user.
 
 mod directory;
 mod message;
@@ -61,7 +61,7 @@ pub struct LogExport {
     /// The node's name.
     #[n(2)]
     pub node: String,
-    /// The size limit of a rank's logs on the node, once they are exported.
+    /// The size limit for the copy of a rank's logs that stays on the node after they are exported.
     #[n(3)]
     pub bytes_max: u64,
 }
@@ -132,8 +132,8 @@ mod tests {
         let node = "n1".into();
         let export = LogExport { target, subdirectory, node, bytes_max: 1 << 20 };
         export.save(logs_dir).unwrap();
-        let other = LogExport { node: "n2".into(), ..export.clone() };
-        other.save(logs_dir).unwrap();
+        let other_export = LogExport { node: "n2".into(), ..export.clone() };
+        other_export.save(logs_dir).unwrap();
         assert_eq!(LogExport::load(logs_dir), Some(export));
         LogExport::mark_finished(logs_dir).unwrap();
         assert_eq!(LogExport::load(logs_dir), None);

@@ -2,8 +2,8 @@
 //!
 //! **Invariant:** acknowledged bytes are on the share, not only in this node's page cache. A share
 //! may accept writes and fail them later, and may lose one write but store the next. So every write
-//! is flushed. A file's size then never includes missing data, and a hung share pins at most one
-//! chunk per export directory in the node's memory, which the ranks need.
+//! is flushed. A file's size then never includes missing data. Also, a hung share pins at most one
+//! chunk per export directory in the node's memory, which leaves that memory to the ranks.
 
 use super::ExportTarget;
 use super::directory::ExportDirectory;
@@ -147,8 +147,8 @@ impl ExportFiles {
                 ensure_parent_is(agent_pid)?;
                 let write_result = file.write_all_at(data, *offset).and_then(|()| file.sync_data());
                 if let Err(error) = write_result {
-                    // Remove the partial write, of which a later part may be stored without an
-                    // earlier one. If this truncation fails, the next `Open` repeats it.
+                    // Remove the partial write, since the share may have stored its end without its
+                    // beginning. If this truncation fails, the next `Open` repeats it.
                     let _ = truncate_file(file, *offset, agent_pid);
                     return Err(error);
                 }
@@ -195,11 +195,11 @@ impl ExportFiles {
 mod tests {
     use super::*;
 
-    fn export_files(dir: &Path, agent_pid: Pid) -> ExportFiles {
-        let dir = dir.display().to_string();
+    fn export_files(directory_path: &Path, agent_pid: Pid) -> ExportFiles {
+        let directory_path = directory_path.display().to_string();
         ExportFiles {
             agent_pid,
-            directory_path: dir,
+            directory_path,
             directory: None,
             open_files: BTreeMap::new(),
             use_count: 0,
