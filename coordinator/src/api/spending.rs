@@ -42,15 +42,20 @@ impl Api {
                     .find(&key.workspace)
                     .is_some_and(|id| view.can_see_workspace(id))
         };
-        // A name must exist, unless it has recorded costs: those of a removed pool or workspace can
-        // still be queried.
-        let rows =
+        // The `pool_id` and `workspace` lookups only reject unknown names. They are skipped for a
+        // name with recorded costs, so that the costs of a removed pool or workspace can still be
+        // queried.
+        let visible_cost_rows =
             || view.state.spending.costs.rows_since(UNDATED_DAY).filter(|(key, _)| is_visible(key));
-        if !request.pool.is_empty() && !rows().any(|(key, _)| *key.pool == *request.pool) {
+        if !request.pool.is_empty()
+            && !visible_cost_rows().any(|(key, _)| *key.pool == *request.pool)
+        {
             yard_convert::pool_id(&view.state, &request.pool)?;
         }
         let workspace = request.workspace.as_str();
-        if !workspace.is_empty() && !rows().any(|(key, _)| *key.workspace == *workspace) {
+        if !workspace.is_empty()
+            && !visible_cost_rows().any(|(key, _)| *key.workspace == *workspace)
+        {
             view.workspace(workspace)?;
         }
         let report = yard_convert::cost_report(&view.state, view.stamp(), &request, is_visible);
@@ -86,8 +91,8 @@ impl Api {
     }
 }
 
-/// Refuses the call below the feature level of budgets. Nothing is metered there, and an empty
-/// report would mislead.
+/// Refuses the call if the cluster is below the feature level of budgets. Costs are not metered at
+/// those levels, and an empty report would mislead.
 fn check_budgets_enabled(state: &State) -> Result<(), Refusal> {
     let current_level = state.feature_level;
     if current_level < BUDGETS {

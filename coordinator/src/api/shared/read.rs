@@ -27,7 +27,8 @@ pub(crate) struct View {
 }
 
 impl Api {
-    /// A view of the local state, which may be stale. Use it only for checks that apply repeats.
+    /// A view of the local state, which may be stale. Use it only for checks that `State::apply`
+    /// makes again.
     pub(crate) fn local_view(&self, caller: &ApiCaller) -> Result<View, Refusal> {
         let user = caller.user()?;
         let (_, state) = self.raft.state();
@@ -147,7 +148,7 @@ impl View {
         self.now.cluster_ms
     }
 
-    /// The cluster's time and the wall time, as an API message.
+    /// The cluster's time and the wall time, as a protobuf message.
     pub(crate) fn now(&self) -> Option<v1::Stamp> {
         Some(self.now.to_proto())
     }

@@ -20,8 +20,9 @@ impl View {
     pub(crate) fn redact_node(&self, mut node: v1::Node) -> v1::Node {
         let is_visible = |job: &u64| self.can_see_job(JobId(*job));
         node.job_ids.retain(is_visible);
-        node.shares.retain(|entry| is_visible(&entry.job_id));
-        node.spares.retain(|entry| is_visible(&entry.job_id));
+        // The API calls assignments `shares`.
+        node.shares.retain(|assignment| is_visible(&assignment.job_id));
+        node.spares.retain(|spare| is_visible(&spare.job_id));
         node.reserved_for_job_ids.retain(is_visible);
         node.leftovers.retain(|leftover| is_visible(&leftover.job_id));
         if !self.has_cluster_role(Role::Viewer) {
@@ -34,9 +35,9 @@ impl View {
     /// Removes the jobs, mounts and exports of other workspaces from a node's inventory.
     pub(crate) fn redact_inventory(&self, inventory: &mut v1::NodeFacts) {
         let is_visible = |job| self.can_see_job(JobId(job));
-        inventory.stuck.retain(|entry| is_visible(entry.job_id));
-        inventory.preparing.retain(|entry| is_visible(entry.job_id));
-        inventory.late.retain(|entry| is_visible(entry.job_id));
+        inventory.stuck.retain(|stuck_processes| is_visible(stuck_processes.job_id));
+        inventory.preparing.retain(|prepare_step| is_visible(prepare_step.job_id));
+        inventory.late.retain(|delayed_export| is_visible(delayed_export.job_id));
         let is_operator = self.has_cluster_role(Role::Operator);
         for mount in &mut inventory.mounts {
             mount.uses.retain(|mount_use| is_visible(mount_use.job_id));
@@ -97,7 +98,7 @@ fn redact_condition(condition: &mut v1::HealthCondition) {
         Kind::Missing => "the node lacks a path that a job needed",
         Kind::Litter => "leftover files of a job cannot be removed",
         Kind::Volume => "a volume is unavailable",
-        // These describe the hardware, or settings of the pool.
+        // The other kinds describe the hardware, or settings of the pool.
         _ => return,
     };
     condition.why = format!("{summary}; {DETAILS_HINT}");
@@ -105,10 +106,9 @@ fn redact_condition(condition: &mut v1::HealthCondition) {
 
 /// Removes the list of job ids from a reason such as `attempts of jobs 1, 2 failed on this node`.
 fn redact_cordon(cordon: &mut v1::Cordon) {
-    if let Some(suffix) = cordon.reason.strip_prefix("attempts of jobs ") {
-        let suffix =
-            suffix.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',' || c == ' ');
-        cordon.reason = format!("attempts of several jobs {suffix}");
+    if let Some(rest) = cordon.reason.strip_prefix("attempts of jobs ") {
+        let rest = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',' || c == ' ');
+        cordon.reason = format!("attempts of several jobs {rest}");
     }
 }
 

@@ -18,7 +18,7 @@ use yard_runtime::identity::IdentityError;
 /// The default retry delay that is suggested to clients.
 const RETRY_AFTER_MS: u64 = 100;
 
-/// The error of an API call. It is boxed to keep results small, since most calls succeed.
+/// The error of an API call: a boxed [`Refused`], which keeps the size of each `Result` small.
 pub(crate) struct Refusal(Box<Refused>);
 
 impl Refusal {
@@ -33,8 +33,8 @@ impl Refusal {
     }
 
     /// A refusal with a stable Trainyard error code.
-    pub(crate) fn new(code: Code, error: ErrorCode, message: impl Into<String>) -> Refusal {
-        Refused::new(code, error, message).into()
+    pub(crate) fn new(code: Code, error_code: ErrorCode, message: impl Into<String>) -> Refusal {
+        Refused::new(code, error_code, message).into()
     }
 
     /// A refusal that has only a gRPC code.

@@ -125,9 +125,9 @@ impl Api {
         };
         let assignment = head.assignment.unwrap_or_default();
         let label = copy_label(node, &assignment, &head.name);
-        if let Some(evacuated) = head.evacuated {
+        if let Some(evacuation) = head.evacuated {
             return self
-                .receive_evacuated(label, assignment.allocation_id, evacuated, messages)
+                .receive_evacuated(label, assignment.allocation_id, evacuation, messages)
                 .await;
         }
         let owner = self.owner_of_copy(&label)?;
@@ -213,27 +213,28 @@ impl Api {
     ) -> Vec<ReadOutputResponse> {
         let calls =
             self.raft.peers().into_keys().map(|id| self.read_copy_from(id, request.clone()));
-        let answers: Vec<ReadOutputResponse> = join_all(calls).await;
-        answers.into_iter().filter(is_non_empty).collect()
+        let responses: Vec<ReadOutputResponse> = join_all(calls).await;
+        responses.into_iter().filter(is_non_empty).collect()
     }
 
-    /// The error for a path that has no copy. The listing that the node has evacuated may show that
-    /// the output had no files, so that nothing was lost.
+    /// The error for a path that has no copy. The node uploads a listing of its outputs when it
+    /// evacuates. That listing may show that the output had no files, so that nothing was lost.
     async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
         let name = stored_path.request.name.as_str();
         if name.is_empty() || name == EVACUATED_LOGS {
             return stored_path.missing_error();
         }
         let request = ReadOutputRequest { name: String::new(), ..stored_path.request.clone() };
-        let answers = self.query_all_copies(&request).await;
-        let listings: Vec<_> = answers.into_iter().filter_map(|answer| answer.listing).collect();
+        let responses = self.query_all_copies(&request).await;
+        let listings: Vec<_> =
+            responses.into_iter().filter_map(|response| response.listing).collect();
         let mut rows =
             listings.iter().flat_map(|listing| listing.outputs.iter().chain(&listing.undeclared));
         if listings.is_empty() || rows.any(|row| row.name == name && row.files > 0) {
             return stored_path.missing_error();
         }
-        // As in an agent's answer, there is no error code. That is how clients distinguish an empty
-        // output from a lost one.
+        // As in an agent's response, there is no Trainyard error code. That is how clients
+        // distinguish an empty output from a lost one.
         Refusal::plain(Code::NotFound, format!("the attempt wrote no {name} on this node"))
     }
 
@@ -245,12 +246,12 @@ impl Api {
         if stored_path.request.name.is_empty() && stored_path.request.code_tree.is_empty() {
             let directory =
                 |name| FileEntry { name, kind: FileKind::Directory.into(), ..FileEntry::default() };
-            let answers = self.query_all_copies(&stored_path.request).await;
-            if answers.is_empty() && stored_path.is_node_removed {
+            let responses = self.query_all_copies(&stored_path.request).await;
+            if responses.is_empty() && stored_path.is_node_removed {
                 return Err(stored_path.missing_error());
             }
             let names: BTreeSet<String> =
-                answers.into_iter().flat_map(|answer| answer.names).collect();
+                responses.into_iter().flat_map(|response| response.names).collect();
             return Ok(names.into_iter().map(directory).collect());
         }
         let mut reader = CopyReader::new(self, stored_path.request.clone());
@@ -272,14 +273,17 @@ impl Api {
         let Some(list) = reader.file_list().await else {
             return Err(self.no_copy_error(stored_path).await);
         };
-        let file = list
+        let file_range = list
             .byte_range(&stored_path.path)
             .ok_or_else(|| Refusal::no_such("file", &stored_path.path))?;
-        let size_bytes = file.end - file.start;
-        let file_start = file.start;
+        let size_bytes = file_range.end - file_range.start;
+        let file_start = file_range.start;
         let read_start = file_start + offset.min(size_bytes);
-        let read_end =
-            if len == 0 { file.end } else { file.end.min(read_start.saturating_add(len)) };
+        let read_end = if len == 0 {
+            file_range.end
+        } else {
+            file_range.end.min(read_start.saturating_add(len))
+        };
         Ok(Box::pin(stream::unfold(Some((read_start, reader)), move |stream_state| async move {
             let (position, mut reader) = stream_state?;
             let response =
@@ -325,15 +329,15 @@ impl CopyReader {
     pub(super) async fn read(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
         let tree_hash = self.tree_hash.clone();
-        let is_usable = |answer: &ReadOutputResponse| {
+        let is_usable = |response: &ReadOutputResponse| {
             let is_same_version =
-                tree_hash.is_empty() || answer.tree.is_empty() || answer.tree == tree_hash;
-            is_same_version && !answer.data.is_empty()
+                tree_hash.is_empty() || response.tree.is_empty() || response.tree == tree_hash;
+            is_same_version && !response.data.is_empty()
         };
         if let Some(last_source) = self.last_source {
-            let answer = self.api.read_copy_from(last_source, request.clone()).await;
-            if is_usable(&answer) {
-                return answer;
+            let response = self.api.read_copy_from(last_source, request.clone()).await;
+            if is_usable(&response) {
+                return response;
             }
         }
         let api = &self.api;
@@ -342,11 +346,11 @@ impl CopyReader {
             async move { (id, api.read_copy_from(id, request).await) }
         };
         let mut responses: FuturesUnordered<_> = api.raft.peers().into_keys().map(query).collect();
-        while let Some((id, answer)) = responses.next().await {
-            if is_usable(&answer) {
+        while let Some((id, response)) = responses.next().await {
+            if is_usable(&response) {
                 self.last_source = Some(id);
-                self.tree_hash = answer.tree.clone();
-                return answer;
+                self.tree_hash = response.tree.clone();
+                return response;
             }
         }
         ReadOutputResponse::default()
@@ -385,8 +389,8 @@ impl CopyReader {
     }
 }
 
-fn is_non_empty(answer: &ReadOutputResponse) -> bool {
-    !answer.names.is_empty() || !answer.data.is_empty() || answer.listing.is_some()
+fn is_non_empty(response: &ReadOutputResponse) -> bool {
+    !response.names.is_empty() || !response.data.is_empty() || response.listing.is_some()
 }
 
 fn copy_label(node: NodeId, assignment: &AssignmentRef, name: &str) -> CopyLabel {
@@ -491,9 +495,9 @@ pub(super) async fn next_data(
 async fn next_message(messages: &mut Streaming<PutOutputRequest>) -> Result<Option<What>, Refusal> {
     let message: Option<internal::PutOutputRequest> =
         crate::api::code::next_upload_message(messages).await?;
-    let unknown_type_error =
+    let unknown_kind_error =
         || Refusal::plain(Code::InvalidArgument, "the stream has a message of an unknown type");
-    message.map(|message| message.what.ok_or_else(unknown_type_error)).transpose()
+    message.map(|message| message.what.ok_or_else(unknown_kind_error)).transpose()
 }
 
 #[cfg(test)]

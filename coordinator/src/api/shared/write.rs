@@ -1,5 +1,5 @@
-//! Writes. Any coordinator accepts a command, forwards it to the leader, and retries until the
-//! outcome is known.
+//! Commits commands for API calls. Any coordinator accepts a command, forwards it to the leader,
+//! and retries until the outcome is known.
 
 use super::refusal::Refusal;
 use crate::api::Api;
@@ -36,11 +36,13 @@ pub(crate) struct WriteOutcome {
 
 /// The result of one try to commit a command.
 enum TryOutcome {
+    /// The command was applied at or before this index, with this result.
     Answered(LogIndex, Result<Reply, Rejection>),
     /// The try had no effect: the target is not the leader, or no leader is known.
     NotLeader,
     /// The command may or may not have been committed.
     Unknown,
+    /// The command was refused before it was proposed.
     Refused(Refusal),
 }
 
@@ -80,23 +82,23 @@ impl Api {
         request_id: &[u8],
         command: Command,
     ) -> Result<WriteOutcome, Refusal> {
-        let request = convert::request_id(request_id)?;
+        let parsed_request_id = convert::request_id(request_id)?;
         tokio::select! {
             // A stopping coordinator receives no more entries, so it would never learn the outcome.
             () = self.stop.cancelled() => Err(stopping_error()),
-            outcome = self.write_and_await_apply(actor, request, command) => outcome,
+            outcome = self.write_and_await_apply(actor, parsed_request_id, command) => outcome,
         }
     }
 
     async fn write_and_await_apply(
         &self,
         actor: Actor,
-        request: RequestId,
+        request_id: RequestId,
         command: Command,
     ) -> Result<WriteOutcome, Refusal> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let timed_outcome =
-            timeout_at(deadline, self.retry_until_outcome_known(actor, request, command)).await;
+            timeout_at(deadline, self.retry_until_outcome_known(actor, request_id, command)).await;
         let (index, outcome) = timed_outcome.unwrap_or_else(|_| Err(unknown_outcome_error()))?;
         let reply = outcome.map_err(|rejection| {
             let (_, state) = self.raft.state();
@@ -112,22 +114,22 @@ impl Api {
     async fn retry_until_outcome_known(
         &self,
         actor: Actor,
-        request: RequestId,
+        request_id: RequestId,
         command: Command,
     ) -> Result<(LogIndex, Result<Reply, Rejection>), Refusal> {
-        let forward = ForwardedCommand { actor, request_id: Some(request), command };
+        let forwarded = ForwardedCommand { actor, request_id: Some(request_id), command };
         let mut backoff = Backoff::new(20, 500);
         let mut leadership = self.raft.leadership();
         let deadline = Instant::now() + self.timeouts.leader_search();
         for _ in 0..FORWARD_TRIES_MAX {
-            let current = *leadership.borrow_and_update();
+            let current_leadership = *leadership.borrow_and_update();
             let mut leadership_changes = leadership.clone();
-            let try_outcome = match current {
-                Leadership::Leader { .. } => self.try_locally(&forward).await,
+            let try_outcome = match current_leadership {
+                Leadership::Leader { .. } => self.try_locally(&forwarded).await,
                 // Stop waiting for an unresponsive leader as soon as another one is elected.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
-                    try_outcome = timeout_at(deadline, self.try_on_leader(leader, &forward)) => {
-                        try_outcome.unwrap_or(TryOutcome::Unknown)
+                    result = timeout_at(deadline, self.try_on_leader(leader, &forwarded)) => {
+                        result.unwrap_or(TryOutcome::Unknown)
                     }
                     _ = leadership_changes.wait_for(|latest| latest.has_replaced(leader)) => {
                         TryOutcome::Unknown
@@ -150,9 +152,9 @@ impl Api {
         Err(unknown_outcome_error())
     }
 
-    async fn try_locally(&self, forward: &ForwardedCommand) -> TryOutcome {
-        let ForwardedCommand { actor, request_id: request, command } = forward;
-        match self.raft.propose(*actor, *request, command).await {
+    async fn try_locally(&self, forwarded_command: &ForwardedCommand) -> TryOutcome {
+        let ForwardedCommand { actor, request_id, command } = forwarded_command;
+        match self.raft.propose(*actor, *request_id, command).await {
             Ok(outcome) => {
                 let (applied_index, _) = self.raft.state();
                 TryOutcome::Answered(applied_index, outcome)
@@ -172,23 +174,27 @@ impl Api {
         }
     }
 
-    async fn try_on_leader(&self, leader: MemberId, forward: &ForwardedCommand) -> TryOutcome {
+    async fn try_on_leader(
+        &self,
+        leader: MemberId,
+        forwarded_command: &ForwardedCommand,
+    ) -> TryOutcome {
         // Check here, because the leader's error would be worded for coordinators, not for users.
-        if let Err(refusal) = check_size(&forward.command) {
+        if let Err(refusal) = check_size(&forwarded_command.command) {
             return TryOutcome::Refused(refusal);
         }
         // Check the feature level here too, because an older leader could not decode the command.
-        if self.raft.check_level(&forward.command).is_err() {
+        if self.raft.check_level(&forwarded_command.command).is_err() {
             // This coordinator may not have applied an acknowledged raise of the feature level yet.
             if let Err(refusal) = self.fresh_state(LogIndex(0)).await {
                 return TryOutcome::Refused(refusal);
             }
-            if let Err(rejection) = self.raft.check_level(&forward.command) {
+            if let Err(rejection) = self.raft.check_level(&forwarded_command.command) {
                 return TryOutcome::Refused(rejection.into());
             }
         }
-        let Some(address) = self.address_of(leader) else { return TryOutcome::NotLeader };
-        match self.peers.forward(leader, &address.address, forward).await {
+        let Some(leader_entry) = self.address_of(leader) else { return TryOutcome::NotLeader };
+        match self.peers.forward(leader, &leader_entry.address, forwarded_command).await {
             Ok(LeaderReply::Answer(answer)) => {
                 TryOutcome::Answered(answer.index, answer.into_outcome())
             }
@@ -210,9 +216,9 @@ impl Api {
 
 /// Refuses a command that exceeds the size limit of every leader.
 fn check_size(command: &Command) -> Result<(), Refusal> {
-    let bytes = minicbor::to_vec(command).map_or(usize::MAX, |bytes| bytes.len());
-    if bytes > COMMAND_BYTES_MAX {
-        return Err(too_large_error(&ProposeError::TooLarge { bytes }));
+    let size_bytes = minicbor::to_vec(command).map_or(usize::MAX, |encoded| encoded.len());
+    if size_bytes > COMMAND_BYTES_MAX {
+        return Err(too_large_error(&ProposeError::TooLarge { bytes: size_bytes }));
     }
     Ok(())
 }

@@ -26,13 +26,16 @@ serve!(UserService [] {
     add: v1::AddUserRequest => v1::Changed = add_user;
     set: v1::SetUserRequest => v1::Changed = set_user;
     disable: v1::DisableUserRequest => v1::Changed = disable_user;
-    create_login_token: v1::CreateLoginTokenRequest => v1::CreateLoginTokenResponse = issue_login_token;
+    create_login_token: v1::CreateLoginTokenRequest => v1::CreateLoginTokenResponse =
+        issue_login_token;
     create_credential: v1::CreateCredentialRequest => v1::CertificateResponse = issue_credential;
     drop_token: v1::DropTokenRequest => v1::Changed = drop_token;
     login: v1::LoginRequest => v1::CertificateResponse = log_in;
-    renew_certificate: v1::RenewCertificateRequest => v1::CertificateResponse = renew_user_certificate;
+    renew_certificate: v1::RenewCertificateRequest => v1::CertificateResponse =
+        renew_user_certificate;
     revoke: v1::RevokeRequest => v1::Changed = revoke;
-    create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken = create_own_session_token;
+    create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken =
+        create_own_session_token;
     sign_in: v1::SignInRequest => v1::SessionToken = sign_in_user;
     set_sso: v1::SetSsoRequest => v1::Changed = set_user_sso;
     link_sso: v1::LinkSsoRequest => v1::LinkSsoResponse = link_user;
@@ -216,12 +219,15 @@ impl Api {
         // Sign the CSR once as a trial, so that an invalid one does not consume the token.
         let placeholder_user = Principal::User(PrincipalId(u32::MAX));
         self.issue_certificate(&request.csr_der, placeholder_user, &[])?;
-        let redeem = Command::Access(AccessCommand::RedeemLogin { token, secret_sha256 });
-        let outcome = self.write(Actor::Bearer, &request_id, redeem).await?;
+        let redeem_command = Command::Access(AccessCommand::RedeemLogin { token, secret_sha256 });
+        let outcome = self.write(Actor::Bearer, &request_id, redeem_command).await?;
         match outcome.reply {
-            Reply::Login(user) => self.issue_user_certificate(user, &request.csr_der, None),
-            Reply::Session { user, lifetime_ms: life_ms } => {
-                self.issue_user_certificate(user, &request.csr_der, Some(life_ms))
+            Reply::Login(user) => {
+                let session_lifetime_ms = None;
+                self.issue_user_certificate(user, &request.csr_der, session_lifetime_ms)
+            }
+            Reply::Session { user, lifetime_ms } => {
+                self.issue_user_certificate(user, &request.csr_der, Some(lifetime_ms))
             }
             other => {
                 tracing::error!(?other, "unexpected reply to a login");
@@ -247,7 +253,8 @@ impl Api {
         // The new one would be dated after the revocation, and so be valid.
         self.fresh_state(LogIndex(0)).await?;
         caller.reauthorize(self)?;
-        self.issue_user_certificate(caller.user()?, &request.csr_der, None)
+        let session_lifetime_ms = None;
+        self.issue_user_certificate(caller.user()?, &request.csr_der, session_lifetime_ms)
     }
 
     /// Issues a user's certificate: a renewable one, or a non-renewable one if
@@ -261,8 +268,8 @@ impl Api {
         let (_, state) = self.raft.state();
         let user = state.principals.get(id).filter(|user| !user.is_disabled);
         let user = user.ok_or_else(|| {
-            let user = state.name_of(Object::User(id));
-            let message = format!("{user} is disabled or revoked");
+            let user_name = state.name_of(Object::User(id));
+            let message = format!("{user_name} is disabled or revoked");
             Refusal::new(Code::PermissionDenied, ErrorCode::Revoked, message)
         })?;
         let issued_wall_ms = state.certificate_issue_wall_ms(user);

@@ -1,4 +1,4 @@
-//! Session tokens, which are redeemed for a short-lived certificate.
+//! Session tokens. The portal redeems one for a short-lived certificate of the user.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -32,6 +32,8 @@ impl Api {
         self.mint_session_token(caller, &request.request_id, caller.user()?, request.life_ms).await
     }
 
+    /// Creates a token that can be redeemed for a certificate of `user` that is valid for
+    /// `session_lifetime_ms`.
     pub(super) async fn mint_session_token(
         &self,
         caller: &ApiCaller,

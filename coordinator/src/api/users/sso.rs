@@ -41,18 +41,19 @@ impl Api {
         Ok(v1::SessionToken { warnings, ..token })
     }
 
+    /// Changes the source of a linked user's roles, or unlinks the user.
     pub(super) async fn set_user_sso(
         &self,
         caller: &ApiCaller,
         request: v1::SetSsoRequest,
     ) -> Result<v1::Changed, Refusal> {
         let user = self.resolve_non_service_user(caller, &request.user).await?;
-        let role_origin = role_source(request.sso());
+        let requested_source = role_source(request.sso());
         let is_linked = || {
             let (_, state) = self.raft.state();
             state.principals[user].sso_subject().is_some()
         };
-        if role_origin.is_some() && !is_linked() {
+        if requested_source.is_some() && !is_linked() {
             let name = &request.user;
             let message = format!(
                 "cannot link {name} by name, which users of the identity provider may be able to \
@@ -60,17 +61,19 @@ impl Api {
             );
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
-        let command = Command::Portal(PortalCommand::SetSso(user, role_origin));
+        let command = Command::Portal(PortalCommand::SetSso(user, requested_source));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
+    /// Links a user to the account that the request names. If it names none, returns the existing
+    /// link, or a token with which the user links an account at sign-in.
     pub(super) async fn link_user(
         &self,
         caller: &ApiCaller,
         request: v1::LinkSsoRequest,
     ) -> Result<v1::LinkSsoResponse, Refusal> {
         let id = self.resolve_non_service_user(caller, &request.user).await?;
-        let role_origin = role_source(request.sso())
+        let requested_source = role_source(request.sso())
             .ok_or_else(|| Refusal::invalid("sso", "choose SSO_GROUPS or SSO_LOCAL"))?;
         let (_, state) = self.raft.state();
         let response = v1::LinkSsoResponse {
@@ -80,23 +83,23 @@ impl Api {
         };
         if !request.subject.is_empty() || !request.issuer.is_empty() {
             let sso_subject = full_subject(&state, &request)?;
-            let link = PortalCommand::LinkSubject(id, sso_subject.clone(), role_origin);
+            let link = PortalCommand::LinkSubject(id, sso_subject.clone(), requested_source);
             self.write_as_user(caller, &request.request_id, Command::Portal(link)).await?;
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
         }
         let user = &state.principals[id];
-        // Below this feature level, an older coordinator would let any account with the same name
-        // sign in as a user that has no subject yet.
+        // Links by subject came with the feature level `BUDGETS`. Below it, an older coordinator
+        // would let any account with the same name sign in as a user that has no subject yet.
         let may_set_role_source =
             state.feature_level >= feature::BUDGETS || user.sso_subject().is_some();
         if user.sso.is_some() && may_set_role_source {
-            let command = Command::Portal(PortalCommand::SetSso(id, Some(role_origin)));
+            let command = Command::Portal(PortalCommand::SetSso(id, Some(requested_source)));
             self.write_as_user(caller, &second_request_id(&request.request_id)?, command).await?;
         }
         if let Some(subject) = user.sso_subject().filter(|_| !state.has_other_issuer(user)) {
             return Ok(v1::LinkSsoResponse { sso_subject: subject.into(), ..response });
         }
-        let purpose = (TokenKind::Sso, TokenScope::Sso { user: id, role_source: role_origin });
+        let purpose = (TokenKind::Sso, TokenScope::Sso { user: id, role_source: requested_source });
         let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
         let expires_wall_ms = token.expires_wall_ms;
         Ok(v1::LinkSsoResponse { token: Some(token.text), expires_wall_ms, ..response })
@@ -118,7 +121,7 @@ fn role_source(sso: v1::Sso) -> Option<RoleSource> {
     }
 }
 
-/// The issuer and the subject of a request, in the form in which the portal sends them.
+/// The issuer and the subject of a request, separated by a space, as the portal sends them.
 fn full_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, Refusal> {
     let subject = request.subject.trim();
     if subject.is_empty() || subject.contains(char::is_control) {
@@ -162,6 +165,7 @@ fn sanitize_sign_in(
         grants: yard_convert::grants_from_proto(state, &valid_grants)?,
         link_token: request.link_token.as_ref().map(parse_link_token).transpose()?,
     };
+    // Links by subject came with this feature level. Below it, the name is checked here.
     if state.feature_level < feature::BUDGETS {
         let name_check = state.check_sign_in_name(&sign_in);
         name_check.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;

@@ -61,11 +61,11 @@ impl Api {
         }
         let source_suffix = format!(":/{export}");
         let mut client_nodes = Vec::new();
-        self.sessions.for_each_node_details(|node, inventory| {
+        self.sessions.for_each_node_details(|node, details| {
             let is_in_use = |mount: &v1::MountFacts| {
                 mount.source.ends_with(&source_suffix) && !mount.uses.is_empty()
             };
-            client_nodes.extend(inventory.mounts.iter().any(is_in_use).then_some(node));
+            client_nodes.extend(details.mounts.iter().any(is_in_use).then_some(node));
         });
         let Some(first_node) = client_nodes.first() else { return Ok(()) };
         let message = format!(
@@ -107,7 +107,7 @@ impl Api {
         };
         // A page key has the form `<workspace id>/<name>`.
         let key_parts = page::after_name(request.page.as_ref()).split_once('/');
-        let after = key_parts.and_then(|(workspace_id, name)| {
+        let after_key = key_parts.and_then(|(workspace_id, name)| {
             Some((WorkspaceId(workspace_id.parse().ok()?), Box::<str>::from(name)))
         });
         let matches_request = |server: &ServedVolume| {
@@ -121,7 +121,7 @@ impl Api {
                 && matches_filter(&request.name, &server.name)
                 && matches_filter(&request.node, node)
         };
-        let rows = file_servers_after(state, after.as_ref()).filter(matches_request);
+        let rows = file_servers_after(state, after_key.as_ref()).filter(matches_request);
         let rows = rows.map(|server| (format!("{}/{}", server.workspace, server.name), server));
         let (rows, next_key) = collect_page(rows, request.page.as_ref());
         let nodes = rows.iter().filter_map(|row| {
@@ -130,7 +130,7 @@ impl Api {
         });
         let should_query_nodes = request.look;
         let nodes: BTreeSet<NodeId> = nodes.filter(|_| should_query_nodes).collect();
-        let statuses = stream::iter(nodes).map(|node| async move {
+        let status_queries = stream::iter(nodes).map(|node| async move {
             let status = match check_can_serve(state, node) {
                 Ok(()) => self.query_served_directories(node, "").await,
                 Err(refusal) => Err(refusal),
@@ -138,7 +138,7 @@ impl Api {
             (node, status.map_err(|refusal| refusal.message().to_string()))
         });
         let statuses: ServerStatuses =
-            statuses.buffer_unordered(CONCURRENT_QUERIES).collect().await;
+            status_queries.buffer_unordered(CONCURRENT_QUERIES).collect().await;
         let jobs_per_server = jobs_using(state, &rows);
         let servers = rows
             .iter()
@@ -159,13 +159,13 @@ struct ServedVolume {
     volume: MountSpec,
 }
 
-/// All file servers, ordered by workspace and name, starting after the key `after`.
+/// All file servers, ordered by workspace and name, starting after `after_key`.
 fn file_servers_after<'a>(
     state: &'a State,
-    after: Option<&'a (WorkspaceId, Box<str>)>,
+    after_key: Option<&'a (WorkspaceId, Box<str>)>,
 ) -> impl Iterator<Item = ServedVolume> + 'a {
     let names = state.mount_names.iter();
-    let names = names.filter(move |(key, _)| after.is_none_or(|after| *key > after));
+    let names = names.filter(move |(key, _)| after_key.is_none_or(|after_key| *key > after_key));
     names.filter_map(|((workspace, name), id)| {
         let is_file_server =
             state.mounts.get(*id).is_some_and(|mount| is_served_by_node(&mount.definition));
@@ -259,14 +259,15 @@ fn jobs_using(state: &State, servers: &[ServedVolume]) -> Vec<Vec<JobId>> {
             continue;
         };
         for (server, jobs) in servers.iter().zip(&mut jobs_per_server) {
-            // Two volumes may serve the same directory, and then have the same capability. So also
-            // search the job's canonical JSON for the volume's name.
+            // A job requires the capability to reach each file server that it mounts. Two volumes
+            // may serve the same directory, and then have the same capability. So also search the
+            // job's canonical JSON for the volume's name.
             let is_mounted_by_job = server.workspace == job.workspace
                 && server
                     .volume
                     .reachability_capability
                     .as_ref()
-                    .is_some_and(|name| required_capabilities.contains(name))
+                    .is_some_and(|capability| required_capabilities.contains(capability))
                 && job.spec.contains(&format!("\"name\":\"{}\"", server.name));
             if is_mounted_by_job {
                 jobs.push(id);
@@ -302,15 +303,18 @@ pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> R
 /// Refuses to remove a node that serves volumes. A node that is not `Up` may be removed.
 pub(crate) fn check_serves_nothing(state: &State, id: NodeId) -> Result<(), Refusal> {
     let is_up = state.nodes.get(id).is_some_and(|node| node.state == NodeState::Up);
-    let name = node_display_name(state, id);
-    let is_on_node =
-        |server: &ServedVolume| server_of(&server.volume).is_some_and(|(node, _)| node == name);
+    let node_name = node_display_name(state, id);
+    let is_on_node = |server: &ServedVolume| {
+        server_of(&server.volume).is_some_and(|(node, _)| node == node_name)
+    };
     let first_server = file_servers_after(state, None).find(is_on_node).filter(|_| is_up);
-    let Some(ServedVolume { workspace, name: volume, .. }) = first_server else { return Ok(()) };
+    let Some(ServedVolume { workspace, name: volume_name, .. }) = first_server else {
+        return Ok(());
+    };
     let workspace = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);
     let message = format!(
-        "{name} serves the volume {volume} to jobs of workspace {workspace}; first: yard \
-         fileserver rm {volume} --workspace {workspace}. Its files stay"
+        "{node_name} serves the volume {volume_name} to jobs of workspace {workspace}; first: yard \
+         fileserver rm {volume_name} --workspace {workspace}. Its files stay"
     );
     Err(Refusal::new(Code::FailedPrecondition, ErrorCode::InUse, message))
 }

@@ -47,7 +47,7 @@ impl Api {
             view.state.mount_names.contains(&(workspace, request.name.as_str().into()));
         let command =
             Command::Config(ConfigCommand::AddVolume { workspace, name: request.name, definition });
-        // Apply accepts a volume at any level, but no job could use it.
+        // Apply accepts a volume at any feature level, but below `JOB_DATA` no job could use it.
         let required_level = required_level(&command).max(JOB_DATA);
         let current_level = view.state.feature_level;
         if current_level < required_level {
@@ -103,9 +103,10 @@ impl Api {
         let workspace = view.workspace(&request.workspace)?;
         let after_name = page::after_name(request.page.as_ref());
         let running_job_ids = users::running_jobs(&view, workspace);
-        let remaining = view.state.mount_names.range((workspace, Box::from(after_name))..);
-        let remaining = remaining.take_while(|((owner, _), _)| *owner == workspace);
-        let rows = remaining.filter(|((_, name), _)| **name != *after_name).filter_map(
+        let remaining_names = view.state.mount_names.range((workspace, Box::from(after_name))..);
+        let remaining_names =
+            remaining_names.take_while(|((volume_workspace, _), _)| *volume_workspace == workspace);
+        let rows = remaining_names.filter(|((_, name), _)| **name != *after_name).filter_map(
             |((_, name), id)| {
                 let definition = view.state.mounts.get(*id)?.definition.to_string();
                 let volume = users::volume_message(
@@ -176,7 +177,8 @@ pub(crate) fn check_job_volumes(
         return Err(Refusal::invalid("mounts", &problem));
     }
     let mut names = names();
-    let Some(name) = names.find(|name| workspace_volume(state, workspace, name.as_str()).is_none())
+    let Some(missing_name) =
+        names.find(|name| workspace_volume(state, workspace, name.as_str()).is_none())
     else {
         for PersistentPath { field, path, kind, read_only } in
             persistent_paths(state, workspace, spec)
@@ -198,8 +200,8 @@ pub(crate) fn check_job_volumes(
     };
     let workspace_name = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);
     let message = format!(
-        "mounts: workspace {workspace_name} has no volume {name}; `yard mount ls --workspace \
-         {workspace_name}` lists them, and an operator adds one: yard mount create"
+        "mounts: workspace {workspace_name} has no volume {missing_name}; `yard mount ls \
+         --workspace {workspace_name}` lists them, and an operator adds one: yard mount create"
     );
     Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
 }
@@ -243,6 +245,7 @@ fn persistent_paths<'a>(
             Some(volume) => {
                 VolumeKind::ALL.iter().copied().find(|kind| kind.as_str() == &*volume.kind)
             }
+            // A mount that names no volume is an inline NFS mount.
             None => Some(VolumeKind::Nfs),
         };
         let read_only = mount.read_only || named_volume.is_some_and(|volume| volume.read_only);
