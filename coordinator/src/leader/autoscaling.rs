@@ -1,7 +1,8 @@
 //! The autoscaling loop: it runs the autoscaler over a clone of the state, on a blocking thread,
 //! and proposes its decisions.
 //!
-//! **Invariant.** A panic of the autoscaler harms nothing, and apply checks every decision again.
+//! **Invariant.** A panic of the autoscaler is harmless: it works on a clone, and apply checks
+//! every decision again.
 
 use crate::env::run_blocking;
 use crate::limits::BATCH_COMMANDS_MAX;
@@ -55,9 +56,9 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 async fn autoscale(member: &Member) {
-    let mut applied_index = member.raft.watch_applied_index();
+    let mut applied_index_rx = member.raft.watch_applied_index();
     let mut delays = Delays::default();
-    let mut failure_backoff = Backoff::new(1_000, 60_000);
+    let mut panic_backoff = Backoff::new(1_000, 60_000);
     loop {
         let has_managed_pools = {
             let (_, state) = member.raft.state();
@@ -70,7 +71,7 @@ async fn autoscale(member: &Member) {
         // Hash the `yard` binary that machines download, before the first order needs the hash. An
         // error is ignored here: only orders depend on the hash, and they log it.
         let _ = member.program.open(&*member.env).await;
-        applied_index.borrow_and_update();
+        applied_index_rx.borrow_and_update();
         let (_, state) = member.raft.state();
         let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
         let started_at = Instant::now();
@@ -81,11 +82,11 @@ async fn autoscale(member: &Member) {
             Err(error) => {
                 tracing::error!(%error, "the autoscaler failed");
                 member.metrics.provisioning.panics.inc();
-                sleep(failure_backoff.next_delay(member.env.random())).await;
+                sleep(panic_backoff.next_delay(member.env.random())).await;
                 continue;
             }
         };
-        failure_backoff.reset();
+        panic_backoff.reset();
         let run_time = started_at.elapsed();
         member.metrics.provisioning.count_round(run_time);
         // Add a millisecond, since the cluster time is rounded down.
@@ -98,7 +99,7 @@ async fn autoscale(member: &Member) {
         let wake_at = next_round_at.into_iter().chain(delays.earliest_expiry()).min();
         sleep_until(started_at + run_time + PAUSE_MIN.max(run_time * PAUSE_FACTOR)).await;
         tokio::select! {
-            Ok(()) = applied_index.changed() => {}
+            Ok(()) = applied_index_rx.changed() => {}
             () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {}
             // The coordinator has stopped, and this Tokio task is about to be cancelled.
             else => std::future::pending().await,
@@ -199,15 +200,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_decision_without_effect_is_delayed_and_delays_no_other() {
-        let keep_machine = |id| Decision::Command(ProvisionCommand::CancelDrain(MachineId(id)));
+        let cancel_drain = |id| Decision::Command(ProvisionCommand::CancelDrain(MachineId(id)));
         let mut delays = Delays::default();
         let mut now = Instant::now();
         for delay_ms in [200, 400, 800] {
-            assert_eq!(delays.select_ready(vec![keep_machine(1)], now), [keep_machine(1)]);
-            delays.delay(keep_machine(1), now, u64::MAX);
+            assert_eq!(delays.select_ready(vec![cancel_drain(1)], now), [cancel_drain(1)]);
+            delays.delay(cancel_drain(1), now, u64::MAX);
             assert_eq!(
-                delays.select_ready(vec![keep_machine(1), keep_machine(2)], now),
-                [keep_machine(2)]
+                delays.select_ready(vec![cancel_drain(1), cancel_drain(2)], now),
+                [cancel_drain(2)]
             );
             now += Duration::from_millis(delay_ms);
             assert_eq!(delays.earliest_expiry(), Some(now));

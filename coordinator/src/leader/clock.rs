@@ -16,15 +16,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// coordinators crash together.
 const IDLE_TICK_INTERVAL_MS: u64 = 10_000;
 /// The longest sleep. While the machine is suspended, the cluster time advances but a sleep does
-/// not.
+/// not, so a long sleep would delay timers.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let tick = Command::Cluster(ClusterCommand::Tick);
-    let mut applied_index = member.raft.watch_applied_index();
+    let mut applied_index_rx = member.raft.watch_applied_index();
     loop {
-        applied_index.borrow_and_update();
+        applied_index_rx.borrow_and_update();
         let (_, state) = member.raft.state();
         let idle_tick_at_ms = state.now_ms().saturating_add(IDLE_TICK_INTERVAL_MS);
         let tick_at_ms = state
@@ -45,7 +45,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => return,
             () = sleep(delay) => (),
-            changed = applied_index.changed() => {
+            changed = applied_index_rx.changed() => {
                 if changed.is_err() {
                     return;
                 }

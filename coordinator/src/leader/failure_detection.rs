@@ -33,7 +33,7 @@ struct Sweeper {
     /// Whether a node with jobs is about to be marked `Lost`.
     is_loss_imminent: bool,
     /// The previous number of nodes that cannot be marked `Lost` because too few of their arbiters
-    /// are reachable. A warning is logged when it grows.
+    /// are reachable. A warning is logged when the number grows.
     undecided_count: usize,
 }
 
@@ -70,40 +70,43 @@ impl Sweeper {
         }
         let member = &self.member;
         let sessions = &self.member.sessions;
-        for (arbiter_id, receipt) in sessions.arbiters.take_receipts() {
-            self.detector.on_terms_ack(arbiter_id, receipt);
+        for (arbiter_id, ack) in sessions.arbiters.take_receipts() {
+            self.detector.on_terms_ack(arbiter_id, ack);
         }
         let (_, state) = member.raft.state();
         let verdict =
             self.detector.evaluate(&state, |node| sessions.held_lease(node), member.env.boot_ms());
         let DetectorVerdict {
             commands,
-            deferred_by_eviction_limit: delayed_nodes,
-            awaiting_arbiters: undecided_nodes,
-            arbiter_requests: promise_requests,
-            next_arbiter_set: arbiter_set_change,
+            deferred_by_eviction_limit,
+            awaiting_arbiters,
+            arbiter_requests,
+            next_arbiter_set,
             is_loss_imminent,
         } = verdict;
-        for arbiter in sessions.arbiters.set_requested_promises(promise_requests) {
+        for arbiter in sessions.arbiters.set_requested_promises(arbiter_requests) {
             sessions.wake(arbiter);
         }
         self.is_loss_imminent = is_loss_imminent;
-        if !delayed_nodes.is_empty() {
-            tracing::debug!(nodes = ?delayed_nodes, "the eviction limit delays marking nodes Lost");
+        if !deferred_by_eviction_limit.is_empty() {
+            tracing::debug!(
+                nodes = ?deferred_by_eviction_limit,
+                "the eviction limit delays marking nodes Lost"
+            );
         }
         // Do not warn while a loss is imminent, since arbiters may still be answering.
         if !is_loss_imminent
-            && std::mem::replace(&mut self.undecided_count, undecided_nodes.len())
-                < undecided_nodes.len()
+            && std::mem::replace(&mut self.undecided_count, awaiting_arbiters.len())
+                < awaiting_arbiters.len()
         {
             let advice = "their jobs are not rescheduled until they reconnect or you run \
                           `yard node confirm-dead` for those that are powered off";
             let names: Vec<String> =
-                undecided_nodes.iter().map(|id| node_name(&state, *id)).collect();
+                awaiting_arbiters.iter().map(|id| node_name(&state, *id)).collect();
             tracing::warn!(nodes = names.join(","), "most nodes are unreachable; {advice}");
         }
         let commands =
-            commands.into_iter().map(Command::Node).chain(arbiter_set_change.map(Command::Cluster));
+            commands.into_iter().map(Command::Node).chain(next_arbiter_set.map(Command::Cluster));
         let state = &state;
         let proposals = commands.map(|command| async move {
             match member.raft.propose(Actor::Leader, None, &command).await {
@@ -132,10 +135,10 @@ impl Sweeper {
         let remote_calls = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
             let request = request_for(*id);
             Either::Left(async move {
-                let answer = member.peers.sweep(*id, &peer.address, &request).await;
+                let response = member.peers.sweep(*id, &peer.address, &request).await;
                 let log_failure =
                     |error| tracing::debug!(member = %id, %error, "no response to a lease sweep");
-                answer.map_err(log_failure).ok()
+                response.map_err(log_failure).ok()
             })
         });
         // A slow local disk must not delay the responses of the other coordinators.
@@ -147,15 +150,15 @@ impl Sweeper {
         let local_call = Either::Right(async { local_sweep.await.ok() });
         let mut calls: FuturesUnordered<_> = remote_calls.chain([local_call]).collect();
         let mut responses: Vec<LeaseSweepReply> = Vec::new();
-        while let Some(answer) = calls.next().await {
-            responses.extend(answer);
+        while let Some(response) = calls.next().await {
+            responses.extend(response);
             let has_responded =
                 |id: MemberId| responses.iter().any(|response| response.member == id);
             if self.is_loss_imminent && state.membership.is_majority(has_responded) {
                 // Wait briefly for the others: any of them may still get the node's heartbeats.
-                let late_answers: Vec<_> =
+                let late_responses: Vec<_> =
                     calls.take_until(sleep(FAST_SWEEP_PAUSE)).collect().await;
-                responses.extend(late_answers.into_iter().flatten());
+                responses.extend(late_responses.into_iter().flatten());
                 break;
             }
         }

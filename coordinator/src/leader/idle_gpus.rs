@@ -1,5 +1,5 @@
-//! Polls the GPU utilization of jobs whose queue has a rule for idle GPUs. Only warnings and stops
-//! are committed, not samples. An attempt whose utilization is unknown counts as busy.
+//! Polls the GPU utilization of jobs whose queue has a policy for idle GPUs. Only warnings and
+//! stops are committed, not samples. An attempt whose utilization is unknown counts as busy.
 
 use super::Ticker;
 use crate::api::samples::gpu_utilization;
@@ -13,9 +13,10 @@ use yard_core::command::{Actor, Command};
 use yard_core::sharing::{IdleGpuPolicy, SharingCommand};
 use yard_core::state::{Allocation, State};
 
-/// The pause between two polls is a tenth of the shortest idle time in any rule, within these
-/// limits.
+/// The shortest pause between two polls. The pause is a tenth of the shortest idle time after which
+/// a policy warns.
 const PAUSE_MS_MIN: u64 = 1_000;
+/// The longest pause between two polls.
 const PAUSE_MS_MAX: u64 = 30_000;
 
 /// Runs until `stop` is cancelled.
@@ -45,7 +46,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// Samples the attempts that a rule applies to, and commits warnings and stops.
+/// Samples the attempts that a policy applies to, and commits warnings and stops.
 /// `idle_since_by_attempt` has the cluster time at which each idle attempt became idle.
 async fn poll(
     member: &Arc<Member>,
@@ -53,23 +54,24 @@ async fn poll(
     now_ms: u64,
     idle_since_by_attempt: &mut BTreeMap<AllocationId, u64>,
 ) {
-    let rule_of = |attempt: &Allocation| {
+    let policy_of = |attempt: &Allocation| {
         state.queues[state.jobs[attempt.job].queue].settings.policy().idle_gpus
     };
     let monitored = state.allocations.iter().filter(|(_, attempt)| {
-        let has_rule_or_warning =
-            rule_of(attempt).warn_after_ms().is_some() || attempt.gpus_idle_since_ms.is_some();
+        let has_policy_or_warning =
+            policy_of(attempt).warn_after_ms().is_some() || attempt.gpus_idle_since_ms.is_some();
         let is_running =
             attempt.stop_cause.is_none() && attempt.started_tasks > attempt.ended_tasks;
-        has_rule_or_warning && is_running
+        has_policy_or_warning && is_running
     });
     let monitored_ids: Vec<AllocationId> = monitored.map(|(id, _)| id).collect();
     let utilization = gpu_utilization(member, state, &monitored_ids).await;
     let previous_idle_since = std::mem::take(idle_since_by_attempt);
     for id in monitored_ids {
         let attempt = &state.allocations[id];
-        let rule = rule_of(attempt);
-        let is_idle = utilization.get(&id).is_some_and(|percent| *percent < rule.threshold_percent);
+        let policy = policy_of(attempt);
+        let is_idle =
+            utilization.get(&id).is_some_and(|percent| *percent < policy.threshold_percent);
         let idle_since_ms =
             previous_idle_since.get(&id).copied().or(attempt.gpus_idle_since_ms).unwrap_or(now_ms);
         let idle_since_ms = is_idle.then_some(idle_since_ms);
@@ -77,7 +79,7 @@ async fn poll(
             idle_since_by_attempt.insert(id, idle_since_ms);
         }
         let is_warned = attempt.gpus_idle_since_ms.is_some();
-        let Some(command) = next_command(id, rule, is_warned, idle_since_ms, now_ms) else {
+        let Some(command) = next_command(id, policy, is_warned, idle_since_ms, now_ms) else {
             continue;
         };
         if let Err(error) =
@@ -92,7 +94,7 @@ async fn poll(
 /// always follows a committed warning.
 fn next_command(
     id: AllocationId,
-    rule: IdleGpuPolicy,
+    policy: IdleGpuPolicy,
     is_warned: bool,
     idle_since_ms: Option<u64>,
     now_ms: u64,
@@ -101,11 +103,11 @@ fn next_command(
         duration_ms > 0
             && idle_since_ms.is_some_and(|idle_since_ms| idle_since_ms + duration_ms <= now_ms)
     };
-    let should_warn = rule.warn_after_ms().is_some_and(is_idle_for);
+    let should_warn = policy.warn_after_ms().is_some_and(is_idle_for);
     if should_warn != is_warned {
         return Some(SharingCommand::MarkIdle(id, idle_since_ms.filter(|_| should_warn)));
     }
-    is_idle_for(rule.stop_timeout_ms).then_some(SharingCommand::StopIdle(id))
+    is_idle_for(policy.stop_timeout_ms).then_some(SharingCommand::StopIdle(id))
 }
 
 #[cfg(test)]
@@ -115,18 +117,19 @@ mod tests {
     #[test]
     fn warning_precedes_the_stop_and_is_cleared_by_gpu_activity() {
         let id = AllocationId(1);
-        let rule = IdleGpuPolicy { threshold_percent: 5, warn_timeout_ms: 0, stop_timeout_ms: 100 };
+        let policy =
+            IdleGpuPolicy { threshold_percent: 5, warn_timeout_ms: 0, stop_timeout_ms: 100 };
         let before_warning =
-            |idle_since_ms, now_ms| next_command(id, rule, false, idle_since_ms, now_ms);
+            |idle_since_ms, now_ms| next_command(id, policy, false, idle_since_ms, now_ms);
         let after_warning =
-            |idle_since_ms, now_ms| next_command(id, rule, true, idle_since_ms, now_ms);
+            |idle_since_ms, now_ms| next_command(id, policy, true, idle_since_ms, now_ms);
         assert_eq!(before_warning(Some(0), 49), None);
         assert_eq!(before_warning(Some(0), 500), Some(SharingCommand::MarkIdle(id, Some(0))));
         assert_eq!(after_warning(Some(0), 99), None);
         assert_eq!(after_warning(Some(0), 100), Some(SharingCommand::StopIdle(id)));
         assert_eq!(after_warning(None, 100), Some(SharingCommand::MarkIdle(id, None)));
-        let warn_only_rule = IdleGpuPolicy { warn_timeout_ms: 9, stop_timeout_ms: 0, ..rule };
+        let warn_only_policy = IdleGpuPolicy { warn_timeout_ms: 9, stop_timeout_ms: 0, ..policy };
         let is_warned = true;
-        assert_eq!(next_command(id, warn_only_rule, is_warned, Some(0), 500), None);
+        assert_eq!(next_command(id, warn_only_policy, is_warned, Some(0), 500), None);
     }
 }

@@ -39,7 +39,7 @@ async fn commit_member_left(member: &Member, id: MemberId) -> Result<(), Members
     }
 }
 
-/// Takes the next step, if there is one.
+/// Executes the next step, if there is one.
 async fn take_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) {
     let (_, state) = member.raft.state();
     let Some(view) = member.raft.leader_view() else { return };
@@ -52,8 +52,8 @@ async fn take_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) 
         if unready_learners.is_empty() {
             break;
         }
-        // These learners do not have the required stored items yet. Promote the others without
-        // them.
+        // These learners do not have the required stored items (sealing keys and job code) yet.
+        // Promote the other learners without them.
         membership.caught_up.retain(|id| !unready_learners.contains(id));
         next_step = membership.next_step(&state.members);
     }
@@ -64,7 +64,7 @@ async fn take_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) 
         let record = state.members.get(id);
         record.map_or_else(String::new, |record| record.address.to_string())
     };
-    let execution = async {
+    let execute_step = async {
         match &next_step {
             MembershipStep::Nothing => Ok(()),
             MembershipStep::Listen(id) => {
@@ -78,7 +78,7 @@ async fn take_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) 
             MembershipStep::Left(id) => commit_member_left(member, *id).await,
         }
     };
-    match timeout(STEP_TIMEOUT, execution).await {
+    match timeout(STEP_TIMEOUT, execute_step).await {
         Ok(Ok(())) => {}
         // The next leader continues the change.
         Ok(Err(MembershipError::NotLeader { .. } | MembershipError::Stopped)) => {}

@@ -32,8 +32,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut leadership = member.raft.leadership();
     loop {
-        let current = *leadership.borrow_and_update();
-        if let Leadership::Leader { id, .. } = current {
+        let current_leadership = *leadership.borrow_and_update();
+        if let Leadership::Leader { id, .. } = current_leadership {
             lead(&member, id, &stop).await;
         }
         tokio::select! {
@@ -97,7 +97,7 @@ async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
     }
 }
 
-/// Paces a periodic loop, until its token is cancelled.
+/// Paces a periodic loop, until `stop` is cancelled.
 struct Ticker {
     ticks: Interval,
     stop: CancellationToken,
@@ -110,7 +110,7 @@ impl Ticker {
         Ticker { ticks, stop }
     }
 
-    /// Waits for the next tick. Returns false if the token is cancelled first.
+    /// Waits for the next tick. Returns false if `stop` is cancelled first.
     async fn tick(&mut self) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,
@@ -123,7 +123,7 @@ impl Ticker {
         self.ticks.reset_after(pause);
     }
 
-    /// Runs `work` to completion. Returns false if the token is cancelled first.
+    /// Runs `work` to completion. Returns false if `stop` is cancelled first.
     async fn run_unless_stopped(&self, work: impl Future<Output = ()>) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,

@@ -25,7 +25,7 @@ const PAUSE_FACTOR: u32 = 2;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest pause while jobs wait, since fair share changes their order over time.
 const REORDER_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest pause after a round that skipped jobs.
+/// The longest pause after a round that resumed at a cursor, and so skipped the jobs before it.
 const REVISIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The outcome of a scheduling round.
@@ -46,10 +46,10 @@ enum RoundOutcome {
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut cache = Cache::default();
     let mut cursor = Cursor::default();
-    let mut applied_index = member.raft.watch_applied_index();
+    let mut applied_index_rx = member.raft.watch_applied_index();
     let mut panic_backoff = Backoff::new(1_000, 60_000);
     loop {
-        applied_index.borrow_and_update();
+        applied_index_rx.borrow_and_update();
         let started_at = Instant::now();
         let outcome = tokio::select! {
             () = stop.cancelled() => return,
@@ -80,7 +80,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => return,
             () = sleep(idle_timeout.unwrap_or_default()), if idle_timeout.is_some() => {}
-            changed = applied_index.changed() => {
+            changed = applied_index_rx.changed() => {
                 if changed.is_err() {
                     return;
                 }
@@ -107,7 +107,7 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
     }
     let now_ms = now_ms.max(state.now_ms());
     let started_at = Instant::now();
-    let has_resumed = *cursor != Cursor::default();
+    let is_resumed_round = *cursor != Cursor::default();
     let Some(round_result) =
         run_scheduler(member, cache, std::mem::take(cursor), state, now_ms).await
     else {
@@ -121,7 +121,7 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
     *cursor = round_result.cursor;
     // A resumed round skips the jobs before its cursor, and the state may have changed for them. So
     // run the next round sooner.
-    let timeout_max = if has_resumed { REVISIT_INTERVAL } else { REORDER_INTERVAL };
+    let timeout_max = if is_resumed_round { REVISIT_INTERVAL } else { REORDER_INTERVAL };
     let idle_timeout = wake_at_ms
         .map_or(timeout_max, |at_ms| Duration::from_millis(at_ms - now_ms).min(timeout_max));
     if plan.is_empty() {
@@ -173,9 +173,9 @@ async fn run_scheduler(
     let mut owned_cache = std::mem::take(cache);
     let locality = member.sessions.locality();
     let work = move || -> io::Result<(Cache, RoundResult)> {
-        let policy = SchedulerInputs { locality, cursor, ..SchedulerInputs::default() };
+        let inputs = SchedulerInputs { locality, cursor, ..SchedulerInputs::default() };
         let budget = WorkBudget(PLAN_WORK_MAX);
-        let round_result = plan(&mut owned_cache, &state, now_ms, &policy, budget);
+        let round_result = plan(&mut owned_cache, &state, now_ms, &inputs, budget);
         Ok((owned_cache, round_result))
     };
     match run_blocking(&*member.env, work).await {

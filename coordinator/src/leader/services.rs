@@ -43,8 +43,8 @@ async fn supervise(member: &Member) {
     }
 }
 
-/// Commits the oldest connected instance of a service as the active one, and then activates it.
-/// Commits that there is none if no instance is connected.
+/// Commits the oldest connected instance of a service as the active one, and then activates it. If
+/// no instance is connected, clears the active instance in the state.
 async fn reconcile_active_instance(
     member: &Member,
     state: &State,
@@ -52,9 +52,8 @@ async fn reconcile_active_instance(
     service: &Service,
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
-    let Some(Candidate { serial, instance, activated: activation }) = member.instances.oldest(id)
-    else {
-        // Rejected only if the service was removed meanwhile.
+    let Some(Candidate { serial, instance, activated }) = member.instances.oldest(id) else {
+        // The commit is rejected only if the service was removed meanwhile.
         if service.active_instance.is_some()
             && commit_active_instance(member, id, None).await?.is_ok()
         {
@@ -62,8 +61,8 @@ async fn reconcile_active_instance(
         }
         return Ok(());
     };
-    // The token is cancelled to signal the activation.
-    let is_already_active = activation.is_cancelled();
+    // Cancelling the `activated` token is the signal that activates the instance.
+    let is_already_active = activated.is_cancelled();
     if is_already_active {
         return Ok(());
     }
@@ -77,7 +76,7 @@ async fn reconcile_active_instance(
     match acceptance {
         Ok(()) => {
             tracing::info!(service = name, host = &*instance.host, "a service instance is active");
-            activation.cancel();
+            activated.cancel();
         }
         Err(reason) => member.instances.detach(id, serial, reason),
     }

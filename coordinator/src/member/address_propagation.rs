@@ -30,11 +30,11 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
             if current_address != previous_address {
                 // The certificate must list the new address, for third-party clients that verify
                 // host names.
-                let renewed = certificate_renewal::renew(&member);
+                let renewal_outcome = certificate_renewal::renew(&member);
                 tracing::info!(
                     from = previous_address,
                     to = current_address,
-                    ?renewed,
+                    renewed = ?renewal_outcome,
                     "coordinator address changed"
                 );
                 previous_address = current_address;
@@ -52,11 +52,11 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 async fn probe_and_commit(member: &Member) {
     let changes = member.peers.address_changes();
     let peers = member.raft.peers();
-    let pending = changes.refresh_pending(&peers);
-    if pending.is_empty() {
+    let pending_changes = changes.refresh_pending(&peers);
+    if pending_changes.is_empty() {
         return changes.remove_file();
     }
-    let reports: Vec<MemberMove> = pending
+    let moves: Vec<MemberMove> = pending_changes
         .iter()
         .map(|(id, TrackedChange { change, .. })| MemberMove {
             member_id: id.0,
@@ -66,11 +66,11 @@ async fn probe_and_commit(member: &Member) {
         .collect();
     // Probe this coordinator's own new address too: no other coordinator may be running to do so.
     let should_skip =
-        |id| id == member.id && pending.get(&id).is_none_or(|tracked| tracked.is_verified);
+        |id| id == member.id && pending_changes.get(&id).is_none_or(|tracked| tracked.is_verified);
     let targets = peers.iter().filter(|(id, _)| !should_skip(**id));
     join_all(targets.map(async |(id, peer)| {
-        let address = pending.get(id).map_or(&peer.address, |tracked| &tracked.change.to);
-        match member.peers.probe_address(*id, address, reports.clone()).await {
+        let address = pending_changes.get(id).map_or(&peer.address, |tracked| &tracked.change.to);
+        match member.peers.probe_address(*id, address, moves.clone()).await {
             Ok(()) => changes.mark_verified(*id, address),
             Err(error) => {
                 tracing::debug!(member = %id, at = address, %error, "address probe failed")

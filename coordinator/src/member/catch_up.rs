@@ -2,8 +2,8 @@
 //!
 //! **Invariant.** A coordinator starts with the state of its last snapshot, or with none, and
 //! already accepts calls while it applies its log. Until it has applied every write that was
-//! acknowledged before its start, it never rejects a caller as unknown. Once caught up, it counts
-//! as caught up for good: a coordinator that lags later still knows every caller that it knew.
+//! acknowledged before its start, it never rejects a caller as unknown. Once it has caught up, that
+//! status is never revoked: a coordinator that lags later keeps the records of those callers.
 
 use super::Member;
 use std::sync::Arc;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How often to check whether a renewal is due. Polling notices a correction of the wall clock.
+/// How often to check whether a renewal is due. Unlike one long sleep, polling follows corrections
+/// of the wall clock.
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
 
 /// The outcome of a renewal.

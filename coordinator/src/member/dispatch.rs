@@ -1,8 +1,8 @@
 //! Dispatches applied log entries to the lease grantor, to watches, to the attempt history, and to
 //! the control streams of agents.
 //!
-//! A single Tokio task does this, so that all consumers get the entries in the same order. If it
-//! falls too far behind, it reloads them from the current state.
+//! A single Tokio task does this, so that all consumers get the entries in the same order. If the
+//! task falls too far behind, it rebuilds the consumers from the current state.
 
 use super::Member;
 use super::recent_events::EntryEvents;
@@ -98,7 +98,8 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
         // these records would accumulate.
         let removed_nodes =
             effects.changed_leases.iter().filter(|node| state.nodes.get(**node).is_none());
-        removed_nodes.for_each(|node| member.sessions.set_held_lease(*node, None, 0));
+        let unused_now_ms = 0;
+        removed_nodes.for_each(|node| member.sessions.set_held_lease(*node, None, unused_now_ms));
     }
     member.recent_events.push(entry_events);
     if effects.removes_jobs {
@@ -126,8 +127,9 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
     }
 }
 
-/// Whether watches receive the event. A desired set concerns only its node, and a lost assignment
-/// is reported when its attempt finishes.
+/// Whether watches receive the event. They do not receive changes of spares, nor a desired set,
+/// which concerns only its node, nor a lost assignment, which is reported when its attempt
+/// finishes.
 fn is_for_watches(event: &Event) -> bool {
     !matches!(
         event,
@@ -205,7 +207,7 @@ impl EntryEffects {
                 Event::DesiredSetChanged { node, .. } | Event::Node { node, .. } => {
                     self.nodes_to_wake.insert(*node);
                 }
-                // Machines of a pool may have a setup to do.
+                // After a change of a pool, its nodes may have to run a new setup.
                 Event::Changed(Object::Cluster | Object::ConfigEntry | Object::Pool(_)) => {
                     self.wakes_all_nodes = true;
                 }

@@ -14,18 +14,20 @@ impl Member {
     /// leader.
     ///
     /// A coordinator that has just started receives the whole log quickly, but needs a while to
-    /// apply it, and could not work as a leader until then. So the highest applied index wins.
+    /// apply it, and could not work as a leader until then. So the voter with the highest applied
+    /// index is chosen.
     pub(crate) async fn choose_successor(&self) -> Option<MemberId> {
         let candidates = self.raft.successors();
         if candidates.len() < 2 {
             return candidates.first().copied();
         }
-        let status_calls = candidates.into_iter().enumerate().map(|(position, id)| async move {
-            let address = self.address_of(id)?.address;
-            let status =
-                timeout(STATUS_TIMEOUT, self.peers.fetch_status(id, &address)).await.ok()?.ok()?;
-            Some((status.applied_index, std::cmp::Reverse(position), id))
-        });
+        let status_calls =
+            candidates.into_iter().enumerate().map(|(preference_rank, id)| async move {
+                let address = self.address_of(id)?.address;
+                let status_call = self.peers.fetch_status(id, &address);
+                let status = timeout(STATUS_TIMEOUT, status_call).await.ok()?.ok()?;
+                Some((status.applied_index, std::cmp::Reverse(preference_rank), id))
+            });
         let best_candidate = join_all(status_calls).await.into_iter().flatten().max();
         // If no candidate responds, fall back to the one with the longest log.
         best_candidate.map(|(_, _, id)| id).or_else(|| self.raft.successors().first().copied())

@@ -110,8 +110,8 @@ impl Leases {
         grantor.on_membership_applied(state.membership.clone(), self.env.boot_ms());
     }
 
-    /// Answers a node's lease renewal. Also returns the proposed heartbeat interval, in
-    /// milliseconds.
+    /// Answers a node's lease renewal. `interval_ms` is the heartbeat interval that the node has
+    /// announced. Also returns the interval that this coordinator proposes, in milliseconds.
     pub(crate) fn renew(
         &self,
         renewal: &Renewal,
@@ -142,14 +142,14 @@ impl Leases {
         if state.leader.is_some_and(|leader| leader > sweep.leader) {
             return response;
         }
-        // Reserve the queue slot first: once the grantor has issued an intent to promise, nothing
-        // may keep it from reaching the disk, not even the cancellation of this request.
+        // Reserve the queue slot first: once the grantor has issued a pending promise, nothing may
+        // keep that promise from reaching the disk, not even the cancellation of this request.
         let queue_slot = if sweep.promise_requests.is_empty() {
             None
         } else {
             self.write_tx.reserve().await.ok()
         };
-        let mut intents = Vec::new();
+        let mut pending_promises = Vec::new();
         {
             let (mut grantor, now_ms) = self.lock_and_mark_alive();
             let heartbeat_age = |id| (id, grantor.adjusted_heartbeat_age_ms(id, now_ms));
@@ -159,23 +159,24 @@ impl Leases {
             let requested_promises = sweep.promise_requests.iter().filter(|_| queue_slot.is_some());
             for (node, lease) in requested_promises {
                 match grantor.on_promise_request(*node, *lease, now_ms) {
-                    PromiseResponse::MustPersist(intent) => intents.push(intent),
+                    PromiseResponse::MustPersist(pending_promise) => {
+                        pending_promises.push(pending_promise)
+                    }
                     PromiseResponse::Promised(promise) => {
                         response.votes.push(LeaseVote::Promised(promise))
                     }
-                    PromiseResponse::Waiting { heartbeat_age_ms: silent_ms, .. } => {
-                        response.votes.push(LeaseVote::NotPromised {
-                            node: *node,
-                            heartbeat_age_ms: silent_ms,
-                        });
+                    PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
+                        response
+                            .votes
+                            .push(LeaseVote::NotPromised { node: *node, heartbeat_age_ms });
                     }
                     PromiseResponse::Persisting | PromiseResponse::OtherLease { .. } => {}
                 }
             }
         }
-        if let Some(queue_slot) = queue_slot.filter(|_| !intents.is_empty()) {
+        if let Some(queue_slot) = queue_slot.filter(|_| !pending_promises.is_empty()) {
             let (promises_tx, promises_rx) = oneshot::channel();
-            queue_slot.send(PromiseBatch { intents, promises_tx });
+            queue_slot.send(PromiseBatch { intents: pending_promises, promises_tx });
             // This fails only if the coordinator is stopping, and then the response is not needed.
             if let Ok(promises) = promises_rx.await {
                 response.votes.extend(promises.into_iter().map(LeaseVote::Promised));
@@ -205,8 +206,11 @@ impl PromiseWriter {
                 () = stop.cancelled() => return,
                 batch = self.queue.recv() => batch,
             };
-            let Some(PromiseBatch { intents, promises_tx }) = batch else { return };
-            let records: Vec<PromiseRecord> = intents.iter().map(PendingPromise::record).collect();
+            let Some(PromiseBatch { intents: pending_promises, promises_tx }) = batch else {
+                return;
+            };
+            let records: Vec<PromiseRecord> =
+                pending_promises.iter().map(PendingPromise::record).collect();
             // On a full disk, keep retrying: a promise does not count as made until it is durable.
             while let Err(error) = self.raft.promises().persist(records.clone()).await {
                 if !error.is_disk_full() {
@@ -219,8 +223,10 @@ impl PromiseWriter {
                 }
             }
             let mut grantor = self.grantor.lock().unwrap_or_else(PoisonError::into_inner);
-            let promises =
-                intents.into_iter().map(|intent| grantor.confirm_durable(intent)).collect();
+            let promises = pending_promises
+                .into_iter()
+                .map(|pending_promise| grantor.confirm_durable(pending_promise))
+                .collect();
             drop(grantor);
             // The request may have been cancelled; the next sweep then reports the promises.
             let _ = promises_tx.send(promises);
@@ -253,8 +259,8 @@ mod tests {
         tokio::time::advance(Duration::from_secs(3_600)).await;
         let leader = LeaderId { term: 1, member: MEMBER };
         let sweep = LeaseSweep { leader, promise_requests: vec![(NODE, LEASE)] };
-        // The write queue is full, and the leader cancels its first sweep while that waits for a
-        // slot.
+        // The write queue is full, and the leader cancels its first sweep while the sweep waits for
+        // a slot.
         let (promises_tx, _) = oneshot::channel();
         leases.write_tx.try_send(PromiseBatch { intents: Vec::new(), promises_tx }).ok().unwrap();
         let mut first_sweep = Box::pin(leases.answer_sweep(&state, &sweep));

@@ -58,13 +58,13 @@ pub(crate) struct Member {
     pub(crate) timeouts: Timeouts,
     /// The features that jobs may use.
     pub(crate) features: Features,
-    /// Servers from which jobs may mount volumes that they describe themselves.
+    /// Servers from which jobs may mount volumes that are defined inline in the job file.
     pub(crate) inline_mounts: Vec<AllowedServers>,
     /// The version and feature level of this program.
     pub(crate) build: Build,
     /// Clocks, randomness, files and sockets.
     pub(crate) env: Arc<dyn Env>,
-    /// The replicated state.
+    /// The handle to Raft, and to the replicated state.
     pub(crate) raft: Handle,
     /// The lease grantor.
     pub(crate) leases: Leases,
@@ -94,7 +94,7 @@ pub(crate) struct Member {
     pub(crate) sampler_wakeup: Notify,
     /// This coordinator's executable, which new machines download.
     pub(crate) program: Program,
-    /// Requests that wait for an agent to open a data stream.
+    /// Requests that wait for an agent to open a data stream, by their one-time ticket.
     pub(crate) tickets: Tickets,
     /// Counts the connections that this coordinator relays for agents.
     pub(crate) relays: Relays,

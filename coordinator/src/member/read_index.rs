@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::{LogIndex, MemberId};
 use yard_runtime::backoff::Backoff;
 
-/// Why a read cannot be confirmed.
+/// Why no read index can be obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum ReadIndexError {
     /// There is no leader, or it is unreachable.

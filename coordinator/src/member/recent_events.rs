@@ -46,10 +46,11 @@ pub(crate) enum Page {
 }
 
 impl RecentEvents {
-    /// An empty buffer, for the events after the index `applied`.
-    pub(crate) fn new(applied: LogIndex) -> RecentEvents {
-        let ring = Ring { first_index: applied.0 + 1, entries: VecDeque::new(), event_count: 0 };
-        RecentEvents { ring: Mutex::new(ring), last_index_tx: watch::Sender::new(applied) }
+    /// An empty buffer, for the events after `applied_index`.
+    pub(crate) fn new(applied_index: LogIndex) -> RecentEvents {
+        let ring =
+            Ring { first_index: applied_index.0 + 1, entries: VecDeque::new(), event_count: 0 };
+        RecentEvents { ring: Mutex::new(ring), last_index_tx: watch::Sender::new(applied_index) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Ring> {
@@ -75,10 +76,10 @@ impl RecentEvents {
     }
 
     /// Empties the buffer after log entries were missed. Watching clients must then list again.
-    pub(crate) fn reset(&self, applied: LogIndex) {
+    pub(crate) fn reset(&self, applied_index: LogIndex) {
         *self.lock() =
-            Ring { first_index: applied.0 + 1, entries: VecDeque::new(), event_count: 0 };
-        self.last_index_tx.send_replace(applied);
+            Ring { first_index: applied_index.0 + 1, entries: VecDeque::new(), event_count: 0 };
+        self.last_index_tx.send_replace(applied_index);
     }
 
     /// A receiver for the last log index that was dispatched to this buffer.
@@ -104,10 +105,10 @@ impl RecentEvents {
             event_count += entry.events.len();
             entries.push(entry.clone());
         }
-        let after_page = entries.last().map_or(index, |last: &EntryEvents| last.index.0 + 1);
+        let index_after_page = entries.last().map_or(index, |last: &EntryEvents| last.index.0 + 1);
         // Read under the lock of the ring, so that any entry pushed later has a higher index.
-        let after_dispatched = self.last_index_tx.borrow().0.min(u64::MAX - 1) + 1;
-        Page::Entries(entries, after_page.max(after_dispatched).max(index))
+        let index_after_dispatched = self.last_index_tx.borrow().0.min(u64::MAX - 1) + 1;
+        Page::Entries(entries, index_after_page.max(index_after_dispatched).max(index))
     }
 }
 

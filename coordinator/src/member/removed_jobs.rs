@@ -23,7 +23,8 @@ const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The file in the data directory that holds [`LostJobs`]: one line `FIRST END` per range.
 const LOST_JOBS_FILE: &str = "lost-jobs";
 
-/// The job ids that restores have skipped. Jobs that were newer than the backup had such ids.
+/// The job ids that restores have skipped. Jobs that were submitted after the backup had such ids,
+/// and were lost in the restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LostJobs(Vec<Range<JobId>>);
 
@@ -40,13 +41,14 @@ impl LostJobs {
         LostJobs(text.lines().filter_map(parse_range).collect())
     }
 
-    /// The ranges after a restore that skips `skipped_ids`, including those of the earlier restores
-    /// that created its `sources` (data directories).
+    /// The ranges after a restore that skips `skipped_ids`. They include the ranges that earlier
+    /// restores have recorded in `source_dirs`, the data directories that this restore reads from.
     pub(crate) fn after_restore<'a>(
         skipped_ids: Range<JobId>,
-        sources: impl Iterator<Item = &'a PathBuf>,
+        source_dirs: impl Iterator<Item = &'a PathBuf>,
     ) -> Self {
-        let mut ranges: Vec<_> = sources.flat_map(|data_dir| LostJobs::read(data_dir).0).collect();
+        let mut ranges: Vec<_> =
+            source_dirs.flat_map(|data_dir| LostJobs::read(data_dir).0).collect();
         // Drop the ranges that reach beyond this one: new jobs will get those ids.
         ranges.retain(|range| range.end <= skipped_ids.end);
         ranges.push(skipped_ids);
@@ -132,8 +134,9 @@ mod tests {
         let first_dir = tempfile::tempdir().unwrap();
         assert_eq!(LostJobs::read(first_dir.path()), LostJobs::default());
         LostJobs::after_restore(JobId(5)..JobId(100), [].iter()).write(first_dir.path()).unwrap();
-        let sources = [first_dir.path().to_path_buf()];
-        let after_second_restore = LostJobs::after_restore(JobId(110)..JobId(200), sources.iter());
+        let source_dirs = [first_dir.path().to_path_buf()];
+        let after_second_restore =
+            LostJobs::after_restore(JobId(110)..JobId(200), source_dirs.iter());
         let is_lost =
             [4, 5, 99, 100, 110, 200].map(|job| after_second_restore.contains(JobId(job)));
         assert_eq!(is_lost, [false, true, true, false, true, false]);

@@ -19,7 +19,8 @@ use yard_common::id::PrincipalId;
 /// The processing time that a user's watches may use in a burst, before they are rate-limited.
 const WATCH_BURST: Duration = Duration::from_millis(2);
 
-/// The time that job files of this size take at the per-user rate.
+/// The cost of a job file of this size in the per-user rate limit: the time that its bytes take at
+/// the allowed rate.
 fn job_file_cost(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / LARGE_FILE_BYTES_PER_SECOND
 }
@@ -71,7 +72,8 @@ impl UserLimits {
         permit
     }
 
-    /// Waits for a permit to parse a large job file. At most one file of each other user is ahead.
+    /// Waits for a permit to parse a large job file. At most one file of each other user is ahead
+    /// in the queue.
     pub(crate) async fn acquire_parser_permit(&self) -> OwnedSemaphorePermit {
         let permit = Arc::clone(&self.parser_permits).acquire_owned().await;
         permit.expect("the semaphore is never closed")
@@ -168,9 +170,9 @@ impl UserPermit {
     /// Adds `count` permits to this one. Returns false if they are not available.
     pub(crate) fn try_grow(&mut self, count: usize) -> bool {
         let Ok(count) = u32::try_from(count) else { return false };
-        let extra = self.limit.semaphore_for(self.user).try_acquire_many_owned(count);
-        match (&mut self.permit, extra) {
-            (Some(permit), Ok(extra)) => permit.merge(extra),
+        let extra_permit = self.limit.semaphore_for(self.user).try_acquire_many_owned(count);
+        match (&mut self.permit, extra_permit) {
+            (Some(permit), Ok(extra_permit)) => permit.merge(extra_permit),
             (None, _) | (_, Err(_)) => return false,
         }
         true

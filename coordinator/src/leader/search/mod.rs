@@ -29,11 +29,11 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 async fn advance_searches(member: &Member) {
-    let mut applied_index = member.raft.watch_applied_index();
+    let mut applied_index_rx = member.raft.watch_applied_index();
     // The ids of the unfinished searches; `None` if all jobs must be scanned for them.
     let mut cached_search_ids = None;
     loop {
-        applied_index.borrow_and_update();
+        applied_index_rx.borrow_and_update();
         let started_at = Instant::now();
         let (_, state) = member.raft.state();
         let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
@@ -51,11 +51,12 @@ async fn advance_searches(member: &Member) {
         .await;
         let are_all_accepted = replies.iter().all(|reply| matches!(reply, Ok(Ok(_))));
         sleep(if are_all_accepted { pause } else { PERIOD }).await;
+        let has_searches = !unfinished_ids.is_empty();
         cached_search_ids = tokio::select! {
             biased;
             () = member.sampler_wakeup.notified() => None,
-            Ok(()) = applied_index.changed(), if !unfinished_ids.is_empty() => Some(unfinished_ids),
-            () = sleep(PERIOD), if !unfinished_ids.is_empty() => Some(unfinished_ids),
+            Ok(()) = applied_index_rx.changed(), if has_searches => Some(unfinished_ids),
+            () = sleep(PERIOD), if has_searches => Some(unfinished_ids),
         };
     }
 }
@@ -79,21 +80,21 @@ fn plan_round(
     (unfinished_ids, commands)
 }
 
-/// The command that starts a search's next trials, or, without draws, aborts the search. Returns
-/// `None` if neither is due.
+/// The command that starts a search's next trials. If the search must be aborted, the command has
+/// no trial parameters. Returns `None` if neither is due.
 fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     let job = &state.jobs[id];
-    let mut draws = Vec::new();
+    let mut trial_parameters = Vec::new();
     if state.due_abort_reason(job, now_ms).is_none() {
         let tasks = Some(job.trials_to_sample()).filter(|tasks| !tasks.is_empty())?;
         let spec = JobSpec::from_json(&job.spec).ok()?;
         let (policy, search) = job.as_search()?;
         let ranking = search.ranking(&policy.objective).into_iter().map(|(_, trial)| trial.clone());
-        draws = sampler::draw_trials(spec.search.as_ref()?, ranking.collect(), &tasks);
+        trial_parameters = sampler::draw_trials(spec.search.as_ref()?, ranking.collect(), &tasks);
     }
     Some(Command::Job(JobCommand::AdvanceSearch {
         job: id,
         revision: job.revision,
-        trial_parameters: draws,
+        trial_parameters,
     }))
 }

@@ -13,13 +13,14 @@ const STARTUP_TRIALS: usize = 10;
 /// How many times TPE samples again to avoid repeating a trial.
 const RESAMPLES_MAX: u32 = 16;
 
-/// Draws the parameters of the trials `tasks`. `ranking` has the earlier trials, best first.
+/// Samples the parameters of the trials with the indexes `tasks`. `ranking` has the earlier trials,
+/// best first.
 pub(super) fn draw_trials(
     search: &Search,
     mut ranking: Vec<Trial>,
     tasks: &[TaskIndex],
 ) -> Vec<SampledParameters> {
-    let draw_trial = |&task: &TaskIndex| {
+    let sample_trial = |&task: &TaskIndex| {
         let values = match search.sampling() {
             Method::Grid => grid_point(search, task),
             Method::Random => sample(search, &[], task, 0),
@@ -30,7 +31,7 @@ pub(super) fn draw_trials(
         ranking.push(Trial::new(JobId(0), values.clone()));
         SampledParameters { task, parameter_values: values }
     };
-    tasks.iter().map(draw_trial).collect()
+    tasks.iter().map(sample_trial).collect()
 }
 
 /// The grid point of a trial. The last parameter changes fastest.
@@ -85,8 +86,8 @@ fn sample(search: &Search, ranking: &[Trial], task: TaskIndex, round: u32) -> Ve
     search.params.iter().enumerate().map(sample_parameter).collect()
 }
 
-/// The most promising position from 0 to 1, given the positions of earlier trials from best to
-/// worst. Returns `None` if there are none.
+/// The most promising position from 0 to 1 in the sampling interval, given the positions of earlier
+/// trials from best to worst. Returns `None` if there are none.
 fn best_position(
     distribution: &Distribution,
     earlier_positions: &[f64],
@@ -95,14 +96,16 @@ fn best_position(
     if earlier_positions.is_empty() {
         return None;
     }
+    // The optimizer samples from `0..width`. It returns the index of a choice, which `offset` moves
+    // to the center of that choice's cell.
     let (estimator, width, offset) = match distribution {
         Distribution::Choice(values) => (tpe::histogram_estimator(), values.len() as f64, 0.5),
         Distribution::Range { .. } => (tpe::parzen_estimator(), 1.0, 0.0),
     };
     let mut optimizer = TpeOptimizer::new(estimator, tpe::range(0.0, width).ok()?);
-    for (rank, position) in (0..).zip(earlier_positions) {
+    for (ranking_position, position) in (0..).zip(earlier_positions) {
         // An error is ignored: the trials of a search that this one extends may be out of range.
-        let _ = optimizer.tell(position * width, f64::from(rank));
+        let _ = optimizer.tell(position * width, f64::from(ranking_position));
     }
     Some((optimizer.ask(rng).ok()? + offset) / width)
 }
@@ -170,8 +173,8 @@ mod tests {
     /// The values of each trial of a search, joined by spaces.
     fn trial_values(fields: &str) -> Vec<String> {
         let search = parse_search(fields);
-        let draws = draw_trials(&search, Vec::new(), &Vec::from_iter(0..search.count()));
-        draws.iter().map(|draw| draw.parameter_values.join(" ")).collect()
+        let trials = draw_trials(&search, Vec::new(), &Vec::from_iter(0..search.count()));
+        trials.iter().map(|trial| trial.parameter_values.join(" ")).collect()
     }
 
     #[test]
@@ -228,12 +231,8 @@ mod tests {
                 let [a, b, c] = [0, 1, 2].map(|index| values[index].parse::<f64>().unwrap());
                 let score = Score::new((a.log10() + 2.0).powi(2) + (b / 5.0 - 6.0).powi(2) + c);
                 let status = TrialStatus::Completed;
-                let last = Some(MetricObservation { step: 0, score });
-                ranking.push(Trial {
-                    status,
-                    last_observation: last,
-                    ..Trial::new(JobId(0), values)
-                });
+                let last_observation = Some(MetricObservation { step: 0, score });
+                ranking.push(Trial { status, last_observation, ..Trial::new(JobId(0), values) });
                 ranking.sort_by(|a, b| loss_of(a).total_cmp(&loss_of(b)));
             }
             loss_of(&ranking[0])
