@@ -19,8 +19,8 @@ pub fn unreadable_secrets(
     key_directory: &Path,
 ) -> Vec<String> {
     let stored_keys = SealingKeys::new(key_directory.to_path_buf());
-    // When run as root, `get` refuses the service account's private files. So also check for a file
-    // that is named after the key's id.
+    // When this runs as root, `SealingKeys` does not load the private files of the coordinator's
+    // account. So also check for a file that is named after the key's id.
     let has_key = |id: u64| {
         keys.iter().any(|key| key.id() == id)
             || stored_keys.get(id).is_some()

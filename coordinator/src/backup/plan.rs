@@ -24,9 +24,11 @@ pub(crate) struct Scope {
     /// The client reads only formats 1 to 3, so it gets no stored items except the code of
     /// unfinished jobs.
     pub(crate) is_legacy: bool,
+    /// Whether to include the uploaded code of jobs.
     pub(crate) includes_code: bool,
     /// Whether to include the copies of outputs and logs.
     pub(crate) includes_copies: bool,
+    /// Whether the backup may be completed although data is missing.
     pub(crate) allows_incomplete: bool,
     /// The ids of the sealing keys in the backup; `None` if the client did not request keys.
     pub(crate) key_ids: Option<BTreeSet<u64>>,
@@ -88,7 +90,9 @@ pub(crate) async fn plan(
     let backlog_warning = member.history.flush().await;
     plan.database = Some(crate::history::backup::pages(&member.history));
     let health = member.history.health();
-    for reason in health.failures().chain(health.gap_warning(0)).chain(backlog_warning) {
+    let since_wall_ms = 0;
+    for reason in health.failures().chain(health.gap_warning(since_wall_ms)).chain(backlog_warning)
+    {
         plan.summary.omitted.add(DataKind::Unknown, &reason, []);
     }
     if scope.includes_copies {
@@ -124,7 +128,8 @@ fn code_items(
     for ((owner, tree), code_users) in code_bundles_by_priority(state) {
         let row = rows.get(&Item::Code(owner, tree));
         let is_required = !code_users.unfinished.is_empty();
-        // A finished job whose code has expired can no longer be retried.
+        // Omit the code of finished jobs from a legacy backup, and if it has expired: those jobs
+        // can then no longer be retried anyway.
         if !is_required && (is_legacy || row.is_none()) {
             continue;
         }
@@ -132,8 +137,9 @@ fn code_items(
         if is_required {
             // The survey is newer than the state, so it may omit the code of a job that was removed
             // since. Try the other coordinators too.
-            let others: Vec<_> = coordinators.iter().filter(|id| !sources.contains(id)).collect();
-            sources.extend(others);
+            let other_coordinators: Vec<_> =
+                coordinators.iter().filter(|id| !sources.contains(id)).collect();
+            sources.extend(other_coordinators);
         }
         let key = ItemKey::Code(owner, tree);
         let jobs = [code_users.unfinished, code_users.finished].concat();
@@ -229,16 +235,17 @@ async fn add_copies(
         let reason = "the oldest ones exceed the limits of one coordinator";
         plan.summary.omitted.add(DataKind::Logs, reason, row.requirement.jobs.iter().copied());
     }
-    // Sort the only copies first, and then the latest jobs, in case a restore runs out of space.
+    // Put the items that have no other copy first, and then those of the latest jobs, in case a
+    // restore runs out of space.
     plan.copies.sort_by_key(|item| (!item.is_required, std::cmp::Reverse(item.key.job())));
-    let names: Vec<String> =
+    let unreachable_ids: Vec<String> =
         plan.unreachable_coordinators.iter().map(MemberId::to_string).collect();
-    match &names[..] {
+    match &unreachable_ids[..] {
         [] => {}
         // One unreachable coordinator is tolerated, since every copy is normally on two.
-        [only_name] if !plan.unreachable_coordinators.contains(&member.id) => {
+        [only_id] if !plan.unreachable_coordinators.contains(&member.id) => {
             let reason =
-                format!("those that only the unreachable coordinator {only_name} has, if any");
+                format!("those that only the unreachable coordinator {only_id} has, if any");
             plan.summary.omitted.add(DataKind::Unknown, &reason, []);
         }
         _ => {
@@ -273,7 +280,7 @@ fn record_omitted_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
 pub(crate) async fn fetch(
     member: &Member,
     key: &ItemKey,
-    from: MemberId,
+    source: MemberId,
     offset: u64,
     unreachable: &mut BTreeSet<MemberId>,
 ) -> Result<FetchedChunk, FetchError> {
@@ -282,22 +289,22 @@ pub(crate) async fn fetch(
         ItemKey::Copy(label) => Item::Output(label.clone()),
         ItemKey::Log(_, stream) => Item::Log(stream.parse().map_err(|_| FetchError::Absent)?),
     };
-    let tries = if unreachable.contains(&from) { 0 } else { READ_TRIES_MAX };
-    for _ in 0..tries {
-        match replication::read_chunk(member, from, &item, offset).await {
+    let tries_max = if unreachable.contains(&source) { 0 } else { READ_TRIES_MAX };
+    for _ in 0..tries_max {
+        match replication::read_chunk(member, source, &item, offset).await {
             Ok(chunk) if !chunk.is_found => return Err(FetchError::Absent),
             Ok(Chunk { offset, data, end, .. }) => return Ok(FetchedChunk { offset, data, end }),
             Err(ReplicationError::Disk(error)) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(FetchError::Absent);
             }
             Err(error) => {
-                tracing::warn!(%from, %error, "cannot read a stored item for a backup");
-                if from == member.id {
+                tracing::warn!(from = %source, %error, "cannot read a stored item for a backup");
+                if source == member.id {
                     return Err(FetchError::Damaged);
                 }
             }
         }
     }
-    unreachable.insert(from);
+    unreachable.insert(source);
     Err(FetchError::Unreachable)
 }

@@ -63,15 +63,16 @@ fn encode_backup_in_format(
         bytes.extend(chunk);
         Ok(())
     };
-    backup.write(&mut |_, _, _| panic!("there is no item"), &mut sink, &|| {}).unwrap().unwrap();
+    let on_item = || {};
+    backup.write(&mut |_, _, _| panic!("there is no item"), &mut sink, &on_item).unwrap().unwrap();
     bytes
 }
 
 /// Verifies only the checksums, like a version that is too old to decode the state.
 fn verify_checksums(bytes: &[u8]) -> Result<BackupHead, BackupError> {
-    let mut progress = |_| {};
+    let mut on_progress = |_| {};
     let mut verification =
-        Box::pin(verify((bytes, Path::new("backup")), FeatureLevel(0), &mut progress));
+        Box::pin(verify((bytes, Path::new("backup")), FeatureLevel(0), &mut on_progress));
     // The future never waits for I/O, so it can be polled in a loop.
     let (head, report) = std::iter::repeat_with(|| verification.as_mut().now_or_never())
         .find_map(|outcome| outcome)
@@ -110,11 +111,12 @@ fn state_of_several_parts_round_trips() {
 #[test]
 fn sealing_keys_are_readable_only_with_the_passphrase() {
     let salt = "07".repeat(16);
-    let recipe = format!("argon2id 64 1 1 {salt}");
-    let passphrase_key = recipe.parse::<KdfParams>().unwrap().derive_key(b"correct horse").unwrap();
+    let kdf_params = format!("argon2id 64 1 1 {salt}");
+    let passphrase_key =
+        kdf_params.parse::<KdfParams>().unwrap().derive_key(b"correct horse").unwrap();
     let keys = [SealingKey::generate(), SealingKey::generate()];
-    let text: String = keys.iter().map(|key| format!("{}\n", *key.to_text())).collect();
-    let sealed_keys = SealedKeys::seal(&passphrase_key, &recipe, cluster(), &text);
+    let keys_text: String = keys.iter().map(|key| format!("{}\n", *key.to_text())).collect();
+    let sealed_keys = SealedKeys::seal(&passphrase_key, &kdf_params, cluster(), &keys_text);
     let bytes = encode_backup_in_format(
         FORMAT_WITH_KEYS,
         &head(),
@@ -201,9 +203,8 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     let level = FeatureLevel(1_000);
     let newer_state = State { feature_level: level, ..state_with_settings(0) };
     let bytes = encode_backup(&BackupHead { feature_level: level, ..head() }, &newer_state);
-    assert!(
-        matches!(open_from_file(&bytes), Err(BackupError::UnsupportedLevel { found, .. }) if found == level)
-    );
+    let result = open_from_file(&bytes);
+    assert!(matches!(result, Err(BackupError::UnsupportedLevel { found, .. }) if found == level));
     let other_cluster_state =
         State { cluster: Some(ClusterId::from_u128(12)), ..state_with_settings(0) };
     let result = open_from_file(&encode_backup(&head(), &other_cluster_state));

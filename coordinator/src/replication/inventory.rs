@@ -89,12 +89,12 @@ impl InventoryEntry {
         }
     }
 
-    /// The entry for an attempt record. Records only grow by merging, so the version is the number
-    /// of facts in the record. The store evicts records in id order, so the id serves as the time
-    /// of last use.
+    /// The entry for an attempt record. Records only grow by merging, so the version is the total
+    /// length of the record's lists. The store evicts records in id order, so the id serves as the
+    /// time of last use.
     pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
-        let fact_count = record.links.len() + record.starts.len() + record.ends.len();
-        let version = (fact_count + record.failures.len()) as u64;
+        let list_entry_count = record.links.len() + record.starts.len() + record.ends.len();
+        let version = (list_entry_count + record.failures.len()) as u64;
         InventoryEntry {
             version,
             last_used_wall_ms: id.0,
@@ -243,23 +243,25 @@ async fn list_local(
             Item::Attempt(..) | Item::Output(_) | Item::Log(_) => {}
         }
     }
-    let code = member.code_bundles.complete_trees(code_trees).await?;
+    let complete_code_trees = member.code_bundles.complete_trees(code_trees).await?;
     let (outputs, logs) = match scope {
         Scope::All => (member.outputs.inventory().await?, member.log_replicas.inventory().await?),
         Scope::Required => (Vec::new(), Vec::new()),
     };
-    let damaged =
+    let damaged_copies =
         if scope == Scope::All { member.outputs.damaged_copies().await? } else { Vec::new() };
     let shared_member = Arc::clone(member);
     let build_entries = move || {
         if scope == Scope::All {
             entries.extend(shared_member.attempts.map_records(InventoryEntry::for_attempt));
         }
-        entries.extend(code.into_iter().map(|((owner, tree), used_wall_ms)| InventoryEntry {
-            last_used_wall_ms: used_wall_ms,
-            expires_wall_ms: used_wall_ms.saturating_add(BUNDLE_RETENTION_MS),
-            ..InventoryEntry::new(Item::Code(owner, tree))
-        }));
+        entries.extend(complete_code_trees.into_iter().map(
+            |((owner, tree), last_used_wall_ms)| InventoryEntry {
+                last_used_wall_ms,
+                expires_wall_ms: last_used_wall_ms.saturating_add(BUNDLE_RETENTION_MS),
+                ..InventoryEntry::new(Item::Code(owner, tree))
+            },
+        ));
         entries.extend(outputs.into_iter().map(|copy| InventoryEntry {
             version: if copy.is_evacuated { EVACUATED } else { 0 },
             bytes: copy.bytes,
@@ -267,8 +269,9 @@ async fn list_local(
             expires_wall_ms: copy.expires_wall_ms,
             ..InventoryEntry::new(Item::Output(copy.label))
         }));
-        let damaged = damaged.into_iter().map(|label| InventoryEntry::new(Item::Output(label)));
-        entries.extend(damaged.map(|entry| InventoryEntry { is_damaged: true, ..entry }));
+        let damaged_copies =
+            damaged_copies.into_iter().map(|label| InventoryEntry::new(Item::Output(label)));
+        entries.extend(damaged_copies.map(|entry| InventoryEntry { is_damaged: true, ..entry }));
         entries.extend(logs.into_iter().filter(|log| log.end_offset > 0).map(|log| {
             InventoryEntry {
                 version: LogExtent { head_len: log.head_len, end_offset: log.end_offset }.version(),
@@ -336,7 +339,7 @@ mod tests {
             (full_head, full_head + 1),
             (0, 1 << 40),
         ];
-        let extents = extents.map(|(head_len, end)| LogExtent { head_len, end_offset: end });
+        let extents = extents.map(|(head_len, end_offset)| LogExtent { head_len, end_offset });
         assert!(extents.windows(2).all(|pair| pair[0].version() < pair[1].version()));
         assert_eq!(extents.map(|extent| LogExtent::from_version(extent.version())), extents);
         assert!(

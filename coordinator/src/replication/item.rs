@@ -88,7 +88,7 @@ impl Item {
     }
 }
 
-/// Who uses an item, and how important it is, according to the state.
+/// The users of an item, and its importance, according to the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Requirement {
     /// The user whose quota the item counts toward. Keys and attempt records have none.
@@ -186,7 +186,7 @@ pub(crate) fn code_of_unfinished_jobs(state: &State) -> BTreeSet<TreeId> {
         .collect()
 }
 
-/// The nodes from which outputs can be downloaded.
+/// The nodes that are up, and from which outputs can therefore be downloaded.
 pub(crate) fn serving_nodes(state: &State) -> BTreeSet<NodeId> {
     let nodes = state.nodes.iter().filter(|(_, node)| node.state == NodeState::Up);
     nodes.map(|(id, _)| id).collect()

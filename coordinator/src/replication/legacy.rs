@@ -58,6 +58,7 @@ async fn has_item(member: &Member, id: MemberId, item: &Item) -> Result<bool, Re
             let request = SealingKeyRequest { id: *key_id, key: None };
             let response = member.peers.sealing_key(id, &address(member, id)?, request).await;
             let key = response.map_err(|error| ReplicationError::Peer(id, error))?.key;
+            // Only the key's presence matters. `Zeroizing` wipes its text from memory.
             Ok(key.map(|key| Zeroizing::new(key.text)).is_some())
         }
         Item::Code(owner, tree) => quorum::holds_code(member, id, (*owner, *tree)).await,

@@ -16,8 +16,8 @@
 //! | `promotion`, `removal` | the checks before a coordinator gains or loses its vote |
 //! | `report` | the summary for `yard cluster status` |
 //!
-//! To add a kind, add it to [`Kind`] and [`Item`]. The compiler then requires its policy in `item`,
-//! its listing in `inventory`, and its transfer in `pull`.
+//! To add a kind, add it to [`ItemKind`] and [`Item`]. The compiler then requires its policy in
+//! `item`, its listing in `inventory`, and its transfer in `pull`.
 //!
 //! **Invariants.** Replication only adds copies: retention and eviction belong to the stores. A
 //! copy keeps the age of its original. A coordinator pulls one item of each kind at a time.

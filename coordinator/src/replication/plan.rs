@@ -26,23 +26,23 @@ pub(super) enum Health {
 /// because it probably does; during a removal it does not count. A candidate whose last repair
 /// failed is a target but does not count, so the next candidate becomes a target too.
 pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Vec<MemberId> {
-    // An outdated log replica of a running attempt needs no repair: the node is still sending to
-    // it.
-    let is_arriving =
+    // An outdated log replica of a running attempt needs no repair: the node is still sending data
+    // to that replica.
+    let is_being_written =
         row.item.kind() == Kind::Log && row.requirement.is_changing && leaving.is_none();
-    if row.holders.is_empty() || (is_arriving && !row.outdated.is_empty()) {
+    if row.holders.is_empty() || (is_being_written && !row.outdated.is_empty()) {
         return Vec::new();
     }
-    let stays =
+    let is_staying =
         |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.is_leaving);
     let kind = row.item.kind();
     let required_count = required_copies(kind, &row.requirement).unwrap_or(usize::MAX);
     let mut missing_count =
-        required_count.saturating_sub(row.holders.iter().filter(|id| stays(id)).count());
+        required_count.saturating_sub(row.holders.iter().filter(|id| is_staying(id)).count());
     if missing_count == 0 {
         return Vec::new();
     }
-    let candidates = sites.keys().copied().filter(|id| stays(id) && !row.holders.contains(id));
+    let candidates = sites.keys().copied().filter(|id| is_staying(id) && !row.holders.contains(id));
     let job = row.requirement.jobs.first().copied().unwrap_or(JobId(0));
     let mut targets = Vec::new();
     for id in coordinators_by_log_replica_preference(job, candidates) {
@@ -70,10 +70,12 @@ pub(super) fn health(row: &Row, sites: &Sites) -> Health {
         let are_all_reachable = sites.values().all(Site::is_reachable);
         return if are_all_reachable { Health::Lost } else { Health::Unavailable };
     }
-    let stays = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
+    let is_staying = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
     let required_count = required_copies(row.item.kind(), &row.requirement).unwrap_or(usize::MAX);
-    let required_count = required_count.min(sites.keys().filter(stays).count());
-    if row.requirement.is_changing || row.holders.iter().filter(stays).count() >= required_count {
+    let required_count = required_count.min(sites.keys().filter(is_staying).count());
+    if row.requirement.is_changing
+        || row.holders.iter().filter(is_staying).count() >= required_count
+    {
         Health::Replicated
     } else {
         Health::UnderReplicated
@@ -85,7 +87,8 @@ pub(super) struct Departure {
     pub(super) id: MemberId,
     /// Whether it is an unreachable voter, which may have any required item.
     pub(super) may_have_required: bool,
-    /// The remaining coordinators whose copies count.
+    /// The remaining coordinators whose copies count as safe, for example because they have
+    /// verified them.
     pub(super) trusted: BTreeSet<MemberId>,
 }
 
@@ -126,9 +129,12 @@ mod tests {
         Row { holders: ids(holders), ..Row::new(Item::Key(7), requirement) }
     }
 
+    const OVERDUE: bool = true;
+    const WITHIN_GRACE: bool = false;
+
     fn unreachable_site(is_overdue: bool) -> Site {
-        let presence = InventoryStatus::Unreachable { reason: String::new(), is_overdue };
-        Site { inventory_status: presence, ..Site::default() }
+        let inventory_status = InventoryStatus::Unreachable { reason: String::new(), is_overdue };
+        Site { inventory_status, ..Site::default() }
     }
 
     fn sorted(mut ids: Vec<MemberId>) -> Vec<MemberId> {
@@ -150,14 +156,14 @@ mod tests {
             for leaving in [None, Some(MemberId(3))] {
                 let mut row = code_row(job, &holders);
                 let staying_holders = row.holders.iter().filter(|id| Some(**id) != leaving).count();
-                let added = pull_targets(&row, &sites, leaving);
+                let targets = pull_targets(&row, &sites, leaving);
                 assert_eq!(
-                    added.len(),
+                    targets.len(),
                     2usize.saturating_sub(staying_holders),
                     "{holders:?} {leaving:?}"
                 );
-                assert!(added.iter().all(|id| Some(*id) != leaving && !row.holders.contains(id)));
-                row.holders.extend(added);
+                assert!(targets.iter().all(|id| Some(*id) != leaving && !row.holders.contains(id)));
+                row.holders.extend(targets);
                 assert_eq!(pull_targets(&row, &sites, leaving), []);
                 assert_eq!(health(&row, &sites), Health::Replicated);
             }
@@ -167,7 +173,7 @@ mod tests {
     #[test]
     fn required_items_go_to_every_reachable_coordinator() {
         let mut sites = sites(&[1, 2, 3, 4, 5]);
-        sites.insert(MemberId(4), unreachable_site(false));
+        sites.insert(MemberId(4), unreachable_site(WITHIN_GRACE));
         sites.insert(
             MemberId(5),
             Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
@@ -184,14 +190,14 @@ mod tests {
         // Whichever of the coordinators 2 and 3 is not the first target.
         let second_target = [if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) }];
         for site in [
-            unreachable_site(false),
+            unreachable_site(WITHIN_GRACE),
             Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
         ] {
             sites.insert(first_target, site);
             assert_eq!(pull_targets(&row, &sites, None), []);
             assert_eq!(pull_targets(&row, &sites, Some(MemberId(1))), second_target);
         }
-        sites.insert(first_target, unreachable_site(true));
+        sites.insert(first_target, unreachable_site(OVERDUE));
         assert_eq!(pull_targets(&row, &sites, None), second_target);
     }
 
@@ -220,7 +226,7 @@ mod tests {
         sites.insert(MemberId(3), Site { is_leaving: true, ..Site::default() });
         assert_eq!(health(&key_row(&[1, 2]), &sites), Health::Replicated);
         assert_eq!(health(&code_row(1, &[1, 3]), &sites), Health::UnderReplicated);
-        sites.insert(MemberId(3), unreachable_site(false));
+        sites.insert(MemberId(3), unreachable_site(WITHIN_GRACE));
         assert_eq!(health(&key_row(&[]), &sites), Health::Unavailable);
     }
 

@@ -13,7 +13,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use yard_common::id::MemberId;
 use yard_proto::internal::RepairRequest;
 
-/// How long a successful check is valid. Learners that are promoted together need one each.
+/// How long a successful check is valid. Learners that are promoted together must all have a valid
+/// check at the same time.
 const PASSED_CHECK_LIFETIME: Duration = Duration::from_secs(5);
 /// The delay before a failed check is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

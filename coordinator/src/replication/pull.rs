@@ -61,8 +61,9 @@ pub(super) async fn pull_item(
             }
             Item::Attempt(_, id) => pull_attempt(member, holder, (*id, row.version), sources).await,
             Item::Code(owner, tree) => {
-                let used_wall_ms = (!row.requirement.is_required).then_some(row.last_used_wall_ms);
-                pull_code(member, holder, (*owner, *tree), used_wall_ms).await
+                let last_used_wall_ms =
+                    (!row.requirement.is_required).then_some(row.last_used_wall_ms);
+                pull_code(member, holder, (*owner, *tree), last_used_wall_ms).await
             }
             Item::Output(label) => {
                 pull_output(member, holder, survey, (row, label), &mut sources.pins).await
@@ -96,13 +97,13 @@ pub(super) async fn pull_required_code(
     outcome
 }
 
-/// Pulls a code bundle. `used_wall_ms` is given for the code of finished jobs: the copy then keeps
-/// that time of last use, and evicts no other bundle.
+/// Pulls a code bundle. `last_used_wall_ms` is given for the code of finished jobs: the copy then
+/// keeps that time of last use, and evicts no other bundle.
 async fn pull_code(
     member: &Member,
     from: MemberId,
     (owner, tree): TreeId,
-    used_wall_ms: Option<u64>,
+    last_used_wall_ms: Option<u64>,
 ) -> Result<(), ReplicationError> {
     let bundles = &member.code_bundles;
     if !bundles.complete_trees([(owner, tree)].into()).await?.is_empty() {
@@ -111,7 +112,7 @@ async fn pull_code(
     let item = Item::Code(owner, tree);
     let mut archive = ArchiveReader::new(member, from, &item);
     let ArchiveHeader { file_list, contents, ranges } = archive.read_header().await?;
-    let missing_positions = match used_wall_ms {
+    let missing_positions = match last_used_wall_ms {
         Some(_) => bundles.find_missing(owner, contents.clone()).await?,
         None => bundles.verify_and_find_missing(owner, contents.clone()).await?,
     };
@@ -121,7 +122,7 @@ async fn pull_code(
         missing_contents.push(contents[position as usize]);
         missing_ranges.push(ranges[position as usize].clone());
     }
-    let upload = match used_wall_ms {
+    let upload = match last_used_wall_ms {
         Some(last_used_wall_ms) => {
             bundles
                 .begin_replica(owner, file_list, missing_contents, None, None, last_used_wall_ms)
@@ -141,6 +142,7 @@ async fn pull_output(
 ) -> Result<(), ReplicationError> {
     let is_evacuated = row.version == EVACUATED;
     let local_copy = member.outputs.describe_copy(label.clone()).await?;
+    // A local copy is enough if it is an evacuated one (it has a pin), or if the source's is not.
     if local_copy.is_some_and(|(_, pin, _)| pin.is_some() || !is_evacuated) {
         return Ok(());
     }
@@ -174,11 +176,14 @@ async fn pull_log(
     (row, stream): (&Row, StreamId),
     local_version: u64,
 ) -> Result<(), ReplicationError> {
-    let local = LogExtent::from_version(local_version);
-    let target = LogExtent::from_version(row.version);
-    let mut offset =
-        if local.head_len < target.head_len { local.head_len } else { local.end_offset };
-    while offset < target.end_offset {
+    let local_extent = LogExtent::from_version(local_version);
+    let target_extent = LogExtent::from_version(row.version);
+    let mut offset = if local_extent.head_len < target_extent.head_len {
+        local_extent.head_len
+    } else {
+        local_extent.end_offset
+    };
+    while offset < target_extent.end_offset {
         let chunk = source::read_chunk(member, from, &row.item, offset).await?;
         if chunk.data.is_empty() || chunk.offset < offset {
             return Err(ReplicationError::NoCopy(from));
@@ -271,9 +276,9 @@ mod tests {
         let mut sources = SourceState::default();
         let id = MemberId(2);
         let timed_out = Err(ReplicationError::Peer(id, PeerError::Timeout));
-        for answer in [Ok(()), Err(ReplicationError::NoCopy(id))] {
+        for outcome in [Ok(()), Err(ReplicationError::NoCopy(id))] {
             (1..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));
-            sources.record_outcome(id, &answer);
+            sources.record_outcome(id, &outcome);
             assert!(!sources.is_down(id));
         }
         (0..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));

@@ -1,6 +1,6 @@
 //! Stores a new key or new code on a majority of the voters, before the secret or the job that
 //! needs it is committed. The state does not reference the item yet, so no coordinator would pull
-//! it; the one that has it pushes it instead.
+//! it. Instead, the coordinator that has the item pushes it.
 
 use super::source::address;
 use super::{Item, ReplicationError, lock, pull};
@@ -143,8 +143,8 @@ pub(super) async fn push(
     }
 }
 
-/// Whether coordinator `id` has all files of a code bundle. It then keeps them for at least an
-/// hour.
+/// Whether coordinator `id` has all files of a code bundle. If so, the call also protects them from
+/// eviction there for at least an hour.
 pub(super) async fn holds_code(
     member: &Member,
     id: MemberId,
@@ -194,7 +194,8 @@ async fn push_code(member: &Member, to: MemberId, tree: TreeId) -> Result<bool, 
     Ok(true)
 }
 
-/// The messages of a push. After a read error they end early, and the receiver rejects them.
+/// The messages of a push. After a read error the stream ends early, and the receiver rejects the
+/// incomplete bundle.
 fn push_messages(
     env: Arc<dyn Env>,
     reader: ContentReader,

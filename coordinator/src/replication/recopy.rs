@@ -57,7 +57,7 @@ fn node_exists(state: &State, node: NodeId) -> bool {
 }
 
 /// Requests lost copies from the nodes that are up. `pending_nodes` are those that have not been
-/// queried since the restore. Returns false if the call should soon be repeated.
+/// queried since the restore. Returns false if some nodes still have to be queried.
 async fn request_copies(
     member: &Arc<Member>,
     pending_nodes: &mut BTreeSet<NodeId>,
@@ -79,20 +79,22 @@ async fn request_copies(
     // If the survey is incomplete, a coordinator may have the copies that seem to be missing.
     let is_survey_complete =
         survey.unreachable().next().is_none() && survey.legacy_coordinators().next().is_none();
-    let search = UncopiedScope { node: None, includes_logs: !pending_nodes.is_empty() };
-    let mut uncopied_by_node = find_candidates(member, &survey, search).await?;
+    let scope = UncopiedScope { node: None, includes_logs: !pending_nodes.is_empty() };
+    let mut uncopied_by_node = find_candidates(member, &survey, scope).await?;
     drop(survey);
     for node in up_nodes {
         let needs_restore_query = is_survey_complete && pending_nodes.contains(&node);
         let mut items = uncopied_by_node.remove(&node).unwrap_or_default();
         items.retain(|item| item.is_damaged || (needs_restore_query && item.predates_restore));
-        let copy_again = true;
-        let Some(present_items) = query_node(member, node, &items, copy_again).await else {
+        let should_copy_again = true;
+        let Some(present_positions) = query_node(member, node, &items, should_copy_again).await
+        else {
             is_complete = false;
             continue;
         };
-        if !present_items.is_empty() {
-            tracing::info!(%node, items = present_items.len(), "requested lost copies from a node");
+        if !present_positions.is_empty() {
+            let item_count = present_positions.len();
+            tracing::info!(%node, items = item_count,  "requested lost copies from a node");
         }
         if needs_restore_query {
             pending_nodes.remove(&node);

@@ -33,8 +33,8 @@ const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between those retries.
 const INVENTORY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The drain that is in progress. There is only one: two leaving coordinators must not rely on
-/// each other's copies. The caller holds the lock on it until the removal is committed.
+/// The drain that is in progress. There is only one: two leaving coordinators must not rely on each
+/// other's copies. The caller keeps this struct locked until the removal is committed.
 #[derive(Default)]
 pub(crate) struct Removal {
     drain: Option<Drain>,
@@ -82,9 +82,9 @@ impl Removal {
         member: &Arc<Member>,
         leaving: MemberId,
     ) -> Result<DrainStatus, ReplicationError> {
-        if let Some(other) = self.drain.as_ref().filter(|drain| drain.leaving != leaving) {
-            if other.last_polled_at.elapsed() < STALE_AFTER {
-                return Ok(DrainStatus::Busy(other.leaving));
+        if let Some(other_drain) = self.drain.as_ref().filter(|drain| drain.leaving != leaving) {
+            if other_drain.last_polled_at.elapsed() < STALE_AFTER {
+                return Ok(DrainStatus::Busy(other_drain.leaving));
             }
             self.drain = None;
         }
@@ -146,18 +146,19 @@ async fn run_drain(
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
         return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, BTreeMap::new()));
     }
-    let mut verified = BTreeSet::new();
+    let mut verified_coordinators = BTreeSet::new();
     let mut round = 1;
     loop {
         *lock(progress) = remaining_copies(&current_survey, leaving);
+        let repairs = repair_all(member, &current_survey, leaving, &mut verified_coordinators);
         let problems = tokio::select! {
-            problems = repair_all(member, &current_survey, leaving, &mut verified) => problems,
+            problems = repairs => problems,
             () = track_progress(member, leaving, progress) => BTreeMap::new(),
         };
         let previous_survey =
             std::mem::replace(&mut current_survey, survey_including(member, leaving).await?);
         let trusted = remaining_coordinators(&current_survey, leaving)
-            .intersection(&verified)
+            .intersection(&verified_coordinators)
             .copied()
             .collect();
         let departure = departure(&current_survey, leaving, trusted);
@@ -200,18 +201,18 @@ async fn survey_including(
 }
 
 /// Runs a repair on all remaining coordinators, and returns their errors. Adds those that have
-/// verified their copies to `verified`.
+/// verified their copies to `verified_coordinators`.
 async fn repair_all(
     member: &Arc<Member>,
     survey: &Survey,
     leaving: MemberId,
-    verified: &mut BTreeSet<MemberId>,
+    verified_coordinators: &mut BTreeSet<MemberId>,
 ) -> BTreeMap<MemberId, String> {
     let ids = remaining_coordinators(survey, leaving);
     let mut repairs = Vec::new();
     for id in &ids {
         let leaving_member_id = leaving.0;
-        let should_verify = !verified.contains(id);
+        let should_verify = !verified_coordinators.contains(id);
         let request =
             RepairRequest { leaving_member_id, verify: should_verify, ..RepairRequest::default() };
         repairs.push(request_repair(member, *id, request));
@@ -219,7 +220,7 @@ async fn repair_all(
     let mut problems = BTreeMap::new();
     for (id, response) in ids.into_iter().zip(join_all(repairs).await) {
         if response.as_ref().is_ok_and(|response| response.is_verified) {
-            verified.insert(id);
+            verified_coordinators.insert(id);
         }
         let problem = response.map_or_else(|error| error.to_string(), |response| response.problem);
         if !problem.is_empty() {
@@ -293,10 +294,10 @@ fn build_outcome(
         }
     }
     let mut warnings: Vec<String> = Vec::new();
-    let excess: Vec<&Row> =
+    let excess_logs: Vec<&Row> =
         survey.excess_logs.iter().filter(|row| row.holders == [leaving]).collect();
-    if !excess.is_empty() {
-        let affected_names = affected_text(&affected_by_rows(&excess));
+    if !excess_logs.is_empty() {
+        let affected_names = affected_text(&affected_by_rows(&excess_logs));
         warnings.push(format!(
             "the oldest log copies exceed the limits, and are not moved ({affected_names})"
         ));

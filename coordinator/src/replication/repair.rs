@@ -65,9 +65,9 @@ async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
 }
 
 async fn repair_on_changes(member: &Arc<Member>) {
-    let code_discarded = member.code_bundles.damage_signal();
-    let output_discarded = member.outputs.damage_signal();
-    let log_discarded = member.log_replicas.damage_signal();
+    let code_damaged = member.code_bundles.damage_signal();
+    let output_damaged = member.outputs.damage_signal();
+    let log_damaged = member.log_replicas.damage_signal();
     let mut attempt_gaps = member.attempts.watch_gaps();
     let mut backoff = RETRY_BACKOFF;
     let mut should_wake_others = true;
@@ -87,23 +87,24 @@ async fn repair_on_changes(member: &Arc<Member>) {
         };
         should_wake_others = tokio::select! {
             biased;
-            () = code_discarded.notified() => true,
-            () = output_discarded.notified() => {
+            () = code_damaged.notified() => true,
+            () = output_damaged.notified() => {
                 member.replication.damage_found.notify_one();
                 true
             }
-            () = log_discarded.notified() => true,
+            () = log_damaged.notified() => true,
             Ok(()) = attempt_gaps.changed() => true,
             () = membership_changed => true,
             () = sleep(delay) => true,
-            // A requested repair wakes no others. Otherwise two coordinators that cannot store an
-            // item would wake each other forever.
+            // A repair that another coordinator requested wakes no others. Otherwise two
+            // coordinators that cannot store an item would wake each other forever.
             () = member.replication.repair_requested.notified() => false,
         };
     }
 }
 
-/// Runs one survey and repair. Returns false if that should soon be repeated.
+/// Runs one survey and repair. Returns false if the repair failed or a coordinator was unreachable,
+/// so that it should soon be repeated.
 async fn repair_in_background(member: &Arc<Member>, should_wake_others: bool) -> bool {
     if member.raft.peers().len() < 2 {
         lock(&member.replication.problems).clear();
@@ -210,8 +211,8 @@ async fn pull_kind(
     Err(error)
 }
 
-/// Asks a coordinator to repair its copies, and waits for that unless `request.in_background` is
-/// set.
+/// Asks a coordinator to repair its copies. Waits until the repair has finished, unless
+/// `request.in_background` is set.
 pub(super) async fn request_repair(
     member: &Arc<Member>,
     id: MemberId,

@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use yard_common::id::{JobId, MemberId};
 use yard_proto::v1;
 
-/// A survey of fewer items is cheap enough to be repeated for every call.
+/// The fewest rows for which a summary is cached. A smaller survey is cheap enough to be repeated
+/// for every call.
 const CACHED_ROWS_MIN: usize = 5_000;
 /// The longest time for which a summary is reused.
 const CACHE_LIFETIME_MAX: Duration = Duration::from_secs(30);

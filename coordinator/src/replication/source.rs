@@ -121,7 +121,8 @@ async fn read_local_chunk(
     Ok(Chunk { is_found: true, offset, data, tree: tree.to_vec().into(), end: None })
 }
 
-/// Reads the archive stream of code or an output from a coordinator.
+/// Reads the *archive stream* of code or an output from a coordinator: the file list, followed by
+/// the contents of the files.
 pub(super) struct ArchiveReader<'a> {
     member: &'a Member,
     from: MemberId,
@@ -195,9 +196,9 @@ impl<'a> ArchiveReader<'a> {
 
     /// Reads the first bytes of a range: at least one, and at most one chunk.
     async fn read_prefix(&mut self, range: Range<u64>) -> Result<Bytes, ReplicationError> {
-        let buffered = self.buffered_chunk.offset
+        let buffered_range = self.buffered_chunk.offset
             ..self.buffered_chunk.offset + self.buffered_chunk.data.len() as u64;
-        if !buffered.contains(&range.start) {
+        if !buffered_range.contains(&range.start) {
             self.buffered_chunk =
                 read_chunk(self.member, self.from, self.item, range.start).await?;
         }
@@ -238,8 +239,8 @@ impl PinCache {
         from: MemberId,
         label: &CopyLabel,
     ) -> Result<Option<EvacuationPin>, ReplicationError> {
-        // No output has an empty name, so this label sorts just before all of the same attempt and
-        // node.
+        // No output has an empty name, so this cursor sorts just before all labels of the same
+        // attempt and node.
         let mut cursor = CopyLabel { name: String::new(), ..label.clone() };
         let page = self.pages.entry(from).or_default();
         loop {
@@ -258,17 +259,17 @@ impl PinCache {
     }
 }
 
-/// Fetches the page of a coordinator's evacuated copies that follows the label `after`. An empty
-/// page marks the end.
+/// Fetches the page of a coordinator's evacuated copies that follows `after_label`. An empty page
+/// marks the end.
 pub(super) async fn fetch_evacuated_page(
     member: &Member,
     from: MemberId,
-    after: Option<CopyLabel>,
+    after_label: Option<CopyLabel>,
 ) -> Result<Vec<EvacuatedCopy>, ReplicationError> {
     if from == member.id {
-        return Ok(member.outputs.list_evacuated(after).await?);
+        return Ok(member.outputs.list_evacuated(after_label).await?);
     }
-    let evacuated_after = minicbor::to_vec(after).map_err(io::Error::other)?.into();
+    let evacuated_after = minicbor::to_vec(after_label).map_err(io::Error::other)?.into();
     let request = ReadOutputRequest { evacuated_after, ..ReadOutputRequest::default() };
     let response = member.peers.pull_output(from, &address(member, from)?, request).await;
     let page = response.and_then(|response| {

@@ -52,7 +52,7 @@ pub(crate) struct Row {
 
 pub(super) type Sites = BTreeMap<MemberId, Site>;
 
-/// The status of one coordinator as a storage site.
+/// The status of one coordinator as a *site*: a place that stores copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Site {
     pub(super) inventory_status: InventoryStatus,
@@ -88,11 +88,13 @@ impl Site {
 /// Which items are surveyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
+    /// Every item.
     All,
+    /// Only the items without which jobs cannot start; see [`Requirement::is_required`].
     Required,
 }
 
-/// The results of earlier surveys, which stand in for coordinators that become unreachable.
+/// The results of earlier surveys. They are used for coordinators that have become unreachable.
 #[derive(Default)]
 pub(super) struct SurveyCache {
     last_known_entries: BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>,
@@ -294,7 +296,7 @@ fn build_rows(
 }
 
 /// Removes and returns the rows of a kind that a store with these limits would evict as soon as it
-/// had them: the oldest ones of the owners who store the most.
+/// had them: the oldest rows of the owners who store the most.
 fn remove_excess_rows(
     rows: &mut Vec<Row>,
     kind: Kind,
@@ -305,7 +307,7 @@ fn remove_excess_rows(
         (0..rows.len()).filter(|index| rows[*index].item.kind() == kind).collect();
     newest_first.sort_unstable_by_key(|index| Reverse((rows[*index].last_used_wall_ms, *index)));
     let mut usage_by_owner = BTreeMap::<_, (u128, u128)>::new();
-    let mut by_load = Vec::new();
+    let mut indices_by_load = Vec::new();
     for index in newest_first {
         let (count, bytes) = usage_by_owner.entry(rows[index].requirement.owner).or_default();
         *count += 1;
@@ -313,14 +315,14 @@ fn remove_excess_rows(
         // The owner's load with this row and its newer ones: the larger of `count / count_max` and
         // `bytes / bytes_max`, multiplied by both limits to avoid division.
         let load = (*count * u128::from(bytes_max)).max(*bytes * count_max as u128);
-        by_load.push((load, index));
+        indices_by_load.push((load, index));
     }
-    by_load.sort_unstable();
+    indices_by_load.sort_unstable();
     let mut total_bytes = 0u64;
     let mut excess_indices = BTreeSet::new();
-    for (rank, (_, index)) in by_load.into_iter().enumerate() {
+    for (position, (_, index)) in indices_by_load.into_iter().enumerate() {
         total_bytes = total_bytes.saturating_add(rows[index].bytes);
-        if rank >= count_max || total_bytes > bytes_max {
+        if position >= count_max || total_bytes > bytes_max {
             excess_indices.insert(index);
         }
     }
@@ -395,8 +397,8 @@ mod tests {
 
     #[test]
     fn items_beyond_the_limits_of_a_store_are_not_replicated() {
-        let row = |(id, used_wall_ms)| Row {
-            last_used_wall_ms: used_wall_ms,
+        let row = |(id, last_used_wall_ms)| Row {
+            last_used_wall_ms,
             bytes: 10,
             ..Row::new(attempt(id), Requirement::default())
         };

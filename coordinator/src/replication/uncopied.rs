@@ -36,8 +36,8 @@ pub(crate) async fn uncopied_on_node(
     node: NodeId,
 ) -> Result<UncopiedJobs, ReplicationError> {
     let survey = survey(member).await?;
-    let search = UncopiedScope { node: Some(node), includes_logs: true };
-    let items = find_candidates(member, &survey, search).await?.remove(&node).unwrap_or_default();
+    let scope = UncopiedScope { node: Some(node), includes_logs: true };
+    let items = find_candidates(member, &survey, scope).await?.remove(&node).unwrap_or_default();
     Ok(confirm_with_node(member, node, items, UncopiedData::may_have_files).await)
 }
 
@@ -47,7 +47,7 @@ pub(crate) async fn uncopied_outputs(
     member: &Arc<Member>,
     survey: &Survey,
 ) -> Result<Vec<UncopiedJobs>, ReplicationError> {
-    let mut calls = Vec::new();
+    let mut confirmations = Vec::new();
     for (node, mut items) in find_candidates(member, survey, UncopiedScope::default()).await? {
         items.retain(|item| !item.is_damaged);
         // A node that is merely unreachable may have its own part of an output, such as a shard.
@@ -55,9 +55,9 @@ pub(crate) async fn uncopied_outputs(
             survey.state.nodes.get(node).is_some_and(|record| record.state != NodeState::Removed);
         let fallback_filter =
             if node_exists { UncopiedData::may_have_files } else { UncopiedData::likely_has_files };
-        calls.push(confirm_with_node(member, node, items, fallback_filter));
+        confirmations.push(confirm_with_node(member, node, items, fallback_filter));
     }
-    Ok(stream::iter(calls).buffer_unordered(SAMPLE_NODES_MAX).collect().await)
+    Ok(stream::iter(confirmations).buffer_unordered(SAMPLE_NODES_MAX).collect().await)
 }
 
 /// The jobs that probably have outputs without a copy. This queries no node.
@@ -78,7 +78,7 @@ pub(super) async fn jobs_likely_uncopied(
 pub(super) async fn find_candidates(
     member: &Arc<Member>,
     survey: &Survey,
-    search: UncopiedScope,
+    scope: UncopiedScope,
 ) -> Result<BTreeMap<NodeId, Vec<UncopiedData>>, ReplicationError> {
     let mut copies = Copies::default();
     for row in survey.rows.iter().chain(&survey.excess_logs) {
@@ -95,7 +95,7 @@ pub(super) async fn find_candidates(
     let wall_ms = member.env.wall_ms();
     let search_history = move || {
         Ok::<_, ReplicationError>(
-            shared_member.attempts.find_uncopied(&state, &copies, search, wall_ms),
+            shared_member.attempts.find_uncopied(&state, &copies, scope, wall_ms),
         )
     };
     run_blocking(&*member.env, search_history).await
@@ -109,8 +109,8 @@ async fn confirm_with_node(
     items: Vec<UncopiedData>,
     fallback_filter: fn(&UncopiedData) -> bool,
 ) -> UncopiedJobs {
-    let copy_again = false;
-    let present_positions = query_node(member, node, &items, copy_again).await;
+    let should_copy_again = false;
+    let present_positions = query_node(member, node, &items, should_copy_again).await;
     let mut uncopied =
         UncopiedJobs { is_confirmed: present_positions.is_some(), ..UncopiedJobs::default() };
     for (position, item) in items.iter().enumerate() {
@@ -126,14 +126,14 @@ async fn confirm_with_node(
     uncopied
 }
 
-/// Asks a node which of `items` it has files for, and returns their positions. With `copy_again`,
-/// the node also sends them to the coordinators. `None` if the node is down, does not respond, or
-/// has an agent that is too old.
+/// Asks a node which of `items` it has files for, and returns their positions. With
+/// `should_copy_again`, the node also sends the files to the coordinators. `None` if the node is
+/// down, does not respond, or has an agent that is too old.
 pub(super) async fn query_node(
     member: &Member,
     node: NodeId,
     items: &[UncopiedData],
-    copy_again: bool,
+    should_copy_again: bool,
 ) -> Option<BTreeSet<usize>> {
     let is_up = {
         let (_, state) = member.raft.state();
@@ -145,19 +145,20 @@ pub(super) async fn query_node(
     let mut present_positions = BTreeSet::new();
     for batch_start in (0..items.len()).step_by(UNCOPIED_REQUEST_ITEMS_MAX) {
         let batch = items[batch_start..].iter().take(UNCOPIED_REQUEST_ITEMS_MAX);
-        let request = UncopiedWant { items: batch.map(to_wire).collect(), copy_again };
+        let request =
+            UncopiedWant { items: batch.map(to_wire).collect(), copy_again: should_copy_again };
         let call = async {
             let result = call_agent(member, node, None, member_data::What::Uncopied(request)).await;
-            let mut answer = result.ok()?;
-            answer.next().await.ok()?
+            let mut response = result.ok()?;
+            response.next().await.ok()?
         };
-        let Ok(Some(agent_data::What::Uncopied(answer))) =
+        let Ok(Some(agent_data::What::Uncopied(response))) =
             timeout(NODE_RESPONSE_TIMEOUT, call).await
         else {
             return None;
         };
         present_positions
-            .extend(answer.positions.into_iter().map(|position| batch_start + position as usize));
+            .extend(response.positions.into_iter().map(|position| batch_start + position as usize));
     }
     Some(present_positions)
 }

@@ -142,8 +142,9 @@ fn choose_params(
     }
     let now_s = u32::try_from(now_wall_ms / 1_000).map_err(|_| RestoreError::ClockTooFarAhead)?;
     let backup_incarnation = head.incarnation.0;
-    // An incarnation from an earlier restore is a Unix time, so the clock must be past it. Adding
-    // one to it instead could reuse the id of a coordinator that joined that incarnation.
+    // An incarnation from an earlier restore is a Unix time, and the clock must be past it. Using
+    // that incarnation plus one instead could reuse the id of a coordinator that joined that
+    // incarnation.
     if head.incarnation > FIRST_INCARNATION && now_s <= backup_incarnation {
         return Err(RestoreError::ClockBehind {
             behind_s: u64::from(backup_incarnation - now_s) + 1,
@@ -166,7 +167,7 @@ fn choose_params(
     Ok(RestoreParams { incarnation, member, snapshot_position, backup_age_ms })
 }
 
-/// Restores a cluster with one new coordinator. A failure leaves no files behind. `progress`
+/// Restores a cluster with one new coordinator. A failure leaves no files behind. `on_progress`
 /// receives the number of bytes of the backup that were read.
 ///
 /// # Errors
@@ -176,7 +177,7 @@ pub async fn restore(
     options: RestoreOptions,
     backup: RestoreContents,
     env: Arc<dyn Env>,
-    progress: &mut dyn FnMut(u64),
+    on_progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
     let params = choose_params(&backup.head, &backup.state, env.wall_ms())?;
@@ -194,7 +195,7 @@ pub async fn restore(
     target.check_target()?;
     let _lock = target.begin_empty()?;
     let result =
-        populate_data_dir(target.staging_dir(), &options, params, backup, &env, progress).await;
+        populate_data_dir(target.staging_dir(), &options, params, backup, &env, on_progress).await;
     // Ignore a cleanup error: the original error is more useful.
     let restored = result.inspect_err(|_| drop(target.remove_staging_dir()))?;
     target.commit()?;
@@ -204,9 +205,8 @@ pub async fn restore(
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.
 #[must_use]
 pub fn is_data_directory(directory: &Path) -> bool {
-    let DataDir { data, bundles: packs, outputs, log_replicas: copies, attempts, .. } =
-        DataDir::new(directory);
-    [data, packs, outputs, copies, attempts].iter().any(|path| path.is_dir())
+    let DataDir { data, bundles, outputs, log_replicas, attempts, .. } = DataDir::new(directory);
+    [data, bundles, outputs, log_replicas, attempts].iter().any(|path| path.is_dir())
 }
 
 /// Fills the staging directory, which then becomes the data directory.
@@ -216,20 +216,20 @@ async fn populate_data_dir(
     params: RestoreParams,
     backup: RestoreContents,
     env: &Arc<dyn Env>,
-    progress: &mut dyn FnMut(u64),
+    on_progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
     let RestoreContents { head, authority, state, state_bytes, source, .. } = backup;
     let dir = &DataDir::new(staging_dir);
     let cluster = head.cluster;
-    let next_job = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
+    let next_job_id = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
     let source_dir =
         if let RestoreSource::Directory(source_dir) = &source { Some(source_dir) } else { None };
     let sources = source_dir.into_iter().chain(&options.copies_from);
-    let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..next_job, sources);
+    let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..next_job_id, sources);
     lost_jobs.write(staging_dir)?;
     // Restore the stored files last, so that they cannot take the disk space that the log needs.
     let target = stored::Target { dir, env, state: &state, lost_jobs: &lost_jobs };
-    let (report, newer_jobs) = stored::restore(&target, source, options, progress).await?;
+    let (report, newer_jobs) = stored::restore(&target, source, options, on_progress).await?;
     Ok(Restored {
         cluster,
         incarnation: params.incarnation,
@@ -278,13 +278,13 @@ async fn bootstrap(
     };
     let service = proposer::Service::start(raft_options, Arc::clone(env), peers).await?;
     let handle = service.handle();
-    let restored = ClusterCommand::Restored { incarnation, backup_age_ms };
-    let propose_result = handle.propose_once_leader(&Command::Cluster(restored)).await;
-    let next_job = handle.state().1.jobs.next_id();
+    let restored_command = ClusterCommand::Restored { incarnation, backup_age_ms };
+    let propose_result = handle.propose_once_leader(&Command::Cluster(restored_command)).await;
+    let next_job_id = handle.state().1.jobs.next_id();
     handle.shutdown();
     service.wait().await.map_err(RestoreError::Fatal)?;
     propose_result?.map_err(RestoreError::Rejected)?;
-    Ok(next_job)
+    Ok(next_job_id)
 }
 
 #[cfg(test)]
@@ -295,13 +295,13 @@ mod tests {
 
     const NOW_MS: u64 = 1_795_000_000_000;
 
-    fn head(wall_ms: u64) -> BackupHead {
+    fn head(created_wall_ms: u64) -> BackupHead {
         let leader = LeaderId { term: 7, member: MemberId(3) };
         BackupHead {
             cluster: ClusterId::from_u128(5),
             incarnation: Incarnation(1),
             last_applied: Position { leader, index: LogIndex(900) },
-            created_wall_ms: wall_ms,
+            created_wall_ms,
             version: "0.1.0".into(),
             feature_level: feature::INITIAL,
             members: vec![(MemberId(1), "a:1".into()), (MemberId(4), "b:1".into())],
@@ -336,7 +336,8 @@ mod tests {
             third.incarnation > second.incarnation
                 && third.snapshot_position > second.snapshot_position
         );
-        // With a clock behind the incarnation, adding one could reuse the id of a coordinator.
+        // The clock is behind the backup's incarnation. Adding one to that incarnation could reuse
+        // the id of a coordinator, so the restore is refused.
         let result = choose_params(&later_head, &state, NOW_MS - 60_000);
         assert!(matches!(result, Err(RestoreError::ClockBehind { behind_s: 62 })), "{result:?}");
     }
@@ -350,9 +351,9 @@ mod tests {
         assert!(choose_params(&head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX).is_ok());
         let clock_ahead = choose_params(&head(NOW_MS), &state, u64::MAX);
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
-        let last = Position { index: LogIndex(u64::MAX), ..head(0).last_applied };
+        let last_applied = Position { index: LogIndex(u64::MAX), ..head(0).last_applied };
         let clock_ahead =
-            choose_params(&BackupHead { last_applied: last, ..head(NOW_MS) }, &state, NOW_MS);
+            choose_params(&BackupHead { last_applied, ..head(NOW_MS) }, &state, NOW_MS);
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
     }
 }

@@ -24,11 +24,11 @@ use yard_core::state::State;
 /// Scans the stored files in a coordinator's data directory. Performs blocking I/O.
 #[must_use]
 pub fn stored_files(data_dir: &Path) -> ScannedDirectory {
-    let DataDir { bundles: packs, outputs, log_replicas: copies, .. } = DataDir::new(data_dir);
-    ScannedDirectory::scan(&packs, &outputs, &copies)
+    let DataDir { bundles, outputs, log_replicas, .. } = DataDir::new(data_dir);
+    ScannedDirectory::scan(&bundles, &outputs, &log_replicas)
 }
 
-/// The destination of the data.
+/// The new data directory into which the data is restored, and the jobs whose data belongs there.
 pub(super) struct Target<'a> {
     pub(super) dir: &'a DataDir,
     pub(super) env: &'a Arc<dyn Env>,
@@ -44,7 +44,7 @@ pub(super) async fn restore(
     target: &Target<'_>,
     source: RestoreSource,
     options: &RestoreOptions,
-    progress: &mut dyn FnMut(u64),
+    on_progress: &mut dyn FnMut(u64),
 ) -> Result<(Report, BTreeSet<JobId>), BackupError> {
     let Target { dir, env, state, lost_jobs } = *target;
     let open_store =
@@ -61,9 +61,9 @@ pub(super) async fn restore(
     });
     receiver.database_sink = Some(sink(dir.history.clone(), &**env));
     let mut source_dirs = options.copies_from.clone();
-    let evidence = match source {
+    let findings = match source {
         RestoreSource::File(items) => {
-            items.read_into(&mut receiver, options.allows_truncated, progress).await?
+            items.read_into(&mut receiver, options.allows_truncated, on_progress).await?
         }
         RestoreSource::Directory(source_dir) => {
             source_dirs.insert(0, source_dir);
@@ -74,23 +74,23 @@ pub(super) async fn restore(
         code_bundles_by_priority(state).into_iter().map(|(tree, _)| tree).collect();
     let mut read_errors = Vec::new();
     for source_dir in &source_dirs {
-        let directory = stored_files(source_dir);
-        directory.send_code(&mut receiver, &code_trees).await;
-        let is_wanted = |job| state.jobs.contains(job) || lost_jobs.contains(job);
-        directory.send_copies(&mut receiver, is_wanted).await;
+        let scanned_files = stored_files(source_dir);
+        scanned_files.send_code(&mut receiver, &code_trees).await;
+        let should_restore_job = |job| state.jobs.contains(job) || lost_jobs.contains(job);
+        scanned_files.send_copies(&mut receiver, should_restore_job).await;
         offline_pages(&DataDir::new(source_dir).history)
             .for_each(|page| receiver.receive_database_page(page));
         let path = DataDir::new(source_dir).attempts;
         match journal::read_offline(&path) {
-            Ok(records) => evidence.history.merge_entries(records),
+            Ok(records) => findings.history.merge_entries(records),
             Err(error) => read_errors.push(format!("cannot read {}: {error}", path.display())),
         }
     }
-    let mut attempt_records = evidence.history.all_entries();
+    let mut attempt_records = findings.history.all_entries();
     attempt_records.retain(|(id, record)| {
         *id < state.allocations.next_id() && state.jobs.contains(record.job)
     });
-    let mut report = Report::new(Some(state), &evidence, &receiver.outcomes);
+    let mut report = Report::new(Some(state), &findings, &receiver.outcomes);
     read_errors.iter().for_each(|message| report.missing.add(DataKind::History, message, []));
     if let Err(error) =
         AttemptJournal::create(dir.attempts.clone(), Arc::clone(env), &attempt_records)
