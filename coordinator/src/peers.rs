@@ -55,10 +55,11 @@ const PUT_BUNDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long the leader may take for a forwarded read. To explain a job, it has to query agents.
 const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a piece of a stored file may take in the background. The coordinator may have to read
-/// a large file first, to verify it.
+/// How long a background transfer, such as a chunk of a stored file, may take. The coordinator may
+/// have to read a large file first, to verify it.
 const PULL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a coordinator may take to pull all its missing items. Pings detect a dead coordinator.
+/// How long a coordinator may take to pull all its missing items. It can be this long because
+/// HTTP/2 pings detect a dead coordinator.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The reply to a call that only the leader can serve.
@@ -200,7 +201,7 @@ impl Peers {
         with_incarnation(self.incarnation, message)
     }
 
-    /// Awaits a call on the general-purpose connection. Timeouts count toward replacing that
+    /// Awaits a call on the connection for short calls. Timeouts count toward replacing that
     /// connection.
     async fn await_tracked_call<T>(
         &self,
@@ -217,7 +218,8 @@ impl Peers {
         result
     }
 
-    /// Awaits a call, and checks the reply for another incarnation or this coordinator's removal.
+    /// Awaits a call. Fails if the reply is from another incarnation, and raises the removal signal
+    /// if the reply reports that this coordinator was removed.
     async fn await_call<T>(
         &self,
         to: MemberId,
@@ -229,8 +231,8 @@ impl Peers {
             Ok(response) => response.metadata(),
             Err(status) => status.metadata(),
         };
-        if let Some(other) = other_incarnation(self.incarnation, metadata) {
-            return Err(PeerError::OtherIncarnation(other));
+        if let Some(peer_incarnation) = other_incarnation(self.incarnation, metadata) {
+            return Err(PeerError::OtherIncarnation(peer_incarnation));
         }
         result.map(Response::into_inner).map_err(|status| {
             self.removal_signal.raise_if_removed(to, &status);
@@ -258,10 +260,10 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        forward: &ForwardedCommand,
+        command: &ForwardedCommand,
     ) -> Result<LeaderReply<ForwardedCommandReply>, PeerError> {
         let (mut client, streams) = self.connection(to, address, Purpose::Work)?;
-        let request = ForwardRequest { payload: forward.to_payload()? };
+        let request = ForwardRequest { payload: command.to_payload()? };
         let call = async {
             let streamed_call = streams
                 .forwards
@@ -334,8 +336,8 @@ impl Peers {
         self.await_call(to, self.timeouts.leader_search(), call).await
     }
 
-    /// Asks which files of a job's code a coordinator lacks. It keeps those that it has for an
-    /// hour.
+    /// Queries which files of a job's code a coordinator lacks. The coordinator keeps the files
+    /// that it has for an hour.
     pub(crate) async fn query_missing_code(
         &self,
         to: MemberId,
@@ -473,8 +475,8 @@ impl Peers {
         self.await_call(to, self.timeouts.leader_search(), call).await
     }
 
-    /// Asks the leader to pass a data call to an agent, which then connects to this coordinator.
-    /// The answer says whether the node's control stream accepted the call.
+    /// Asks the leader to send a data call to an agent, which then opens a data stream to this
+    /// coordinator. The answer is whether the node's control stream accepted the call.
     pub(crate) async fn call_agent(
         &self,
         to: MemberId,
@@ -487,9 +489,10 @@ impl Peers {
         let response = self
             .await_tracked_call(to, self.timeouts.leader_search(), client.call_agent(request))
             .await?;
+        let is_accepted = response.told;
         Ok(match response.not_leader {
             Some(_) => LeaderReply::NotLeader,
-            None => LeaderReply::Answer(response.told),
+            None => LeaderReply::Answer(is_accepted),
         })
     }
 }
@@ -499,8 +502,8 @@ impl Peers {
 struct RemovalSignal(watch::Sender<Option<MemberId>>);
 
 impl RemovalSignal {
-    /// Raises the signal if `status`, from a peer of the same incarnation, says that this
-    /// coordinator is no longer a member.
+    /// Raises the signal if `status`, from a peer of the same incarnation, reports that this
+    /// coordinator was removed.
     fn raise_if_removed(&self, reporter: MemberId, status: &Status) {
         let is_removed = status.code() == Code::Unauthenticated
             && Refused::read(status).reason == ErrorCode::NotAMember.to_string();
@@ -546,8 +549,8 @@ impl Transport for Peers {
             .is_some_and(|at_ms| self.env.boot_ms() < at_ms + FORWARDING_WINDOW_MS)
     }
 
-    fn send_rpc(&self, letter: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let OutboundRpc { to, peer, lane, kind: question, body, timeout: deadline } = letter;
+    fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        let OutboundRpc { to, peer, lane, kind, body, timeout: call_timeout } = rpc;
         let purpose = match lane {
             Lane::Control => Purpose::Control,
             Lane::Log => Purpose::Log,
@@ -564,16 +567,16 @@ impl Transport for Peers {
                 |error: ConnectError| TransportError::Unreachable(to, error.to_string());
             let (mut client, streams) = connection.map_err(unreachable_error)?;
             let call = async move {
-                if matches!(question, RpcKind::Append) {
-                    let streamed = streams.appends.call(&message, |requests| {
+                if matches!(kind, RpcKind::Append) {
+                    let streamed_call = streams.appends.call(&message, |requests| {
                         client.append_stream(with_incarnation(incarnation, requests)).boxed()
                     });
-                    if let Some(response) = streamed.await {
+                    if let Some(response) = streamed_call.await {
                         return response;
                     }
                 }
                 let message = with_incarnation(incarnation, message);
-                match question {
+                match kind {
                     RpcKind::Append => client.append(message).await,
                     RpcKind::Vote => client.vote(message).await,
                     RpcKind::PreVote => client.pre_vote(message).await,
@@ -583,7 +586,7 @@ impl Transport for Peers {
                 }
             };
             let pending_call = connections.begin_call(connection_key);
-            let result = timeout(deadline, call).await;
+            let result = timeout(call_timeout, call).await;
             if result.is_ok() {
                 pending_call.mark_answered();
             }
@@ -592,10 +595,10 @@ impl Transport for Peers {
                 Ok(response) => response.metadata(),
                 Err(status) => status.metadata(),
             };
-            if let Some(other) = other_incarnation(incarnation, metadata) {
+            if let Some(peer_incarnation) = other_incarnation(incarnation, metadata) {
                 return Err(TransportError::Failed(
                     to,
-                    PeerError::OtherIncarnation(other).to_string(),
+                    PeerError::OtherIncarnation(peer_incarnation).to_string(),
                 ));
             }
             match result {

@@ -32,7 +32,7 @@ struct OpenStream<Q, A> {
     responses: BoxStream<'static, Result<A, Status>>,
 }
 
-/// The requests of a stream.
+/// The request side of a stream.
 pub(super) type Requests<Q> = tokio_stream::wrappers::ReceiverStream<Q>;
 
 impl<Q: Message + Clone, A> StreamPool<Q, A> {
@@ -76,8 +76,8 @@ impl<Q: Message + Clone, A> StreamPool<Q, A> {
     }
 
     async fn receive(&self, mut stream: OpenStream<Q, A>) -> Result<A, Status> {
-        let closed = || Status::unavailable("the coordinator is stopping");
-        let response = stream.responses.next().await.ok_or_else(closed)??;
+        let closed_error = || Status::unavailable("the coordinator is stopping");
+        let response = stream.responses.next().await.ok_or_else(closed_error)??;
         let mut pool = self.lock();
         if pool.idle.len() < IDLE_STREAMS_MAX {
             pool.idle.push(stream);
@@ -97,7 +97,8 @@ mod tests {
     use std::cell::Cell;
     use tokio::time::{sleep, timeout};
 
-    /// A fake peer that echoes after a second, and closes each stream after three calls.
+    /// A fake peer that echoes each request after a second, and closes each stream after three
+    /// calls.
     #[derive(Default)]
     struct FakePeer {
         pool: StreamPool<String, String>,

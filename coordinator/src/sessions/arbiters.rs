@@ -12,10 +12,10 @@ use yard_core::lease::{ArbiterSetId, ArbiterTerms, NodeLease, TermsAck};
 use yard_core::state::State;
 
 /// Unchanged terms are sent again after this time: an arbiter's address may have changed, and a
-/// restarted failure detector has no receipts.
+/// restarted failure detector has no acknowledgments.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The requests to arbiters, and their receipts.
+/// The requests to arbiters, and their acknowledgments.
 #[derive(Default)]
 pub(crate) struct ArbiterExchange(Mutex<Pending>);
 
@@ -23,7 +23,7 @@ pub(crate) struct ArbiterExchange(Mutex<Pending>);
 struct Pending {
     /// For each arbiter, the leases that it must never vouch for again.
     requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
-    /// The latest receipt of each node, until the failure detector takes it.
+    /// The latest acknowledgment of each node, until the failure detector takes it.
     receipts: BTreeMap<NodeId, TermsAck>,
 }
 
@@ -33,7 +33,8 @@ impl ArbiterExchange {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Discards the requests and receipts of this coordinator's previous term as leader.
+    /// Discards the requests and acknowledgments from the last time that this coordinator was the
+    /// leader.
     pub(super) fn clear(&self) {
         *self.lock() = Pending::default();
     }
@@ -44,25 +45,27 @@ impl ArbiterExchange {
         &self,
         requests: BTreeMap<NodeId, Vec<NodeLease>>,
     ) -> Vec<NodeId> {
-        let current = &mut self.lock().requested_promises;
-        let changed = requests.iter().filter(|(node, leases)| current.get(node) != Some(leases));
-        let changed = changed.map(|(node, _)| *node).collect();
-        *current = requests;
-        changed
+        let current_requests = &mut self.lock().requested_promises;
+        let changed_arbiters =
+            requests.iter().filter(|(node, leases)| current_requests.get(node) != Some(leases));
+        let changed_arbiters = changed_arbiters.map(|(node, _)| *node).collect();
+        *current_requests = requests;
+        changed_arbiters
     }
 
     /// Records a node's confirmation that it has persisted its terms.
-    pub(crate) fn on_receipt(&self, node: NodeId, receipt: TermsAck) {
-        self.lock().receipts.insert(node, receipt);
+    pub(crate) fn on_receipt(&self, node: NodeId, ack: TermsAck) {
+        self.lock().receipts.insert(node, ack);
     }
 
-    /// Takes the receipts that have arrived since the last call.
+    /// Takes the acknowledgments that have arrived since the last call.
     pub(crate) fn take_receipts(&self) -> BTreeMap<NodeId, TermsAck> {
         std::mem::take(&mut self.lock().receipts)
     }
 }
 
-/// The summary of the terms that a control stream sent last, and when to send them again.
+/// The summary of the terms that a control stream sent last, and the time at which to send them
+/// again.
 #[derive(Default)]
 pub(super) struct SentTerms(Option<(TermsSummary, Instant)>);
 

@@ -61,7 +61,7 @@ pub(crate) fn serve_control_stream(
         let goodbye = wrap_message(What::Goodbye(Goodbye { leader, reason, removed: false }));
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
-    let session = Session {
+    let control_stream = Session {
         batches: ReportBatcher::new(node, member.raft.clone()),
         last_received_at: Instant::now(),
         member,
@@ -90,11 +90,11 @@ pub(crate) fn serve_control_stream(
         batches_received: 0,
         is_closed: false,
     };
-    // The session runs only while the response stream is polled. So it ends with its connection,
-    // and leaves no Tokio task behind.
-    Box::pin(stream::unfold(session, |mut session| async move {
-        let outgoing = session.next_message().await?;
-        Some((outgoing, session))
+    // The stream is served only while its responses are polled. So serving ends with the
+    // connection, and leaves no Tokio task behind.
+    Box::pin(stream::unfold(control_stream, |mut control_stream| async move {
+        let outgoing = control_stream.next_message().await?;
+        Some((outgoing, control_stream))
     }))
 }
 
@@ -146,16 +146,19 @@ struct Session {
     outbox: VecDeque<CoordinatorMessage>,
     /// The boot id that the agent has reported; `None` before its hello.
     agent_boot: Option<BootId>,
-    /// Whether the agent has sent more than its first hello, which it does only on an open stream.
+    /// Whether the agent has sent more than its first hello. That proves that the agent is still
+    /// connected, and that the hello was not a delayed message.
     is_confirmed: bool,
     /// The inventory in the agent's latest hello.
     reported_inventory: Option<Inventory>,
     /// Whether the agent understands the compact encoding of a gang's layout.
     reads_packed_gang: bool,
-    /// The feature level for which that inventory was proposed. Lower levels omit newer fields.
+    /// The feature level for which `reported_inventory` was proposed. Lower levels omit newer
+    /// fields.
     inventory_level: FeatureLevel,
     /// An inventory that waits for `inventory_update` to finish before it is proposed.
     pending_inventory: Option<Inventory>,
+    /// The proposal of an inventory that is in progress.
     inventory_update: Option<BoxFuture<'static, UpdateResult>>,
     /// The highest fence of a desired set that was sent, or that the agent has reported.
     highest_fence: Fence,
@@ -171,7 +174,7 @@ struct Session {
     /// The images that the agent was asked to preload; `None` if it does not support images.
     preload_images: Option<Vec<String>>,
     file_server: FileServerSync,
-    /// `None` if the agent does not support arbiters.
+    /// The arbiter terms that were sent last; `None` if the agent does not support arbiters.
     sent_terms: Option<SentTerms>,
     sent_evacuation: SentEvacuation,
     batches: ReportBatcher,
@@ -208,10 +211,10 @@ impl Session {
     /// Waits for one event, and handles it.
     async fn step(&mut self) -> Result<(), CloseReason> {
         let idle_deadline = self.last_received_at + Duration::from_millis(SESSION_IDLE_TIMEOUT_MS);
-        let is_busy = self.batches.has_in_flight();
+        let has_batch_in_flight = self.batches.has_in_flight();
         let update_finished = async {
             match &mut self.inventory_update {
-                Some(updating) => updating.await,
+                Some(proposal) => proposal.await,
                 None => std::future::pending().await,
             }
         };
@@ -224,12 +227,12 @@ impl Session {
                 Err("this coordinator is no longer the leader, or the agent has a newer \
                      stream".into())
             }
-            result = self.batches.next_committed(), if is_busy => {
-                if let Some(committed) = result.map_err(|error| error.to_string())? {
+            result = self.batches.next_committed(), if has_batch_in_flight => {
+                if let Some(committed_sequence) = result.map_err(|error| error.to_string())? {
                     // Send the desired set first: it shows the agent which checkpoints were
                     // refused.
                     self.send_desired_set()?;
-                    self.enqueue(What::Reported(Reported { sequence: committed.0 }));
+                    self.enqueue(What::Reported(Reported { sequence: committed_sequence.0 }));
                 }
                 Ok(())
             }
@@ -255,7 +258,8 @@ impl Session {
                 Ok(())
             }
             () = sleep_until(idle_deadline) => {
-                Err(format!("no message was received for {}", format_duration(SESSION_IDLE_TIMEOUT_MS)))
+                let idle_timeout = format_duration(SESSION_IDLE_TIMEOUT_MS);
+                Err(format!("no message was received for {idle_timeout}"))
             }
         }
     }
@@ -278,8 +282,8 @@ impl Session {
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         if self.agent_boot != Some(node.inventory.boot_id) {
             self.sync_inventory(&state, node);
-            while let Some(updating) = self.inventory_update.take() {
-                self.on_inventory_updated(updating.await)?;
+            while let Some(proposal) = self.inventory_update.take() {
+                self.on_inventory_updated(proposal.await)?;
             }
         }
         Ok(())
@@ -296,14 +300,14 @@ impl Session {
                     return Err("the agent sent reports before its hello".into());
                 }
                 // A working stream loses no message, so a missing batch means that it is broken.
+                let batch_number = reports.nth;
                 let expected = self.batches_received + 1;
-                if reports.nth != expected {
+                if batch_number != expected {
                     return Err(format!(
-                        "received batch {}, expected batch {expected}",
-                        reports.nth
+                        "received batch {batch_number}, expected batch {expected}"
                     ));
                 }
-                self.batches_received = reports.nth;
+                self.batches_received = batch_number;
                 let reports = Vec::<Report>::from_payload(&reports.payload);
                 let reports = reports.map_err(|error| error.to_string())?;
                 self.batches.enqueue(reports).await.map_err(|error| error.to_string())
@@ -317,9 +321,9 @@ impl Session {
                 self.send_terms(&state)
             }
             Some(AgentBody::Receipt(encoded)) => {
-                let receipt = TermsAck::from_payload(&encoded.payload);
-                let receipt = receipt.map_err(|error| error.to_string())?;
-                self.member.sessions.arbiters.on_receipt(self.node, receipt);
+                let ack = TermsAck::from_payload(&encoded.payload);
+                let ack = ack.map_err(|error| error.to_string())?;
+                self.member.sessions.arbiters.on_receipt(self.node, ack);
                 Ok(())
             }
             Some(AgentBody::Facts(report)) => {
@@ -331,10 +335,10 @@ impl Session {
                 Ok(())
             }
             Some(AgentBody::Kept(encoded)) => {
-                // Cache contents are only a hint for the scheduler, so invalid ones are ignored
-                // too.
-                if let Ok(cached) = Vec::<CacheEntry>::from_payload(&encoded.payload) {
-                    self.member.sessions.set_cached_data(self.node, cached);
+                // The contents of the node's cache. They are only a hint for the scheduler, so an
+                // invalid message is ignored too.
+                if let Ok(cache_entries) = Vec::<CacheEntry>::from_payload(&encoded.payload) {
+                    self.member.sessions.set_cached_data(self.node, cache_entries);
                 }
                 Ok(())
             }
@@ -345,9 +349,9 @@ impl Session {
 
     async fn on_hello(&mut self, hello: &Hello) -> Result<(), CloseReason> {
         if self.agent_boot.is_none() {
-            // The welcome carries the node's last committed report, by which the agent detects that
-            // its disk is out of date. A deposed leader might send a stale one, so confirm
-            // leadership.
+            // The welcome carries the sequence number of the node's last committed report, by which
+            // the agent detects that its disk is out of date. A deposed leader might send a stale
+            // number, so confirm leadership.
             let barrier = self.member.raft.read_barrier().await;
             barrier.map_err(|error| {
                 format!("this coordinator may no longer be the leader: {error}")
@@ -386,8 +390,8 @@ impl Session {
             let check_results = inventory.path_results.iter().flatten();
             self.path_checks = check_results.map(|result| result.check.clone()).collect();
             self.preload_images = inventory.has_capability(capability::IMAGE).then(Vec::new);
-            let is_first = true;
-            self.send_setup(&state, node, is_first)?;
+            let is_first_setup = true;
+            self.send_setup(&state, node, is_first_setup)?;
             self.file_server.is_supported = inventory.capability(capability::SERVE).is_some();
             self.send_file_server();
             self.sent_terms =
@@ -482,8 +486,8 @@ impl Session {
             self.enqueue(What::Members(members));
         }
         if let Some(node) = state.nodes.get(self.node) {
-            let is_first = false;
-            self.send_setup(&state, node, is_first)?;
+            let is_first_setup = false;
+            self.send_setup(&state, node, is_first_setup)?;
             self.send_file_server();
             if self.inventory_level < state.feature_level {
                 self.sync_inventory(&state, node);
@@ -493,35 +497,36 @@ impl Session {
     }
 
     /// Sends the pool's setup, path checks and images, if they have changed. The agent runs no
-    /// setup until a stream has confirmed it once, so `is_first` also sends unchanged ones. The
-    /// setup's text is included only if the agent has a different setup.
+    /// setup until it has received the setup on a stream, so `is_first_setup` also sends unchanged
+    /// ones. The setup's text is included only if the agent has a different setup.
     fn send_setup(
         &mut self,
         state: &State,
         node: &Node,
-        is_first: bool,
+        is_first_setup: bool,
     ) -> Result<(), CloseReason> {
         let pool = &state.pools[node.pool];
         let agent_setup = self.setup_id;
         let pool_setup = pool.setup_id;
         let path_checks = state.path_checks(self.node);
-        let image = image_to_check(pool);
+        let default_image = image_to_check(pool);
         let has_changed = agent_setup != pool_setup
             || path_checks != self.path_checks
-            || image != self.default_image;
+            || default_image != self.default_image;
         // An agent with image support may still be checking an image from its previous stream.
         let needs_confirmation =
             pool_setup.has_setup() || !path_checks.is_empty() || self.preload_images.is_some();
-        // The agent reports expired registry credentials as such only once it knows the feature
-        // level.
+        // The agent can report that registry credentials have expired only once it has received a
+        // high enough feature level.
         let has_level_risen =
             self.preload_images.is_some() && self.inventory_level < state.feature_level;
-        if has_changed || has_level_risen || is_first && needs_confirmation {
-            self.default_image = image.into();
-            let payload = path_checks.to_payload().map_err(|error| error.to_string())?;
+        if has_changed || has_level_risen || is_first_setup && needs_confirmation {
+            self.default_image = default_image.into();
+            let encoded_path_checks =
+                path_checks.to_payload().map_err(|error| error.to_string())?;
             let feature_level = state.feature_level.0;
             let setup = PoolSetup {
-                looks: payload,
+                looks: encoded_path_checks,
                 feature_level,
                 ..setup_message_for_agent(pool, agent_setup)
             };
@@ -529,10 +534,14 @@ impl Session {
         }
         self.setup_id = pool_setup;
         self.path_checks = path_checks;
-        let references = pool.settings.preload_images.as_deref().unwrap_or_default();
-        if self.preload_images.as_ref().is_some_and(|sent| is_first || sent != references) {
-            self.preload_images = Some(references.to_vec());
-            self.enqueue(What::Preload(PoolImages { references: references.to_vec() }));
+        let image_references = pool.settings.preload_images.as_deref().unwrap_or_default();
+        if self
+            .preload_images
+            .as_ref()
+            .is_some_and(|sent| is_first_setup || sent != image_references)
+        {
+            self.preload_images = Some(image_references.to_vec());
+            self.enqueue(What::Preload(PoolImages { references: image_references.to_vec() }));
         }
         Ok(())
     }
@@ -557,8 +566,8 @@ impl Session {
             self.file_server.due_at = Some(not_before);
             return;
         }
-        // Read the state again after the revision: a node that joins later then raises the
-        // revision, and causes another update.
+        // Read the state after the revision: a node that joins later then raises the revision, and
+        // causes another update.
         let (_, state) = self.member.raft.state();
         let clients = if exports.is_empty() { Vec::new() } else { launch::client_networks(&state) };
         let server =
@@ -618,6 +627,7 @@ impl Session {
         Ok(())
     }
 
+    /// The data that the agent needs to run an assignment, such as its launch spec.
     fn detail(&self, state: &State, id: AssignmentId) -> Option<Detail> {
         let now_ms = self.member.env.boot_ms();
         self.member.sessions.details.build_detail(

@@ -25,7 +25,7 @@ pub(super) struct DetailCache {
 }
 
 impl DetailCache {
-    /// Builds the detail of one assignment. `reads_packed_gang` says whether the agent understands
+    /// Builds the detail of one assignment. `reads_packed_gang` is whether the agent understands
     /// the compact encoding of the gang's layout.
     pub(super) fn build_detail(
         &self,
@@ -37,16 +37,20 @@ impl DetailCache {
     ) -> Option<Detail> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
-        let text = self.job_texts.entry((allocation.job, job.revision));
-        let text = text.get_or_init(|| ParsedSpec::parse(job));
+        let parsed_spec = self.job_texts.entry((allocation.job, job.revision));
+        let parsed_spec = parsed_spec.get_or_init(|| ParsedSpec::parse(job));
         let layout = if allocation.assignments.len() >= CACHED_GANG_NODES_MIN {
             self.layouts.entry((id.allocation, now_ms / LAYOUT_LIFETIME_MS))
         } else {
             Arc::default()
         };
-        let layout = layout.get_or_init(|| GangLayout::new(state, allocation, text));
-        let packed = build_detail(state, node, id, text, layout)?;
-        Some(if reads_packed_gang { packed } else { layout.with_unpacked_gang(packed) })
+        let layout = layout.get_or_init(|| GangLayout::new(state, allocation, parsed_spec));
+        let packed_detail = build_detail(state, node, id, parsed_spec, layout)?;
+        Some(if reads_packed_gang {
+            packed_detail
+        } else {
+            layout.with_unpacked_gang(packed_detail)
+        })
     }
 }
 

@@ -22,23 +22,25 @@ impl SentEvacuation {
         let node = state.nodes.get(id)?;
         let machine = state.machine_of(node)?;
         let has_unsaved_data = machine.unsaved.is_some();
-        let drain_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
+        let evacuation_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
             .then_some(machine.evacuation_number);
         if let Some((sent, computed_at)) = &self.0
-            && sent.drain == drain_number
+            && sent.drain == evacuation_number
             && (sent.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
         {
             return None;
         }
         let checkpoints =
-            drain_number.map(|_| needed_checkpoints(state, id, machine)).unwrap_or_default();
+            evacuation_number.map(|_| needed_checkpoints(state, id, machine)).unwrap_or_default();
         let after_each_attempt = machine.capacity_type == Capacity::Spot;
-        let request = Evacuate { drain: drain_number, after_each_attempt, checkpoints };
+        let request = Evacuate { drain: evacuation_number, after_each_attempt, checkpoints };
         let previous = self.0.replace((request.clone(), Instant::now()));
         previous.is_none_or(|(sent, _)| sent != request).then_some(request)
     }
 }
 
+/// Whether a machine must evacuate now. Only idle machines do.
+///
 /// A joined machine whose drain was cancelled for unsaved data keeps evacuating, so that the
 /// autoscaler learns when it can be drained again. A machine that is being deleted by force
 /// evacuates in the time that remains.
@@ -59,9 +61,9 @@ fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<Nee
         return Vec::new();
     }
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-    let needed = unfinished_jobs.flat_map(|(id, job)| {
+    let all_needed = unfinished_jobs.flat_map(|(id, job)| {
         let checkpoints = job.checkpoints.iter().flat_map(|checkpoints| checkpoints.iter());
-        let needed_here = checkpoints.filter(move |(task, checkpoint)| {
+        let needed_on_node = checkpoints.filter(move |(task, checkpoint)| {
             let phase = job.tasks.get(**task).map(|task| task.phase);
             let is_waiting = matches!(
                 phase,
@@ -69,12 +71,12 @@ fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<Nee
             );
             checkpoint.node == Some(node) && checkpoint.uri.starts_with('/') && is_waiting
         });
-        needed_here.map(move |(_, checkpoint)| NeededCheckpoint {
+        needed_on_node.map(move |(_, checkpoint)| NeededCheckpoint {
             job_id: id.0,
             path: checkpoint.uri.to_string(),
         })
     });
-    needed.take(NEEDED_CHECKPOINTS_MAX).collect()
+    all_needed.take(NEEDED_CHECKPOINTS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -86,12 +88,14 @@ mod tests {
 
     #[test]
     fn machine_evacuates_only_if_idle_and_draining_or_unsaved() {
-        let idle = |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, true);
-        let busy = |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, false);
-        assert!(idle(MachinePhase::Draining, ALL_SAVED));
-        assert!(!busy(MachinePhase::Draining, ALL_SAVED), "a job may still write");
-        assert!(!idle(MachinePhase::Joined, ALL_SAVED), "the drain was cancelled");
-        assert!(idle(MachinePhase::Joined, HAS_UNSAVED_DATA));
-        assert!(!busy(MachinePhase::Joined, HAS_UNSAVED_DATA));
+        let evacuates_when_idle =
+            |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, true);
+        let evacuates_when_busy =
+            |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, false);
+        assert!(evacuates_when_idle(MachinePhase::Draining, ALL_SAVED));
+        assert!(!evacuates_when_busy(MachinePhase::Draining, ALL_SAVED), "a job may still write");
+        assert!(!evacuates_when_idle(MachinePhase::Joined, ALL_SAVED), "the drain was cancelled");
+        assert!(evacuates_when_idle(MachinePhase::Joined, HAS_UNSAVED_DATA));
+        assert!(!evacuates_when_busy(MachinePhase::Joined, HAS_UNSAVED_DATA));
     }
 }

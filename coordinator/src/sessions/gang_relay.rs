@@ -70,10 +70,10 @@ pub(crate) async fn relay_gang_link(
     let follow_up = inbound
         .map(move |piece| piece.map(|piece| MemberData { what: Some(to_request_body(piece)) }));
     let request = member_data::What::Gang(gang_request);
-    let mut answer =
+    let mut response =
         call_agent_streaming(member, call.node, None, request, Box::pin(follow_up)).await?;
-    // The first piece is empty, and confirms that the shim exists.
-    match answer.next().await {
+    // The first piece is empty, and confirms that the called node runs the shim.
+    match response.next().await {
         Ok(Some(What::GangPiece(_))) => {}
         Ok(Some(What::Error(error))) => {
             let is_missing = error.kind() == DataErrorKind::NotFound;
@@ -88,10 +88,10 @@ pub(crate) async fn relay_gang_link(
         }
         Err(status) => return Err(GangRelayError::Refused(status.message().into())),
     }
-    Ok(Box::pin(stream::unfold((answer, permit), |(mut answer, permit)| async {
-        match answer.next().await {
+    Ok(Box::pin(stream::unfold((response, permit), |(mut response, permit)| async {
+        match response.next().await {
             Ok(Some(What::GangPiece(data))) => {
-                Some((Ok::<_, Status>(RelayPiece { data }), (answer, permit)))
+                Some((Ok::<_, Status>(RelayPiece { data }), (response, permit)))
             }
             // The link has closed or failed. In both cases the calling agent reconnects.
             Ok(_) | Err(_) => None,

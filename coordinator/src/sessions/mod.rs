@@ -42,7 +42,7 @@ use yard_proto::v1::{HealthCondition, NodeFacts};
 /// The response stream of a streaming RPC.
 pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The control streams of this coordinator.
+/// The control streams (*sessions*) of this coordinator.
 #[derive(Default)]
 pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
@@ -50,7 +50,7 @@ pub(crate) struct Sessions {
     details: DetailCache,
     /// The directories that nodes export to each other.
     pub(crate) file_servers: FileServers,
-    /// The promises that are requested from arbiters, and their receipts.
+    /// The promises that are requested from arbiters, and their acknowledgments.
     pub(crate) arbiters: ArbiterExchange,
 }
 
@@ -79,7 +79,7 @@ struct StreamEntry {
     closed: CancellationToken,
 }
 
-/// The session's side of a registered stream. Dropping it unregisters the stream.
+/// The serving side of a registered control stream. Dropping it unregisters the stream.
 pub(crate) struct StreamHandle {
     registry: Arc<Mutex<StreamRegistry>>,
     node: NodeId,
@@ -88,7 +88,7 @@ pub(crate) struct StreamHandle {
     pub(crate) leader: LeaderId,
     /// Notified when the stream may have a message to send.
     pub(crate) wake: Arc<Notify>,
-    /// Requests from coordinators that the agent must open a data stream for.
+    /// *Data calls*: requests from coordinators for which the agent must open a data stream.
     pub(crate) calls: mpsc::Receiver<DataCall>,
     /// Cancelled when the stream must close.
     pub(crate) closed: CancellationToken,
@@ -206,10 +206,10 @@ impl Sessions {
     }
 
     /// Replaces the list of data that a node has cached, if it has a stream.
-    pub(crate) fn set_cached_data(&self, node: NodeId, cached: Vec<CacheEntry>) {
+    pub(crate) fn set_cached_data(&self, node: NodeId, cache_entries: Vec<CacheEntry>) {
         let mut registry = lock(&self.registry);
         if registry.streams.contains_key(&node) {
-            registry.locality.set_node_entries(node, cached);
+            registry.locality.set_node_entries(node, cache_entries);
         }
     }
 
@@ -299,11 +299,11 @@ mod tests {
     fn cached_data_counts_only_while_the_node_has_a_stream() {
         let sessions = Sessions::default();
         sessions.open(LEADER);
-        let cached = || vec![CacheEntry { key: LocalityKey(7), bytes: 1 }];
-        sessions.set_cached_data(NODE, cached());
+        let cache_entries = || vec![CacheEntry { key: LocalityKey(7), bytes: 1 }];
+        sessions.set_cached_data(NODE, cache_entries());
         assert!(sessions.locality().is_empty(), "there is no stream");
         let first = sessions.register(NODE).unwrap();
-        sessions.set_cached_data(NODE, cached());
+        sessions.set_cached_data(NODE, cache_entries());
         let second = sessions.register(NODE).unwrap();
         drop(first);
         assert!(!sessions.locality().is_empty());

@@ -27,7 +27,8 @@ use yard_common::id::{MemberId, NodeId};
 use yard_proto::internal::RelayPiece;
 use yard_runtime::tls::Tunnel;
 
-/// Closes a relayed connection. Agents and leaders send pings several times within this time.
+/// A relayed connection is closed after this time without data. Agents and leaders send pings
+/// several times within it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(SESSION_IDLE_TIMEOUT_MS);
 /// Bytes that are read at a time.
 const PIECE_BYTES: usize = 16 * 1024;
@@ -89,9 +90,9 @@ impl Drop for RelayPermit {
     }
 }
 
-/// The host and port of coordinator `to`, or of the leader if `to` is `None`.
-fn target_address(member: &Member, to: Option<MemberId>) -> Result<(String, u16), RelayError> {
-    let id = to.or_else(|| member.leader()).ok_or(RelayError::NoLeader)?;
+/// The host and port of coordinator `target`, or of the leader if `target` is `None`.
+fn target_address(member: &Member, target: Option<MemberId>) -> Result<(String, u16), RelayError> {
+    let id = target.or_else(|| member.leader()).ok_or(RelayError::NoLeader)?;
     if id == member.id {
         return Err(RelayError::TargetIsSelf);
     }
@@ -103,10 +104,10 @@ fn target_address(member: &Member, to: Option<MemberId>) -> Result<(String, u16)
 pub(crate) async fn relay(
     member: &Arc<Member>,
     node: NodeId,
-    to: Option<MemberId>,
+    target: Option<MemberId>,
     inbound: Streaming<RelayPiece>,
 ) -> Result<ResponseStream<RelayPiece>, RelayError> {
-    let (host, port) = target_address(member, to)?;
+    let (host, port) = target_address(member, target)?;
     let permit = member.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
     tracing::debug!(%node, host, port, "relaying a connection to another coordinator");
     let coordinator_side = member.env.dial(host, port).await.map_err(RelayError::Unreachable)?;

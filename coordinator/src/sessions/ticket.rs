@@ -21,8 +21,9 @@ use yard_common::state::NodeState;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AgentData, DataCall, MemberData, member_data};
 
-/// How long to wait for the agent's data stream before the call is sent again. A call is lost if
-/// the agent dies, or if its control stream has broken unnoticed.
+/// A *call* is the message with the ticket. This is how long to wait for the agent's data stream
+/// before the call is sent again. A call is lost if the agent dies, or if its control stream has
+/// broken unnoticed.
 const RESEND_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A ticket: 128 random bits.
@@ -109,12 +110,12 @@ impl Tickets {
         }
         // Limit each user, so that requests to unresponsive agents cannot use up other users'
         // tickets.
-        let user_requests = pending_requests
+        let user_request_count = pending_requests
             .values()
             .filter(|pending| user.is_some() && pending.user == user)
             .count();
-        if user_requests >= TICKETS_USER_MAX {
-            return Err(AgentRequestError::TooManyForUser(user_requests));
+        if user_request_count >= TICKETS_USER_MAX {
+            return Err(AgentRequestError::TooManyForUser(user_request_count));
         }
         let high_bits = member.env.random();
         let low_bits = member.env.random();
@@ -129,8 +130,8 @@ impl Tickets {
     }
 
     /// Redeems a ticket that a node presents. The ticket is consumed even if it is refused.
-    fn redeem(&self, presented: &[u8], node: NodeId, now_ms: u64) -> Option<PendingRequest> {
-        let ticket = Ticket::try_from(presented).ok()?;
+    fn redeem(&self, presented_ticket: &[u8], node: NodeId, now_ms: u64) -> Option<PendingRequest> {
+        let ticket = Ticket::try_from(presented_ticket).ok()?;
         let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let pending = pending_requests.remove(&ticket)?;
         (pending.node == node && pending.expires_at_ms > now_ms).then_some(pending)
@@ -189,7 +190,7 @@ async fn open_data_stream(
         user_id: user.map(|user| user.0),
         is_small,
     };
-    let no_data_stream = || {
+    let no_data_stream_error = || {
         let (name, _) = name_and_state(member, node);
         AgentRequestError::NoDataStream(name)
     };
@@ -200,16 +201,16 @@ async fn open_data_stream(
         }
         // A slow agent may open two streams, which is harmless: the ticket is valid only once.
         if let Ok(response) = timeout(RESEND_INTERVAL, &mut response_rx).await {
-            return response.map_err(|_| no_data_stream());
+            return response.map_err(|_| no_data_stream_error());
         }
-        // The control stream of a node that has lost power looks open for a long time, so check the
-        // node's state too.
+        // The control stream of a node that has lost power seems to be open for a long time, so
+        // check the node's state too.
         let (_, node_state) = name_and_state(member, node);
         if node_state != NodeState::Up {
             return Err(AgentRequestError::not_connected(member, node));
         }
     }
-    Err(no_data_stream())
+    Err(no_data_stream_error())
 }
 
 /// Passes the call to the agent's control stream, which is on the leader. Returns whether the
@@ -244,16 +245,17 @@ pub(crate) async fn serve_data_stream(
     node: NodeId,
     mut inbound: Streaming<AgentData>,
 ) -> Result<ResponseStream<MemberData>, Status> {
-    let invalid_ticket =
+    let invalid_ticket_error =
         || Status::permission_denied("the ticket is unknown, already used, or expired");
     let first_message = timeout(Duration::from_millis(TICKET_LIFETIME_MS), inbound.message()).await;
     let first_message = first_message
         .map_err(|_| Status::deadline_exceeded("timed out waiting for the ticket"))??;
-    let Some(What::Ticket(presented)) = first_message.and_then(|data| data.what) else {
+    let Some(What::Ticket(presented_ticket)) = first_message.and_then(|data| data.what) else {
         return Err(Status::invalid_argument("the ticket must be the first message"));
     };
     let now_ms = member.env.boot_ms();
-    let pending = member.tickets.redeem(&presented, node, now_ms).ok_or_else(invalid_ticket)?;
+    let pending =
+        member.tickets.redeem(&presented_ticket, node, now_ms).ok_or_else(invalid_ticket_error)?;
     let cancelled = CancellationToken::new();
     let response = AgentResponse { inbound, _cancel_on_drop: cancelled.clone().drop_guard() };
     // This fails if the requester has stopped waiting.
