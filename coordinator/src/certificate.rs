@@ -61,9 +61,9 @@ impl Certificate {
     /// certificate is never replaced by an invalid one.
     pub(crate) fn reload(&self, now_wall_ms: u64) -> Result<(), ReplaceError> {
         let new_identity = Identity::load(&self.dir.identity)?;
-        let current_peer =
+        let current_certificate =
             self.identity.lock().unwrap_or_else(PoisonError::into_inner).peer().clone();
-        if new_identity.peer().is_valid(now_wall_ms) || !current_peer.is_valid(now_wall_ms) {
+        if new_identity.peer().is_valid(now_wall_ms) || !current_certificate.is_valid(now_wall_ms) {
             self.replace(new_identity)
         } else {
             Err(ReplaceError::NotValidNow)

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use yard_core::lease::{LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 
-/// The largest supported round-trip time between coordinators. It is limited because some of their
-/// other timeouts do not scale with it.
+/// The largest supported round-trip time between coordinators. The limit exists because some
+/// timeouts between coordinators do not scale with the round-trip time.
 const ROUND_TRIP_MS_MAX: u64 = 300;
 /// The maximum number of entries in the list of servers that jobs may mount from.
 const INLINE_MOUNTS_MAX: usize = 256;
@@ -77,14 +77,14 @@ impl Options {
             DEFAULT_ROUND_TRIP_MS,
             DEFAULT_ROUND_TRIP_MS..=ROUND_TRIP_MS_MAX,
         );
-        let lease = lease_times(lease_ms);
+        let longest_lease = lease_times(lease_ms);
         let base_options =
             Options { evacuated_bytes: evacuated_mib << 20, ..Options::new(data_dir, listen) };
         Some(Options {
             history: history_options(root),
             keys_dir,
             user,
-            longest_lease: lease,
+            longest_lease,
             inline_mounts,
             disk,
             round_trip_ms,
@@ -94,20 +94,15 @@ impl Options {
 }
 
 fn disk_options(root: &mut Section<'_>) -> DiskOptions {
-    let DiskOptions { flush_timeout_ms: stuck_flush_ms, floor_bytes, reserve_bytes } =
-        DiskOptions::DEFAULT;
+    let DiskOptions { flush_timeout_ms, floor_bytes, reserve_bytes } = DiskOptions::DEFAULT;
     root.describe("Free disk space, in MiB, below which the coordinator rejects new work");
     let floor_mib = root.number("disk_floor_mib", floor_bytes >> 20, 0..=DISK_MIB_MAX);
     // The reserve must hold at least one frame of the Raft log, hence the minimum of 1 MiB.
     root.describe("Disk space, in MiB, reserved for essential writes when the disk is full");
     let reserve_mib = root.number("disk_reserve_mib", reserve_bytes >> 20, 1..=DISK_MIB_MAX);
     root.describe("Flush time above which a leader transfers leadership");
-    let stuck_flush_ms = root.duration_ms("disk_stuck_ms", stuck_flush_ms, 100..=60_000);
-    DiskOptions {
-        flush_timeout_ms: stuck_flush_ms,
-        floor_bytes: floor_mib << 20,
-        reserve_bytes: reserve_mib << 20,
-    }
+    let flush_timeout_ms = root.duration_ms("disk_stuck_ms", flush_timeout_ms, 100..=60_000);
+    DiskOptions { flush_timeout_ms, floor_bytes: floor_mib << 20, reserve_bytes: reserve_mib << 20 }
 }
 
 /// The timing of a lease of this length. Like the default lease, it is renewed six times per lease
@@ -120,16 +115,16 @@ fn lease_times(lease_ms: u64) -> LeaseTimes {
 }
 
 fn history_options(root: &mut Section<'_>) -> HistoryOptions {
-    let default = HistoryOptions::default();
+    let defaults = HistoryOptions::default();
     root.describe("Days for which finished jobs, metrics, usage and audit records are kept");
-    let days = root.number("history_days", default.days, 30..=36_600);
+    let days = root.number("history_days", defaults.days, 30..=36_600);
     root.describe("Size, in MiB, at which the history database evicts old metrics and jobs");
-    let size_max_mib = root.number("history_mib", default.bytes_max >> 20, 1..=DISK_MIB_MAX);
+    let size_max_mib = root.number("history_mib", defaults.bytes_max >> 20, 1..=DISK_MIB_MAX);
     root.describe(
         "Disk space, in MiB, for each user's metrics; above it, old series are downsampled",
     );
     let user_mib =
-        root.number("user_metrics_mib", default.user_metric_bytes >> 20, 1..=DISK_MIB_MAX);
+        root.number("user_metrics_mib", defaults.user_metric_bytes >> 20, 1..=DISK_MIB_MAX);
     HistoryOptions { days, bytes_max: size_max_mib << 20, user_metric_bytes: user_mib << 20 }
 }
 
@@ -151,7 +146,7 @@ mod tests {
             .into_iter()
             .filter(|setting| setting.description.is_empty())
             .collect();
-        assert_eq!(undescribed, [], "describe each setting with Section::about");
+        assert_eq!(undescribed, [], "describe each setting with Section::describe");
     }
 
     #[test]

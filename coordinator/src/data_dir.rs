@@ -10,7 +10,7 @@
 //! | `outputs/` | copies of job outputs; may be missing |
 //! | `attempts/` | the attempt journal; may be missing |
 //! | `history/` | the history database |
-//! | `life` | the cluster's incarnation; if the file is missing, it is the first |
+//! | `life` | the cluster's incarnation; a missing file means the first incarnation |
 //! | `moved` | new addresses of coordinators that are not in the Raft log yet |
 //!
 //! **Invariant.** The directory is either complete or absent. [`init`] and [`crate::join`] build it
@@ -45,7 +45,7 @@ pub(crate) const FIRST_INCARNATION: Incarnation = Incarnation(1);
 /// The administrator that the `Initialize` command creates.
 const FIRST_USER: PrincipalId = PrincipalId(0);
 
-/// The paths within a data directory.
+/// The paths within a data directory. The table in this module's documentation describes them.
 #[derive(Clone, Debug)]
 pub(crate) struct DataDir {
     pub(crate) authority: PathBuf,
@@ -141,13 +141,14 @@ pub enum InitError {
 /// # Errors
 /// Names the step that failed.
 pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster, InitError> {
-    let InitOptions { data_dir: directory, address, admin, admin_unix, build } = options;
+    let InitOptions { data_dir, address, admin: admin_name, admin_unix, build } = options;
     tls::endpoint(&address).map_err(InitError::Address)?;
-    let target = AtomicDir::new(&directory, "new")?;
+    let target = AtomicDir::new(&data_dir, "new")?;
     target.check_target()?;
     let _lock = target.begin_empty()?;
     let outcome =
-        bootstrap_cluster(target.staging_dir(), &address, &admin, admin_unix, build, &env).await;
+        bootstrap_cluster(target.staging_dir(), &address, &admin_name, admin_unix, build, &env)
+            .await;
     let (cluster, admin_identity) = match outcome {
         Ok(cluster_and_admin) => cluster_and_admin,
         Err(error) => {
@@ -157,14 +158,14 @@ pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster,
         }
     };
     target.commit()?;
-    Ok(NewCluster { cluster, admin: admin_identity, admin_name: admin, address })
+    Ok(NewCluster { cluster, admin: admin_identity, admin_name, address })
 }
 
 /// Bootstraps a cluster in `directory`. Returns its id, and the identity of its administrator.
 async fn bootstrap_cluster(
     directory: &Path,
     address: &str,
-    admin: &str,
+    admin_name: &str,
     admin_unix: Option<String>,
     build: Build,
     env: &Arc<dyn Env>,
@@ -194,13 +195,13 @@ async fn bootstrap_cluster(
     };
     let service = proposer::Service::start(options, Arc::clone(env), peers).await?;
     let handle = service.handle();
-    let initialise = ClusterCommand::Initialize {
+    let initialize = ClusterCommand::Initialize {
         cluster,
-        admin_name: admin.to_string(),
+        admin_name: admin_name.to_string(),
         unix_login: admin_unix,
     };
     let peer = Peer { address: address.to_string() };
-    let init_outcome = handle.init_cluster(peer, &Command::Cluster(initialise)).await;
+    let init_outcome = handle.init_cluster(peer, &Command::Cluster(initialize)).await;
     handle.shutdown();
     service.wait().await.map_err(InitError::Fatal)?;
     init_outcome?.map_err(InitError::Refused)?;

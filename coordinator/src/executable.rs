@@ -57,6 +57,7 @@ impl Program {
         is_allowed
     }
 
+    /// Unregisters a download that [`Self::try_begin_download`] has admitted.
     pub(crate) fn finish_download(&self, machine: MachineId) {
         let mut downloads = self.lock_downloads();
         if let Some(position) = downloads.iter().position(|other| *other == machine) {
@@ -70,11 +71,11 @@ impl Executable {
         let file = Arc::new(File::open(EXECUTABLE_PATH)?);
         let mut executable =
             Executable { size_bytes: file.metadata()?.len(), file, sha256: [0; 32] };
-        let mut hash = Sha256::default();
+        let mut hasher = Sha256::default();
         for offset in (0..executable.size_bytes).step_by(CHUNK_BYTES as usize) {
-            hash.update(&executable.read_chunk(offset)?);
+            hasher.update(&executable.read_chunk(offset)?);
         }
-        executable.sha256 = hash.finish();
+        executable.sha256 = hasher.finish();
         Ok(executable)
     }
 

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use yard_common::format_duration;
 use yard_common::id::PrincipalId;
 use yard_core::provision::ServiceInstance;
-use yard_proto::instance::{QUERIES_MAX, TIMEOUT};
+use yard_proto::instance::{QUERIES_MAX, TIMEOUT as HEARTBEAT_TIMEOUT};
 
 /// The connected instances of all services.
 #[derive(Default)]
@@ -27,7 +27,7 @@ pub(crate) struct Instances {
 /// Why the stream of an instance is closed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
-    /// The instance should reconnect, to the current leader.
+    /// The instance should reconnect to the current leader.
     Redirect(String),
     /// The instance cannot connect until an operator fixes the problem.
     Refuse(String),
@@ -58,6 +58,7 @@ pub(crate) struct Candidate {
 #[derive(Default)]
 struct Registry {
     is_accepting: bool,
+    /// The serial number of the instance that was registered last.
     last_serial: u64,
     /// The instances of each service, in order of arrival.
     services: BTreeMap<PrincipalId, Vec<Entry>>,
@@ -113,12 +114,12 @@ impl Instances {
         }
         let activated = CancellationToken::new();
         let (close_tx, closed) = oneshot::channel();
-        let deadline = Instant::now() + TIMEOUT;
+        let heartbeat_deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let (query_tx, queries) = mpsc::channel(QUERIES_MAX);
         entries.push(Entry {
             serial,
             instance,
-            heartbeat_deadline: deadline,
+            heartbeat_deadline,
             activated: activated.clone(),
             close_tx,
             query_tx,
@@ -143,7 +144,7 @@ impl Instances {
         let mut registry = self.lock();
         let mut entries = registry.services.get_mut(&service).into_iter().flatten();
         if let Some(entry) = entries.find(|entry| entry.serial == serial) {
-            entry.heartbeat_deadline = Instant::now() + TIMEOUT;
+            entry.heartbeat_deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         }
     }
 
@@ -157,7 +158,7 @@ impl Instances {
         for entries in registry.services.values_mut() {
             for entry in entries.extract_if(.., |entry| entry.heartbeat_deadline <= now) {
                 tracing::warn!(host = &*entry.instance.host, "a service instance timed out");
-                let limit = format_duration(TIMEOUT.as_millis());
+                let limit = format_duration(HEARTBEAT_TIMEOUT.as_millis());
                 let reason = format!("no heartbeat was received for {limit}");
                 let _ = entry.close_tx.send(CloseReason::Redirect(reason));
             }
@@ -218,7 +219,7 @@ mod tests {
         instances.set_accepting(true);
         let mut frozen = attach(&instances, "a").unwrap();
         let standby = attach(&instances, "b").unwrap();
-        tokio::time::advance(TIMEOUT / 2).await;
+        tokio::time::advance(HEARTBEAT_TIMEOUT / 2).await;
         instances.record_heartbeat(SERVICE, standby.serial);
         tokio::time::sleep_until(instances.expire().unwrap()).await;
         assert_eq!(instances.oldest(SERVICE).unwrap().serial, frozen.serial);

@@ -88,7 +88,8 @@ pub enum JoinError {
     /// A key or certificate is invalid, or cannot be saved.
     #[error("the cluster sent invalid credentials")]
     Identity(#[from] IdentityError),
-    /// The server belongs to another cluster than the token does.
+    /// The server belongs to another cluster than the token does, so the token's secret was
+    /// withheld.
     #[error("the secret was not sent")]
     Foreign(#[source] BootstrapError),
     /// No coordinator accepted or refused the request before the timeout.
@@ -125,7 +126,7 @@ fn error_code_suffix(code: &str) -> String {
 /// # Errors
 /// If the join did not complete. Unless all coordinators refused, it can be retried with the same
 /// token. That holds even if an address belonged to another cluster or to an earlier incarnation,
-/// since a coordinator that was tried before it may have accepted the request.
+/// since a coordinator at an earlier address in the list may have accepted the request.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
     let target = AtomicDir::new(&options.data_dir, "join")?;
@@ -289,8 +290,8 @@ async fn try_coordinator(
     request: &Request,
     address: &str,
 ) -> Result<Answer, TryError> {
-    let contact = connect_pinned(address, options.token.fingerprint).await;
-    let (channel, tls): (Channel, _) = contact.map_err(|error| match error {
+    let connection = connect_pinned(address, options.token.fingerprint).await;
+    let (channel, tls): (Channel, _) = connection.map_err(|error| match error {
         BootstrapError::WrongCluster { .. } => TryError::Final(JoinError::Foreign(error)),
         BootstrapError::Unreachable { .. } => TryError::Transient(error.to_string()),
     })?;

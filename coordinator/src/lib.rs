@@ -14,7 +14,7 @@
 //! | [`raft`], [`proposer`] | Raft, and the interface to it that the other modules use |
 //! | `member` | the work of every coordinator: leases, recent events, linearizable reads |
 //! | `leader` | the work of the leader: scheduler, autoscaler, time, failure detection, services |
-//! | `log_replicas`, `packs` | log replicas, code bundles and output copies, outside the Raft log |
+//! | `log_replicas`, `bundles` | log replicas, job code and output copies, outside the Raft log |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
 //! | `sessions` | the control streams of agents, and requests to agents |
 //! | `instances` | the connected instances of services |
@@ -27,7 +27,7 @@
 //! | `secrets` | the sealing keys, which encrypt secrets |
 //! | `peers` | connections to the other coordinators |
 //! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
-//! | `config`, `certificate`, `executable` | settings; the coordinator's certificate and program |
+//! | `config`, `certificate`, `executable` | settings; the coordinator's certificate and binary |
 //! | `counters`, `metrics` | Prometheus counters; the response to a scrape |
 //! | `volumes` | volumes that are defined inline in job files |
 //! | `history` | finished jobs, metrics, usage and audit records |

@@ -17,7 +17,8 @@ pub const MISSING_NODES_MAX: usize = 100;
 pub const SAMPLE_NODES_MAX: usize = 256;
 /// Jobs that one request for samples may name.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;
-/// Total bytes of the arguments of a `yard exec` command. [`EXEC_ARGUMENTS_MAX`] limits their number.
+/// Total bytes of the arguments of a `yard exec` command. [`EXEC_ARGUMENTS_MAX`] limits their
+/// number.
 pub const EXEC_ARGS_BYTES_MAX: usize = 128 * 1024;
 /// Bytes of a terminal type, the value of `TERM`.
 pub const TERMINAL_NAME_BYTES_MAX: usize = 64;
@@ -36,8 +37,8 @@ pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
 /// Distinct resource shapes of pending jobs that are checked against the nodes for one page of a
 /// list. Further shapes are not reported as unsatisfiable.
 pub const CHECKED_SHAPES_MAX: usize = 64;
-/// Pending jobs up to which job lists show why each waits for a managed pool. With more, only `yard
-/// why` does, since it runs on a blocking thread.
+/// Pending jobs up to which job lists show why each job waits for a managed pool. With more pending
+/// jobs, only `yard why` shows that, since it can run the forecast on a blocking thread.
 pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
 
 // --- Coordinators ----------------------------------------------------------------------------
@@ -151,7 +152,7 @@ pub const REPAIR_CALL_FAILURES_MAX: usize = 3;
 pub const INVENTORY_PAGE_ITEMS: usize = 4_096;
 /// Items in an inventory; a coordinator that lists more counts as unreachable.
 pub const INVENTORY_ITEMS_MAX: usize = 4_000_000;
-/// Outputs and logs about which a node is queried in one request; more take several requests.
+/// Outputs and logs without a copy that one request to a node names; more take several requests.
 pub const UNCOPIED_REQUEST_ITEMS_MAX: usize = 2_000;
 /// Jobs, and secrets, that a report on stored data names; further ones are only counted.
 pub const AFFECTED_NAMES_MAX: usize = 50;
@@ -177,6 +178,15 @@ pub const PROGRAM_DOWNLOADS_PER_MACHINE_MAX: usize = 2;
 /// How long a download may take, in milliseconds: 10 minutes. Then its connection is closed.
 pub const PROGRAM_DOWNLOAD_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
 
+// --- Metrics and job filters -----------------------------------------------------------------
+
+/// Bytes of one batch of metrics. A shim's batches are always smaller.
+pub const METRIC_BATCH_BYTES_MAX: usize = 4 << 20;
+/// Jobs in one request for the latest values of metrics.
+pub const METRIC_JOBS_MAX: usize = 1_000;
+/// Labels in one filter for jobs.
+pub const FILTER_LABELS_MAX: usize = 64;
+
 const _: () = assert!(SPEC_BYTES_MAX < COMMAND_BYTES_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= PROPOSALS_KIB_MAX as u64 * 1024);
 const _: () = assert!(ENTRIES_READ_BYTES_MAX + 2 * COMMAND_BYTES_MAX < MEMBER_MESSAGE_BYTES_MAX);
@@ -191,9 +201,3 @@ const _: () =
     assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_WAITING_BYTES_MAX);
 const _: () = assert!(USER_CALLS_MAX < PROPOSALS_MAX / 8, "a user leaves room for others");
 const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);
-/// Bytes of one batch of metrics. A shim's batches are always smaller.
-pub const METRIC_BATCH_BYTES_MAX: usize = 4 << 20;
-/// Jobs in one request for the latest values of metrics.
-pub const METRIC_JOBS_MAX: usize = 1_000;
-/// Labels in one filter for jobs.
-pub const FILTER_LABELS_MAX: usize = 64;

@@ -87,15 +87,15 @@ async fn open(
             StorageError::Locked => OfflineError::Running,
             error => OfflineError::Storage(error),
         })?;
-    let Store { log, snapshots, writer_exit: writer, lock_guard: guard, .. } = store;
-    let stored = raft::load_offline_state(&log, snapshots, build).await;
+    let Store { log, snapshots, writer_exit, lock_guard, .. } = store;
+    let offline_state = raft::load_offline_state(&log, snapshots, build).await;
     drop(log);
-    writer.await;
-    drop(guard);
-    let stored = stored.map_err(OfflineError::State)?;
-    match stored.last_applied {
-        Some(last_position) if stored.state.cluster.is_some() => {
-            Ok(OfflineMember { identity: storage_identity, stored, last_position })
+    writer_exit.await;
+    drop(lock_guard);
+    let offline_state = offline_state.map_err(OfflineError::State)?;
+    match offline_state.last_applied {
+        Some(last_position) if offline_state.state.cluster.is_some() => {
+            Ok(OfflineMember { identity: storage_identity, stored: offline_state, last_position })
         }
         Some(_) | None => Err(empty_error()),
     }
@@ -111,11 +111,12 @@ pub async fn read_offline_contents(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<RestoreContents, OfflineError> {
-    let OfflineMember { identity, stored, last_position } = open(data_dir, &env, build).await?;
+    let OfflineMember { identity, stored: offline_state, last_position } =
+        open(data_dir, &env, build).await?;
     let authority = Authority::load(&DataDir::new(data_dir).authority);
     let authority =
         authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
-    let OfflineState { state, members, .. } = stored;
+    let OfflineState { state, members, .. } = offline_state;
     let members = members.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
     let wall_ms = state.clock.wall_ms;
     let head = BackupHead::from_state(
@@ -153,8 +154,9 @@ pub async fn readdress(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<Addresses, OfflineError> {
-    let OfflineMember { identity, stored, .. } = open(data_dir, &env, build).await?;
-    let logged_addresses = stored.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
+    let OfflineMember { identity, stored: offline_state, .. } = open(data_dir, &env, build).await?;
+    let logged_addresses =
+        offline_state.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
     let logged_addresses: BTreeMap<MemberId, String> = logged_addresses.collect();
     let overrides_file = DataDir::new(data_dir).address_changes;
     let mut overrides: BTreeMap<MemberId, String> = address_changes::read(&overrides_file)
@@ -180,8 +182,8 @@ pub async fn readdress(
     let addresses = Addresses { own_id: identity.member, logged_addresses, overrides };
     let mut id_by_address = BTreeMap::new();
     for (id, address) in addresses.current() {
-        if let Some(other) = id_by_address.insert(address.to_string(), id) {
-            return Err(OfflineError::DuplicateAddress(other, id, address.to_string()));
+        if let Some(other_id) = id_by_address.insert(address.to_string(), id) {
+            return Err(OfflineError::DuplicateAddress(other_id, id, address.to_string()));
         }
     }
     if !new_addresses.is_empty() {

@@ -48,7 +48,7 @@ use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
 use yard_runtime::shutdown::{FinishedTask, Outcome, TokioTasks};
 use yard_runtime::tls::{ClientPolicy, ClientTls, Incoming, ListenerLimits, ServerTls, TlsError};
 
-/// How long a stopping leader waits for its successor to answer writes that arrived meanwhile.
+/// How long a stopping leader waits for its successor to answer the writes forwarded to it.
 const FORWARDED_WRITES_GRACE: Duration = Duration::from_millis(50);
 /// How long calls in progress may take to finish when this coordinator stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
@@ -79,7 +79,7 @@ pub struct Options {
     pub listen: SocketAddr,
     /// The features that jobs may use.
     pub features: Features,
-    /// Servers from which jobs may mount volumes that they describe themselves.
+    /// Servers from which jobs may mount volumes that are defined inline in the job file.
     pub inline_mounts: Vec<AllowedServers>,
     /// The limits on free disk space.
     pub disk: DiskOptions,
@@ -274,11 +274,11 @@ impl Handle {
             Leadership::Leader { .. } => true,
             Leadership::Follower { leader } => leader.is_some(),
         };
-        let mut caught_up = self.member.catch_up.subscribe();
+        let mut caught_up_rx = self.member.catch_up.subscribe();
         let mut leadership = self.member.raft.leadership();
         tokio::select! {
             () = self.member.stop.cancelled() => false,
-            result = caught_up.wait_for(|is_done| *is_done) => {
+            result = caught_up_rx.wait_for(|is_done| *is_done) => {
                 result.is_ok() && leadership.wait_for(has_leader).await.is_ok()
             }
         }
@@ -403,38 +403,35 @@ impl Service {
         let (log_replicas, code_bundles, outputs) =
             open_stores(&dir, &env, options.evacuated_bytes);
         let (journal, attempts) = load_attempts_and_addresses(&dir, &env, &peers);
-        let raft_dir = dir.data.clone();
-        let disk = options.disk;
-        let round_trip_ms = options.round_trip_ms;
         let build = options.build;
         let raft_options = proposer::Options {
             identity: storage_identity,
-            directory: raft_dir,
-            disk,
-            round_trip_ms,
+            directory: dir.data.clone(),
+            disk: options.disk,
+            round_trip_ms: options.round_trip_ms,
             build,
         };
         let (raft, replay) =
             proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
                 .await?;
-        let handle = raft.handle();
+        let raft_handle = raft.handle();
         let history = History::new(
             dir.history.clone(),
             Arc::clone(&env),
             options.history,
-            handle.clone(),
+            raft_handle.clone(),
             storage_identity.incarnation,
         );
-        let (index, state, updates) = handle.subscribe();
+        let (applied_index, state, updates) = raft_handle.subscribe();
         let (leases, promise_writer) = Leases::new(
             storage_identity.member,
             options.longest_lease,
             Arc::clone(&env),
-            &handle,
+            &raft_handle,
             &state,
         );
-        let (read_index, confirmer) =
-            ReadIndex::new(handle.clone(), Arc::clone(&peers), Arc::clone(&env), timeouts);
+        let (read_index, read_index_fetcher) =
+            ReadIndex::new(raft_handle.clone(), Arc::clone(&peers), Arc::clone(&env), timeouts);
         attempts.resync_with_state(&state);
         let stop = CancellationToken::new();
         let shutdown_requested = CancellationToken::new();
@@ -448,9 +445,9 @@ impl Service {
             inline_mounts: options.inline_mounts,
             build,
             env,
-            raft: handle,
+            raft: raft_handle,
             leases,
-            recent_events: RecentEvents::new(index),
+            recent_events: RecentEvents::new(applied_index),
             attempts,
             history,
             dry_runs: Default::default(),
@@ -481,7 +478,7 @@ impl Service {
         let mut tasks = TokioTasks::new(stop.clone());
         tasks.spawn("follow", dispatch::run(Arc::clone(&member), updates, stop.clone()));
         tasks.spawn("promises", promise_writer.run(stop.clone()));
-        tasks.spawn("reads", confirmer.run(stop.clone()));
+        tasks.spawn("reads", read_index_fetcher.run(stop.clone()));
         tasks.spawn("health", report_health(Arc::clone(&member), reporter, stop.clone()));
         tasks.spawn("server", serve(router, incoming, stop));
         tasks.spawn("history", history::run(member.clone(), replay, member.stop.clone()));
@@ -509,12 +506,12 @@ impl Service {
     /// The failure that stopped it. The process must then exit with [`EXIT_FATAL`].
     pub async fn wait(self) -> Result<(), ServeError> {
         let Service { handle, member, raft, mut tasks } = self;
-        let raft = raft.wait();
-        tokio::pin!(raft);
+        let raft_exit = raft.wait();
+        tokio::pin!(raft_exit);
         let mut raft_result = None;
         let failed_task = tokio::select! {
             () = handle.shutdown_requested.cancelled() => None,
-            outcome = &mut raft => {
+            outcome = &mut raft_exit => {
                 raft_result = Some(outcome);
                 None
             }
@@ -523,7 +520,7 @@ impl Service {
         if raft_result.is_none() && failed_task.is_none() {
             tokio::select! {
                 () = hand_over_leadership(&member) => (),
-                outcome = &mut raft => raft_result = Some(outcome),
+                outcome = &mut raft_exit => raft_result = Some(outcome),
             }
         }
         member.stop.cancel();
@@ -534,7 +531,7 @@ impl Service {
             Some(_) => stopping_tasks.await,
             None => tokio::select! {
                 unclean_tasks = &mut stopping_tasks => unclean_tasks,
-                outcome = &mut raft => {
+                outcome = &mut raft_exit => {
                     raft_result = Some(outcome);
                     stopping_tasks.await
                 }
@@ -547,7 +544,7 @@ impl Service {
             Some(outcome) => outcome,
             None => {
                 member.raft.shutdown();
-                raft.await
+                raft_exit.await
             }
         };
         outcome.map_err(ServeError::Fatal)?;
@@ -594,12 +591,12 @@ async fn hand_over_leadership(member: &Member) {
         let (_, state) = member.raft.state();
         state.leader.is_some_and(|leader: LeaderId| leader.member != member.id)
     };
-    let mut applied = member.raft.watch_applied_index();
+    let mut applied_index_rx = member.raft.watch_applied_index();
     let takeover = async {
         // Never read the state inside `wait_for` of this watch: the Tokio task that applies entries
         // holds the locks of both, so that could deadlock.
         while !has_other_leader() {
-            if applied.changed().await.is_err() {
+            if applied_index_rx.changed().await.is_err() {
                 return;
             }
         }
@@ -651,7 +648,9 @@ async fn serve(
 async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,
-        by = member.peers.wait_for_removal() => member.raft.fail(FatalError::Removed { by }),
+        reporter = member.peers.wait_for_removal() => {
+            member.raft.fail(FatalError::Removed { by: reporter })
+        }
     }
     stop.cancelled().await;
 }
@@ -659,10 +658,10 @@ async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
 /// Keeps the gRPC health status in sync with the coordinator's readiness.
 async fn report_health(member: Arc<Member>, reporter: HealthReporter, stop: CancellationToken) {
     let mut leadership = member.raft.leadership();
-    let mut caught_up = member.catch_up.subscribe();
+    let mut caught_up_rx = member.catch_up.subscribe();
     loop {
         leadership.borrow_and_update();
-        caught_up.borrow_and_update();
+        caught_up_rx.borrow_and_update();
         let status =
             if member.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
         reporter.set_service_status("", status).await;
@@ -674,7 +673,7 @@ async fn report_health(member: Arc<Member>, reporter: HealthReporter, stop: Canc
                 }
             }
             // This cannot fail, because `member` owns the sender.
-            Ok(()) = caught_up.changed() => (),
+            Ok(()) = caught_up_rx.changed() => (),
         }
     }
 }

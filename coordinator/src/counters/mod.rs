@@ -62,16 +62,17 @@ fn status_label(code: tonic::Code) -> &'static str {
     }
 }
 
-pub(crate) fn register_counters(metrics: &Metrics, registry: &mut Registry) {
-    registry.register("calls", "RPC calls by status code", metrics.calls.clone());
-    registry.register("plans", "Scheduler rounds", metrics.plans.clone());
-    let panics = metrics.plan_panics.clone();
+pub(crate) fn register_counters(counters: &Metrics, registry: &mut Registry) {
+    registry.register("calls", "RPC calls by status code", counters.calls.clone());
+    registry.register("plans", "Scheduler rounds", counters.plans.clone());
+    let panics = counters.plan_panics.clone();
     registry.register("plans_broken", "Scheduler rounds that panicked", panics);
-    let plan_us = metrics.plan_us.clone();
-    registry.register("plan_microseconds", "Time spent in the scheduler", plan_us);
+    let scheduler_time_us = counters.plan_us.clone();
+    registry.register("plan_microseconds", "Time spent in the scheduler", scheduler_time_us);
+    // Create the series, so that they are exported as 0 before the first request.
     for source in ["coordinator", "node"] {
-        metrics.code_reads.get_or_create(&[("from", source)]).inc_by(0);
+        counters.code_reads.get_or_create(&[("from", source)]).inc_by(0);
     }
     let help = "Requests of nodes for job code, by the source they were directed to";
-    registry.register("code_reads", help, metrics.code_reads.clone());
+    registry.register("code_reads", help, counters.code_reads.clone());
 }

@@ -67,6 +67,7 @@ impl Metrics {
             registry.register(name, help, counter.clone());
         }
         let errors = self.provider_errors.clone();
+        // Create the series, so that they are exported as 0 before the first error.
         for kind in ["capacity", "quota", "invalid", "throttled", "transient"] {
             errors.get_or_create(&[("kind", kind)]).inc_by(0);
         }

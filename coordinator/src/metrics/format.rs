@@ -23,7 +23,7 @@ pub(crate) struct Format {
 }
 
 impl Format {
-    /// Reads the format from the `AcceptFuture` header and the query parameter `deprecated=false`.
+    /// Reads the format from the `Accept` header and the query parameter `deprecated=false`.
     pub(crate) fn from_request<B>(request: &http::Request<B>) -> Format {
         let accept_headers = request.headers().get_all(http::header::ACCEPT);
         let mut accept_headers = accept_headers.iter().filter_map(|value| value.to_str().ok());
@@ -75,7 +75,8 @@ impl Format {
         let _ = if self.is_open_metrics || !family.contains(&counter_type_line) {
             writeln!(text, "# HELP {family}")
         } else {
-            // The text format names a counter like its samples.
+            // In the Prometheus text format, a counter's name has the `_total` suffix of its
+            // samples.
             let after_name = family[name.len()..].replacen(
                 &counter_type_line,
                 &format!("\n# TYPE {name}_total counter"),

@@ -18,9 +18,9 @@ use yard_core::state::State;
 
 /// Renders the response to a scrape.
 pub(crate) fn render(member: &Member, format: Format) -> String {
-    let metrics = &member.metrics;
+    let counters = &member.metrics;
     let mut registry = Registry::with_prefix("yard");
-    register_counters(metrics, &mut registry);
+    register_counters(counters, &mut registry);
     let (applied_index, state) = member.raft.state();
     let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let mut add_gauge = |name: &str, help: &str, value: u64| {
@@ -76,7 +76,7 @@ pub(crate) fn render(member: &Member, format: Format) -> String {
     }
     registry.register("nodes", "Nodes by their state", nodes);
     register_health_gauges(member, &state, &mut registry);
-    metrics.provisioning.register(&mut registry);
+    counters.provisioning.register(&mut registry);
     crate::provisioning::metrics::register_gauges(&state, &mut registry);
     let mut text = String::new();
     // Writing to memory does not fail.
@@ -101,9 +101,9 @@ fn zeroed_gauges(
 fn register_health_gauges(member: &Member, state: &State, registry: &mut Registry) {
     let conditions = zeroed_gauges("kind", ConditionKind::ALL.into_iter().map(|kind| kind.name()));
     let gpus = zeroed_gauges("state", ["free", "used", "bad", "held_back"]);
-    let mut cordoned = 0;
-    let mut unhealthy = 0;
-    let mut setup_due = 0;
+    let mut cordoned_count = 0;
+    let mut unhealthy_count = 0;
+    let mut setup_due_count = 0;
     for (_, node) in state.nodes.iter() {
         for condition in &node.inventory.conditions {
             conditions.get_or_create(&[("kind", condition.kind.name())]).inc();
@@ -118,9 +118,9 @@ fn register_health_gauges(member: &Member, state: &State, registry: &mut Registr
             };
             gpus.get_or_create(&[("state", label)]).inc();
         }
-        cordoned += i64::from(node.is_cordoned);
-        unhealthy += i64::from(node.is_unhealthy);
-        setup_due += i64::from(node.is_setup_due);
+        cordoned_count += i64::from(node.is_cordoned);
+        unhealthy_count += i64::from(node.is_unhealthy);
+        setup_due_count += i64::from(node.is_setup_due);
     }
     registry.register("conditions", "Health conditions of nodes and GPUs", conditions);
     registry.register("gpus", "GPUs and MIG instances by their state", gpus);
@@ -129,24 +129,32 @@ fn register_health_gauges(member: &Member, state: &State, registry: &mut Registr
         gauge.set(value);
         registry.register(name, help, gauge);
     };
-    add_gauge("nodes_cordoned", "Nodes that are cordoned", cordoned);
-    add_gauge("nodes_unwell", "Nodes that accept no jobs because of a health condition", unhealthy);
-    add_gauge("nodes_setup_due", "Nodes that have not completed their pool's setup", setup_due);
+    add_gauge("nodes_cordoned", "Nodes that are cordoned", cordoned_count);
+    add_gauge(
+        "nodes_unwell",
+        "Nodes that accept no jobs because of a health condition",
+        unhealthy_count,
+    );
+    add_gauge(
+        "nodes_setup_due",
+        "Nodes that have not completed their pool's setup",
+        setup_due_count,
+    );
     // Nodes send GPU readings over their control streams, so only the leader has any.
     let mut busy_percent = 0_u64;
     let mut power_mw = 0_u64;
     let mut used_bytes = 0_u64;
-    let mut reported_gpus = 0;
+    let mut reported_gpu_count = 0;
     member.sessions.for_each_node_details(|_, details| {
         for gpu in &details.gpus {
-            reported_gpus += 1;
+            reported_gpu_count += 1;
             busy_percent += u64::from(gpu.busy_percent);
             power_mw += u64::from(gpu.power_mw);
             used_bytes = used_bytes.saturating_add(gpu.memory_used_bytes);
         }
     });
     let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    add_gauge("gpus_told", "GPUs that the leader has readings of", reported_gpus);
+    add_gauge("gpus_told", "GPUs that the leader has readings of", reported_gpu_count);
     add_gauge("gpu_busy_percent_sum", "Total utilization of these GPUs", to_i64(busy_percent));
     add_gauge("gpu_power_milliwatts_sum", "Power that these GPUs draw", to_i64(power_mw));
     add_gauge("gpu_memory_used_bytes_sum", "Memory of these GPUs in use", to_i64(used_bytes));

@@ -25,31 +25,43 @@ type Gauges = Family<Vec<(&'static str, String)>, Gauge>;
 
 /// Registers the gauges of managed pools, budgets and services.
 pub(crate) fn register_gauges(state: &State, registry: &mut Registry) {
-    let [phases, failures, paused, active, unknown]: [Gauges; 5] = Default::default();
+    let machines_by_phase = Gauges::default();
+    let failures = Gauges::default();
+    let is_paused_gauges = Gauges::default();
+    let has_instance_gauges = Gauges::default();
+    let unknown_vms = Gauges::default();
     for (id, pool) in state.managed_pools.iter() {
         let pool_label = ("pool", state.pools[*id].name.to_string());
         for (phase, label) in PHASES {
             let count =
                 state.machines_of(*id).filter(|(_, machine)| machine.phase == phase).count();
-            phases
+            machines_by_phase
                 .get_or_create(&vec![pool_label.clone(), ("phase", label.into())])
                 .set(count as i64);
         }
         let labels = vec![pool_label];
         failures.get_or_create(&labels).set(pool.consecutive_failures.into());
-        paused.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
+        is_paused_gauges.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
     }
     register_budgets(state, registry);
     for (id, service) in state.services.iter() {
         let labels = vec![("service", state.principals[*id].name.to_string())];
-        active.get_or_create(&labels).set(service.active_instance.is_some().into());
-        unknown.get_or_create(&labels).set(service.unknown_vms.len() as i64);
+        has_instance_gauges.get_or_create(&labels).set(service.active_instance.is_some().into());
+        unknown_vms.get_or_create(&labels).set(service.unknown_vms.len() as i64);
     }
-    registry.register("machines", "Machines of managed pools by phase", phases);
+    registry.register("machines", "Machines of managed pools by phase", machines_by_phase);
     registry.register("pool_machine_failures", "Machines that failed in a row", failures);
-    registry.register("pool_paused", "Whether the pool's circuit breaker is open", paused);
-    registry.register("service_active", "Whether the service has an active instance", active);
-    registry.register("unknown_machines", "Tagged VMs that have no record", unknown);
+    registry.register(
+        "pool_paused",
+        "Whether the pool's circuit breaker is open",
+        is_paused_gauges,
+    );
+    registry.register(
+        "service_active",
+        "Whether the service has an active instance",
+        has_instance_gauges,
+    );
+    registry.register("unknown_machines", "Tagged VMs that have no record", unknown_vms);
 }
 
 /// Registers the limit and the spending of each budget, in millionths of the currency unit.
@@ -76,7 +88,8 @@ pub(crate) fn pool_names_of_provider(state: &State, service: PrincipalId) -> Vec
     pools.map(|(id, _)| state.pools[*id].name.to_string()).collect()
 }
 
-/// Alarms for needed providers without an instance, and for VMs that the cluster has no record of.
+/// Alarms for providers that have pools or machines but no instance, and for VMs that the cluster
+/// has no record of.
 pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
     let mut alarms = Vec::new();
     for (id, service) in state.services.iter() {

@@ -27,12 +27,13 @@ pub(crate) fn join_token(authority: &Authority, machine_name: &str) -> Token {
     authority.derive_token(TokenKind::Join, format!("machine.{machine_name}").as_bytes())
 }
 
-/// Builds the order for a request. `previous_machine` is the last machine ordered before it.
+/// Builds the order for a request. `last_machine_id` is the last machine that was ordered before
+/// it.
 pub(crate) async fn build_order(
     member: &Member,
     state: &State,
     request: &OrderRequest,
-    previous_machine: MachineId,
+    last_machine_id: MachineId,
 ) -> Result<Order, OrderError> {
     let authority = member.authority.as_ref().ok_or(OrderError::NoAuthority)?;
     let program_sha256 = member.program.open(&*member.env).await?.sha256;
@@ -62,6 +63,6 @@ pub(crate) async fn build_order(
         workspace: request.workspace,
         bootstrap,
         machines: (0..request.count).map(new_machine).collect(),
-        last_machine_id: previous_machine,
+        last_machine_id,
     })
 }

@@ -28,6 +28,8 @@ use yard_runtime::tls::Caller;
 
 /// The paths of downloads begin with this.
 pub(crate) const PATH_PREFIX: &str = "/boot/";
+/// The retry delay that is suggested after a refusal, in seconds.
+const RETRY_AFTER_S: u32 = 1;
 
 /// A download in progress. It counts toward the limits until it is dropped.
 struct Download {
@@ -53,7 +55,7 @@ pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> 
         Err((status, text)) => response
             .status(status)
             .header(header::CONTENT_TYPE, "text/plain")
-            .header(header::RETRY_AFTER, 1)
+            .header(header::RETRY_AFTER, RETRY_AFTER_S)
             .body(Body::new(format!("{text}\n"))),
     };
     response.expect("the headers above are valid")
@@ -90,7 +92,8 @@ async fn admit_download(
     Ok(Download { member, machine, caller, executable, offset: 0, deadline })
 }
 
-/// The machine that a path identifies and the digest that it expects, if it has yet to join.
+/// The machine that a path identifies, and the executable's digest that the machine expects. `None`
+/// unless the machine has yet to join.
 fn booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
     let (name, token) = path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
     let token = token.parse::<TokenId>().ok()?;

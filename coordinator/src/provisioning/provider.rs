@@ -26,8 +26,8 @@ pub(crate) fn live_machines(state: &State, service: PrincipalId) -> impl Iterato
     machines_of_all_services.filter(move |machine| machine.provider == service)
 }
 
-/// Refuses an instance that cannot see the service's VMs: it would report them as gone while they
-/// keep running.
+/// Refuses an instance that uses another cloud account than the one with the service's VMs. It
+/// would report those VMs as deleted while they keep running.
 pub(crate) fn check_account(
     state: &State,
     service: PrincipalId,

@@ -155,10 +155,12 @@ pub(crate) async fn store_key(member: &Member, text: &str) -> Result<Arc<Sealing
     let directory = member.sealing_keys.directory.clone();
     let key_to_write = SealingKey::from_text(text)?;
     let write = move || {
-        let stored =
+        let stored_text =
             files::read_private(&key_file_path(&directory, &key_to_write), CONFIG_FILE_BYTES_MAX);
-        let stored = stored.map(Zeroizing::new);
-        if stored.is_ok_and(|stored| stored.trim() == key_to_write.to_text().as_str()) {
+        let stored_text = stored_text.map(Zeroizing::new);
+        if stored_text
+            .is_ok_and(|stored_text| stored_text.trim() == key_to_write.to_text().as_str())
+        {
             Ok(())
         } else {
             write_keys(&directory, &[key_to_write])
@@ -192,8 +194,8 @@ pub(crate) async fn seal(
         Some(key) => key,
         None => match fetch_and_store_key(member, ANY_KEY_ID).await {
             Ok(key) => key,
-            // Generate a key: a second one is harmless, and an unreachable coordinator may never
-            // return.
+            // Generate a key: a second key in the cluster is harmless, and an unreachable
+            // coordinator may never return.
             Err(SecretError::NoKey | SecretError::PeersUnreachable(_)) => {
                 store_key(member, &SealingKey::generate().to_text()).await?
             }
@@ -289,13 +291,18 @@ async fn request_key_from_peers(
     id: u64,
 ) -> Result<Zeroizing<String>, SecretError> {
     let mut unreachable_count = 0;
-    for (other, peer) in member.raft.peers().iter().filter(|(other, _)| **other != member.id) {
+    for (peer_id, peer) in member.raft.peers().iter().filter(|(peer_id, _)| **peer_id != member.id)
+    {
         let request = SealingKeyRequest { id, key: None };
-        match member.peers.sealing_key(*other, &peer.address, request).await {
+        match member.peers.sealing_key(*peer_id, &peer.address, request).await {
             Ok(SealingKeyResponse { key: Some(key) }) => return Ok(Zeroizing::new(key.text)),
             Ok(SealingKeyResponse { key: None }) => {}
             Err(error) => {
-                tracing::debug!(%other, %error, "cannot query a coordinator for a sealing key");
+                tracing::debug!(
+                    other = %peer_id,
+                    %error,
+                    "cannot query a coordinator for a sealing key"
+                );
                 unreachable_count += 1;
             }
         }

@@ -14,7 +14,8 @@ struct Inner {
     reserve: Reserve,
     /// Space is low if fewer bytes than this remain after writing a snapshot.
     floor_bytes: u64,
-    /// The intended size of the reserve file.
+    /// The intended size of the *reserve file*, which holds space for essential writes when the
+    /// disk is full.
     reserve_bytes: u64,
     free_bytes: AtomicU64,
     is_low: AtomicBool,
@@ -39,7 +40,7 @@ impl DiskSpace {
         self.0.free_bytes.load(Ordering::Acquire)
     }
 
-    /// Whether the log can take `bytes` more, and still has space for votes afterwards.
+    /// Whether the log has space for `bytes` more, and for votes afterwards.
     pub fn log_can_take(&self, bytes: u64) -> bool {
         let Inner { log, reserve, .. } = &*self.0;
         let needed_bytes =

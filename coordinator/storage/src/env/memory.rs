@@ -50,11 +50,13 @@ struct DiskState {
     /// Increases with every crash, which invalidates all handles that were opened before it.
     boot_id: u64,
     step_count: u64,
+    /// The step at which an injected failure occurs.
     failing_step: Option<u64>,
     /// The size of the disk. `None` means unlimited.
     capacity_bytes: Option<u64>,
     /// Whether all operations after the failing step fail too, until the next crash.
     is_failure_permanent: bool,
+    /// Whether a permanent failure has occurred since the last crash.
     is_broken: bool,
     /// Whether syncs report success without making anything durable.
     should_ignore_syncs: bool,
@@ -166,9 +168,9 @@ impl MemoryDisk {
         };
         let mut should_survive = || match &mut random_state {
             None => false,
-            Some(seed) => {
-                *seed = splitmix64(*seed);
-                *seed & 1 == 0
+            Some(state) => {
+                *state = splitmix64(*state);
+                *state & 1 == 0
             }
         };
         for contents in disk.files.values_mut() {
@@ -254,7 +256,8 @@ impl MemoryDisk {
         Ok(disk)
     }
 
-    /// Like `access`, but counts a step, and fails if a failure was injected for that step.
+    /// Like `lock_for_handle`, but counts a step, and fails if a failure was injected for that
+    /// step.
     fn begin_step(&self, boot_id: u64) -> io::Result<MutexGuard<'_, DiskState>> {
         let mut disk = self.access(boot_id)?;
         disk.step_count += 1;

@@ -49,7 +49,11 @@ impl Listener for TcpAcceptor {
 
 /// Listens for TCP connections.
 pub(super) fn listen(address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-    async move { Ok(Box::new(TcpAcceptor(TcpConnections::bind(address).await?)) as Box<dyn Listener>) }.boxed()
+    let bind = async move {
+        let acceptor = TcpAcceptor(TcpConnections::bind(address).await?);
+        Ok(Box::new(acceptor) as Box<dyn Listener>)
+    };
+    bind.boxed()
 }
 
 /// Opens a connection over TCP.
