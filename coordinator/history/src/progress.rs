@@ -26,7 +26,8 @@ impl Reader<'_> {
     /// The last log entry that the recorder has processed. Each incarnation has its own log, so the
     /// checkpoint is 0 after a restore.
     pub fn checkpoint(&self, incarnation: Incarnation) -> Result<LogIndex> {
-        // The row of member -1 stores the checkpoint, with its incarnation in `database_id`.
+        // The checkpoint is stored in the `cursors` table under the reserved id -1, with its
+        // incarnation in the `database_id` column.
         let sql = "SELECT seq FROM cursors WHERE member = -1 AND database_id = ?";
         Ok(LogIndex(self.query_value(sql, [incarnation.0])?.unwrap_or(0)))
     }
@@ -44,8 +45,8 @@ impl Reader<'_> {
         self.query_rows(sql, [incarnation.0], parse_row)
     }
 
-    /// The ranges of entries whose audit and usage records a peer has once it has copied all
-    /// changes of this database.
+    /// The ranges of entries whose audit and usage records are all in this database. A peer that
+    /// has copied all of its changes can remove these ranges from its own gaps.
     pub fn recorded_ranges(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
         // A damaged record cannot be traced to its log entry, so no range is known to be complete.
         let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
@@ -61,7 +62,8 @@ impl Reader<'_> {
 impl Writer<'_> {
     /// Sets [`Reader::checkpoint`].
     pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
-        // The row of member -2 marks the checkpoint of an earlier version, which this one replaces.
+        // The reserved id -2 marks that an earlier version wrote the checkpoint. That no longer
+        // applies.
         self.execute("DELETE FROM cursors WHERE member = -2", [])?;
         self.execute("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
     }
@@ -69,8 +71,8 @@ impl Writer<'_> {
     /// Stores a gap. Call this before the checkpoint passes the gap.
     pub fn add_gap(&self, incarnation: Incarnation, gap: Gap) -> Result<()> {
         let LogRange { after, through } = gap.entries;
-        // Earlier versions stored records without advancing their checkpoint, or had no checkpoint,
-        // so an apparent gap after such a version is not a real one.
+        // Earlier versions stored records without advancing their checkpoint, or had no checkpoint.
+        // So the first gap after an upgrade is ignored if it starts at 0, or is within that lag.
         let has_legacy_checkpoint =
             self.query_value::<bool>("SELECT 1 FROM cursors WHERE member = -2", [])?.is_some();
         if has_legacy_checkpoint && (after == 0 || through - after <= LEGACY_CHECKPOINT_LAG) {

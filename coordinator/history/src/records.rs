@@ -1,14 +1,14 @@
 //! Stores records, lists changes for replication, and deletes expired records.
 //!
-//! **Invariant:** a record that adds nothing gets no sequence number, so coordinators that copy
-//! each other's changes converge and stop sending.
+//! **Invariant:** a record that is not newer than the stored one gets no new sequence number, so
+//! coordinators that copy each other's changes converge and stop sending.
 
 use crate::database::{Reader, Result, Writer, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_MAX};
 use prost::Message;
 use rusqlite::{Params, Row, params};
 use yard_common::id::{JobId, MemberId};
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
 /// Appends a CRC-32, because SQLite does not checksum its data.
@@ -67,7 +67,7 @@ impl Reader<'_> {
     /// The cursor after the last change in this database.
     pub fn head_cursor(&self) -> Result<HistoryCursor> {
         let sequence = self.query_value("SELECT seq FROM sqlite_sequence", [])?.unwrap_or(0);
-        // The cursor of member 0 stores the id of this database.
+        // The id of this database is stored in the `cursors` table under the reserved id 0.
         Ok(HistoryCursor { sequence, ..self.peer_cursor(MemberId(0))? })
     }
 
@@ -128,7 +128,7 @@ impl Writer<'_> {
         let HistoryRecord { key, version, cluster_ms, what: Some(payload) } = record else {
             return Ok(());
         };
-        if let What::Metrics(batch) = payload {
+        if let RecordPayload::Metrics(batch) = payload {
             return self.add_metrics(record, batch);
         }
         let sql = "SELECT seq, version FROM records WHERE key = ?";
@@ -158,12 +158,12 @@ impl Writer<'_> {
         )?;
         let seq = self.connection.last_insert_rowid();
         match payload {
-            What::Job(job) => self.index_job(seq, job),
-            What::RemovedJobId(job) => self.delete_metrics(JobId(*job)),
-            What::Audit(audit) => self.index_audit(seq, key, audit),
-            What::Usage(usage) => self.update_usage_sums(usage, 1),
-            What::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
-            What::Metrics(_) | What::EvictedMetricsJobId(_) => Ok(()),
+            RecordPayload::Job(job) => self.index_job(seq, job),
+            RecordPayload::RemovedJobId(job) => self.delete_metrics(JobId(*job)),
+            RecordPayload::Audit(audit) => self.index_audit(seq, key, audit),
+            RecordPayload::Usage(usage) => self.update_usage_sums(usage, 1),
+            RecordPayload::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
+            RecordPayload::Metrics(_) | RecordPayload::EvictedMetricsJobId(_) => Ok(()),
         }
     }
 
@@ -175,9 +175,9 @@ impl Writer<'_> {
         )
     }
 
-    /// Deletes one batch of the records from before a cluster time. Metrics are kept while their
-    /// job is in the history, or `is_in_state` returns true for it. Returns whether more records
-    /// may have expired.
+    /// Deletes one batch of the records from before the cluster time `cutoff_at_ms`. A job's
+    /// metrics are kept while the job is in the history, or `is_in_state` returns true for it.
+    /// Returns whether more expired records may remain.
     pub fn delete_expired(
         &self,
         cutoff_at_ms: u64,
@@ -205,11 +205,10 @@ impl Writer<'_> {
 
     fn delete_record(&self, key: &str) -> Result<()> {
         let sql = "DELETE FROM records WHERE key = ? RETURNING body";
-        match self
-            .query_rows(sql, [key], |row| Ok(decode_record(row).unwrap_or_default().what))?
-            .pop()
-        {
-            Some(Some(What::Usage(usage))) => self.update_usage_sums(&usage, -1),
+        let parse_payload = |row: &Row<'_>| Ok(decode_record(row).unwrap_or_default().what);
+        let deleted_payload = self.query_rows(sql, [key], parse_payload)?.pop().flatten();
+        match deleted_payload {
+            Some(RecordPayload::Usage(usage)) => self.update_usage_sums(&usage, -1),
             _ => Ok(()),
         }
     }

@@ -10,16 +10,21 @@ use crate::{DAY_MS, Database, HistoryError, Quotas};
 use yard_common::id::{JobId, MemberId};
 use yard_metrics::recording::Recorder;
 use yard_metrics::report::Report;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryRecord, JobRecord, MetricBatch, UsageLine, UsageRecord};
 use yard_proto::v1::{self, JobState};
 
-fn database_with(id: u64, records: &[HistoryRecord]) -> Database {
-    let database = Database::open(None, id, Quotas::default()).unwrap();
+/// Covers every workspace.
+const ALL_SCOPES: Scopes = Scopes(None);
+
+fn database_with(database_id: u64, records: &[HistoryRecord]) -> Database {
+    let database = Database::open(None, database_id, Quotas::default()).unwrap();
     database.write(|db| db.put(records)).unwrap();
     database
 }
 
+/// A finished job whose attributes are derived from its id, so that tests can predict the results
+/// of searches.
 fn job_record(id: u64) -> HistoryRecord {
     let job = v1::Job {
         id,
@@ -41,7 +46,7 @@ fn job_record(id: u64) -> HistoryRecord {
 /// Metric batches with ten consecutive steps each. Step 77 has the maximum value.
 fn metric_batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
     let mut recorder = Recorder::default();
-    let batch = |batch_index: u64| {
+    let make_record = |batch_index: u64| {
         for step in 10 * batch_index..10 * batch_index + 10 {
             let values = vec![("loss".into(), if step == 77 { 1e9 } else { step as f64 })];
             recorder.record(Report { values, ..Report::default() }, 0);
@@ -50,22 +55,22 @@ fn metric_batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
         let owner = "1".into();
         let batch =
             MetricBatch { job_id, task, attempt: 1, recording, owner, ..Default::default() };
-        HistoryRecord { what: Some(What::Metrics(batch)), ..HistoryRecord::default() }
+        HistoryRecord { what: Some(RecordPayload::Metrics(batch)), ..HistoryRecord::default() }
     };
-    (0..count).map(batch).collect()
+    (0..count).map(make_record).collect()
 }
 
 fn usage_record(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
     let amounts = Some(v1::UsageAmounts { gpu_hours, ..Default::default() });
     let lines = vec![UsageLine { day: 3, amounts, ..UsageLine::default() }];
-    let what = Some(What::Usage(UsageRecord { lines, ..UsageRecord::default() }));
-    HistoryRecord { key: key.into(), version, cluster_ms: 1, what }
+    let payload = RecordPayload::Usage(UsageRecord { lines, ..UsageRecord::default() });
+    HistoryRecord { key: key.into(), version, cluster_ms: 1, what: Some(payload) }
 }
 
 fn audit_record(number: u64) -> HistoryRecord {
     let record = v1::AuditRecord { wall_ms: number, user: "ann".into(), ..Default::default() };
     let key = format!("audit/{number}");
-    HistoryRecord { key, version: 0, cluster_ms: number, what: Some(What::Audit(record)) }
+    HistoryRecord { key, version: 0, cluster_ms: number, what: Some(RecordPayload::Audit(record)) }
 }
 
 /// The numbers of the newest audit records, newest first.
@@ -87,7 +92,7 @@ fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetri
 
 fn gpu_hours(database: &Database, running: &[HistoryRecord]) -> Vec<f64> {
     let rows =
-        database.read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &Scopes(None), running));
+        database.read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_SCOPES, running));
     rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
 }
 
@@ -128,7 +133,9 @@ fn every_combination_of_filters_finds_what_a_scan_finds() {
             matches.enumerate().all(|(bit, is_match)| is_match || !has_bit(bit))
         };
         let mut expected: Vec<u64> = (3..490).filter(passes_filters).collect();
-        expected.sort_by_key(|id| if has_bit(7) { !id } else { *id });
+        if request.newest_first {
+            expected.reverse();
+        }
         expected.truncate(9);
         let matching_jobs = database
             .read(|db| db.search_jobs(&JobSearch { request, scopes, ids: 3..490, rows_max: 9 }));
@@ -169,7 +176,7 @@ fn databases_with_different_records_converge_and_stop_sending() {
                 .eq(0..2_000)
         );
         assert!(read_metrics(&replica, 2, "").series.is_empty());
-        assert_eq!(replica.read(|db| db.job(JobId(2), &Scopes(None))).unwrap(), None);
+        assert_eq!(replica.read(|db| db.job(JobId(2), &ALL_SCOPES)).unwrap(), None);
         assert_eq!(
             gpu_hours(&replica, &[usage_record("u", 0, 50.0), usage_record("running", 0, 0.5)]),
             [3.5]
@@ -220,7 +227,9 @@ fn metrics_expire_with_their_job() {
         1,
         &[&metrics[..], &[job_record(4), job_record(5), usage_record("u", 0, 1.0)]].concat(),
     );
-    while database.write(|db| db.delete_expired(5, |job| job == JobId(6))).unwrap() {}
+    let cutoff_at_ms = 5;
+    let is_in_state = |job| job == JobId(6);
+    while database.write(|db| db.delete_expired(cutoff_at_ms, is_in_state)).unwrap() {}
     assert_eq!([4, 5, 6].map(|job| read_metrics(&database, job, "").series.len()), [0, 1, 1]);
     assert!(gpu_hours(&database, &[]).is_empty());
 }
@@ -230,7 +239,9 @@ fn jobs_in_the_state_do_not_delay_the_expiry_of_other_metrics() {
     let expired_job = EXPIRED_RECORDS_MAX as u64 + 1;
     let metrics: Vec<_> = (1..=expired_job).flat_map(|job| metric_batches(job, 0, 1)).collect();
     let database = database_with(1, &metrics);
-    while database.write(|db| db.delete_expired(5, |job| job != JobId(expired_job))).unwrap() {}
+    let cutoff_at_ms = 5;
+    let is_in_state = |job| job != JobId(expired_job);
+    while database.write(|db| db.delete_expired(cutoff_at_ms, is_in_state)).unwrap() {}
     assert_eq!([1, expired_job].map(|job| read_metrics(&database, job, "").series.len()), [1, 0]);
 }
 

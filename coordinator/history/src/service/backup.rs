@@ -31,6 +31,7 @@ fn paginate(
     let mut next_cursor = Some(HistoryCursor::default());
     let mut damaged_count = 0;
     Box::new(std::iter::from_fn(move || {
+        // After the last page, one more item reports the damaged records, if there were any.
         let Some(cursor) = next_cursor.take() else {
             let skipped_count = std::mem::take(&mut damaged_count);
             let describe = || format!("skipped {}", count(skipped_count, "damaged record"));

@@ -16,7 +16,7 @@ use yard_proto::internal::LogRange;
 pub(super) enum Item {
     Entry(Arc<AppliedEntry>),
     Gap(Gap),
-    /// A step that yields no record.
+    /// The step delivered neither an entry nor a gap. More items may follow.
     Skipped,
 }
 
@@ -24,8 +24,8 @@ pub(super) enum Item {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Subscription,
-    /// The subscription has dropped entries. Its next update shows whether a replay is needed,
-    /// since they may all have been delivered before a restart.
+    /// The subscription has dropped entries. They may all have been delivered before a restart, so
+    /// only the next update shows whether a replay is needed.
     Overflowed,
     /// A replay of the log up to this index, after which the subscription continues.
     Log(LogIndex),
@@ -35,7 +35,7 @@ pub(super) struct Feed {
     raft: Handle,
     incarnation: Incarnation,
     updates: Subscription,
-    /// Is kept at the last delivered entry, so that a replay starts at the first missed one.
+    /// Positioned at the last delivered entry, so that a replay starts at the first missed one.
     replay: Replay,
     source: Source,
     delivered_index: LogIndex,

@@ -70,13 +70,14 @@ impl Health {
         }
     }
 
-    /// Whether to run an empty transaction, to test if writes work again. Not on a nearly full
-    /// disk, where it would succeed although real writes fail.
+    /// Whether to run an empty transaction, to test if writes work again. False on a nearly full
+    /// disk, where that transaction would succeed although real writes fail.
     pub(super) fn needs_write_probe(&self) -> bool {
         self.concerns.contains_key(&Concern::WriteFailure) && self.low_disk_bytes_max.is_none()
     }
 
-    /// The current failures, because of which any recent record may be missing.
+    /// The descriptions of the current concerns. While there are any, recent records may be
+    /// missing.
     pub fn failures(&self) -> impl Iterator<Item = String> {
         let mut failures: Vec<String> = self.concerns.values().cloned().collect();
         // The recorder usually fails because a write does, and then has the same message.
@@ -138,16 +139,19 @@ impl Health {
         } else {
             "raise history_mib, or lower history_days"
         };
-        let EvictionTotals { counts: evicted, last_eviction_at_ms, bytes_max: limit_at_eviction } =
-            self.evictions;
+        let EvictionTotals {
+            counts: evicted_counts,
+            last_eviction_at_ms,
+            bytes_max: limit_at_eviction,
+        } = self.evictions;
         if self.size_limit() <= limit_at_eviction
             && now_ms.saturating_sub(last_eviction_at_ms) < EVICTION_REPORT_DURATION_MS
         {
             problems.push(format!(
                 "the job history has reached its limit of {limit}, and has evicted {} and the \
                  metrics of {}; {fix}",
-                count(evicted.jobs, "job record"),
-                count(evicted.metrics, "job")
+                count(evicted_counts.jobs, "job record"),
+                count(evicted_counts.metrics, "job")
             ));
         }
         if self.is_oversized {

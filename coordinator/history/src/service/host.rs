@@ -7,8 +7,8 @@ use yard_common::id::{JobId, LogIndex, MemberId};
 use yard_core::state::State;
 use yard_proto::internal::{FetchHistoryRequest, HistoryCursor, HistoryPage, HistoryRecord};
 
-/// The response of another coordinator. It is `None` if that coordinator has left the cluster, or
-/// if its version lacks the call.
+/// The response of another coordinator. It is `Ok(None)` if that coordinator has left the cluster,
+/// or if its version lacks the RPC.
 pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, String>>;
 
 /// The parts of a coordinator that the history service uses.

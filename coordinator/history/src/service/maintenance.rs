@@ -1,4 +1,5 @@
-//! Background work on the history database: retention, the size limit, and the scrub.
+//! Background work on the history database: deletes expired records, enforces the size limit, and
+//! scrubs (verifies) all records.
 
 use super::{History, lock};
 use crate::DAY_MS;
@@ -8,12 +9,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
+/// How often the size limit is checked. Also the delay before a failed expiry is retried.
 const CHECK_PERIOD: Duration = Duration::from_secs(5);
 /// A full database evicts with every write, so evictions are summed and logged once per period.
 const EVICTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each step of a scrub.
 const SCRUB_STEP_PAUSE: Duration = Duration::from_secs(1);
-/// The pause after a whole scrub is this duration times the number of its steps.
+/// The pause after a whole scrub is this duration times the number of its steps, so a larger
+/// database is scrubbed less often.
 const SCRUB_PAUSE_PER_STEP: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(history: &History) {
@@ -37,7 +40,7 @@ pub(super) async fn refresh_health(history: &History) -> bool {
         health.gaps = gaps;
         Ok(needs_eviction)
     });
-    // The recorder reports a database that cannot be read.
+    // Ignore the error here: the recorder already reports an unreadable database.
     query.await.unwrap_or(false)
 }
 
@@ -64,8 +67,8 @@ async fn expire_records(history: &History) {
 async fn enforce_size_limit(history: &History) {
     let mut next_log_at = Instant::now();
     loop {
-        // Every write evicts, so an empty one is enough. If it succeeds, it also clears an earlier
-        // write failure.
+        // Every write transaction also evicts, so an empty one is enough. If it succeeds, it also
+        // clears an earlier write failure.
         let needs_eviction = refresh_health(history).await;
         let needs_write = needs_eviction || history.health().needs_write_probe();
         let has_written = needs_write && history.write(|_| Ok(())).await.is_ok();
@@ -92,12 +95,12 @@ async fn enforce_size_limit(history: &History) {
 async fn scrub(history: &History) {
     loop {
         let mut last_sequence = 0;
-        let mut steps = 1;
+        let mut step_count = 1;
         while let Ok(Some(sequence)) = history.read(move |db| db.scrub(last_sequence)).await {
             last_sequence = sequence;
-            steps += 1;
+            step_count += 1;
             sleep(SCRUB_STEP_PAUSE).await;
         }
-        sleep(SCRUB_PAUSE_PER_STEP * steps).await;
+        sleep(SCRUB_PAUSE_PER_STEP * step_count).await;
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! - `recorder` derives records from the applied log, which `feed` delivers without gaps.
 //! - `sync` copies the changes of the other coordinators, and their copies of damaged records.
-//! - `maintenance` expires, evicts and scrubs.
+//! - `maintenance` expires, evicts and verifies records.
 //! - `health` describes missing records and other problems.
 //! - `backup` connects the database to backups and restores.
 //! - `host` is the interface to the rest of the coordinator.
 //!
-//! **Invariant:** scheduling never waits for the database, and continues if it fails. A failure
-//! shows in `yard cluster status`, and in every answer that may be incomplete because of it.
+//! **Invariant:** scheduling never waits for the database, and continues if the database fails. A
+//! failure is reported by `yard cluster status`, and with every query result that may be incomplete
+//! because of it.
 
 pub mod backup;
 mod feed;
@@ -96,7 +97,7 @@ struct PendingWrite {
 }
 
 impl History {
-    /// The database is opened on first use.
+    /// Creates the history. The database is opened on first use.
     pub fn new(
         directory: PathBuf,
         env: Arc<dyn Env>,
@@ -140,11 +141,11 @@ impl History {
     /// Runs a query on a blocking thread. Any damage that it finds is queued for repair.
     pub async fn read<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Reader<'_>) -> Result<T, HistoryError> + Send + 'static,
+        query: impl FnOnce(&Reader<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
         let store = Arc::clone(&self.store);
         let previous_damaged_count = store.damaged_record_count();
-        let outcome = run_blocking(&*self.store.env, move || store.database()?.read(work)).await;
+        let outcome = run_blocking(&*self.store.env, move || store.database()?.read(query)).await;
         if self.store.damaged_record_count() > previous_damaged_count {
             self.sync_requested.notify_one();
         }
@@ -243,15 +244,15 @@ impl Store {
         Ok(value)
     }
 
-    /// Recomputes and returns the size above which the database evicts. While the disk is nearly
-    /// full, it is at most the size that the file had when the shortage began (but at least
-    /// `HISTORY_LOW_DISK_BYTES`).
+    /// Recomputes and returns the size above which the database evicts records. While the disk is
+    /// nearly full, that size is capped at the size of the file when the shortage began, or at
+    /// `HISTORY_LOW_DISK_BYTES` if that is larger.
     fn update_size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
         let is_disk_low = self.free_bytes()? < HISTORY_EVICT_BELOW_FREE_BYTES;
         let file_bytes = db.file_bytes()?.max(HISTORY_LOW_DISK_BYTES);
         let mut health = lock(&self.health);
         health.low_disk_bytes_max =
-            health.low_disk_bytes_max.or(Some(file_bytes)).filter(|_| is_disk_low);
+            if is_disk_low { health.low_disk_bytes_max.or(Some(file_bytes)) } else { None };
         Ok(health.size_limit())
     }
 

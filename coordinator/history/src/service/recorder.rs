@@ -3,8 +3,9 @@
 //!
 //! Records are written in batches, each with a checkpoint: the last entry whose records are stored.
 //!
-//! **Invariants.** The recorder holds one batch, and derives no more until that is stored. The log
-//! is not compacted beyond the checkpoint, so a stall or a crash loses nothing (docs/adr/0084).
+//! **Invariants.** The recorder holds one batch, and derives no further records until that batch is
+//! stored. The log is not compacted beyond the checkpoint, so a stall or a crash loses nothing
+//! (docs/adr/0084).
 
 use super::feed::{Feed, Item};
 use super::health::Concern;
@@ -26,18 +27,18 @@ use yard_coordinator_storage::env::run_blocking;
 use yard_core::command::{Command, JobCommand};
 use yard_core::event::Event;
 use yard_proto::internal::HistoryRecord;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::What as RecordPayload;
 
 /// How long entries are collected for one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
-/// The longest wait before the next step, and so the delay before a retry.
+/// The longest wait between two steps of the recorder, and so also the delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a reader waits for the recorder.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of jobs that one transaction of a scan compares with the database.
 const SCAN_BATCH_JOBS: usize = 1_000;
-/// If entries produce no records, a checkpoint is written only after this many, since each one
-/// costs a disk flush.
+/// If entries produce no records, a checkpoint is written only after this many entries, since each
+/// checkpoint costs a disk flush.
 const CHECKPOINT_INTERVAL_ENTRIES: u64 = 256;
 
 /// The recorder's progress, for which readers wait.
@@ -60,7 +61,7 @@ struct Batch {
     records: Vec<HistoryRecord>,
     gap: Option<Gap>,
     last_index: LogIndex,
-    /// Whether further entries were already applied.
+    /// Whether entries after `last_index` are already applied, and wait to be recorded.
     has_more: bool,
 }
 
@@ -83,7 +84,8 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
     let history = host.history();
     let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint(history)).await else { return };
     history.store.raft.batch_updates_through(checkpoint);
-    history.store.raft.compaction_hold().release_through(checkpoint);
+    let compaction_hold = history.store.raft.compaction_hold();
+    compaction_hold.release_through(checkpoint);
     let feed = Feed::new(history.store.raft.clone(), history.incarnation, updates, checkpoint);
     let mut recorder = Recorder {
         host: Arc::clone(host),
@@ -112,18 +114,18 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
             sleep(BATCH_WINDOW).await;
         };
         tokio::select! {
-            biased;
-            () = stop.cancelled() => {}
-            () = history.flush_requested.notified() => {}
-            () = collect_entries => {}
-            () = history.store.raft.compaction_hold().wait_for_blocked_snapshot(), if outcome.is_ok() => {}
-        }
+                    biased;
+                    () = stop.cancelled() => {}
+                    () = history.flush_requested.notified() => {}
+                    () = collect_entries => {}
+        () = compaction_hold.wait_for_blocked_snapshot(), if outcome.is_ok() => {}
+                }
     }
 }
 
 impl History {
-    /// Waits until all entries that are applied so far are recorded. Returns a warning if the recorder
-    /// fails or times out.
+    /// Waits until all entries that are applied so far are recorded. Returns a warning if the
+    /// recorder fails or times out.
     pub async fn flush(&self) -> Option<String> {
         let applied_index = *self.store.raft.watch_applied_index().borrow();
         let mut progress = self.progress.subscribe();
@@ -193,8 +195,8 @@ impl Recorder {
         let store = &self.host.history().store;
         let host = Arc::clone(&self.host);
         let feed = Arc::clone(&self.feed);
-        // Job records include attempts from the attempt journal. Another subscriber writes that, so
-        // wait for it to catch up.
+        // Job records include attempts from the attempt journal, which another subscriber of the
+        // log writes. So wait briefly for the journal to catch up.
         let applied_index = *store.raft.watch_applied_index().borrow();
         let mut journal_index = host.journal_index();
         let _ =
@@ -312,7 +314,7 @@ fn records_of(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
                 key,
                 version: 0,
                 cluster_ms,
-                what: Some(What::Audit(record)),
+                what: Some(RecordPayload::Audit(record)),
             });
         }
         for event in &outcome.events {
@@ -325,7 +327,7 @@ fn records_of(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
                 }
                 Event::AllocationReleased(id) => {
                     let allocation = state_before.allocations.get(*id);
-                    let wasted_time = allocation.and_then(|allocation| {
+                    let lost_work = allocation.and_then(|allocation| {
                         Some(LostWork::of_allocation(
                             allocation,
                             state_after.jobs.get(allocation.job)?,
@@ -335,7 +337,7 @@ fn records_of(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
                         state_before,
                         *id,
                         envelope.stamp,
-                        wasted_time.unwrap_or_default(),
+                        lost_work.unwrap_or_default(),
                     )
                 }
                 _ => None,

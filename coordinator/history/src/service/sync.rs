@@ -20,7 +20,7 @@ pub(super) async fn run(host: &dyn Host) {
     let history = host.history();
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
     let mut pulls = FuturesUnordered::new();
-    let mut active_sources = BTreeSet::new();
+    let mut sources_in_progress = BTreeSet::new();
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut previous_damaged_count = 0;
@@ -28,7 +28,7 @@ pub(super) async fn run(host: &dyn Host) {
         tokio::select! {
             biased;
             Some((id, outcome)) = pulls.next() => {
-                active_sources.remove(&id);
+                sources_in_progress.remove(&id);
                 if let Err::<(), String>(error) = outcome {
                     tracing::debug!(%id, error, "cannot copy the job history of a coordinator");
                 }
@@ -43,7 +43,11 @@ pub(super) async fn run(host: &dyn Host) {
         }
         previous_damaged_count = damaged_count;
         // In place of a pull from itself, this coordinator repairs its own indexes.
-        for id in history.store.raft.peers().into_keys().filter(|id| active_sources.insert(*id)) {
+        for id in history.store.raft.peers().into_keys() {
+            let is_new_pull = sources_in_progress.insert(id);
+            if !is_new_pull {
+                continue;
+            }
             pulls.push(async move {
                 let outcome =
                     if id == host.id() { reindex(history).await } else { pull(host, id).await };
@@ -69,11 +73,11 @@ impl History {
 }
 
 /// Copies all new changes of one coordinator, and then its copies of locally damaged records.
-pub async fn pull(host: &dyn Host, from: MemberId) -> Result<(), String> {
+pub async fn pull(host: &dyn Host, peer: MemberId) -> Result<(), String> {
     let history = host.history();
-    let mut cursor = history.read(move |db| db.peer_cursor(from)).await.map_err(copy_error)?;
+    let mut cursor = history.read(move |db| db.peer_cursor(peer)).await.map_err(copy_error)?;
     for pages_copied in 0.. {
-        let Some(page) = host.peer_changes(from, cursor).await.map_err(copy_error)? else {
+        let Some(page) = host.peer_changes(peer, cursor).await.map_err(copy_error)? else {
             return Ok(());
         };
         if page.has_more && (cursor.sequence == 0 || pages_copied >= BACKLOG_WARNING_PAGES) {
@@ -84,7 +88,7 @@ pub async fn pull(host: &dyn Host, from: MemberId) -> Result<(), String> {
             let records = page.records;
             let write = history.write(move |db| {
                 db.put(&records)?;
-                db.set_peer_cursor(from, next_cursor)
+                db.set_peer_cursor(peer, next_cursor)
             });
             write.await?;
             cursor = next_cursor;
@@ -95,7 +99,7 @@ pub async fn pull(host: &dyn Host, from: MemberId) -> Result<(), String> {
         }
     }
     lock(&history.store.health).set_concern(Concern::CopyInProgress, None);
-    fetch_damaged(host, from).await
+    fetch_damaged(host, peer).await
 }
 
 /// Removes from the gaps the log ranges whose records were just copied.
@@ -112,7 +116,7 @@ async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<()
 }
 
 /// Replaces damaged records with a coordinator's copies, until a round makes no progress.
-async fn fetch_damaged(host: &dyn Host, from: MemberId) -> Result<(), String> {
+async fn fetch_damaged(host: &dyn Host, peer: MemberId) -> Result<(), String> {
     let history = host.history();
     let mut previous_request = None;
     while history.store.damaged_record_count() > 0 {
@@ -120,7 +124,7 @@ async fn fetch_damaged(host: &dyn Host, from: MemberId) -> Result<(), String> {
         if previous_request.replace(request.clone()).as_ref() == Some(&request) {
             break;
         }
-        let Some(copies) = host.peer_records(from, request).await.map_err(copy_error)? else {
+        let Some(copies) = host.peer_records(peer, request).await.map_err(copy_error)? else {
             break;
         };
         if !copies.is_empty() {
@@ -138,7 +142,8 @@ async fn reindex(history: &History) -> Result<(), String> {
     if !history.read(|db| db.misindexed_records()).await.map_err(copy_error)?.is_empty() {
         history.write(|db| db.reindex()).await?;
     }
-    // This read updates the count of damaged records; its result is not needed.
+    // Building the request also stops tracking the repaired records. The request itself is not
+    // needed.
     history.read(|db| db.repair_request()).await.map(drop).map_err(copy_error)
 }
 

@@ -7,6 +7,7 @@ use yard_common::id::{Incarnation, LogIndex};
 /// Scrubs the whole database, and returns the number of records that are still damaged.
 fn count_damaged(database: &Database) -> usize {
     assert_eq!(database.read(|db| db.scrub(0)).unwrap(), None);
+    // Building a repair request stops tracking the records that were repaired.
     database.read(|db| db.repair_request()).unwrap();
     database.damaged_record_count()
 }
@@ -36,11 +37,11 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     execute_sql(&local, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
     let recorded_range_count =
         || local.read(|db| db.recorded_ranges(Incarnation(1))).unwrap().len();
-    let read_job = || local.read(|db| db.job(JobId(1), &Scopes(None))).unwrap();
+    let read_job = || local.read(|db| db.job(JobId(1), &ALL_SCOPES)).unwrap();
 
     assert_eq!(audit_numbers(&local, 2), [2, 1], "a damaged row must not shorten the page");
     assert_eq!(read_job(), None);
-    let absence = local.read(|db| db.absence_reason(JobId(1), &Scopes(None))).unwrap();
+    let absence = local.read(|db| db.absence_reason(JobId(1), &ALL_SCOPES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Damaged));
     assert!(read_metrics(&local, 1, "").warnings[0].contains("damaged"));
     assert_eq!(local.damaged_record_count(), 3);
@@ -48,7 +49,7 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     assert_eq!((page.records.len(), page.damaged), (5, 4));
     assert_eq!(recorded_range_count(), 0);
 
-    // This peer lacks the damaged batch.
+    // This peer has none of the four damaged records.
     repair(&local, &database_with(2, &records[4..]));
     assert_eq!(count_damaged(&local), 4);
     repair(&local, &database_with(3, &records));

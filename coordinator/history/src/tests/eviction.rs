@@ -9,17 +9,18 @@ const NOW_MS: u64 = 1_000;
 /// A job of 50 kB. Odd and even ids have different owners.
 fn large_job(id: u64) -> HistoryRecord {
     let mut record = job_record(id);
-    if let Some(What::Job(JobRecord { details: Some(details), .. })) = &mut record.what {
+    if let Some(RecordPayload::Job(JobRecord { details: Some(details), .. })) = &mut record.what {
         details.spec = "x".repeat(50_000);
     }
     record
 }
 
+/// Metric batches of one job, recorded at `cluster_ms`, with the same owner as in `job_record`.
 fn owned_metric_batches(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
     let mut records = metric_batches(job, 0, batch_count);
     for record in &mut records {
         record.cluster_ms = cluster_ms;
-        if let Some(What::Metrics(batch)) = &mut record.what {
+        if let Some(RecordPayload::Metrics(batch)) = &mut record.what {
             batch.owner = format!("u'{}", job % 2);
         }
     }
@@ -27,12 +28,11 @@ fn owned_metric_batches(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<Hist
 }
 
 fn stored_job_ids(database: &Database) -> Vec<u64> {
-    let exists =
-        |id: &u64| database.read(|db| db.job(JobId(*id), &Scopes(None))).unwrap().is_some();
+    let exists = |id: &u64| database.read(|db| db.job(JobId(*id), &ALL_SCOPES)).unwrap().is_some();
     (0..20).filter(exists).collect()
 }
 
-/// Evicts about two large jobs.
+/// Evicts down to 75 kB below the current size, which removes two large jobs.
 fn evict_two_jobs(database: &Database) {
     database.write(|db| db.evict(db.used_bytes()? - 75_000, NOW_MS)).unwrap();
 }
@@ -50,11 +50,11 @@ fn the_largest_user_loses_the_oldest_finished_jobs_first() {
     assert_eq!(totals.counts, EvictionCounts { jobs: 2, metrics: 1 });
 
     let absence_reason = |scopes| full_db.read(|db| db.absence_reason(JobId(3), &scopes)).unwrap();
-    assert_eq!(absence_reason(Scopes(None)), Some(AbsenceReason::Evicted));
+    assert_eq!(absence_reason(ALL_SCOPES), Some(AbsenceReason::Evicted));
     assert_eq!(absence_reason(Scopes(Some(["other".into()].into()))), None);
     let has_evicted_jobs = |owner| {
         full_db
-            .read(|db| db.last_evicted_job_end(&Scopes(None), owner, 0..u64::MAX))
+            .read(|db| db.last_evicted_job_end(&ALL_SCOPES, owner, 0..u64::MAX))
             .unwrap()
             .is_some()
     };
@@ -78,19 +78,22 @@ fn audit_and_usage_exceed_the_limit_and_leave_a_share_for_jobs() {
 #[test]
 fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
     let records = [&[1, 3, 5, 7].map(large_job)[..], &owned_metric_batches(1, 1, 1)].concat();
-    let small = database_with(1, &records);
-    let large = database_with(2, &records);
-    evict_two_jobs(&small);
-    let sent_per_round =
-        [(); 3].map(|()| copy_changes(&small, &large) + copy_changes(&large, &small));
+    let evicting_db = database_with(1, &records);
+    let peer_db = database_with(2, &records);
+    evict_two_jobs(&evicting_db);
+    let sent_per_round = [(); 3]
+        .map(|()| copy_changes(&evicting_db, &peer_db) + copy_changes(&peer_db, &evicting_db));
     assert_eq!(sent_per_round[2], 0, "{sent_per_round:?}");
-    assert_eq!((stored_job_ids(&small), stored_job_ids(&large)), (vec![5, 7], vec![1, 3, 5, 7]));
-    assert!(read_metrics(&small, 1, "").series.is_empty());
-    assert_eq!(read_metrics(&large, 1, "").warnings, [""; 0]);
+    assert_eq!(
+        (stored_job_ids(&evicting_db), stored_job_ids(&peer_db)),
+        (vec![5, 7], vec![1, 3, 5, 7])
+    );
+    assert!(read_metrics(&evicting_db, 1, "").series.is_empty());
+    assert_eq!(read_metrics(&peer_db, 1, "").warnings, [""; 0]);
 
     let new_peer = database_with(3, &[]);
-    copy_changes(&small, &new_peer);
-    let absence = new_peer.read(|db| db.absence_reason(JobId(1), &Scopes(None))).unwrap();
+    copy_changes(&evicting_db, &new_peer);
+    let absence = new_peer.read(|db| db.absence_reason(JobId(1), &ALL_SCOPES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Evicted));
 }
 
@@ -111,8 +114,8 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
         rusqlite::Connection::open(directory.path().join("history.db")).unwrap();
     legacy_connection.execute_batch(include_str!("../schema.sql")).unwrap();
     legacy_connection.execute_batch("INSERT INTO cursors VALUES (0, 7, 0)").unwrap();
-    // These are the statements of earlier versions, which also run after a rollback.
-    let insert = |id: u64| {
+    // Inserts a job with the SQL statements of earlier versions, which run again after a downgrade.
+    let insert_legacy_job = |id: u64| {
         let record = large_job(id);
         let body = crate::records::append_checksum(prost::Message::encode_to_vec(&record));
         let sql = "INSERT INTO records VALUES (?1, ?2, ?3, ?1, NULL, ?4)";
@@ -122,11 +125,11 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
         let sql = "INSERT INTO jobs VALUES (?1, ?1, '', ?2, '', '', '', 0, 0)";
         legacy_connection.execute(sql, rusqlite::params![id, format!("u'{}", id % 2)]).unwrap();
     };
-    [1, 2, 4, 6].into_iter().for_each(insert);
+    [1, 2, 4, 6].into_iter().for_each(insert_legacy_job);
     let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
     assert_eq!(open().read(|db| db.head_cursor()).unwrap().database_id, 7);
     assert_eq!(legacy_connection.query_row("PRAGMA user_version", [], |row| row.get(0)), Ok(1));
-    [8, 10].into_iter().for_each(insert);
+    [8, 10].into_iter().for_each(insert_legacy_job);
 
     let upgraded = open();
     assert_eq!(stored_job_ids(&upgraded), [1, 2, 4, 6, 8, 10]);

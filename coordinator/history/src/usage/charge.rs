@@ -10,7 +10,7 @@ use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_core::command::Stamp;
 use yard_core::state::{Allocation, Job, Node, State};
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{GpuIdleTime, HistoryRecord, UsageLine, UsageRecord};
 use yard_proto::v1::UsageAmounts;
 
@@ -89,7 +89,7 @@ pub fn allocation_record(
     let to_wall_ms = |cluster_ms: u64| {
         ended_at.wall_ms.saturating_sub(ended_at.cluster_ms.saturating_sub(cluster_ms))
     };
-    // By (day, pool, GPU model).
+    // Keyed by (day, pool, GPU model).
     let mut sums: BTreeMap<(u32, &str, &str), UsageAmounts> = BTreeMap::new();
     for held in assignments.chain(spares) {
         let node = state.nodes.get(held.node);
@@ -104,7 +104,7 @@ pub fn allocation_record(
             let hours_since = |start_wall_ms: u64| {
                 period.end.saturating_sub(start_wall_ms.max(period.start)) as f64 / HOUR_MS
             };
-            let hours = hours_since(0);
+            let hours = hours_since(period.start);
             let lost_hours =
                 hours_since(to_wall_ms(lost_work.checkpoint_at_ms)) * lost_work.failed_fraction;
             let sum = sums.entry((day, pool_name(state, node), model)).or_default();
@@ -122,18 +122,18 @@ pub fn allocation_record(
         gpu_model: model.into(),
         amounts: Some(sum),
     };
-    let payload =
-        Some(usage_payload(state, allocation.job, sums.into_iter().map(to_usage_line).collect())?);
+    let lines = sums.into_iter().map(to_usage_line).collect();
+    let payload = usage_payload(state, allocation.job, lines)?;
     Some(HistoryRecord {
         key: record_key(id),
         version: 0,
         cluster_ms: ended_at.cluster_ms,
-        what: payload,
+        what: Some(payload),
     })
 }
 
 /// Builds the record of the idle GPU time that a node has measured. The idle time is also the
-/// record's version, so that the record replaces earlier ones with lower sums.
+/// record's version, so that a later, larger measurement replaces an earlier one.
 #[must_use]
 pub fn idle_record(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRecord> {
     let GpuIdleTime { job_id, task, attempt, rank, since_wall_ms, idle_ms, gpu_uuid } = idle;
@@ -170,10 +170,10 @@ pub(crate) fn at_version(record: &UsageRecord, version: i64) -> UsageRecord {
     earlier
 }
 
-fn usage_payload(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<What> {
+fn usage_payload(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<RecordPayload> {
     let job = state.jobs.get(job)?;
     let experiment = job.experiment.and_then(|id| state.experiments.get(id));
-    Some(What::Usage(UsageRecord {
+    Some(RecordPayload::Usage(UsageRecord {
         scope: workspace_scope(state, job.workspace),
         owner: state.principals.get(job.owner)?.name.to_string(),
         queue: state.queues.get(job.queue)?.name.to_string(),
@@ -186,7 +186,8 @@ fn pool_name<'a>(state: &'a State, node: Option<&Node>) -> &'a str {
     node.and_then(|node| state.pools.get(node.pool)).map_or("", |pool| &pool.name)
 }
 
-/// A job pays for its fraction of the machine's GPUs or, if it uses no GPU, of the machine's CPUs.
+/// The hourly price of a job's part of a machine: its fraction of the GPUs or, if it uses no GPU,
+/// of the CPUs. `None` if the machine has no price.
 fn hourly_price(state: &State, node: &Node, cpus: f64, gpus: f64) -> Option<f64> {
     let fraction = if gpus > 0.0 {
         gpus / node.inventory.devices.len().max(1) as f64

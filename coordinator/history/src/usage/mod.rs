@@ -10,7 +10,7 @@ use crate::jobs::{Scopes, workspace_name};
 use rusqlite::params;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
 use yard_proto::v1::{UsageAmounts, UsageGroup, UsageReportRow};
 
@@ -95,13 +95,14 @@ impl Reader<'_> {
                    FROM usage WHERE grouping = ? AND day >= ? AND day < ?";
         self.query_rows(
             sql,
+            // `max` replaces `Unspecified` with the default grouping, `Owner`.
             params![group.max(UsageGroup::Owner) as i32, days.start, days.end],
             |row| {
                 let scope: String = row.get(7)?;
                 if scopes.contains(&scope) {
-                    let group_key: String = row.get(8)?;
+                    let name: String = row.get(8)?;
                     let gpu_model: String = row.get(9)?;
-                    let sum = sums.entry((group_key, gpu_model)).or_default();
+                    let sum = sums.entry((name, gpu_model)).or_default();
                     for (column_index, column) in amount_columns(sum).into_iter().enumerate() {
                         // Subtracting records may leave a slightly negative rounding error.
                         *column += row.get::<_, f64>(column_index)?.max(0.0);
@@ -110,8 +111,8 @@ impl Reader<'_> {
                 Ok(())
             },
         )?;
-        for HistoryRecord { key, what, .. } in running {
-            let Some(What::Usage(record)) = what else { continue };
+        for HistoryRecord { key, what: payload, .. } in running {
+            let Some(RecordPayload::Usage(record)) = payload else { continue };
             if !scopes.contains(&record.scope) || self.record_version(key)?.is_some() {
                 continue;
             }

@@ -17,8 +17,8 @@ use yard_core::command::{Actor, ClusterCommand, Command};
 struct NoPeers;
 
 impl Transport for NoPeers {
-    fn send_rpc(&self, letter: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        Box::pin(async move { Err(TransportError::Timeout(letter.to)) })
+    fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        Box::pin(async move { Err(TransportError::Timeout(rpc.to)) })
     }
 }
 
@@ -36,14 +36,14 @@ async fn start_cluster() -> (Service, Feed) {
     let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
     let (service, updates) =
         Service::start_subscribed(options, env, Arc::new(NoPeers)).await.unwrap();
-    let initialise = Command::Cluster(ClusterCommand::Initialize {
+    let initialize = Command::Cluster(ClusterCommand::Initialize {
         cluster,
         admin_name: "admin".into(),
         unix_login: None,
     });
     service
         .handle()
-        .init_cluster(Peer { address: "m1:1".into() }, &initialise)
+        .init_cluster(Peer { address: "m1:1".into() }, &initialize)
         .await
         .unwrap()
         .unwrap();
