@@ -36,17 +36,17 @@ impl Api {
         if job.compiled.checkpoint.is_none() || status.attempt.0 == 0 {
             return Vec::new();
         }
-        let of_current_attempt = status.phase.allocation().and_then(|allocation| {
+        let current_assignment = status.phase.allocation().and_then(|allocation| {
             let assignment = state.allocations.get(allocation)?.assignments.first()?;
             Some((allocation, (assignment.node, assignment.group_index)))
         });
-        let of_ended_attempt = || {
+        let find_ended_assignment = || {
             let (allocation, record) = self.attempts.find(id, task, status.attempt)?;
             Some((allocation, *record.assignments.first()?))
         };
         let mut remarks = Vec::new();
         let first_assignment =
-            of_current_attempt.or_else(of_ended_attempt).filter(|(_, (node, _))| {
+            current_assignment.or_else(find_ended_assignment).filter(|(_, (node, _))| {
                 !is_lost_or_removed(self, *node) || may_be_evacuated(state, *node)
             });
         if let Some((allocation, node_and_group)) = first_assignment {
@@ -59,11 +59,11 @@ impl Api {
             // The job's `prepare` command writes to the same log, and might print a secret.
             let log = self.mask_secrets(state, job, &log).await;
             // Skip the notes that the failure report already quotes.
-            let quoted = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
-            let quoted = String::from_utf8_lossy(quoted.unwrap_or_default());
+            let quoted_stderr = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
+            let quoted_stderr = String::from_utf8_lossy(quoted_stderr.unwrap_or_default());
             let log = String::from_utf8_lossy(&log);
             let notes = log.lines().filter(|line| line.starts_with(CHECKPOINT_NOTE_PREFIX));
-            remarks.extend(notes.filter(|line| !quoted.contains(line)).map(str::to_string));
+            remarks.extend(notes.filter(|line| !quoted_stderr.contains(line)).map(str::to_string));
         }
         if job.checkpoint_of(task).is_none() {
             remarks.extend(no_checkpoint_note(state, job, status, explanation));
@@ -72,7 +72,8 @@ impl Api {
     }
 }
 
-/// The note for a task that has never reported a checkpoint, if that has consequences now.
+/// A note for a task that has never reported a checkpoint. `None` unless that matters now: a stop
+/// is waiting for a checkpoint, or the next attempt will have none to resume from.
 fn no_checkpoint_note(
     state: &State,
     job: &Job,
@@ -122,7 +123,8 @@ pub(crate) fn warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
 }
 
 /// The warning for a `checkpoint.dir` in the submission directory, if the ranks start in the
-/// `WORKDIR` of an image instead. `has_explicit_workdir`: the user chose the working directory.
+/// `WORKDIR` of an image instead. `has_explicit_workdir` is true if the user chose the working
+/// directory.
 pub(crate) fn image_workdir_warning(
     spec: &JobSpec,
     has_image: bool,
@@ -136,13 +138,13 @@ pub(crate) fn image_workdir_warning(
         spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple)?;
     let dir = checkpoint.dir.as_str();
     let command = command_text(spec);
-    let relative = Path::new(dir).strip_prefix(spec.workdir.as_ref()?.as_str()).ok()?;
+    let relative_dir = Path::new(dir).strip_prefix(spec.workdir.as_ref()?.as_str()).ok()?;
     let command_names_dir = command.contains("YARD_CHECKPOINT_DIR") || command.contains(dir);
     (starts_in_image_workdir && !command_names_dir).then(|| {
         let message = format!(
             "the directory is {dir}, but ranks start in the image's WORKDIR if it has one: \
              checkpoints that they save to ./{} are deleted with the attempt",
-            relative.display()
+            relative_dir.display()
         );
         let fix = "save to $YARD_CHECKPOINT_DIR or to that absolute path, or submit with \
                    --workdir .";
@@ -168,8 +170,8 @@ fn overlapping_attempts_warning(
     checkpoint: &Checkpoint,
     compiled: &CompiledJob,
 ) -> Option<Warning> {
-    // Below feature level 8, the compiled job has no checkpoint, and there is no other mode to
-    // advise.
+    // Below feature level 8, `compiled.checkpoint` is `None`. No warning is given then, because the
+    // suggested fixes are not available.
     let may_overlap = checkpoint.mode == CheckpointMode::Simple
         && compiled.isolation.class == IsolationClass::Fenced
         && compiled.checkpoint.is_some();
@@ -217,7 +219,8 @@ fn empty_resume_path_warning(command: &str) -> Option<Warning> {
     let words: Vec<&str> = command.split([' ', '=']).filter(|word| !word.is_empty()).collect();
     let option = words.windows(2).find_map(|pair| {
         let [option, value] = *pair else { return None };
-        let is_resume_option = RESUME_OPTIONS.iter().any(|known| option.starts_with(known));
+        let is_resume_option =
+            RESUME_OPTIONS.iter().any(|resume_option| option.starts_with(resume_option));
         let is_variable = value.trim_matches(['"', '$', '{', '}', '\n']) == "YARD_RESUME_FROM";
         (is_resume_option && is_variable).then_some(option)
     });
@@ -330,10 +333,10 @@ mod tests {
         let in_image = |yaml: &str| message_for(yaml, true, false);
         let without_image = |yaml: &str| message_for(yaml, false, false);
         let with_explicit_workdir = |yaml: &str| message_for(yaml, true, true);
-        let relative = "checkpoint: /w/ck\ncommand: t ck";
-        assert!(in_image(relative).unwrap().contains("save to ./ck are deleted"));
-        assert_eq!(without_image(relative), None);
-        assert_eq!(with_explicit_workdir(relative), None);
+        let relative_path_yaml = "checkpoint: /w/ck\ncommand: t ck";
+        assert!(in_image(relative_path_yaml).unwrap().contains("save to ./ck are deleted"));
+        assert_eq!(without_image(relative_path_yaml), None);
+        assert_eq!(with_explicit_workdir(relative_path_yaml), None);
         for yaml in [
             "checkpoint: /w/ck\ncommand: t $YARD_CHECKPOINT_DIR",
             "checkpoint: /w/ck\ncommand: t /w/ck",
@@ -368,10 +371,12 @@ mod tests {
             (with_resume_flag, "command: |\n  cd a\n  t", "\"$@\""),
             (with_resume_flag, "command: |\n  cd a\n  t \"$@\"", ""),
         ] {
-            let actual = suggested_fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
+            let actual_fixes =
+                suggested_fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
             assert!(
-                actual.contains(expected_fix) && actual.is_empty() == expected_fix.is_empty(),
-                "{case_yaml}: {actual}"
+                actual_fixes.contains(expected_fix)
+                    && actual_fixes.is_empty() == expected_fix.is_empty(),
+                "{case_yaml}: {actual_fixes}"
             );
         }
         let at_older_level =

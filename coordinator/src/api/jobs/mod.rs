@@ -1,7 +1,7 @@
 //! `JobService`. This file reads, lists and changes jobs; the submodules serve the other calls.
 //!
-//! A task has two numbers: the array index that users see (*shown*), and its *position* in the
-//! state.
+//! A task has two numbers: its *user index*, the array index that users see, and its *position* in
+//! the state.
 
 mod checkpoint_notes;
 mod explain;
@@ -112,9 +112,9 @@ impl Api {
         let state = &view.state;
         let filter = JobFilter::from_request(view, request)?;
         let after_id = page::after_number::<u64>(request.page.as_ref())?;
-        let end_id = state.jobs.next_id().0;
+        let next_job_id = state.jobs.next_id().0;
         let first_id = JobId(after_id.map_or(0, |after_id| after_id.saturating_add(1)));
-        let end_id = JobId(after_id.unwrap_or(end_id).min(end_id));
+        let end_id = JobId(after_id.unwrap_or(next_job_id).min(next_job_id));
         // A page scans at most `LIST_SCAN_MAX` jobs, even if few of them match, to limit its cost.
         let candidates: Box<dyn Iterator<Item = (JobId, &Job)>> = if request.newest_first {
             Box::new(state.jobs.iter_before(end_id))
@@ -125,8 +125,8 @@ impl Api {
         let mut jobs = Vec::new();
         let mut pending_reasons = PendingReasons::new(state, view.now_ms());
         let mut next_key = None;
-        for (scanned, (id, job)) in candidates.enumerate() {
-            if jobs.len() >= rows_max || scanned >= LIST_SCAN_MAX {
+        for (scanned_count, (id, job)) in candidates.enumerate() {
+            if jobs.len() >= rows_max || scanned_count >= LIST_SCAN_MAX {
                 let last_scanned_id = if request.newest_first { id.0 + 1 } else { id.0 - 1 };
                 next_key = Some(last_scanned_id.to_string());
                 break;
@@ -154,22 +154,22 @@ impl Api {
         }
         let (_, job) = view.job(request.job_id)?;
         let all_tasks = job.tasks.range();
-        let selected = task_positions(job, request.tasks.as_ref())?.unwrap_or(all_tasks);
+        let selected_tasks = task_positions(job, request.tasks.as_ref())?.unwrap_or(all_tasks);
         // The page key is the position of the page's first task.
         let page_start = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
-        let first = selected.first.max(page_start).max(all_tasks.first);
-        let end = selected.end().min(all_tasks.end());
+        let first = selected_tasks.first.max(page_start).max(all_tasks.first);
+        let end = selected_tasks.end().min(all_tasks.end());
         if first >= end {
             let page = Some(view.page_info(None));
             return Ok(v1::ListTasksResponse { runs: Vec::new(), page });
         }
         let states = convert::known_all::<v1::TaskState, TaskState>("states", &request.states)?;
-        let accepts =
+        let matches_state =
             |status: &TaskStatus| states.is_empty() || states.contains(&status.phase.state());
         let rows_max = page::rows_max(request.page.as_ref());
-        let selected = TaskRange::between(first, end);
+        let selected_tasks = TaskRange::between(first, end);
         let (runs, next_position) =
-            yard_convert::task_runs(&view.state, job, selected, accepts, rows_max);
+            yard_convert::task_runs(&view.state, job, selected_tasks, matches_state, rows_max);
         let page = view.page_info(next_position.map(|next_position| next_position.to_string()));
         Ok(v1::ListTasksResponse { runs, page: Some(page) })
     }
@@ -186,24 +186,25 @@ impl Api {
         let (id, job) = view.job(request.job_id)?;
         let task_filter = convert::range(request.tasks.as_ref())?;
         let after_id = page::after_number::<u64>(request.page.as_ref())?;
-        let mut by_allocation: BTreeMap<AllocationId, Vec<v1::Attempt>> = BTreeMap::new();
+        let mut attempts_by_allocation: BTreeMap<AllocationId, Vec<v1::Attempt>> = BTreeMap::new();
         let journal: BTreeMap<AllocationId, AllocationRecord> =
             self.attempts.entries_of_job(id).into_iter().collect();
         for (allocation, journal_record) in &journal {
-            by_allocation
+            attempts_by_allocation
                 .insert(*allocation, ended_attempts(&view.state, job, *allocation, journal_record));
         }
         let indices = TaskIndices::for_job(&job.compiled);
         for allocation in allocations_of(job) {
             let Some(record) = view.state.allocations.get(allocation) else { continue };
-            let mut current = yard_convert::current_attempts(&view.state, allocation, record);
+            let mut current_attempts =
+                yard_convert::current_attempts(&view.state, allocation, record);
             if let Some(journal_record) = journal.get(&allocation) {
-                for attempt in &mut current {
+                for attempt in &mut current_attempts {
                     attempt.started = attempt_started_at(attempt, journal_record, &indices);
                     attempt.granted = Some(journal_record.granted_at.to_proto());
                 }
             }
-            by_allocation.entry(allocation).or_default().extend(current);
+            attempts_by_allocation.entry(allocation).or_default().extend(current_attempts);
         }
         let matches_filter = |attempt: &v1::Attempt| {
             let tasks = attempt.tasks.unwrap_or_default();
@@ -218,7 +219,7 @@ impl Api {
         let mut attempts = Vec::new();
         let mut last_key = None;
         let mut next_key = None;
-        for (id, allocation_attempts) in by_allocation.into_iter().rev() {
+        for (id, allocation_attempts) in attempts_by_allocation.into_iter().rev() {
             if after_id.is_some_and(|after_id| id.0 >= after_id) {
                 continue;
             }
@@ -305,11 +306,15 @@ impl Api {
         command: JobCommand,
     ) -> Result<v1::JobChanged, Refusal> {
         let outcome = self.write_as_user(caller, request_id, Command::Job(command)).await?;
-        let tasks = match outcome.reply {
-            Reply::Tasks(tasks) => tasks,
+        let changed_task_count = match outcome.reply {
+            Reply::Tasks(changed_task_count) => changed_task_count,
             _ => 0,
         };
-        Ok(v1::JobChanged { tasks, applied_index: outcome.index.0, warnings: Vec::new() })
+        Ok(v1::JobChanged {
+            tasks: changed_task_count,
+            applied_index: outcome.index.0,
+            warnings: Vec::new(),
+        })
     }
 
     async fn adjust_job(
@@ -319,18 +324,22 @@ impl Api {
     ) -> Result<v1::AdjustResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let (job, record) = view.job(request.job_id)?;
-        let before = Some(yard_convert::job_to_proto(&view.state, job, record));
-        let change = JobAdjustment {
+        let job_before = Some(yard_convert::job_to_proto(&view.state, job, record));
+        let adjustment = JobAdjustment {
             priority: request.priority,
             time_limit_ms: request.time_limit_ms,
             running_max: request.running_max,
         };
-        let command = Command::Job(JobCommand::Adjust { job, adjustment: change });
+        let command = Command::Job(JobCommand::Adjust { job, adjustment });
         let outcome = self.write_as_user(caller, &request.request_id, command).await?;
         let (_, state) = self.raft.state();
-        let after =
+        let job_after =
             state.jobs.get(job).map(|record| yard_convert::job_to_proto(&state, job, record));
-        Ok(v1::AdjustResponse { before, after, applied_index: outcome.index.0 })
+        Ok(v1::AdjustResponse {
+            before: job_before,
+            after: job_after,
+            applied_index: outcome.index.0,
+        })
     }
 }
 
@@ -343,7 +352,7 @@ fn visible_spec(view: &View, job: &Job) -> String {
     hide_confidential(&job.spec)
 }
 
-/// A canonical spec as users other than its owner see it, with confidential values hidden.
+/// A job's JSON spec as users other than its owner see it, with confidential values hidden.
 pub(crate) fn hide_confidential(text: &str) -> String {
     match JobSpec::from_json(text) {
         Ok(mut spec) if spec.confidential().next().is_some() => {
@@ -362,8 +371,8 @@ fn attempt_started_at(
     record: &AllocationRecord,
     indices: &TaskIndices,
 ) -> Option<v1::Stamp> {
-    let shown = convert::range(attempt.tasks.as_ref()).ok()??;
-    let first_position = indices.to_positions(TaskRange::one(shown.first))?.first;
+    let user_range = convert::range(attempt.tasks.as_ref()).ok()??;
+    let first_position = indices.to_positions(TaskRange::one(user_range.first))?.first;
     record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
@@ -373,31 +382,32 @@ fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
 }
 
-/// Converts a range of shown array indexes to positions. `None` if the request has no range.
+/// Converts a range of user indexes to positions. `None` if the request has no range.
 pub(crate) fn task_positions(
     job: &Job,
     range: Option<&v1::TaskRange>,
 ) -> Result<Option<TaskRange>, Refusal> {
-    let Some(shown) = convert::range(range)? else { return Ok(None) };
-    let range_of_positions = TaskIndices::for_job(&job.compiled).to_positions(shown);
-    range_of_positions.map(Some).ok_or_else(|| Refusal::no_such("task", shown))
+    let Some(user_range) = convert::range(range)? else { return Ok(None) };
+    let range_of_positions = TaskIndices::for_job(&job.compiled).to_positions(user_range);
+    range_of_positions.map(Some).ok_or_else(|| Refusal::no_such("task", user_range))
 }
 
-/// The position of the task that a request refers to. `explicit_index` takes precedence over
-/// `default_index`, the field that has no "unset" value. If only that is given and it is 0, which
-/// need not be an index of the array, the first task is meant.
+/// The position of the task that a request refers to. A request can give the user index in two
+/// fields: the optional `explicit_index`, which takes precedence, and `default_index`, which is 0
+/// if unset. So a `default_index` of 0 selects the first task, even in an array that has no index
+/// 0.
 pub(crate) fn task_position(
     job: &Job,
     explicit_index: Option<u32>,
     default_index: u32,
 ) -> Result<TaskIndex, Refusal> {
-    let shown = explicit_index.unwrap_or(default_index);
+    let user_index = explicit_index.unwrap_or(default_index);
     let tasks = job.tasks.range();
-    let range = TaskIndices::for_job(&job.compiled).to_positions(TaskRange::one(shown));
+    let range = TaskIndices::for_job(&job.compiled).to_positions(TaskRange::one(user_index));
     match range.filter(|range| tasks.contains(range.first)) {
         Some(range) => Ok(range.first),
-        None if explicit_index.is_none() && shown == 0 => Ok(tasks.first),
-        None => Err(Refusal::no_such("task", shown)),
+        None if explicit_index.is_none() && user_index == 0 => Ok(tasks.first),
+        None => Err(Refusal::no_such("task", user_index)),
     }
 }
 
@@ -471,11 +481,13 @@ impl JobFilter {
             && self.experiment.as_deref().is_none_or(|name| Some(name) == experiment_name())
             && (self.states.is_empty() || self.states.contains(&job.state))
             && self.ended_since_cluster_ms.is_none_or(|since_ms| {
-                job.finished_at.is_none_or(|ended| ended.cluster_ms >= since_ms)
+                job.finished_at.is_none_or(|finished_at| finished_at.cluster_ms >= since_ms)
             })
-            && job.finished_at.is_none_or(|ended| ended.wall_ms >= self.ended_since_wall_ms)
+            && job
+                .finished_at
+                .is_none_or(|finished_at| finished_at.wall_ms >= self.ended_since_wall_ms)
             && self.ended_until_wall_ms.is_none_or(|until_wall_ms| {
-                job.finished_at.is_some_and(|ended| ended.wall_ms < until_wall_ms)
+                job.finished_at.is_some_and(|finished_at| finished_at.wall_ms < until_wall_ms)
             })
             && (self.matches_search(&job.compiled.name)
                 || experiment_name().is_some_and(|name| self.matches_search(name)))
@@ -502,8 +514,9 @@ pub(crate) fn job_labels(job: &Job) -> Vec<String> {
     struct SpecLabels {
         labels: BTreeMap<String, String>,
     }
-    let parsed = job.spec.contains("\"labels\":").then(|| serde_json::from_str(&job.spec).ok());
-    let SpecLabels { labels } = parsed.flatten().unwrap_or_default();
+    let parsed_labels =
+        job.spec.contains("\"labels\":").then(|| serde_json::from_str(&job.spec).ok());
+    let SpecLabels { labels } = parsed_labels.flatten().unwrap_or_default();
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 

@@ -50,6 +50,8 @@ impl<'a> PendingReasons<'a> {
         }
     }
 
+    /// Whether neither a node nor a managed pool could ever run the job. Once the cache is full,
+    /// returns false for a new shape without checking it.
     fn check_unsatisfiable_cached(&mut self, job: &Job) -> bool {
         let key = (job.request_shape, job.queue);
         if let Some(cached) = self.unsatisfiable_cache.get(&key) {

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_core::command::{Command, JobCommand};
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{OutputRemoveWant, member_data};
 use yard_proto::v1;
 
@@ -24,8 +24,8 @@ const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of concurrent requests to nodes.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// The problem to report if the attempt journal lacks some of the job's attempts.
-const INCOMPLETE_JOURNAL_MESSAGE: &str = "the nodes of some attempts are no longer on record: their files stay \
-                         there until they expire (logs.keep)";
+const INCOMPLETE_JOURNAL_MESSAGE: &str = "the nodes of some attempts are no longer on record: \
+    their files stay there until they expire (logs.keep)";
 
 impl Api {
     pub(crate) async fn remove_job(
@@ -71,8 +71,8 @@ impl Api {
         // With an incomplete journal, include all managed nodes: leftover files would keep their
         // VMs running.
         if !view.is_journal_complete(id, journal_entries) {
-            let managed = view.state.machines.iter().filter_map(|(_, machine)| machine.node);
-            nodes.extend(managed.filter(|node| !is_lost_or_removed(self, *node)));
+            let managed_nodes = view.state.machines.iter().filter_map(|(_, machine)| machine.node);
+            nodes.extend(managed_nodes.filter(|node| !is_lost_or_removed(self, *node)));
         }
         let requests = stream::iter(nodes)
             .map(|node| async move { (node, self.remove_files_on_node(node, id).await) });
@@ -93,8 +93,10 @@ impl Api {
     async fn remove_files_on_node(&self, node: NodeId, id: JobId) -> Result<(), Refusal> {
         let request = member_data::What::RemoveOutput(OutputRemoveWant { job_id: id.0 });
         match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
-            What::OutputRemoved(_) => Ok(()),
-            What::Error(error) => Err(crate::api::shared::attempt_location::agent_error(&error)),
+            AgentPayload::OutputRemoved(_) => Ok(()),
+            AgentPayload::Error(error) => {
+                Err(crate::api::shared::attempt_location::agent_error(&error))
+            }
             _ => Err(unexpected_reply()),
         }
     }

@@ -13,17 +13,17 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let directory = spec.checkpoint.as_ref()?.dir.as_str();
     let checkpoints = job.checkpoints.iter().flat_map(|by_task| by_task.iter());
-    let mut reported = checkpoints
+    let mut reported_checkpoints = checkpoints
         .filter_map(|(_, checkpoint)| Some((checkpoint.node?, &*checkpoint.uri)))
         .peekable();
     let allocations = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
     let assignments = allocations.flat_map(|(_, allocation)| &allocation.assignments);
     // A job that has reported a checkpoint resumes from that one, so `checkpoint.dir` then does not
     // matter.
-    let has_reported = reported.peek().is_some();
-    let expected =
+    let has_reported = reported_checkpoints.peek().is_some();
+    let expected_checkpoints =
         assignments.filter(|_| !has_reported).map(|assignment| (assignment.node, directory));
-    reported.chain(expected).find_map(|(node, path)| {
+    reported_checkpoints.chain(expected_checkpoints).find_map(|(node, path)| {
         let node = state.nodes.get(node)?;
         let machine = &state.machine_of(node)?.name;
         let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));

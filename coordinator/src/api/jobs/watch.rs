@@ -18,14 +18,14 @@ use yard_common::id::{AllocationId, JobId, LogIndex, PrincipalId, WorkspaceId};
 use yard_core::command::Object;
 use yard_core::event::Event;
 use yard_proto::v1;
-use yard_proto::v1::watch_response::What;
+use yard_proto::v1::watch_response::What as WatchMessage;
 
 /// How often a watch without events sends a progress message.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The time that one poll for events is charged against the user's watch rate limit.
+/// The cost of one poll for events, charged against the user's watch rate limit.
 const COST_PER_POLL: Duration = Duration::from_millis(1);
-/// The time that each sent message is charged against that limit.
+/// The cost of each sent message, charged against the same limit.
 const COST_PER_MESSAGE: Duration = Duration::from_micros(50);
 
 /// The events that a watch selects.
@@ -82,9 +82,9 @@ impl Api {
         Ok(self.while_authorized(caller, None, responses))
     }
 
-    /// Takes a permit for one more watch. Their number is limited, since each scans all events. At
-    /// the limit the error is `Unavailable`, so that the client retries, here or on another
-    /// coordinator: a program that waits for a job must not fail while the job runs.
+    /// Takes a permit for one more watch. The number of watches is limited, since each scans all
+    /// events. At the limit the error is `Unavailable`, so that the client retries, here or on
+    /// another coordinator: a program that waits for a job must not fail while the job runs.
     fn acquire_watch_permit(&self, caller: &ApiCaller) -> Result<UserPermit, Refusal> {
         self.user_limits.watches.try_acquire(caller.user()?).ok_or_else(|| {
             let message = format!(
@@ -158,7 +158,7 @@ impl Watch {
                 }
                 Page::Compacted(first_index) => {
                     self.is_finished = true;
-                    self.push_message(What::Compacted(v1::Compacted { first_index }));
+                    self.push_message(WatchMessage::Compacted(v1::Compacted { first_index }));
                 }
             }
             if !self.outgoing.is_empty() {
@@ -167,7 +167,7 @@ impl Watch {
             // Send progress even while the log advances with events that this watch filters out.
             if Instant::now() >= self.progress_due_at {
                 let applied_index = self.next_index - 1;
-                self.push_message(What::Progress(v1::Progress { applied_index }));
+                self.push_message(WatchMessage::Progress(v1::Progress { applied_index }));
             } else if self.next_index == previous_index {
                 let had_caught_up = std::mem::replace(&mut self.has_caught_up, true);
                 if had_caught_up {
@@ -175,7 +175,7 @@ impl Watch {
                 } else {
                     // Report immediately that the watch has caught up, for clients that want only
                     // past events.
-                    self.push_message(What::Progress(v1::Progress {
+                    self.push_message(WatchMessage::Progress(v1::Progress {
                         applied_index: self.next_index - 1,
                     }))
                 }
@@ -197,9 +197,9 @@ impl Watch {
     /// accordingly. A new entry wakes all of a user's watches together, and this makes them poll in
     /// turn. A user's only watch never waits.
     async fn yield_to_other_watches(&mut self) {
-        let messages = std::mem::take(&mut self.uncharged_messages);
+        let message_count = std::mem::take(&mut self.uncharged_messages);
         if self.permit.other_permit_count() > 0 {
-            let cost = COST_PER_POLL.saturating_add(COST_PER_MESSAGE.saturating_mul(messages));
+            let cost = COST_PER_POLL.saturating_add(COST_PER_MESSAGE.saturating_mul(message_count));
             // The wait is capped, so that progress messages stay on time however busy the other
             // watches are.
             let rate_limit = self.api.user_limits.watch_rate.throttle(self.user, cost);
@@ -207,7 +207,7 @@ impl Watch {
         }
     }
 
-    fn push_message(&mut self, message: What) {
+    fn push_message(&mut self, message: WatchMessage) {
         self.uncharged_messages += 1;
         self.progress_due_at = Instant::now() + PROGRESS_INTERVAL;
         self.outgoing.push_back(v1::WatchResponse { what: Some(message) });
@@ -234,7 +234,7 @@ impl Watch {
                             entry.stamp,
                             message,
                         );
-                        self.push_message(What::Event(event));
+                        self.push_message(WatchMessage::Event(event));
                     }
                     position += 1;
                 }

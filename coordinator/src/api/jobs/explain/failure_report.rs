@@ -1,7 +1,7 @@
 //! Collects the circumstances of a failure. [`yard_present::view::failure`] turns them into text.
 
 use crate::api::shared::read::View;
-use crate::member::attempts::AssignmentFailure as Blame;
+use crate::member::attempts::AssignmentFailure;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::JobSpec;
@@ -19,11 +19,8 @@ use yard_present::view::failure::{Cancellation, Dependency, Failure, Next, PoolI
 pub(crate) struct FailedAttempt<'a> {
     /// The state, and the user who requests the explanation.
     pub(crate) view: &'a View,
-    /// The job's id.
     pub(crate) id: JobId,
-    /// The job.
     pub(crate) job: &'a Job,
-    /// The task.
     pub(crate) task: TaskIndex,
     /// The task's current status.
     pub(crate) status: &'a TaskStatus,
@@ -33,18 +30,18 @@ pub(crate) struct FailedAttempt<'a> {
     pub(crate) attempt: u32,
     /// Whether the task gets another attempt.
     pub(crate) is_retried: bool,
-    /// The node and rank that caused the failure, if known.
-    pub(crate) blame: Option<Blame>,
+    /// The failure that caused the attempt to end, with its node and rank, if known.
+    pub(crate) blame: Option<AssignmentFailure>,
 }
 
 impl FailedAttempt<'_> {
-    /// Everything that the report's text depends on.
+    /// Collects all details on which the report's text depends.
     pub(crate) fn failure(&self) -> Failure {
         let compiled = &self.job.compiled;
         let index = TaskIndices::for_job(compiled).to_user_index(self.task);
         let owner = self.view.state.principals.get(self.job.owner);
-        let is_earlier = self.attempt > 0 && self.attempt < self.status.attempt.0;
-        let node = self.blame.and_then(|blame| self.view.state.nodes.get(blame.node));
+        let is_earlier_attempt = self.attempt > 0 && self.attempt < self.status.attempt.0;
+        let node = self.blame.and_then(|failure| self.view.state.nodes.get(failure.node));
         let pool = node.and_then(|node| self.view.state.pools.get(node.pool));
         Failure {
             cause: self.cause,
@@ -52,7 +49,7 @@ impl FailedAttempt<'_> {
                 Some(_) => format!("{}[{index}]", self.id),
                 None => self.id.to_string(),
             },
-            earlier_attempt: is_earlier.then_some(self.attempt),
+            earlier_attempt: is_earlier_attempt.then_some(self.attempt),
             owner: owner.map_or_else(|| "NAME".to_string(), |owner| owner.name.to_string()),
             next: if self.is_moved_for_missing_path() {
                 Next::Move
@@ -76,12 +73,13 @@ impl FailedAttempt<'_> {
     /// Whether the task is retried elsewhere because its node lacked a path that other nodes may
     /// have.
     pub(crate) fn is_moved_for_missing_path(&self) -> bool {
-        let needs = self.job.compiled.required_paths.as_ref();
-        let missed_path = needs.is_some_and(|needs| needs.missing_path(self.cause).is_some());
-        self.is_retried && missed_path && self.status.tries.relocations.is_some()
+        let required_paths = self.job.compiled.required_paths.as_ref();
+        let has_missing_path = required_paths
+            .is_some_and(|required_paths| required_paths.missing_path(self.cause).is_some());
+        self.is_retried && has_missing_path && self.status.tries.relocations.is_some()
     }
 
-    /// The version of the blamed node's agent, if the job has an image and that agent is too old to
+    /// The version of the failed node's agent, if the job has an image and that agent is too old to
     /// support the image's `USER`.
     fn old_agent_version(&self) -> Option<String> {
         let inventory = &self.view.state.nodes.get(self.blame?.node)?.inventory;
@@ -96,7 +94,7 @@ impl FailedAttempt<'_> {
             return None;
         }
         let state = &self.view.state;
-        let node = self.blame.and_then(|blame| state.nodes.get(blame.node));
+        let node = self.blame.and_then(|failure| state.nodes.get(failure.node));
         let pool = state.pools.get(node.map(|node| node.pool).or(self.job.compiled.shape.pool)?)?;
         let reference = pool.settings.image.as_deref()?;
         let spec = JobSpec::from_json(&self.job.spec).ok()?;
@@ -104,12 +102,12 @@ impl FailedAttempt<'_> {
             .then(|| PoolImage { pool: pool.name.to_string(), reference: reference.into() })
     }
 
-    /// The job's resource limits on the blamed node, or else on any node of the job's pool.
+    /// The job's resource limits on the failed node, or else on any node of the job's pool.
     fn limits(&self) -> Option<Amounts> {
         let state = &self.view.state;
-        let group_index = self.blame.map_or(0, |blame| blame.group);
+        let group_index = self.blame.map_or(0, |failure| failure.group);
         let group = self.job.compiled.shape.groups.get(usize::from(group_index))?;
-        let node = self.blame.and_then(|blame| state.nodes.get(blame.node));
+        let node = self.blame.and_then(|failure| state.nodes.get(failure.node));
         let pool = node.map(|node| node.pool).or(self.job.compiled.shape.pool);
         // Default amounts are derived from a pool's nodes, so they are unknown for an empty pool.
         let pool = pool.and_then(|pool| state.pools.get(pool)).filter(|pool| pool.node_count > 0);
@@ -132,7 +130,7 @@ impl FailedAttempt<'_> {
         {
             return Some(Program::Launcher(program));
         }
-        let group_index = self.blame.map_or(0, |blame| blame.group);
+        let group_index = self.blame.map_or(0, |failure| failure.group);
         let role_command = spec.roles.get(usize::from(group_index)).map(|role| &role.command);
         match role_command.or(spec.command.as_ref())? {
             Command::Exec(words) => words.first().map(ToString::to_string).map(Program::Command),
@@ -141,42 +139,43 @@ impl FailedAttempt<'_> {
     }
 
     fn cancellation(&self) -> Option<Cancellation> {
-        if let Some(cancel) = self.job.cancellation_of(self.task) {
-            let cancelled_by = self.view.state.name_of_actor(cancel.cancelled_by);
+        if let Some(cancel_request) = self.job.cancellation_of(self.task) {
+            let cancelled_by = self.view.state.name_of_actor(cancel_request.cancelled_by);
             return Some(Cancellation::Requested {
                 by: cancelled_by,
-                reason: cancel.reason.to_string(),
+                reason: cancel_request.reason.to_string(),
             });
         }
-        let max = self.job.compiled.array.as_ref().and_then(|array| array.failures_max)?;
+        let failures_max = self.job.compiled.array.as_ref().and_then(|array| array.failures_max)?;
         let failures = self.job.tasks.counts().in_state(TaskState::Failed);
-        let cancellation = Cancellation::TooManyFailures { failures, max };
+        let cancellation = Cancellation::TooManyFailures { failures, max: failures_max };
         self.job.has_reached_failure_limit().then_some(cancellation)
     }
 
     /// The dependency that did not finish as required, if it is still in the state.
     fn failed_dependency(&self) -> Option<Dependency> {
         let view = self.view;
-        let after = &self.job.compiled.dependencies;
-        let mut whole_job_dependencies = after
-            .whole_jobs()
-            .filter_map(|(id, required)| Some((id, required, view.state.jobs.get(id)?)));
-        let unmet = whole_job_dependencies.find(|(_, required, dependency)| {
+        let dependencies = &self.job.compiled.dependencies;
+        let mut whole_job_dependencies =
+            dependencies.whole_jobs().filter_map(|(id, required_outcome)| {
+                Some((id, required_outcome, view.state.jobs.get(id)?))
+            });
+        let unmet_dependency = whole_job_dependencies.find(|(_, required_outcome, dependency)| {
             let has_succeeded = dependency.state == JobState::Succeeded;
             dependency.state.is_terminal()
-                && match required {
+                && match required_outcome {
                     RequiredOutcome::Success => !has_succeeded,
                     RequiredOutcome::Any => false,
                     RequiredOutcome::Failure => has_succeeded,
                 }
         });
-        let (id, name, state, needs_success) = match unmet {
-            Some((id, required, dependency)) => {
-                let needs_success = !matches!(required, RequiredOutcome::Failure);
+        let (id, name, state, needs_success) = match unmet_dependency {
+            Some((id, required_outcome, dependency)) => {
+                let needs_success = !matches!(required_outcome, RequiredOutcome::Failure);
                 (id, id.to_string(), dependency.state.to_string(), needs_success)
             }
             // With `after.each`, a task needs the corresponding task of another array to succeed.
-            None => after.per_index.iter().find_map(|id| {
+            None => dependencies.per_index.iter().find_map(|id| {
                 let dependency = view.state.jobs.get(*id)?;
                 let state = dependency.tasks.get(self.task)?.phase.state();
                 let index = TaskIndices::for_job(&dependency.compiled).to_user_index(self.task);

@@ -19,9 +19,9 @@ impl Api {
         task: TaskIndex,
         status: &TaskStatus,
     ) -> Vec<String> {
-        let attempt = self.attempts.find(id, task, status.attempt);
+        let journal_entry = self.attempts.find(id, task, status.attempt);
         let Some((allocation, assignments)) =
-            attempt.map(|(id, record)| (id, record.assignments.clone()))
+            journal_entry.map(|(allocation, record)| (allocation, record.assignments.clone()))
         else {
             return Vec::new();
         };
@@ -37,6 +37,7 @@ impl Api {
         }
         let location = (id, task, status.attempt);
         let read_findings = |assignment| async move {
+            // A prepare log request with this reserved local rank selects the findings file.
             let is_prepare_log = true;
             let lines = self
                 .read_stderr_tail(
@@ -52,8 +53,9 @@ impl Api {
         let Some(first_assignment) = assignments.first().copied() else { return Vec::new() };
         let first_log = read_findings(first_assignment).await;
         let mut warnings = Vec::new();
-        // With `launch: custom`, the first node starts all processes, so its finding is enough.
-        // Otherwise the second node must confirm it.
+        // The first node may report that the nodes have not connected. With `launch: custom`, it
+        // starts all processes, so its finding is enough. Otherwise the second node must confirm
+        // it.
         let reports_unconnected = |log: &str| Finding::UNCONNECTED.active_line_in(log).is_some();
         if let Some(second_assignment) =
             assignments.get(1).copied().filter(|_| reports_unconnected(&first_log))
@@ -69,16 +71,17 @@ impl Api {
 }
 
 /// The warning for nodes that have not connected to each other.
-fn unconnected_nodes_warning(launch: Launch, nodes: usize, is_running: bool) -> String {
+fn unconnected_nodes_warning(launch: Launch, node_count: usize, is_running: bool) -> String {
     let problem = match (launch, is_running) {
         (Launch::Custom, true) => {
-            format!("only the first of {nodes} nodes has run anything so far")
+            format!("only the first of {node_count} nodes has run anything so far")
         }
-        (Launch::Custom, false) => format!("only the first of {nodes} nodes ran anything"),
-        (_, true) => format!("the {nodes} nodes have not connected to each other so far"),
+        (Launch::Custom, false) => format!("only the first of {node_count} nodes ran anything"),
+        (_, true) => format!("the {node_count} nodes have not connected to each other so far"),
         (_, false) => {
             format!(
-                "the {nodes} nodes never connected to each other, so they did not train together"
+                "the {node_count} nodes never connected to each other, so they did not train \
+                 together"
             )
         }
     };

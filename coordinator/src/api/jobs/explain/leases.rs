@@ -14,7 +14,8 @@ use yard_proto::v1;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Api {
-    /// A warning for each pool with too long a lease in which the task runs, or may run.
+    /// A warning for each pool whose lease is longer than a coordinator grants, among the pools in
+    /// which the task runs or may run.
     pub(super) async fn lease_warnings(
         &self,
         state: &State,
@@ -25,19 +26,24 @@ impl Api {
             return Vec::new();
         }
         let mut pools = pools_of_task(state, job, status);
+        // A `lease_ms` of 0 selects the default lease.
         pools.retain(|id| state.pools[*id].settings.lease_ms > 0);
         if pools.is_empty() {
             return Vec::new();
         }
-        let fetch_statuses = |is_local_only| self.fetch_member_statuses(is_local_only);
-        let statuses = match timeout(STATUS_TIMEOUT, fetch_statuses(false)).await {
-            Ok(statuses) => statuses,
-            // Fall back to the settings of this coordinator alone.
-            Err(_) => fetch_statuses(true).await,
-        };
+        let is_local_only = false;
+        let statuses =
+            match timeout(STATUS_TIMEOUT, self.fetch_member_statuses(is_local_only)).await {
+                Ok(statuses) => statuses,
+                Err(_) => {
+                    // Fall back to the settings of this coordinator alone.
+                    let is_local_only = true;
+                    self.fetch_member_statuses(is_local_only).await
+                }
+            };
         let members = statuses.into_iter().map(|(id, result)| v1::Member {
             id: id.0,
-            longest_lease_ms: result.ok().and_then(|about| about.longest_lease_ms),
+            longest_lease_ms: result.ok().and_then(|member_status| member_status.longest_lease_ms),
             ..Default::default()
         });
         let members: Vec<_> = members.collect();

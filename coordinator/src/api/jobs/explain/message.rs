@@ -9,7 +9,7 @@ use yard_convert::{
 use yard_core::command::{MissingCapabilityReason, capability};
 use yard_core::state::State;
 use yard_present::view::constraint::{self as wording, CapabilityCause, MissingCapability};
-use yard_proto::v1::{self, change, constraint::What};
+use yard_proto::v1::{self, change, constraint::What as ConstraintKind};
 use yard_scheduler::{
     AvoidedNode, Constraint, Explanation, GroupNodeCounts, IncapableNodes, OccupyingJob, Outlook,
     SuggestedChange,
@@ -18,7 +18,7 @@ use yard_scheduler::{
 /// Converts the scheduler's explanation of a task. The caller adds the failure report and the
 /// progress.
 ///
-/// `now_ms` is the cluster time to which times in the text are relative. Jobs for which
+/// `now_ms` is the current cluster time; the text shows times relative to it. Jobs for which
 /// `is_visible` is false are only counted, and not named.
 #[must_use]
 pub(crate) fn explanation_to_proto(
@@ -30,7 +30,7 @@ pub(crate) fn explanation_to_proto(
     let job = state.jobs.get(explanation.task.job);
     let indices = job.map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
     let convert_constraint =
-        |item: &Constraint| constraint_to_proto(state, item, now_ms, is_visible);
+        |constraint: &Constraint| constraint_to_proto(state, constraint, now_ms, is_visible);
     let mut message = v1::Explanation {
         job_id: explanation.task.job.0,
         task_index: indices.to_user_index(explanation.task.index),
@@ -65,34 +65,37 @@ fn constraint_to_proto<'a>(
         Constraint::Reserved(reservations) => {
             return super::policies::reservation_constraint(state, reservations);
         }
-        Constraint::Held(reason) => What::Held(reason.to_string()),
-        Constraint::Suspended(reason) => What::Suspended(reason.to_string()),
+        Constraint::Held(reason) => ConstraintKind::Held(reason.to_string()),
+        Constraint::Suspended(reason) => ConstraintKind::Suspended(reason.to_string()),
         Constraint::Dependency(jobs) => {
             let (visible, hidden): (Vec<JobId>, Vec<_>) =
                 jobs.iter().partition(|job| is_visible(**job));
             let job_ids = visible.into_iter().map(|job| job.0).collect();
-            What::Dependency(v1::JobIds { job_ids, hidden: saturating_count(hidden.len()) })
+            ConstraintKind::Dependency(v1::JobIds {
+                job_ids,
+                hidden: saturating_count(hidden.len()),
+            })
         }
-        Constraint::NotBefore(at_ms) => What::NotBeforeClusterMs(*at_ms),
-        Constraint::Backoff(until_ms) => What::BackoffClusterMs(*until_ms),
-        Constraint::QueueClosed(queue) => What::QueueClosed(queue_name(state, *queue)),
+        Constraint::NotBefore(at_ms) => ConstraintKind::NotBeforeClusterMs(*at_ms),
+        Constraint::Backoff(until_ms) => ConstraintKind::BackoffClusterMs(*until_ms),
+        Constraint::QueueClosed(queue) => ConstraintKind::QueueClosed(queue_name(state, *queue)),
         Constraint::Throttle { running, max } => {
-            What::Throttle(v1::Throttle { running: *running, max: *max })
+            ConstraintKind::Throttle(v1::Throttle { running: *running, max: *max })
         }
-        Constraint::QuotaExceeded(excess) => What::Limit(v1::LimitPassed {
+        Constraint::QuotaExceeded(excess) => ConstraintKind::Limit(v1::LimitPassed {
             scope: Some(quota_scope_to_proto(state, excess.scope)),
             what: excess.resource.to_string(),
             limit: excess.limit,
             held: excess.held,
             asked: excess.requested,
         }),
-        Constraint::TooFewNodes(groups) => What::Nodes(v1::GroupNumbersList {
+        Constraint::TooFewNodes(groups) => ConstraintKind::Nodes(v1::GroupNumbersList {
             groups: groups.iter().map(group_numbers_to_proto).collect(),
         }),
         Constraint::JobsAhead(jobs) => claims(jobs, is_visible),
         Constraint::UsedBy(jobs) => holding_jobs(jobs, is_visible),
-        Constraint::InDoubt { unreachable: silent, unreaped } => {
-            What::InDoubt(v1::InDoubt { silent: *silent, unreaped: *unreaped })
+        Constraint::InDoubt { unreachable, unreaped } => {
+            ConstraintKind::InDoubt(v1::InDoubt { silent: *unreachable, unreaped: *unreaped })
         }
         Constraint::Cordoned(nodes) => cordoned_nodes(state, nodes),
         Constraint::MissingCapabilities(incapable_sets) => {
@@ -105,7 +108,7 @@ fn constraint_to_proto<'a>(
             lacking_nodes(state, nodes.iter().map(|(id, missing)| (*id, &*missing.path)))
         }
         Constraint::AvoidedNodes(nodes) => avoided_nodes(state, nodes),
-        Constraint::Repair(repair) => What::Repair(v1::Repair {
+        Constraint::Repair(repair) => ConstraintKind::Repair(v1::Repair {
             cause: Some(repair.cause.into()),
             needed: repair.nodes_needed,
             nodes: repair.surviving_nodes.iter().map(|id| node_name(state, *id)).collect(),
@@ -114,17 +117,23 @@ fn constraint_to_proto<'a>(
             until_cluster_ms: repair.expires_at_ms,
         }),
         Constraint::Machines(waits) => {
-            What::Machines(v1::PoolWaits { waits: pool_waits_to_proto(state, waits) })
+            ConstraintKind::Machines(v1::PoolWaits { waits: pool_waits_to_proto(state, waits) })
         }
-        Constraint::Position { queue, jobs_ahead: ahead } => {
-            What::Position(v1::QueuePosition { queue: queue_name(state, *queue), ahead: *ahead })
-        }
+        Constraint::Position { queue, jobs_ahead } => ConstraintKind::Position(v1::QueuePosition {
+            queue: queue_name(state, *queue),
+            ahead: *jobs_ahead,
+        }),
     };
     v1::Constraint { text: constraint_text(state, constraint, &kind, now_ms), what: Some(kind) }
 }
 
 /// The text of a constraint, including the details for which its message has no field.
-fn constraint_text(state: &State, constraint: &Constraint, kind: &What, now_ms: u64) -> String {
+fn constraint_text(
+    state: &State,
+    constraint: &Constraint,
+    kind: &ConstraintKind,
+    now_ms: u64,
+) -> String {
     match (constraint, kind) {
         (Constraint::MissingCapabilities(incapable_sets), _) => {
             incapable_text(state, incapable_sets)
@@ -132,12 +141,12 @@ fn constraint_text(state: &State, constraint: &Constraint, kind: &What, now_ms: 
         (Constraint::MissingPaths(nodes), _) => wording::missing(
             nodes.iter().map(|(id, missing)| (node_name(state, *id), missing.to_string())),
         ),
-        (Constraint::AvoidedNodes(nodes), What::Avoided(list)) => {
+        (Constraint::AvoidedNodes(nodes), ConstraintKind::Avoided(list)) => {
             let excluded = nodes.iter().find(|avoided_node| avoided_node.is_excluded);
             let excluded = excluded.map(|avoided_node| node_name(state, avoided_node.node));
             wording::avoided(&list.nodes, excluded.as_deref())
         }
-        (Constraint::Repair(repair), What::Repair(message)) => {
+        (Constraint::Repair(repair), ConstraintKind::Repair(message)) => {
             wording::repair(message, repair.shrink_option.map(|(_, nodes_min)| nodes_min), now_ms)
         }
         _ => wording::describe(kind, now_ms),
@@ -152,7 +161,7 @@ pub(crate) fn incapable_text(state: &State, incapable_sets: &[IncapableNodes]) -
     incapable_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
 }
 
-/// Resolves the names of nodes that lack a capability.
+/// Converts a set of nodes that lack a capability to its presentation type, with the nodes' names.
 pub(crate) fn missing_capability<'a>(
     state: &State,
     incapable: &'a IncapableNodes,
@@ -178,46 +187,53 @@ pub(crate) fn missing_capability<'a>(
 }
 
 /// Converts the jobs ahead of the task, each with the number of nodes that it waits for.
-fn claims(jobs: &[(JobId, u32)], is_visible: &dyn Fn(JobId) -> bool) -> What {
+fn claims(jobs: &[(JobId, u32)], is_visible: &dyn Fn(JobId) -> bool) -> ConstraintKind {
     let (visible, hidden): (Vec<(JobId, u32)>, Vec<_>) =
         jobs.iter().copied().partition(|(job, _)| is_visible(*job));
     let to_claim = |(job, nodes): (JobId, u32)| v1::Claim { job_id: job.0, nodes };
     let claims = visible.into_iter().map(to_claim).collect();
     let gpu_parts = 0;
     let hidden = hidden_jobs(hidden.into_iter().map(|(_, nodes)| (nodes, gpu_parts)));
-    What::Claimed(v1::Claims { claims, hidden })
+    ConstraintKind::Claimed(v1::Claims { claims, hidden })
 }
 
-/// Converts the jobs that hold the resources which the task waits for.
-fn holding_jobs(holders: &[OccupyingJob], is_visible: &dyn Fn(JobId) -> bool) -> What {
+/// Converts the jobs that occupy the resources which the task waits for.
+fn holding_jobs(jobs: &[OccupyingJob], is_visible: &dyn Fn(JobId) -> bool) -> ConstraintKind {
     let (visible, hidden): (Vec<&OccupyingJob>, Vec<_>) =
-        holders.iter().partition(|holder| is_visible(holder.job));
-    let holders = visible.into_iter().map(holder_message).collect();
-    let hidden = hidden.into_iter().map(|holder| (holder.node_count, holder.gpu_parts));
-    What::HeldBy(v1::Holders { holders, hidden: hidden_jobs(hidden) })
+        jobs.iter().partition(|occupant| is_visible(occupant.job));
+    let jobs = visible.into_iter().map(holder_message).collect();
+    let hidden = hidden.into_iter().map(|occupant| (occupant.node_count, occupant.gpu_parts));
+    ConstraintKind::HeldBy(v1::Holders { holders: jobs, hidden: hidden_jobs(hidden) })
 }
 
-fn cordoned_nodes(state: &State, nodes: &[NodeId]) -> What {
+fn cordoned_nodes(state: &State, nodes: &[NodeId]) -> ConstraintKind {
     let name_of = |id: &NodeId| state.nodes.get(*id).map(|node| node.name.to_string());
-    What::Cordoned(v1::CordonedNodes { nodes: nodes.iter().filter_map(name_of).collect() })
+    ConstraintKind::Cordoned(v1::CordonedNodes {
+        nodes: nodes.iter().filter_map(name_of).collect(),
+    })
 }
 
-fn avoided_nodes(state: &State, nodes: &[AvoidedNode]) -> What {
+fn avoided_nodes(state: &State, nodes: &[AvoidedNode]) -> ConstraintKind {
     let to_message = |avoided: &AvoidedNode| {
         let node = state.nodes.get(avoided.node)?.name.to_string();
         let attempt = avoided.attempt.map(|attempt| attempt.0);
         Some(v1::AvoidedNode { node, attempt })
     };
-    What::Avoided(v1::AvoidedNodes { nodes: nodes.iter().filter_map(to_message).collect() })
+    ConstraintKind::Avoided(v1::AvoidedNodes {
+        nodes: nodes.iter().filter_map(to_message).collect(),
+    })
 }
 
 /// Converts pairs of a node and the path or capability that it lacks.
-fn lacking_nodes<'a>(state: &State, nodes: impl Iterator<Item = (NodeId, &'a str)>) -> What {
+fn lacking_nodes<'a>(
+    state: &State,
+    nodes: impl Iterator<Item = (NodeId, &'a str)>,
+) -> ConstraintKind {
     let to_message = |(id, missing): (NodeId, &str)| v1::LackingNode {
         node: node_name(state, id),
         path: missing.into(),
     };
-    What::Lacking(v1::LackingNodes { nodes: nodes.map(to_message).collect() })
+    ConstraintKind::Lacking(v1::LackingNodes { nodes: nodes.map(to_message).collect() })
 }
 
 fn saturating_count(len: usize) -> u32 {
@@ -236,9 +252,10 @@ fn hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJob
     })
 }
 
-/// The message for the node counts of a group.
+/// Converts a group's node counts: how many nodes it needs, and how many could ever or can now run
+/// it.
 pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumbers {
-    let unfit = group.unfit_counts.iter().map(|(reason, nodes)| {
+    let unfit_counts = group.unfit_counts.iter().map(|(reason, nodes)| {
         let mut count = v1::UnfitCount { why: 0, nodes: *nodes };
         count.set_why(reason.to_proto());
         count
@@ -258,7 +275,7 @@ pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumber
         nodes: group.nodes_total,
         ever: group.nodes_capable,
         free: group.nodes_free,
-        unfit: unfit.collect(),
+        unfit: unfit_counts.collect(),
         most_free: group.most_free.as_ref().map(Into::into),
         most_free_gpus: group.most_free_gpus,
         together: group.nodes_free_in_one_domain,
@@ -268,16 +285,16 @@ pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumber
     }
 }
 
-fn holder_message(holder: &OccupyingJob) -> v1::Holder {
-    v1::Holder { job_id: holder.job.0, nodes: holder.node_count, gpu_parts: holder.gpu_parts }
+fn holder_message(occupant: &OccupyingJob) -> v1::Holder {
+    v1::Holder { job_id: occupant.job.0, nodes: occupant.node_count, gpu_parts: occupant.gpu_parts }
 }
 
 fn change_message(suggestion: &SuggestedChange) -> v1::Change {
     let kind = match suggestion {
         SuggestedChange::FewerNodes(nodes) => change::What::Nodes(*nodes),
         SuggestedChange::FewerGpus(gpus) => change::What::Gpus((*gpus).into()),
-        SuggestedChange::RaiseQuota { resource, limit: bound } => {
-            change::What::Limit(v1::HigherLimit { what: (*resource).to_string(), bound: *bound })
+        SuggestedChange::RaiseQuota { resource, limit } => {
+            change::What::Limit(v1::HigherLimit { what: (*resource).to_string(), bound: *limit })
         }
         SuggestedChange::Release => change::What::Release(true),
         SuggestedChange::ShorterTimeLimit(time_limit_ms) => {

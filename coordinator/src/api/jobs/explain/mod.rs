@@ -35,7 +35,7 @@ use yard_core::stall::{Outliers, find_outliers};
 use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
 use yard_present::view::{progress, search};
 use yard_proto::v1;
-use yard_proto::v1::constraint::What;
+use yard_proto::v1::constraint::What as ConstraintKind;
 use yard_scheduler::{Explanation, SchedulerInputs, explain};
 
 impl Api {
@@ -49,11 +49,11 @@ impl Api {
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let task = match request.task_index {
-            Some(shown_index) => {
-                let range = v1::TaskRange { first: shown_index, len: 1 };
+            Some(user_index) => {
+                let range = v1::TaskRange { first: user_index, len: 1 };
                 let position =
-                    task_positions(job, Some(&range))?.map_or(shown_index, |range| range.first);
-                job.tasks.get(position).ok_or_else(|| Refusal::no_such("task", shown_index))?;
+                    task_positions(job, Some(&range))?.map_or(user_index, |range| range.first);
+                job.tasks.get(position).ok_or_else(|| Refusal::no_such("task", user_index))?;
                 position
             }
             None => most_relevant_task(job),
@@ -65,26 +65,29 @@ impl Api {
         let state = view.state.clone();
         // The explanation runs scheduling rounds, which may take a while.
         let permit = self.dry_runs.acquire().await?;
-        let policy =
+        let inputs =
             SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
         let dry_run = move || -> io::Result<Option<Explanation>> {
             let _permit = permit;
-            Ok(explain(&state, now_ms, &policy, id, task))
+            Ok(explain(&state, now_ms, &inputs, id, task))
         };
-        let explained = run_blocking(&*self.env, dry_run).await.unwrap_or_else(|error| {
-            tracing::error!(%error, job = %id, task, "cannot explain a job");
-            None
-        });
-        let explained = explained.ok_or_else(|| {
+        let scheduler_explanation =
+            run_blocking(&*self.env, dry_run).await.unwrap_or_else(|error| {
+                tracing::error!(%error, job = %id, task, "cannot explain a job");
+                None
+            });
+        let scheduler_explanation = scheduler_explanation.ok_or_else(|| {
             Refusal::plain(
                 tonic::Code::Internal,
                 "cannot explain the job; see the coordinator's log",
             )
         })?;
-        let mut explanation =
-            message::explanation_to_proto(&view.state, &explained, view.now_ms(), &|job| {
-                view.can_see_job(job)
-            });
+        let mut explanation = message::explanation_to_proto(
+            &view.state,
+            &scheduler_explanation,
+            view.now_ms(),
+            &|job| view.can_see_job(job),
+        );
         self.add_memory_reserves(&view.state, &mut explanation);
         explanation.failure = self.failure_report(&view, (id, job), task, &status);
         if let Some(failure) = &mut explanation.failure {
@@ -105,7 +108,7 @@ impl Api {
         })
     }
 
-    /// Adds the problems that the nodes of the current attempt have reported to `progress`.
+    /// Adds to `progress` the problems that the nodes of the current attempt have reported.
     fn add_node_reports(
         &self,
         progress: &mut v1::ProgressReport,
@@ -114,13 +117,15 @@ impl Api {
         status: &TaskStatus,
         now_ms: u64,
     ) {
-        let allocation_of = |stuck: &v1::StuckProcesses| stuck.allocation_id;
-        progress.stuck = self.reported_entries(state, status, |report| report.stuck, allocation_of);
+        let allocation_id_of = |stuck: &v1::StuckProcesses| stuck.allocation_id;
+        progress.stuck =
+            self.reported_entries(state, status, |report| report.stuck, allocation_id_of);
         // Reports lag by seconds, so they may still list a prepare step of a running task.
         if matches!(status.phase, TaskPhase::Preparing(_)) {
-            let allocation_of = |step: &v1::PreparingStep| step.allocation_id;
+            let allocation_id_of = |step: &v1::PreparingStep| step.allocation_id;
             let select_steps = |report: v1::NodeFacts| report.preparing;
-            progress.preparing = self.reported_entries(state, status, select_steps, allocation_of);
+            progress.preparing =
+                self.reported_entries(state, status, select_steps, allocation_id_of);
         }
         progress.late = self.delayed_log_exports(state, (job, task), status);
         progress.mounts = self.unavailable_mounts(state, status);
@@ -171,13 +176,13 @@ impl Api {
         remarks
     }
 
-    /// For each group that would fit a node but for the memory that the node reserves for its
-    /// system, adds the size of that reserve. This explains why a job cannot request a node's whole
-    /// memory. Only the leader has the nodes' reports of their reserves.
+    /// Explains why a job cannot request a node's whole memory: if a group would fit a node without
+    /// the memory that the node reserves for its system, adds the size of that reserve to the
+    /// group. Only the leader has the nodes' reports of their reserves.
     fn add_memory_reserves(&self, state: &State, explanation: &mut v1::Explanation) {
         let constraints = explanation.constraints.iter_mut();
         let group_lists = constraints.filter_map(|constraint| match &mut constraint.what {
-            Some(What::Nodes(list)) => Some(&mut list.groups),
+            Some(ConstraintKind::Nodes(list)) => Some(&mut list.groups),
             _ => None,
         });
         for group in group_lists.flatten() {
@@ -195,21 +200,21 @@ impl Api {
         }
         // The text includes the reserve, so it must be generated again.
         for constraint in &mut explanation.constraints {
-            if let Some(kind @ What::Nodes(_)) = &constraint.what {
+            if let Some(kind @ ConstraintKind::Nodes(_)) = &constraint.what {
                 constraint.text = yard_present::view::constraint::describe(kind, state.now_ms());
             }
         }
     }
 
     /// The entries about the current attempt in the reports of its nodes, which only the leader
-    /// has. `select` picks a list from a report, and `allocation_of` returns an entry's allocation
-    /// id.
+    /// has. `select` picks a list from a report, and `allocation_id_of` returns an entry's
+    /// allocation id.
     fn reported_entries<T: PartialEq>(
         &self,
         state: &State,
         status: &TaskStatus,
         select: fn(v1::NodeFacts) -> Vec<T>,
-        allocation_of: fn(&T) -> u64,
+        allocation_id_of: fn(&T) -> u64,
     ) -> Vec<T> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
         let assignments = state.allocations.get(id).map(|allocation| &allocation.assignments);
@@ -218,7 +223,7 @@ impl Api {
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
         let mut entries: Vec<T> =
-            reports.flat_map(select).filter(|entry| allocation_of(entry) == id.0).collect();
+            reports.flat_map(select).filter(|entry| allocation_id_of(entry) == id.0).collect();
         // Several groups of one gang may be on the same node, which yields duplicates.
         entries.dedup();
         entries.truncate(REPORTED_STUCK_ASSIGNMENTS_MAX);
@@ -269,9 +274,9 @@ impl Api {
         if let Some((_, record)) = &ended_attempt {
             report.attempt = record.attempt_of(task).map_or(0, |attempt| attempt.0);
             report.ended = record.end_of(task).map(|end| end.ended_at.to_proto());
-            if let Some(fault) = record.root_failure_of(task) {
-                report.node = record.node_names.name_of(state, fault.node);
-                report.rank = record.global_rank_of(state, fault);
+            if let Some(root_failure) = record.root_failure_of(task) {
+                report.node = record.node_names.name_of(state, root_failure.node);
+                report.rank = record.global_rank_of(state, root_failure);
             }
         } else {
             let is_running = status.phase.allocation().is_some();
@@ -291,12 +296,21 @@ impl Api {
             | TaskPhase::Running(_)
             | TaskPhase::Stopping(_) => report.set_next(v1::NextStep::Retry),
         }
-        let blame =
+        let root_failure =
             ended_attempt.as_ref().and_then(|(_, record)| record.root_failure_of(task).copied());
         let attempt = report.attempt;
         let is_retried = report.next() == v1::NextStep::Retry;
-        let failed_attempt =
-            FailedAttempt { view, id, job, task, status, cause, attempt, is_retried, blame };
+        let failed_attempt = FailedAttempt {
+            view,
+            id,
+            job,
+            task,
+            status,
+            cause,
+            attempt,
+            is_retried,
+            blame: root_failure,
+        };
         let failure = failed_attempt.failure();
         report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();
         report.hint = failure.hint();
@@ -312,7 +326,7 @@ impl Api {
 /// The task to explain if the request names none: a failed one, else a waiting one, else a running
 /// one.
 fn most_relevant_task(job: &Job) -> TaskIndex {
-    let are_pauses_routine = job.compiled.reports_progress()
+    let is_search_or_batch_running = job.compiled.reports_progress()
         && !job.blockers.is_blocking()
         && job.cancellations.is_empty();
     let sort_key = |state: TaskState| match state {
@@ -321,7 +335,7 @@ fn most_relevant_task(job: &Job) -> TaskIndex {
         TaskState::Queued => 2,
         // In a search or a batch job these are normal, and sort last: trials that are paused,
         // stopped or not sampled yet, and workers that were not needed.
-        TaskState::Blocked | TaskState::Cancelled if are_pauses_routine => 9,
+        TaskState::Blocked | TaskState::Cancelled if is_search_or_batch_running => 9,
         TaskState::Blocked => 3,
         TaskState::Stopping => 4,
         TaskState::Running => 5,
@@ -354,19 +368,22 @@ impl Api {
             stalled_since_ms.map(|stalled_since_ms| now_ms.saturating_sub(stalled_since_ms));
         report.stall_cluster_ms = allocation.stall_stop_at_ms;
         if stalled_since_ms.is_none() {
-            let stalled = allocation
+            let stalled_assignments = allocation
                 .assignments
                 .iter()
                 .filter(|assignment| assignment.stalled_since_ms.is_some());
-            let names = stalled.map(|assignment| yard_convert::node_name(state, assignment.node));
+            let names = stalled_assignments
+                .map(|assignment| yard_convert::node_name(state, assignment.node));
             report.silent_nodes = names.take(STALL_OUTLIERS_MAX).collect();
         }
-        let ranks = self.rank_stall_times(state, id, allocation).await;
+        let rank_stall_times = self.rank_stall_times(state, id, allocation).await;
         let spec = JobSpec::from_json(&job.spec).ok();
         let stall_threshold = spec.and_then(|spec| spec.stall.warn.or(spec.stall.kill));
         let stall_threshold = stall_threshold.or(Stall::DEFAULT.warn);
-        report.contrast =
-            outlier_ranks(&ranks, stall_threshold.map_or(u64::MAX, |threshold| threshold.ms()));
+        report.contrast = outlier_ranks(
+            &rank_stall_times,
+            stall_threshold.map_or(u64::MAX, |threshold| threshold.ms()),
+        );
         Some(report)
     }
 }
@@ -396,7 +413,7 @@ fn outlier_ranks(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::Rank
 
 /// The part of an attempt's progress report that follows from the state alone.
 fn progress_from_state(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport {
-    let ready = allocation
+    let ready_assignments = allocation
         .assignments
         .iter()
         .filter(|assignment| assignment.state >= AssignmentState::Ready);
@@ -405,7 +422,7 @@ fn progress_from_state(allocation: &Allocation, status: &TaskStatus) -> v1::Prog
         attempt: status.attempt.0,
         granted_cluster_ms: Some(allocation.granted_at_ms),
         deadline_cluster_ms: allocation.deadline_at_ms,
-        ready: saturating_u32(ready.count()),
+        ready: saturating_u32(ready_assignments.count()),
         shares: saturating_u32(allocation.assignments.len()),
         checkpoint_until_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_ms),
         checkpoint_until_max_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_max_ms),
@@ -429,12 +446,12 @@ pub(crate) fn ended_attempts(
     for end in &record.ends {
         let assignments = record.assignments.iter().map(|(node, group_index)| {
             let group = group_at(*group_index);
-            let requested = group.zip(state.nodes.get(*node)).map(|(group, node)| {
+            let requested_amounts = group.zip(state.nodes.get(*node)).map(|(group, node)| {
                 Demand::for_group(&job.compiled.shape, group, &state.pools[node.pool])
                     .amounts_on(node)
             });
             let mut assignment = v1::AttemptShare {
-                amounts: requested.as_ref().map(Into::into),
+                amounts: requested_amounts.as_ref().map(Into::into),
                 node: record.node_names.name_of(state, *node),
                 node_id: node.0,
                 group: group.map_or_else(String::new, |group| group.name.to_string()),
@@ -443,16 +460,18 @@ pub(crate) fn ended_attempts(
                 exit: record.exit_cause_of((*node, *group_index), end).map(Into::into),
                 ..v1::AttemptShare::default()
             };
-            // Its ranks have all exited, unless the attempt ended because the node was lost.
+            // The assignment's ranks have all exited, unless the attempt ended because the node was
+            // lost.
             let is_gone = assignment.exit.is_none() && end.cause == ExitCause::NodeLost;
-            let state = if is_gone { AssignmentState::Gone } else { AssignmentState::Exited };
-            assignment.set_state(state.into());
+            let assignment_state =
+                if is_gone { AssignmentState::Gone } else { AssignmentState::Exited };
+            assignment.set_state(assignment_state.into());
             assignment
         });
         let assignments: Vec<v1::AttemptShare> = assignments.collect();
-        for shown_tasks in indices.to_user_ranges(end.tasks) {
+        for user_range in indices.to_user_ranges(end.tasks) {
             let mut attempt = v1::Attempt {
-                tasks: Some(shown_tasks.into()),
+                tasks: Some(user_range.into()),
                 attempt: end.attempt.0,
                 allocation_id: id.0,
                 cause: Some(end.cause.into()),

@@ -26,18 +26,18 @@ pub(super) fn start_estimate(
         EstimateBasis::Behind => (v1::StartBasis::Behind, &[][..]),
         EstimateBasis::NoTimeLimit(jobs) => (v1::StartBasis::NoTimeLimit, &jobs[..]),
     };
-    let to_victim = |attempt: &Allocation| {
-        let compiled = &state.jobs[attempt.job].compiled;
-        let task = attempt.remaining_chain().tasks().next().filter(|_| compiled.array.is_some());
+    let to_victim = |allocation: &Allocation| {
+        let compiled = &state.jobs[allocation.job].compiled;
+        let task = allocation.remaining_chain().tasks().next().filter(|_| compiled.array.is_some());
         v1::Victim {
-            job_id: attempt.job.0,
+            job_id: allocation.job.0,
             task_index: task.map(|(task, _)| TaskIndices::for_job(compiled).to_user_index(task)),
-            unsaved_ms: now_ms.saturating_sub(attempt.unsaved_since_ms()),
+            unsaved_ms: now_ms.saturating_sub(allocation.unsaved_since_ms()),
         }
     };
-    let attempts = start.victims.iter().map(|id| &state.allocations[*id]);
+    let victim_allocations = start.victims.iter().map(|id| &state.allocations[*id]);
     let victims: Vec<_> =
-        attempts.filter(|attempt| is_visible(attempt.job)).map(to_victim).collect();
+        victim_allocations.filter(|allocation| is_visible(allocation.job)).map(to_victim).collect();
     v1::StartEstimate {
         in_ms: start.at_ms.map(|start_at_ms| start_at_ms.saturating_sub(now_ms)),
         basis: basis.into(),
@@ -88,40 +88,48 @@ pub(super) fn policy_remarks(
         };
         remarks.push(format!("{subject}last preempted for {cause}"));
     }
-    let attempt = status.phase.allocation().and_then(|id| state.allocations.get(id));
-    if let Some(position) = attempt.and(job.compiled.shape_index).filter(|position| *position > 0) {
-        remarks.push(format!("the job uses entry {position} of any_of"));
+    let current_allocation = status.phase.allocation().and_then(|id| state.allocations.get(id));
+    if let Some(shape_index) =
+        current_allocation.and(job.compiled.shape_index).filter(|shape_index| *shape_index > 0)
+    {
+        remarks.push(format!("the job uses entry {shape_index} of any_of"));
     }
     // In an array, idle GPUs of any task concern the owner, not only those of the explained task.
-    let attempts = job
+    let allocations = job
         .tasks
         .iter()
         .filter_map(|(_, task_status)| state.allocations.get(task_status.phase.allocation()?));
-    if let Some(idle_since_ms) = attempts.filter_map(|attempt| attempt.gpus_idle_since_ms).min() {
-        let rule = state.queues[job.queue].settings.policy().idle_gpus;
-        let idle_duration = text::duration(view.now_ms().saturating_sub(idle_since_ms));
-        let stop_notice = (rule.stop_timeout_ms > 0)
-            .then(|| format!("; the queue stops it after {}", text::span(rule.stop_timeout_ms)));
-        let percent = rule.threshold_percent;
+    if let Some(idle_since_at_ms) =
+        allocations.filter_map(|allocation| allocation.gpus_idle_since_ms).min()
+    {
+        let idle_policy = state.queues[job.queue].settings.policy().idle_gpus;
+        let idle_duration = text::duration(view.now_ms().saturating_sub(idle_since_at_ms));
+        let stop_notice = (idle_policy.stop_timeout_ms > 0).then(|| {
+            format!("; the queue stops it after {}", text::span(idle_policy.stop_timeout_ms))
+        });
+        let percent = idle_policy.threshold_percent;
         let stop_notice = stop_notice.unwrap_or_default();
         remarks.push(format!(
             "warning: GPU utilization has been below {percent}% for {idle_duration}{stop_notice}"
         ));
     }
     let compiled = &job.compiled;
-    let deadline_at_ms = attempt.map(|allocation| {
+    let deadline_at_ms = current_allocation.map(|allocation| {
         allocation.started_at_ms().saturating_add(compiled.time_limit_ms.unwrap_or(u64::MAX))
     });
-    let nodes = attempt
+    let nodes = current_allocation
         .into_iter()
         .filter(|allocation| allocation.stop_cause.is_none())
         .flat_map(Allocation::nodes);
-    let overlapping = nodes.flat_map(|node| state.reservations_of(node)).filter(|reservation| {
-        reservation.window.workspace != job.workspace
-            && Some(reservation.window.starts_at_ms) < deadline_at_ms
-    });
-    if let Some(start) =
-        overlapping.map(|reservation| reservation.request.start_wall_ms).min().map(text::moment)
+    let overlapping_reservations =
+        nodes.flat_map(|node| state.reservations_of(node)).filter(|reservation| {
+            reservation.window.workspace != job.workspace
+                && Some(reservation.window.starts_at_ms) < deadline_at_ms
+        });
+    if let Some(start) = overlapping_reservations
+        .map(|reservation| reservation.request.start_wall_ms)
+        .min()
+        .map(text::moment)
     {
         remarks
             .push(format!("warning: the attempt will be preempted at {start} for a reservation"));
@@ -141,8 +149,8 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
     let preemptor = job.preemption_profile();
     let queue = &state.queues[job.queue];
     let usage_of = |workspace| state.holdings.get(QuotaKey::Workspace(workspace));
-    let is_within_guarantee = |standing: PreemptionProfile, usage: &QuotaUsage| {
-        state.sharing.entitlement(standing.workspace).covers(usage, standing.uses_gpus)
+    let is_within_guarantee = |profile: PreemptionProfile, usage: &QuotaUsage| {
+        state.sharing.entitlement(profile.workspace).covers(usage, profile.uses_gpus)
     };
     let usage_with_job =
         usage_of(preemptor.workspace).plus_resources(&minimum_resources(&job.compiled.shape));
@@ -153,13 +161,14 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
             format!("the job fits its workspace's guarantee, but queue {name} does not preempt")
         });
     }
-    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    // An attempt with a cause is already stopping.
-    let running = state.allocations.iter().filter(|(_, attempt)| attempt.stop_cause.is_none());
-    for (_, attempt) in running {
-        let candidate = state.jobs[attempt.job].preemption_profile();
+    let mut obstacle_counts: BTreeMap<&str, u64> = BTreeMap::new();
+    // An allocation with a stop cause is already stopping.
+    let running_allocations =
+        state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
+    for (_, allocation) in running_allocations {
+        let candidate = state.jobs[allocation.job].preemption_profile();
         let usage = usage_of(candidate.workspace);
-        let obstacle = match state.preemptible_at_ms(attempt) {
+        let obstacle = match state.preemptible_at_ms(allocation) {
             None => "not preemptible",
             Some(_)
                 if candidate.workspace != preemptor.workspace
@@ -173,10 +182,12 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
             Some(preemptible_at_ms) if preemptible_at_ms > now_ms => "within the minimum run time",
             Some(_) => continue,
         };
-        *counts.entry(obstacle).or_default() += 1;
+        *obstacle_counts.entry(obstacle).or_default() += 1;
     }
-    let parts: Vec<_> =
-        counts.iter().map(|(obstacle_text, count)| format!("{count} {obstacle_text}")).collect();
+    let parts: Vec<_> = obstacle_counts
+        .iter()
+        .map(|(obstacle_text, count)| format!("{count} {obstacle_text}"))
+        .collect();
     (!parts.is_empty())
         .then(|| format!("running tasks that the job may not preempt: {}", parts.join(", ")))
 }
@@ -184,9 +195,9 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
 /// The GPUs and CPUs of a shape's smallest gang, ignoring the default amounts of pools.
 fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
     shape.groups.iter().fold(QuotaUsage::default(), |mut sum, group| {
-        let nodes = u64::from(group.nodes_min);
-        sum.gpu_parts += nodes * group.gpus.parts();
-        sum.amounts.cpu_milli += nodes * group.auto_amounts(&[]).cpu_milli;
+        let node_count = u64::from(group.nodes_min);
+        sum.gpu_parts += node_count * group.gpus.parts();
+        sum.amounts.cpu_milli += node_count * group.auto_amounts(&[]).cpu_milli;
         sum
     })
 }

@@ -15,21 +15,22 @@ pub(crate) fn pool_waits_to_proto(state: &State, waits: &[PoolWait]) -> Vec<v1::
 }
 
 fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::PoolWait> {
-    let managed = state.managed_pools.get(pool)?;
+    let managed_pool = state.managed_pools.get(pool)?;
     let mut message = v1::PoolWait {
         pool: state.pools.get(*pool)?.name.to_string(),
-        provider: state.principals.get(managed.settings.provider)?.name.to_string(),
-        max: managed.settings.machines_max,
+        provider: state.principals.get(managed_pool.settings.provider)?.name.to_string(),
+        max: managed_pool.settings.machines_max,
         ..v1::PoolWait::default()
     };
     let error_text = |error: &Option<ProviderError>| {
         error.as_ref().map(|error| error.message.to_string()).unwrap_or_default()
     };
+    let is_spot_pool = managed_pool.settings.capacity_type == Capacity::Spot;
     let kind = match cause {
-        WaitCause::Machines { count, requested_at_ms: requested_ms, retried_error: retrying } => {
+        WaitCause::Machines { count, requested_at_ms, retried_error } => {
             message.machines = *count;
-            message.requested_cluster_ms = *requested_ms;
-            message.error = error_text(retrying);
+            message.requested_cluster_ms = *requested_at_ms;
+            message.error = error_text(retried_error);
             Kind::Machines
         }
         WaitCause::Measuring(shape) => {
@@ -40,8 +41,8 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
             message.machines = message.max - state.orderable_machines(*pool);
             Kind::AtMax
         }
-        WaitCause::GangTooLarge(nodes) => {
-            message.machines = *nodes;
+        WaitCause::GangTooLarge(node_count) => {
+            message.machines = *node_count;
             Kind::TooLarge
         }
         WaitCause::Backoff(backoff) => {
@@ -52,9 +53,9 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
             Kind::Backoff
         }
         WaitCause::Paused => {
-            message.machines = managed.consecutive_failures;
-            message.retry_cluster_ms = Some(managed.paused_until_ms);
-            message.waste = Some(yard_convert::pool_waste_to_proto(managed, state.now_ms()));
+            message.machines = managed_pool.consecutive_failures;
+            message.retry_cluster_ms = Some(managed_pool.paused_until_ms);
+            message.waste = Some(yard_convert::pool_waste_to_proto(managed_pool, state.now_ms()));
             Kind::Paused
         }
         WaitCause::FailedOrders(gang) => {
@@ -62,8 +63,8 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
                 Some(yard_convert::failed_orders_to_proto(gang, state.now_ms()));
             Kind::FailedOrders
         }
-        WaitCause::OverBudget(key) => {
-            message.budget = yard_convert::budget_to_proto(state, *key, state.clock.wall_ms);
+        WaitCause::OverBudget(budget_key) => {
+            message.budget = yard_convert::budget_to_proto(state, *budget_key, state.clock.wall_ms);
             Kind::OverBudget
         }
         WaitCause::NoProvider => Kind::NoProvider,
@@ -72,14 +73,12 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
             message.error = error_text(error);
             Kind::Undescribed
         }
-        WaitCause::Unfit(shape_misfit) => {
-            message.shape = shape_misfit.shape.to_string();
-            message.misfit = Some(misfit_to_proto(state, *pool, shape_misfit));
+        WaitCause::Unfit(mismatch) => {
+            message.shape = mismatch.shape.to_string();
+            message.misfit = Some(misfit_to_proto(state, *pool, mismatch));
             Kind::Unfit
         }
-        WaitCause::CapacityTypeMismatch if managed.settings.capacity_type == Capacity::Spot => {
-            Kind::SpotOnly
-        }
+        WaitCause::CapacityTypeMismatch if is_spot_pool => Kind::SpotOnly,
         WaitCause::CapacityTypeMismatch => Kind::NotSpot,
         WaitCause::MissingPath => Kind::MissingPath,
     };
@@ -88,29 +87,31 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
 }
 
 /// Describes why a pool's shape does not fit a job, and on which machine the shape was measured.
-fn misfit_to_proto(state: &State, pool: PoolId, misfit: &ShapeMismatch) -> v1::ShapeMisfit {
-    let managed = &state.managed_pools[pool];
-    let shape = managed.shape_index(&misfit.shape).map(|index| &managed.shape_infos[index]);
-    let measured_on = shape.and_then(|shape| shape.source.as_ref()).filter(|_| misfit.is_measured);
+fn misfit_to_proto(state: &State, pool: PoolId, mismatch: &ShapeMismatch) -> v1::ShapeMisfit {
+    let managed_pool = &state.managed_pools[pool];
+    let shape =
+        managed_pool.shape_index(&mismatch.shape).map(|index| &managed_pool.shape_infos[index]);
+    let measured_on =
+        shape.and_then(|shape| shape.source.as_ref()).filter(|_| mismatch.is_measured);
     let mut missing_capabilities =
         measured_on.into_iter().flat_map(|measured_on| &measured_on.missing_capabilities);
     let advice = missing_capabilities
-        .find(|(name, _)| *name == misfit.missing_requirement)
+        .find(|(name, _)| *name == mismatch.missing_requirement)
         .map(|(_, advice)| advice);
-    let missing_gpus = state.missing_gpus(pool, &misfit.shape).filter(|missing| {
+    let missing_gpus = state.missing_gpus(pool, &mismatch.shape).filter(|missing| {
         let expected_parts = u64::from(missing.expected) * u64::from(GPU_PARTS);
-        matches!(misfit.failed_check, Unfit::GpuKind | Unfit::GpusEver)
-            && misfit.requested_gpu_parts <= expected_parts
+        matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpusEver)
+            && mismatch.requested_gpu_parts <= expected_parts
     });
     v1::ShapeMisfit {
-        why: misfit.failed_check.to_proto().into(),
-        measured: misfit.is_measured,
-        offers: Some((&misfit.machine_amounts).into()),
-        gpus: misfit.gpu_count,
-        gpu_model: misfit.gpu_model.to_string(),
-        requested: Some((&misfit.requested).into()),
-        requested_gpu_parts: misfit.requested_gpu_parts,
-        missing: misfit.missing_requirement.to_string(),
+        why: mismatch.failed_check.to_proto().into(),
+        measured: mismatch.is_measured,
+        offers: Some((&mismatch.machine_amounts).into()),
+        gpus: mismatch.gpu_count,
+        gpu_model: mismatch.gpu_model.to_string(),
+        requested: Some((&mismatch.requested).into()),
+        requested_gpu_parts: mismatch.requested_gpu_parts,
+        missing: mismatch.missing_requirement.to_string(),
         measured_machine: measured_on
             .map(|measured_on| measured_on.name.to_string())
             .unwrap_or_default(),

@@ -26,30 +26,35 @@ impl Api {
         let mut remarks = Vec::new();
         // `assignments` has the node and group of each assignment whose log is searched.
         let (allocation, mut assignments) = if let Some(current_id) = status.phase.allocation() {
-            let Some(current) = state.allocations.get(current_id) else { return remarks };
-            if !current.saves_results.unwrap_or_else(|| job.compiled.saves_results()) {
+            let Some(current_allocation) = state.allocations.get(current_id) else {
+                return remarks;
+            };
+            if !current_allocation.saves_results.unwrap_or_else(|| job.compiled.saves_results()) {
                 return remarks;
             }
             let is_saving = |assignment: &&Assignment| assignment.state == AssignmentState::Exited;
-            let (saving, others): (Vec<&Assignment>, Vec<&Assignment>) =
-                current.assignments.iter().partition(is_saving);
-            let names: Vec<_> =
-                saving.iter().map(|assignment| node_name(state, assignment.node)).collect();
+            let (saving_assignments, other_assignments): (Vec<&Assignment>, Vec<&Assignment>) =
+                current_allocation.assignments.iter().partition(is_saving);
+            let names: Vec<_> = saving_assignments
+                .iter()
+                .map(|assignment| node_name(state, assignment.node))
+                .collect();
             remarks.extend(still_saving_remark(&names));
-            let writing = others
+            let writing_assignments = other_assignments
                 .into_iter()
                 .filter(|assignment| self.has_volumes(assignment.node, current_id));
-            let assignments: Vec<(NodeId, u8)> = saving
+            let assignments: Vec<(NodeId, u8)> = saving_assignments
                 .into_iter()
-                .chain(writing)
+                .chain(writing_assignments)
                 .map(|assignment| (assignment.node, assignment.group_index))
                 .collect();
             (current_id, assignments)
         } else {
-            // A failure report already quotes the log, and the final notices cover the first node.
-            let attempt = self.attempts.find(id, task, status.attempt);
-            let attempt = attempt.filter(|_| status.phase == TaskPhase::Succeeded);
-            let Some((ended_id, record)) = attempt else { return remarks };
+            // Check only a successful attempt, since a failure report already quotes the log. Skip
+            // the first node, which `final_notices` covers.
+            let journal_entry = self.attempts.find(id, task, status.attempt);
+            let journal_entry = journal_entry.filter(|_| status.phase == TaskPhase::Succeeded);
+            let Some((ended_id, record)) = journal_entry else { return remarks };
             let pool_uploads_writes = |node| {
                 let pool = state.nodes.get(node).and_then(|node| state.pools.get(node.pool));
                 pool.is_some_and(|pool| pool.has_writable_volumes())
@@ -85,8 +90,8 @@ impl Api {
     }
 }
 
-/// The remark about `nodes`, whose ranks have exited but whose data is not saved yet. `None`
-/// without nodes.
+/// The remark about `nodes`, whose ranks have exited but whose data is not saved yet. `None` if
+/// `nodes` is empty.
 fn still_saving_remark(nodes: &[String]) -> Option<String> {
     let names = nodes[..nodes.len().min(NODES_MAX)].join(", ");
     let ellipsis = if nodes.len() > NODES_MAX { ", ..." } else { "" };

@@ -12,11 +12,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{AssignmentRef, LogSource, LogWant, member_data};
 use yard_proto::v1::LogStream;
 
-/// How long an explanation waits for the lines. They are optional, and must not delay the rest.
+/// How long an explanation waits for the stderr lines. They are optional, and must not delay the
+/// rest of the explanation.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Api {
@@ -31,17 +32,17 @@ impl Api {
     ) -> Bytes {
         let attempt = AttemptNumber(attempt);
         let journal_entry = self.attempts.find(job, task, attempt);
-        let fault = journal_entry
+        let failure = journal_entry
             .and_then(|(id, record)| Some((id, *record.most_relevant_failure_of(task)?)));
-        let Some((allocation, fault)) = fault.filter(|_| attempt.0 > 0) else {
+        let Some((allocation, failure)) = failure.filter(|_| attempt.0 > 0) else {
             return Bytes::new();
         };
         let is_prepare_log =
-            matches!(fault.cause, ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_));
-        let Some(local_rank) = fault.local_rank.or(is_prepare_log.then_some(0)) else {
+            matches!(failure.cause, ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_));
+        let Some(local_rank) = failure.local_rank.or(is_prepare_log.then_some(0)) else {
             return Bytes::new();
         };
-        let node_and_group = (fault.node, fault.group);
+        let node_and_group = (failure.node, failure.group);
         self.read_stderr_tail(
             (job, task, attempt),
             allocation,
@@ -77,8 +78,8 @@ impl Api {
         notices
     }
 
-    /// The last lines of a rank's stderr. With `is_prepare_log`, those of the log that the node
-    /// wrote before the ranks started.
+    /// The last lines of a rank's stderr. With `is_prepare_log`, reads the prepare log instead,
+    /// which the node wrote before the ranks started.
     pub(crate) async fn read_stderr_tail(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
@@ -114,8 +115,8 @@ impl Api {
                 call_agent_small(self, node, None, member_data::What::Log(request)).await.ok()?;
             loop {
                 match agent_stream.next().await.ok()?? {
-                    What::Log(log) => append_to_tail(&mut tail, &log.data),
-                    What::LogGap(_) => {}
+                    AgentPayload::Log(log) => append_to_tail(&mut tail, &log.data),
+                    AgentPayload::LogGap(_) => {}
                     _ => return Some(()),
                 }
             }
@@ -144,14 +145,16 @@ impl Api {
             &journal_record.assignments,
             (job, task, attempt),
         );
-        let position =
-            journal_record.assignments.iter().position(|other| *other == node_and_group)?;
+        let position = journal_record
+            .assignments
+            .iter()
+            .position(|assignment| *assignment == node_and_group)?;
         let first_rank = locations.get(position)?.first_rank;
         let mut tail = Vec::new();
         let (node, _) = node_and_group;
         if let Some(mut logs) = EvacuatedLogs::open(self, node, first_rank, request).await {
             while let Some(message) = logs.next().await.ok()? {
-                if let What::Log(log) = message {
+                if let AgentPayload::Log(log) = message {
                     append_to_tail(&mut tail, &log.data);
                 }
             }
@@ -161,7 +164,8 @@ impl Api {
         let source = request.sources.first().filter(|_| !request.prepare)?;
         let rank = first_rank.saturating_add(source.local_rank);
         let mut replicas = ReplicaReader::new(job, task, attempt);
-        let (_, text) = replicas.read_tail(self, rank, LogStream::Stderr, 0).await?;
+        let offset = 0;
+        let (_, text) = replicas.read_tail(self, rank, LogStream::Stderr, offset).await?;
         let text = &text[last_lines_offset(&text, FAILURE_TAIL_LINES)..];
         append_to_tail(&mut tail, text);
         Some(tail)

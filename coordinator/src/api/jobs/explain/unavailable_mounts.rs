@@ -25,13 +25,13 @@ impl Api {
     }
 }
 
-/// The mounts that have a problem and that an allocation uses, without the uses of other
-/// allocations.
+/// The mounts that have a problem and that the allocation uses. Other allocations are removed from
+/// the `uses` of each mount.
 fn unhealthy_mounts(
     mounts: Vec<MountFacts>,
     allocation_id: u64,
 ) -> impl Iterator<Item = MountFacts> {
-    let is_of_allocation = move |usage: &MountUse| usage.allocation_id == allocation_id;
+    let is_of_allocation = move |mount_use: &MountUse| mount_use.allocation_id == allocation_id;
     let mounts = mounts.into_iter().filter(|mount| !mount.problem.is_empty());
     let mounts = mounts.map(move |mut mount| {
         mount.uses.retain(is_of_allocation);
@@ -58,7 +58,7 @@ mod tests {
             mount("b", "", vec![used_by(7)]),
             mount("c", "does not answer", vec![used_by(8)]),
         ];
-        let unhealthy: Vec<MountFacts> = unhealthy_mounts(mounts, 7).collect();
-        assert_eq!(unhealthy, [mount("a", "does not answer", vec![used_by(7)])]);
+        let unavailable: Vec<MountFacts> = unhealthy_mounts(mounts, 7).collect();
+        assert_eq!(unavailable, [mount("a", "does not answer", vec![used_by(7)])]);
     }
 }

@@ -16,15 +16,17 @@ pub(crate) fn unreachable_nodes_of(
     now_ms: u64,
 ) -> Option<v1::UnheardNodes> {
     let allocation = state.allocations.get(status.phase.allocation()?)?;
-    let active = allocation.assignments.iter().filter(|assignment| !assignment.is_over());
-    let nodes: BTreeSet<NodeId> = active.map(|assignment| assignment.node).collect();
+    let active_assignments =
+        allocation.assignments.iter().filter(|assignment| !assignment.is_over());
+    let nodes: BTreeSet<NodeId> = active_assignments.map(|assignment| assignment.node).collect();
     let waits: Vec<(NodeId, LossWait)> =
         nodes.into_iter().filter_map(|node| Some((node, state.loss_wait(node)?))).collect();
     let needs_confirmation = |wait: &LossWait| *wait == LossWait::PowerOffConfirmation;
-    // Prefer a wait without a timeout, since it needs an operator to act.
+    // Prefer to report a wait for a power-off confirmation: it has no timeout, so an operator must
+    // act.
     let (_, wait) = waits.iter().find(|(_, wait)| needs_confirmation(wait)).or(waits.first())?;
-    let unreachable = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
-    let names: Vec<String> = unreachable
+    let unreachable_nodes = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
+    let names: Vec<String> = unreachable_nodes
         .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
         .map(|node| node.name.to_string())
         .collect();
@@ -33,7 +35,7 @@ pub(crate) fn unreachable_nodes_of(
     Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
 }
 
-/// The kind of a wait, and a text for users that explains it.
+/// The API value for the condition that the task waits for, and a text that explains it to users.
 fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWait, String) {
     let format_duration = |ms: u64| {
         let whole_seconds = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));

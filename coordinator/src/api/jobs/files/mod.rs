@@ -21,16 +21,17 @@ use tonic::{Code, Status};
 use yard_common::id::JobId;
 use yard_common::limits::PAGE_ROWS_MAX;
 use yard_proto::convert::page;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{FileList, FileListWant, FileWant, member_data};
 use yard_proto::v1;
 
 /// How long an agent may take to send the next message of a response.
 pub(crate) const AGENT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for file requests, for which the agent may have to mount a volume first.
+/// Like [`AGENT_MESSAGE_TIMEOUT`], but for file requests, for which the agent may have to mount a
+/// volume first.
 const FILE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Where the coordinators would keep a copy of an attempt's files.
+/// The location of the coordinators' copy of an attempt's files. The copy need not exist.
 struct StoredCopy {
     path: StoredPath,
     /// Whether the attempt's node is lost or removed, so that only the copy can be read.
@@ -111,8 +112,8 @@ impl Api {
         let mut agent_stream =
             self.send_file_request(view, target, member_data::What::Files(request)).await?;
         match next_agent_message(&mut agent_stream, Some(FILE_MESSAGE_TIMEOUT)).await {
-            Ok(Some(What::Files(list))) => Ok(list),
-            Ok(Some(What::Error(error))) => Err(agent_error(&error)),
+            Ok(Some(AgentPayload::Files(list))) => Ok(list),
+            Ok(Some(AgentPayload::Error(error))) => Err(agent_error(&error)),
             Ok(Some(_) | None) => Err(unexpected_reply()),
             Err(status) => Err(stream_error(&status)),
         }
@@ -143,10 +144,10 @@ impl Api {
         let root = place.root;
         let path = place.path;
         let file_request = FileWant { assignment, volume, follow, root, path, offset, len };
-        let opened =
+        let agent_stream_result =
             self.send_file_request(view, &target, member_data::What::File(file_request)).await;
         let extract_piece = |message| match message {
-            What::File(file) => Some(v1::ReadFileResponse {
+            AgentPayload::File(file) => Some(v1::ReadFileResponse {
                 offset: file.offset,
                 data: file.data,
                 size_bytes: file.size_bytes,
@@ -154,19 +155,22 @@ impl Api {
             _ => None,
         };
         // A followed file may not grow for days, so following has no timeout.
-        let pieces = opened.map(|agent_stream| {
+        let pieces = agent_stream_result.map(|agent_stream| {
             response_stream(agent_stream, (!follow).then_some(FILE_MESSAGE_TIMEOUT), extract_piece)
         });
-        let Some(StoredCopy { path: copy, .. }) = copy else { return pieces };
+        let Some(StoredCopy { path: copy_path, .. }) = copy else { return pieces };
+        // Fall back to the copy if the node is unreachable, or no longer has the file.
         let mut pieces = match pieces {
             Ok(pieces) => pieces,
-            Err(refusal) => return self.read_stored(&copy, offset, len).await.map_err(|_| refusal),
+            Err(refusal) => {
+                return self.read_stored(&copy_path, offset, len).await.map_err(|_| refusal);
+            }
         };
         let first_piece = pieces.next().await;
         if matches!(&first_piece, Some(Err(status)) if status.code() == Code::NotFound)
-            && let Ok(copied) = self.read_stored(&copy, offset, len).await
+            && let Ok(copy_pieces) = self.read_stored(&copy_path, offset, len).await
         {
-            return Ok(copied);
+            return Ok(copy_pieces);
         }
         Ok(Box::pin(stream::iter(first_piece).chain(pieces)))
     }
@@ -188,8 +192,8 @@ fn is_job_code(place: &v1::FilePlace) -> bool {
     place.volume.is_empty() && place.root() == v1::FileRoot::Code
 }
 
-/// Whether a copy is worth trying after this error of a node: the node may be restarting, or its
-/// own files may have expired.
+/// Whether to try the coordinators' copy after this error from a node: the node may be restarting,
+/// or its own files may have expired.
 fn may_have_copy(refusal: &Refusal) -> bool {
     refusal.is_unavailable() || refusal.is_not_found()
 }
@@ -206,7 +210,7 @@ fn page_of(mut entries: Vec<v1::FileEntry>, after_name: &str, rows_max: usize) -
 async fn next_agent_message(
     agent_stream: &mut AgentResponse,
     idle_timeout: Option<Duration>,
-) -> Result<Option<What>, Status> {
+) -> Result<Option<AgentPayload>, Status> {
     let Some(idle_timeout) = idle_timeout else { return agent_stream.next().await };
     let result = timeout(idle_timeout, agent_stream.next()).await;
     result.unwrap_or_else(|_| {
@@ -219,12 +223,12 @@ async fn next_agent_message(
 pub(crate) fn response_stream<T: Send + 'static>(
     agent_stream: AgentResponse,
     idle_timeout: Option<Duration>,
-    extract: impl Fn(What) -> Option<T> + Send + 'static,
+    extract: impl Fn(AgentPayload) -> Option<T> + Send + 'static,
 ) -> ResponseStream<T> {
     Box::pin(stream::unfold(Some((agent_stream, extract)), move |stream_state| async move {
         let (mut agent_stream, extract) = stream_state?;
         let response = match next_agent_message(&mut agent_stream, idle_timeout).await {
-            Ok(Some(What::Error(error))) => Err(agent_error(&error)),
+            Ok(Some(AgentPayload::Error(error))) => Err(agent_error(&error)),
             Ok(Some(message)) => extract(message).ok_or_else(unexpected_reply),
             Ok(None) => return None,
             Err(status) => Err(stream_error(&status)),

@@ -1,4 +1,5 @@
-//! Lists the outputs and undeclared files of a job: on its nodes, and in the coordinators' copies.
+//! Lists a job's outputs, and the *undeclared* files that it wrote besides them: on its nodes, and
+//! in the coordinators' copies.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -16,7 +17,7 @@ use yard_common::limits::{FINISHED_JOB_RETENTION_MS, OUTPUT_ROWS_MAX};
 use yard_convert::TaskIndices;
 use yard_core::search::TrialStatus;
 use yard_core::state::Job;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{
     AssignmentRef, OutputCopy, OutputSize, OutputSizes, OutputSizesWant, member_data,
 };
@@ -26,9 +27,9 @@ use yard_proto::v1;
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of concurrent requests to nodes.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
-/// Why nothing is known about the files of a removed node.
-const NODE_REMOVED_MESSAGE: &str = "the node was removed; files without a copy on a coordinator have expired, \
-                       or were lost with the node";
+/// The problem that is reported for the files of a removed node.
+const NODE_REMOVED_MESSAGE: &str = "the node was removed; files without a copy on a coordinator \
+    have expired, or were lost with the node";
 
 impl Api {
     /// Lists the outputs of one attempt. With `warnings_only`, lists the problems of all attempts
@@ -44,16 +45,17 @@ impl Api {
         let mut response = if request.warnings_only {
             self.list_output_warnings(&view, id, job).await
         } else {
-            let task = task_position(job, request.task, 0)?;
+            let default_index = 0;
+            let task = task_position(job, request.task, default_index)?;
             let location =
                 self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
             self.list_attempt_outputs(&view, &location).await
         };
-        // Files cannot be downloaded once their job has left the state, so no expiry is later than
-        // that.
-        let job_expires_wall_ms = job
-            .finished_at
-            .map_or(u64::MAX, |ended| ended.wall_ms.saturating_add(FINISHED_JOB_RETENTION_MS));
+        // Files cannot be downloaded once their job has left the state, so cap each expiry at that
+        // time.
+        let job_expires_wall_ms = job.finished_at.map_or(u64::MAX, |finished_at| {
+            finished_at.wall_ms.saturating_add(FINISHED_JOB_RETENTION_MS)
+        });
         let indices = TaskIndices::for_job(&job.compiled);
         for row in response.outputs.iter_mut().chain(&mut response.undeclared) {
             row.node_until_wall_ms =
@@ -121,13 +123,14 @@ impl Api {
         for rows in results {
             append_rows(&mut response, rows);
         }
-        let key = |row: &v1::JobOutput| (row.task, row.attempt, row.name.clone());
+        let output_key = |row: &v1::JobOutput| (row.task, row.attempt, row.name.clone());
         let mut empty_node_counts: BTreeMap<_, usize> = BTreeMap::new();
         for row in response.outputs.iter().filter(|row| row.files == 0) {
-            *empty_node_counts.entry(key(row)).or_default() += 1;
+            *empty_node_counts.entry(output_key(row)).or_default() += 1;
         }
-        // Only a task's last attempt counts, and an output is empty only if it is empty on all
-        // nodes. A row without a name reports a node that did not respond, and always stays.
+        // Keep only the rows of each task's last attempt, and treat an output as empty only if it
+        // is empty on all nodes. A row without a name reports a node that did not respond, and is
+        // always kept.
         response.outputs.retain(|row| {
             let attempt = AttemptNumber(row.attempt);
             let is_last_attempt =
@@ -137,7 +140,7 @@ impl Api {
                     self.attempts.find(id, row.task, attempt).map(|(_, record)| record.assignments);
                 let nodes: BTreeSet<_> =
                     assignments.iter().flatten().map(|(node, _)| *node).collect();
-                empty_node_counts.get(&key(row)) == Some(&nodes.len())
+                empty_node_counts.get(&output_key(row)) == Some(&nodes.len())
             };
             row.name.is_empty()
                 || is_last_attempt && (!row.note.is_empty() || is_empty_everywhere())
@@ -170,7 +173,9 @@ impl Api {
             return rows;
         }
         if is_managed {
-            let request = output_request(node, &sizes_request.assignment.unwrap_or_default(), "");
+            let all_outputs = "";
+            let request =
+                output_request(node, &sizes_request.assignment.unwrap_or_default(), all_outputs);
             let responses = self.query_all_copies(&request).await.into_iter();
             let listings = responses.filter_map(|response| response.listing);
             let row_count = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
@@ -192,15 +197,16 @@ impl Api {
             .query_node(node, member_data::What::OutputSizes(sizes_request), NODE_RESPONSE_TIMEOUT)
             .await?
         {
-            What::OutputSizes(sizes) => Ok(sizes),
-            What::Error(error) => Err(agent_error(&error)),
+            AgentPayload::OutputSizes(sizes) => Ok(sizes),
+            AgentPayload::Error(error) => Err(agent_error(&error)),
             _ => Err(unexpected_reply()),
         }
     }
 
     /// The copies of an assignment's outputs, with one entry for each coordinator that stores one.
     async fn output_copies_of(&self, node: NodeId, assignment: &AssignmentRef) -> Vec<OutputCopy> {
-        let responses = self.query_all_copies(&output_request(node, assignment, "")).await;
+        let all_outputs = "";
+        let responses = self.query_all_copies(&output_request(node, assignment, all_outputs)).await;
         responses.into_iter().flat_map(|response| response.copies).collect()
     }
 }

@@ -103,9 +103,9 @@ impl View {
 }
 
 impl Api {
-    /// Authorizes access to `place`, and finds its nodes. Files are more sensitive than logs: a
-    /// job's files need the right to change the job, and a volume's need the right to use it in
-    /// jobs.
+    /// Authorizes access to `place`, and finds its nodes. Files are more sensitive than logs:
+    /// access to a job's files needs the right to change the job, and access to a volume's files
+    /// needs the right to use the volume in jobs.
     pub(crate) async fn file_target(
         &self,
         view: &View,
@@ -172,7 +172,7 @@ impl Api {
         Ok(FileTarget { nodes, location: FileLocation::Volume(mount), node_name: String::new() })
     }
 
-    /// Sends a request to the target's first reachable node. Only a volume has more than one.
+    /// Sends a request to the target's first reachable node. Only a volume has more than one node.
     pub(crate) async fn send_file_request(
         &self,
         view: &View,
@@ -229,7 +229,7 @@ fn choose_volume_nodes(
         let is_usable_server = server.as_deref() == Some(name) && can_serve_files(state, node);
         nodes = Vec::from_iter((is_usable_server || nodes.contains(&node)).then_some(node));
     }
-    let Some(first) = nodes.first().copied() else {
+    let Some(first_node) = nodes.first().copied() else {
         let message = match required_node {
             Some(name) if server.as_deref() == Some(name) => {
                 format!("{name}, which serves the volume, is not up: yard node show {name}")
@@ -246,7 +246,7 @@ fn choose_volume_nodes(
         };
         return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
     };
-    Ok((nodes, resolve_mount_on_node(state, spec, first)))
+    Ok((nodes, resolve_mount_on_node(state, spec, first_node)))
 }
 
 /// Whether a node is up, and its agent can serve file requests.
@@ -267,20 +267,23 @@ fn nodes_that_can_mount(
     spec: &MountSpec,
 ) -> Vec<NodeId> {
     let required_capability = capability::for_mount_kind(&spec.kind);
-    // How a canonical job spec refers to the volume.
+    // The text with which a job's JSON spec refers to the volume. Searching for it avoids parsing
+    // each spec.
     let spec_fragment = format!("\"name\":\"{name}\"");
-    let using_allocations = state.allocations.iter().filter(|(_, allocation)| {
+    let allocations_using_volume = state.allocations.iter().filter(|(_, allocation)| {
         let job = state.jobs.get(allocation.job).filter(|job| job.workspace == workspace);
         job.is_some_and(|job| {
-            let mut needs = job.compiled.shape.selector.required_capabilities.iter().flatten();
-            needs.any(|needed| *needed == required_capability) && job.spec.contains(&spec_fragment)
+            let mut capabilities =
+                job.compiled.shape.selector.required_capabilities.iter().flatten();
+            capabilities.any(|job_capability| *job_capability == required_capability)
+                && job.spec.contains(&spec_fragment)
         })
     });
-    let assignments = using_allocations.flat_map(|(_, allocation)| &allocation.assignments);
-    let mounted: BTreeSet<NodeId> = assignments.map(|assignment| assignment.node).collect();
+    let assignments = allocations_using_volume.flat_map(|(_, allocation)| &allocation.assignments);
+    let mounted_nodes: BTreeSet<NodeId> = assignments.map(|assignment| assignment.node).collect();
     let sort_key = |id: &NodeId| {
         let hash = crc32fast::hash(format!("{name}/{id}").as_bytes());
-        (!mounted.contains(id), hash)
+        (!mounted_nodes.contains(id), hash)
     };
     let candidates = state.nodes.iter();
     let candidates = candidates.filter(|(_, node)| {

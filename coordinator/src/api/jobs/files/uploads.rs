@@ -12,14 +12,14 @@ use std::future::ready;
 use tonic::{Status, Streaming};
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_core::command::Interaction;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{FileWriteWant, MemberData, member_data};
 use yard_proto::v1;
 use yard_proto::v1::write_files_request::What as Input;
 
 impl Api {
-    /// Writing a job's files acts as the job's owner, so it is authorized and audited like an exec
-    /// session.
+    /// Writes files to an attempt or a volume. An attempt's files are written as the job's owner,
+    /// so that is authorized and audited like an exec session.
     pub(crate) async fn write_job_files(
         &self,
         caller: &ApiCaller,
@@ -42,22 +42,23 @@ impl Api {
             FileWriteWant { assignment, root: place.root, path: place.path, volume };
         let agent_inputs = inputs.scan((), |(), input| ready(relay_upload_input(input)));
         let agent_inputs: ResponseStream<MemberData> = match job {
-            // Authorization is rechecked when the client reads a response, but a client might only
-            // send. So the inputs need their own check.
+            // The response stream rechecks authorization only while the client reads it, and a
+            // client might send without reading. So the inputs need their own check.
             Some(id) => {
-                let revoked_session = self.clone().until_session_revoked(caller.clone(), id);
-                Box::pin(agent_inputs.take_until(Box::pin(revoked_session)))
+                let revocation = self.clone().until_session_revoked(caller.clone(), id);
+                Box::pin(agent_inputs.take_until(Box::pin(revocation)))
             }
             None => {
-                let revoked = self.clone().until_role_lost(caller.clone(), required_role);
-                Box::pin(agent_inputs.take_until(Box::pin(revoked)))
+                let revocation = self.clone().until_role_lost(caller.clone(), required_role);
+                Box::pin(agent_inputs.take_until(Box::pin(revocation)))
             }
         };
         let request = member_data::What::WriteFiles(write_request);
         let agent_stream =
             self.send_file_request_with_inputs(caller, &target, request, agent_inputs).await?;
-        let responses = response_stream(agent_stream, None, |message| match message {
-            What::FileWritten(written) => Some(written),
+        let idle_timeout = None;
+        let responses = response_stream(agent_stream, idle_timeout, |message| match message {
+            AgentPayload::FileWritten(written) => Some(written),
             _ => None,
         });
         Ok(match job {

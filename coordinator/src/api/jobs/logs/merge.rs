@@ -1,7 +1,7 @@
 //! Merges the log streams of several nodes, in the order in which the logs were written.
 //!
-//! **Invariant.** An idle stream delays the others only once, for a short timeout. It is then not
-//! waited for until it sends again.
+//! **Invariant.** An idle stream delays the others only once, for a short timeout. After that, the
+//! merge does not wait for the stream until it sends again.
 
 use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
@@ -15,7 +15,7 @@ use yard_proto::v1::{LogsResponse, logs_response};
 /// How long to wait for a node that may still send an older chunk. Without `follow`, a node
 /// promptly sends either a chunk or the end of its stream.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same with `follow`, where a node may send nothing for hours.
+/// Like [`MERGE_TIMEOUT`], but with `follow`, where a node may send nothing for hours.
 const FOLLOW_MERGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The log stream of one node.
@@ -25,7 +25,7 @@ struct NodeStream {
     head: Option<Result<LogsResponse, Status>>,
     /// When the latest chunk was written. The merge sorts by this.
     written_wall_ms: u64,
-    /// The stream has timed out, and is not waited for until it sends again.
+    /// Whether the stream has timed out. The merge does not wait for it until it sends again.
     is_idle: bool,
     is_finished: bool,
 }
@@ -33,9 +33,9 @@ struct NodeStream {
 /// Which streams [`fill_heads`] waits for.
 #[derive(Clone, Copy, PartialEq)]
 enum WaitFor {
-    /// All that are not idle, and at least one.
+    /// All streams that are not idle. If all are idle, any one.
     AllActive,
-    /// Any one.
+    /// Any one stream.
     Any,
 }
 
@@ -59,13 +59,14 @@ pub(crate) fn merge_by_time(
             timed_out.for_each(|node| node.is_idle = true);
             fill_heads(&mut nodes, WaitFor::Any).await;
         }
-        let ready = nodes.iter_mut().filter(|node| node.head.is_some());
-        let oldest = ready.min_by_key(|node| node.written_wall_ms)?;
+        let ready_nodes = nodes.iter_mut().filter(|node| node.head.is_some());
+        let oldest = ready_nodes.min_by_key(|node| node.written_wall_ms)?;
         Some((oldest.head.take()?, nodes))
     }))
 }
 
-/// Polls the streams until those that `wait_for` selects have a head, or until all have finished.
+/// Polls the streams until those that `wait_for` selects have their next message in `head`, or
+/// until all have finished.
 async fn fill_heads(nodes: &mut [NodeStream], wait_for: WaitFor) {
     poll_fn(|cx| {
         let mut has_head = false;
@@ -133,9 +134,9 @@ mod tests {
         assert_eq!(next_rank_and_time(&mut logs).await, None);
 
         let (sender, receiver) = tokio::sync::mpsc::channel(8);
-        let slow = Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver));
+        let idle_stream = Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver));
         let follow = true;
-        let mut logs = merge_by_time(vec![slow, finished_stream(1, &[20, 40, 50])], follow);
+        let mut logs = merge_by_time(vec![idle_stream, finished_stream(1, &[20, 40, 50])], follow);
         let started_at = tokio::time::Instant::now();
         assert_eq!(next_rank_and_time(&mut logs).await, Some((1, 20)));
         assert_eq!(next_rank_and_time(&mut logs).await, Some((1, 40)));

@@ -68,25 +68,25 @@ fn node_requests<'a>(
     location: &'a AttemptLocation,
     request: &v1::LogsRequest,
 ) -> Result<Vec<(&'a AssignmentLocation, LogWant)>, Refusal> {
-    let ranks: BTreeSet<u32> = request.ranks.iter().copied().collect();
-    if let Some(rank) = ranks.iter().find(|rank| **rank >= location.rank_count()) {
+    let selected_ranks: BTreeSet<u32> = request.ranks.iter().copied().collect();
+    if let Some(rank) = selected_ranks.iter().find(|rank| **rank >= location.rank_count()) {
         return Err(Refusal::no_such("rank", rank));
     }
-    let count = if request.prepare {
+    let log_count = if request.prepare {
         location.assignments.len()
-    } else if ranks.is_empty() {
+    } else if selected_ranks.is_empty() {
         location.rank_count() as usize
     } else {
-        ranks.len()
+        selected_ranks.len()
     };
-    if count > LOG_RANKS_MAX {
+    if log_count > LOG_RANKS_MAX {
         let problem = format!(
-            "cannot read the logs of {count} ranks in one request; name at most \
+            "cannot read the logs of {log_count} ranks in one request; name at most \
              {LOG_RANKS_MAX} of them"
         );
         return Err(Refusal::invalid("ranks", &problem));
     }
-    let offsets: BTreeMap<(u32, i32), u64> = request
+    let resume_offsets: BTreeMap<(u32, i32), u64> = request
         .positions
         .iter()
         .map(|position| ((position.rank, position.stream), position.offset))
@@ -94,12 +94,12 @@ fn node_requests<'a>(
     let mut requests: Vec<(&AssignmentLocation, LogWant)> = Vec::new();
     for assignment in &location.assignments {
         let mut sources = Vec::new();
-        // An assignment has one prepare log, which is addressed as its first rank.
         let assignment_ranks =
             assignment.first_rank..assignment.first_rank.saturating_add(assignment.rank_count);
-        let is_selected =
-            ranks.is_empty() || assignment_ranks.clone().any(|rank| ranks.contains(&rank));
+        let is_selected = selected_ranks.is_empty()
+            || assignment_ranks.clone().any(|rank| selected_ranks.contains(&rank));
         let reads_prepare_log = request.prepare && is_selected;
+        // An assignment has one prepare log, which is addressed as its first rank.
         let local_ranks = if request.prepare {
             0..u32::from(reads_prepare_log)
         } else {
@@ -107,11 +107,11 @@ fn node_requests<'a>(
         };
         for local_rank in local_ranks {
             let rank = assignment.first_rank + local_rank;
-            if !reads_prepare_log && !ranks.is_empty() && !ranks.contains(&rank) {
+            if !reads_prepare_log && !selected_ranks.is_empty() && !selected_ranks.contains(&rank) {
                 continue;
             }
             for stream in selected_streams(request.stream()) {
-                let resume_offset = offsets.get(&(rank, *stream as i32)).copied();
+                let resume_offset = resume_offsets.get(&(rank, *stream as i32)).copied();
                 sources.push(LogSource {
                     local_rank,
                     stream: *stream as i32,

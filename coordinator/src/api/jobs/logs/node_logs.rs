@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PrincipalId};
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{LogWant, member_data};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 
@@ -56,8 +56,8 @@ pub(crate) struct NodeLogs {
     user: Option<PrincipalId>,
     node: NodeId,
     first_rank: u32,
-    /// The request to the agent. It is kept up to date: the unfinished streams, at their current
-    /// offsets.
+    /// The request to the agent. It always lists the unfinished streams at their current offsets,
+    /// so that it can be sent again.
     request: LogWant,
     /// Whether the client reads no other node. Errors then fail the whole call.
     is_only_node: bool,
@@ -138,7 +138,7 @@ impl NodeLogs {
             };
             let received = unless_node_lost(&self.api, self.node, agent_stream.next());
             match received.await.unwrap_or_else(|| Err(node_gone_status(&self.api, self.node))) {
-                Ok(Some(What::Error(error))) => match agent_error(&error) {
+                Ok(Some(AgentPayload::Error(error))) => match agent_error(&error) {
                     refusal if refusal.is_unavailable() => {
                         self.on_node_unreachable(refusal).await?
                     }
@@ -171,7 +171,8 @@ impl NodeLogs {
         }
     }
 
-    /// Handles a failed or interrupted request: switches to copies, retries later, or gives up.
+    /// Handles a failed or interrupted request: switches to copies, retries later, or abandons the
+    /// node.
     async fn on_node_unreachable(&mut self, refusal: Refusal) -> Result<(), Refusal> {
         self.agent_stream = None;
         self.switch_to_copies_if_node_gone().await;
@@ -183,7 +184,8 @@ impl NodeLogs {
         if self.is_only_node || !self.request.follow || !self.may_write_more() {
             return self.abandon(refusal);
         }
-        if !std::mem::replace(&mut self.has_reported_outage, true) {
+        if !self.has_reported_outage {
+            self.has_reported_outage = true;
             self.report_gap(refusal.message());
         }
         let retry = request_logs(&self.api, self.user, self.node, &self.request);
@@ -300,8 +302,8 @@ impl NodeLogs {
         state.allocations.get(AllocationId(assignment.allocation_id)).is_some()
     }
 
-    /// Gives up on this node. Fails the call if it is the only node, and otherwise ends its
-    /// streams.
+    /// Stops reading from this node. Fails the call if it is the only node, and otherwise ends the
+    /// node's streams as incomplete.
     fn abandon(&mut self, refusal: Refusal) -> Result<(), Refusal> {
         if self.is_only_node {
             return Err(refusal);
@@ -340,10 +342,10 @@ impl NodeLogs {
     }
 
     /// Queues a message of the agent for the client, and updates its stream's offset in `request`.
-    fn handle_agent_message(&mut self, message: What) -> Result<(), Refusal> {
+    fn handle_agent_message(&mut self, message: AgentPayload) -> Result<(), Refusal> {
         let global_rank = |local_rank: u32| self.first_rank.saturating_add(local_rank);
         let (source_key, next_offset, response) = match message {
-            What::Log(log) => {
+            AgentPayload::Log(log) => {
                 let next_offset = log.offset.saturating_add(log.data.len() as u64);
                 let response = logs_response::What::Chunk(v1::LogChunk {
                     rank: global_rank(log.local_rank),
@@ -354,7 +356,7 @@ impl NodeLogs {
                 });
                 ((log.local_rank, log.stream), Some(next_offset), response)
             }
-            What::LogGap(gap) => {
+            AgentPayload::LogGap(gap) => {
                 let next_offset = gap.offset.saturating_add(gap.len);
                 let response = logs_response::What::Gap(v1::LogGap {
                     rank: global_rank(gap.local_rank),
@@ -365,7 +367,7 @@ impl NodeLogs {
                 });
                 ((gap.local_rank, gap.stream), Some(next_offset), response)
             }
-            What::LogEnd(end) => {
+            AgentPayload::LogEnd(end) => {
                 let response = logs_response::What::End(v1::LogEnd {
                     rank: global_rank(end.local_rank),
                     stream: end.stream,
@@ -374,25 +376,25 @@ impl NodeLogs {
                 });
                 ((end.local_rank, end.stream), None, response)
             }
-            What::Error(_)
-            | What::Ticket(_)
-            | What::Files(_)
-            | What::File(_)
-            | What::Exec(_)
-            | What::Forward(_)
-            | What::SetupLog(_)
-            | What::FileWritten(_)
-            | What::OutputRemoved(_)
-            | What::OutputSizes(_)
-            | What::Uncopied(_)
-            | What::Served(_)
-            | What::Images(_)
-            | What::ImagePulled(_)
-            | What::ImageRemoved(_)
-            | What::GangPiece(_)
-            | What::Samples(_)
-            | What::Checkpoint(_)
-            | What::End(_) => {
+            AgentPayload::Error(_)
+            | AgentPayload::Ticket(_)
+            | AgentPayload::Files(_)
+            | AgentPayload::File(_)
+            | AgentPayload::Exec(_)
+            | AgentPayload::Forward(_)
+            | AgentPayload::SetupLog(_)
+            | AgentPayload::FileWritten(_)
+            | AgentPayload::OutputRemoved(_)
+            | AgentPayload::OutputSizes(_)
+            | AgentPayload::Uncopied(_)
+            | AgentPayload::Served(_)
+            | AgentPayload::Images(_)
+            | AgentPayload::ImagePulled(_)
+            | AgentPayload::ImageRemoved(_)
+            | AgentPayload::GangPiece(_)
+            | AgentPayload::Samples(_)
+            | AgentPayload::Checkpoint(_)
+            | AgentPayload::End(_) => {
                 return Err(unexpected_reply());
             }
         };
@@ -424,8 +426,8 @@ fn request_logs(
     let api = api.clone();
     let request = request.clone();
     async move {
-        let sending = call_agent(&api, node, user, member_data::What::Log(request));
-        let result = unless_node_lost(&api, node, sending).await;
+        let agent_call = call_agent(&api, node, user, member_data::What::Log(request));
+        let result = unless_node_lost(&api, node, agent_call).await;
         result.unwrap_or_else(|| Err(AgentRequestError::not_connected(&api, node)))
     }
     .boxed()
@@ -456,7 +458,7 @@ fn node_gone_status(api: &Api, node: NodeId) -> Status {
 /// # Errors
 /// If all requests fail, returns the error of the first node.
 pub(crate) async fn wait_for_any_node(readers: &mut [NodeLogs]) -> Result<(), Refusal> {
-    let all_failed = poll_fn(|cx| {
+    let have_all_failed = poll_fn(|cx| {
         let mut is_any_pending = false;
         for reader in readers.iter_mut() {
             let is_done = Pin::new(&mut reader.connecting).poll(cx).is_ready();
@@ -468,7 +470,7 @@ pub(crate) async fn wait_for_any_node(readers: &mut [NodeLogs]) -> Result<(), Re
         if is_any_pending { Poll::Pending } else { Poll::Ready(true) }
     })
     .await;
-    if !all_failed {
+    if !have_all_failed {
         return Ok(());
     }
     let first_result = readers.iter_mut().find_map(|reader| {

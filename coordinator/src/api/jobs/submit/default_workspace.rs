@@ -8,15 +8,15 @@ use yard_core::command::Role;
 use yard_present::view::access::{self, DEFAULT_WORKSPACE};
 
 impl Api {
-    /// The workspace for the caller's new jobs, if the caller cannot submit to `default` and has a
-    /// role in another one.
+    /// The workspace for the caller's jobs that name none. `None`, which keeps `default`, unless
+    /// the caller cannot submit to `default` and has a role in another workspace.
     pub(super) async fn default_workspace(
         &self,
         caller: &ApiCaller,
     ) -> Result<Option<String>, Refusal> {
         let view = self.local_view(caller)?;
-        let default = view.state.workspaces.find(DEFAULT_WORKSPACE);
-        if default.is_some_and(|id| view.has_role(Role::User, id)) {
+        let default_id = view.state.workspaces.find(DEFAULT_WORKSPACE);
+        if default_id.is_some_and(|id| view.has_role(Role::User, id)) {
             return Ok(None);
         }
         // Use a fresh view: with stale roles, the job could go to a workspace that the user did not

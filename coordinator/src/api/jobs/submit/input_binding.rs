@@ -57,22 +57,26 @@ impl Api {
             }
             None => None,
         };
-        let uploaded = match encoded_manifest {
+        let uploaded_manifest = match encoded_manifest {
             Some(encoded) => self.parse_manifest(encoded).await?,
             None => Default::default(),
         };
         let mut fields: JobFields = (**spec).clone();
-        for (id, input) in fields.inputs.iter_mut().filter(|(_, input)| may_refer_to_job(input)) {
+        for (input_name, input) in
+            fields.inputs.iter_mut().filter(|(_, input)| may_refer_to_job(input))
+        {
             let (first_component, _) = output_and_path(input.path.as_str());
             // An uploaded file with a colon in its name is not a reference to a job.
-            let is_uploaded =
-                uploaded.entries().iter().any(|entry| entry.path == first_component.as_bytes());
+            let is_uploaded = uploaded_manifest
+                .entries()
+                .iter()
+                .any(|entry| entry.path == first_component.as_bytes());
             if input.job.is_some() || !is_uploaded {
                 let binder = InputBinder {
                     view: &view,
                     workspace,
                     submitted_id,
-                    field: format!("inputs.{id}"),
+                    field: format!("inputs.{input_name}"),
                 };
                 binder.bind(input, &mut fields.after)?;
             }
@@ -80,9 +84,9 @@ impl Api {
         JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
     }
 
-    /// The view of the job's owner, and the job's id if it already has one. Inputs may refer only
-    /// to jobs with lower ids, so a retried request binds the same jobs as at first, and never its
-    /// own job.
+    /// The view of the job's owner, and the job's id if it already has one: in a replacement, or a
+    /// retried submission. Inputs may refer only to jobs with lower ids, so a retry binds the same
+    /// jobs as the first try did, and never its own job.
     fn owner_view_and_job_id(
         &self,
         view: View,
@@ -95,9 +99,9 @@ impl Api {
             }
             Submission::New(request_id) => {
                 let request_id = convert::request_id(request_id).ok();
-                let previous =
+                let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
-                let id = match previous.map(|response| &response.outcome) {
+                let id = match first_try.map(|response| &response.outcome) {
                     Some(RequestOutcome::Job(id) | RequestOutcome::Other(_, Reply::Job(id))) => {
                         Some(*id)
                     }
@@ -178,6 +182,7 @@ impl InputBinder<'_> {
             ProducerJob::Id(id) => {
                 state.jobs.get(*id).filter(|_| is_older(*id)).map(|job| (*id, job))
             }
+            // The owner's `count`-th most recent job.
             ProducerJob::Recent(count) => {
                 let own_jobs: Vec<_> = older_jobs().filter(|(_, job)| job.owner == *user).collect();
                 own_jobs
@@ -198,20 +203,21 @@ impl InputBinder<'_> {
     /// Refuses a name whose newest job appears to rerun only some tasks of the previous job with
     /// that name: the input would silently lack the other tasks.
     fn check_not_partial_rerun(&self, id: JobId, job: &Job) -> Result<(), Refusal> {
-        let earlier_with_same_name = self.view.state.jobs.iter().filter(|(other_id, other)| {
-            *other_id < id
-                && (other.owner, other.workspace) == (job.owner, job.workspace)
-                && other.compiled.name == job.compiled.name
-        });
+        let earlier_with_same_name =
+            self.view.state.jobs.iter().filter(|(candidate_id, earlier_job)| {
+                *candidate_id < id
+                    && (earlier_job.owner, earlier_job.workspace) == (job.owner, job.workspace)
+                    && earlier_job.compiled.name == job.compiled.name
+            });
         let count = job.tasks.range().len;
         let name = &job.compiled.name;
         match earlier_with_same_name.last() {
-            Some((earlier_id, other))
+            Some((earlier_id, earlier_job))
                 if job.compiled.array.is_some()
-                    && other.state != JobState::Succeeded
-                    && other.tasks.range().len > count =>
+                    && earlier_job.state != JobState::Succeeded
+                    && earlier_job.tasks.range().len > count =>
             {
-                let earlier_count = other.tasks.range().len;
+                let earlier_count = earlier_job.tasks.range().len;
                 Err(self.invalid(&format!(
                     "{name} is job {id}, which has only {count} of the {earlier_count} tasks of \
                      job {earlier_id}; name the job or jobs that you mean by id"
@@ -236,7 +242,8 @@ impl InputBinder<'_> {
             );
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        if let Some(task) = task.filter(|_| task_position(job, task, 0).is_err()) {
+        let default_index = 0;
+        if let Some(task) = task.filter(|_| task_position(job, task, default_index).is_err()) {
             return Err(self.invalid(&format!("job {id} has no task {task}")));
         }
         if task.is_none() && job.tasks.range().len > INPUT_TASKS_MAX {

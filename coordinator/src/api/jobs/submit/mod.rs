@@ -72,12 +72,12 @@ struct ParsedJob {
 }
 
 impl ParsedJob {
-    /// Parses and validates a job file. `workspace` replaces `default` if the job names no
-    /// workspace.
+    /// Parses and validates a job file. If the job names no workspace, it gets `default_workspace`,
+    /// or else `default`.
     fn new(
         request: &SubmitRequest,
         features: &Features,
-        workspace: Option<&str>,
+        default_workspace: Option<&str>,
     ) -> Result<ParsedJob, Refusal> {
         let file_name: String =
             request.file_name.chars().take(FILE_NAME_BYTES_MAX / CHAR_BYTES_MAX).collect();
@@ -96,7 +96,7 @@ impl ParsedJob {
         };
         if !request.workspace.is_empty() {
             draft.set("workspace", &request.workspace, "--workspace");
-        } else if let Some(workspace) = workspace.filter(|_| !draft.has("workspace")) {
+        } else if let Some(workspace) = default_workspace.filter(|_| !draft.has("workspace")) {
             draft.set_text("workspace", workspace, "your role");
         }
         let has_explicit_workdir = draft.has("workdir") || draft.has("code");
@@ -122,7 +122,7 @@ impl ParsedJob {
         check_outputs(&spec)?;
         check_no_hidden_placeholder(&spec)?;
         check_mount_paths(&spec)?;
-        let canonical = spec.to_json().into();
+        let canonical_json = spec.to_json().into();
         let code = request.code.as_ref().filter(|_| spec.code.is_some());
         let code = code.map(code_ref_from_proto).transpose()?;
         let is_host_variable = |name: &String| request.env_of_machine.contains(name);
@@ -131,7 +131,7 @@ impl ParsedJob {
         Ok(ParsedJob {
             draft,
             spec,
-            canonical_json: canonical,
+            canonical_json,
             code,
             packages_hash: None,
             has_explicit_workdir,
@@ -204,9 +204,9 @@ impl Api {
         caller: &ApiCaller,
         parsed: ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let (view, submit) = self.resolve_job_with_refresh(caller, &parsed).await?;
-        let response = submit_response(&view.state, view.user, &submit, &parsed);
-        let response = self.simulate_submission(view, submit, response).await?;
+        let (view, submission) = self.resolve_job_with_refresh(caller, &parsed).await?;
+        let response = submit_response(&view.state, view.user, &submission, &parsed);
+        let response = self.simulate_submission(view, submission, response).await?;
         let resolved_spec = parsed.draft.print_resolved(&parsed.spec);
         Ok(SubmitResponse { resolved_spec, ..response })
     }
@@ -218,17 +218,17 @@ impl Api {
         request_id: &[u8],
         parsed: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let (view, submit) = self.resolve_job_with_refresh(caller, parsed).await?;
+        let (view, submission) = self.resolve_job_with_refresh(caller, parsed).await?;
         self.ensure_job_code_stored(&view.state, view.user, parsed).await?;
-        if view.state.check_new_job_quota(view.user, &submit).is_err() {
+        if view.state.check_new_job_quota(view.user, &submission).is_err() {
             // The job seems to exceed a quota. Confirm that on a fresh state and refuse it here,
             // since apply would reject it only after its spec was replicated to all coordinators.
             let View { state, user, .. } = self.view(caller, None).await?;
-            let quota_check = state.check_new_job_quota(user, &submit);
+            let quota_check = state.check_new_job_quota(user, &submission);
             quota_check.map_err(|rejection| Refusal::from_rejection(&rejection, &state))?;
         }
-        let response = submit_response(&view.state, view.user, &submit, parsed);
-        let command = Command::Job(JobCommand::Submit(Box::new(submit)));
+        let response = submit_response(&view.state, view.user, &submission, parsed);
+        let command = Command::Job(JobCommand::Submit(Box::new(submission)));
         let outcome = self.write_as_user(caller, request_id, command).await?;
         let job_id = submitted_job_id(&outcome.reply)?.0;
         Ok(SubmitResponse { job_id, applied_index: outcome.index.0, ..response })
@@ -240,11 +240,12 @@ impl Api {
         caller: &ApiCaller,
         request: v1::ReplaceRequest,
     ) -> Result<SubmitResponse, Refusal> {
-        let submission = request.new.unwrap_or_default();
-        let request_id = submission.request_id.clone();
-        let large_file_permit = self.acquire_large_file_permit(caller, &submission).await?;
+        let submit_request = request.new.unwrap_or_default();
+        let request_id = submit_request.request_id.clone();
+        let large_file_permit = self.acquire_large_file_permit(caller, &submit_request).await?;
         let workspace = self.workspace_of_job(caller, request.job_id).await?;
-        let mut parsed = self.parse_job(submission, large_file_permit.as_ref(), workspace).await?;
+        let mut parsed =
+            self.parse_job(submit_request, large_file_permit.as_ref(), workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, Submission::Replace(request.job_id)).await?;
         parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parsed_request_id = convert::request_id(&request_id)?;
@@ -267,10 +268,10 @@ impl Api {
     ) -> Result<SubmitResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let (job, record) = view.job(job_id)?;
-        let submit = self.resolve_job(&view, record.owner, parsed)?;
+        let submission = self.resolve_job(&view, record.owner, parsed)?;
         self.ensure_job_code_stored(&view.state, record.owner, parsed).await?;
-        let response = submit_response(&view.state, record.owner, &submit, parsed);
-        let command = JobCommand::Replace { job, revision, replacement: Box::new(submit) };
+        let response = submit_response(&view.state, record.owner, &submission, parsed);
+        let command = JobCommand::Replace { job, revision, replacement: Box::new(submission) };
         let outcome = self.write_as_user(caller, request_id, Command::Job(command)).await?;
         Ok(SubmitResponse { job_id: job.0, applied_index: outcome.index.0, ..response })
     }
@@ -296,8 +297,8 @@ impl Api {
             return Err(refusal);
         }
         let Ok(view) = self.view(caller, None).await else { return Err(refusal) };
-        let previous = view.state.dedup.get(Actor::User(view.user), request_id);
-        let id = match previous.map(|entry| &entry.outcome) {
+        let first_try = view.state.dedup.get(Actor::User(view.user), request_id);
+        let id = match first_try.map(|entry| &entry.outcome) {
             Some(RequestOutcome::Job(id) | RequestOutcome::Other(_, Reply::Job(id))) => *id,
             Some(RequestOutcome::Other(..)) | None => return Err(refusal),
         };
@@ -410,12 +411,12 @@ impl Api {
         parsed: &ParsedJob,
     ) -> Result<(View, JobSubmission), Refusal> {
         let view = self.local_view(caller)?;
-        if let Ok(submit) = self.resolve_job(&view, view.user, parsed) {
-            return Ok((view, submit));
+        if let Ok(submission) = self.resolve_job(&view, view.user, parsed) {
+            return Ok((view, submission));
         }
         let view = self.view(caller, None).await?;
-        let submit = self.resolve_job(&view, view.user, parsed)?;
-        Ok((view, submit))
+        let submission = self.resolve_job(&view, view.user, parsed)?;
+        Ok((view, submission))
     }
 
     /// Resolves the names in a job to ids, checks its references, and compiles it for `owner`.
@@ -429,40 +430,7 @@ impl Api {
         let spec = &parsed.spec;
         volumes::check_mounts(spec, &self.inline_mounts)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
-        let mut problems = ProblemCollector::default();
-        let workspace = spec.workspace.as_str();
-        let queue = spec.queue.as_str();
-        // A user who can only view `default` did not choose it, and must name another workspace.
-        let role = if parsed.draft.has("workspace") { Role::Viewer } else { Role::User };
-        let is_usable = |id: &WorkspaceId| view.has_role(role, *id);
-        let names = state.workspaces.names().filter(|(_, id)| is_usable(id)).map(|(name, _)| name);
-        let id = state.workspaces.find(workspace).filter(is_usable);
-        let workspace = problems.record_if_unknown("workspace", workspace, id, names);
-        if workspace.is_none() {
-            problems.replace_last_fix(default_workspace::unknown_workspace_fix(view));
-        }
-        let names = state.queues.names().map(|(name, _)| name);
-        let queue: Option<QueueId> =
-            problems.record_if_unknown("queue", queue, state.queues.find(queue), names);
-        // `Some(None)`: the job names no pool. `None`: it names one that does not exist.
-        let pool: Option<Option<PoolId>> = match &spec.pool {
-            None => Some(None),
-            Some(pool) => {
-                let names = state.pools.names().map(|(name, _)| name);
-                problems
-                    .record_if_unknown(
-                        "pool",
-                        pool.as_str(),
-                        state.pools.find(pool.as_str()),
-                        names,
-                    )
-                    .map(Some)
-            }
-        };
-        let (Some(workspace), Some(queue), Some(pool)) = (workspace, queue, pool) else {
-            problems.into_result()?;
-            return Err(Refusal::invalid("spec", "the workspace, queue or pool does not exist"));
-        };
+        let (workspace, queue, pool) = resolve_workspace_queue_and_pool(view, parsed)?;
         let pool_image = state.default_image(pool, queue);
         let spec_with_image = image_defaults::with_image_defaults(
             spec,
@@ -474,21 +442,22 @@ impl Api {
         crate::api::volumes::check_job_volumes(state, workspace, spec)?;
         secrets::check_secrets_exist(state, workspace, spec)?;
         crate::api::services::portal::check_webhooks(state, spec)?;
-        let rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
-        let volume = |name: &str| launch::workspace_volume(state, workspace, name);
-        let sources = DataSources { code: parsed.code.as_ref(), find_volume: &volume };
+        let array_rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
+        let find_volume = |name: &str| launch::workspace_volume(state, workspace, name);
+        let sources = DataSources { code: parsed.code.as_ref(), find_volume: &find_volume };
         let owner = state.principals.get(owner);
-        let account = owner.map_or("", |owner| owner.unix_login.as_deref().unwrap_or(&owner.name));
+        let cache_account =
+            owner.map_or("", |owner| owner.unix_login.as_deref().unwrap_or(&owner.name));
         let wall_ms = self.env.wall_ms();
-        let packages = parsed.packages_hash;
+        let packages_sha256 = parsed.packages_hash;
         let level = state.feature_level;
         let context = CompileContext {
             pool,
             wall_ms,
-            array_rows: rows,
+            array_rows,
             sources,
-            cache_account: account,
-            packages_sha256: packages,
+            cache_account,
+            packages_sha256,
             level,
         };
         let mut compiled = old_agents::avoid_if_possible(
@@ -516,32 +485,32 @@ impl Api {
     async fn simulate_submission(
         &self,
         view: View,
-        submit: JobSubmission,
+        submission: JobSubmission,
         mut response: SubmitResponse,
     ) -> Result<SubmitResponse, Refusal> {
-        let request_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
+        let random_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         let state = view.state.clone();
         let user = view.user;
         let now_ms = view.now_ms();
-        let policy =
+        let inputs =
             SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
         let Some(leader) = state.leader else { return Ok(response) };
         let envelope = Envelope {
             actor: Actor::User(user),
             leader,
             stamp: self.now(&state),
-            request_id: Some(RequestId::from_u128(request_bits)),
+            request_id: Some(RequestId::from_u128(random_bits)),
         };
         let permit = self.dry_runs.acquire().await?;
         let simulate = move || -> io::Result<Result<Option<(Explanation, State)>, Rejection>> {
             let _permit = permit;
             let mut simulated_state = Arc::unwrap_or_clone(state);
-            let command = Command::Job(JobCommand::Submit(Box::new(submit)));
+            let command = Command::Job(JobCommand::Submit(Box::new(submission)));
             let reply = simulated_state.apply(simulated_state.applied, &envelope, &command).reply;
             Ok(reply.map(|reply| match reply {
                 Reply::Job(job) => {
                     let first_task = simulated_state.jobs[job].tasks.range().first;
-                    explain(&simulated_state, simulated_state.now_ms(), &policy, job, first_task)
+                    explain(&simulated_state, simulated_state.now_ms(), &inputs, job, first_task)
                         .zip(Some(simulated_state))
                 }
                 _ => None,
@@ -555,23 +524,65 @@ impl Api {
                 "cannot complete the dry run; see the coordinator's log",
             )
         })?;
-        let Some((explained, simulated_state)) = result? else { return Ok(response) };
+        let Some((explanation, simulated_state)) = result? else { return Ok(response) };
         let is_visible = |job| view.can_see_job(job);
         response.plan = Some(super::explain::message::explanation_to_proto(
             &simulated_state,
-            &explained,
+            &explanation,
             now_ms,
             &is_visible,
         ));
-        if let Some(warning) = unsatisfiable::dry_run_warning(&simulated_state, &explained) {
+        if let Some(warning) = unsatisfiable::dry_run_warning(&simulated_state, &explanation) {
             // Keep only the warnings that apply regardless of the nodes on which the job runs.
             let retained_fields =
                 [GPUS_FIELD, "checkpoint.dir", "workdir", "place.within", quota_warning::FIELD];
-            response.warnings.retain(|other| retained_fields.contains(&other.field.as_str()));
+            response.warnings.retain(|existing_warning| {
+                retained_fields.contains(&existing_warning.field.as_str())
+            });
             response.warnings.insert(0, warning);
         }
         Ok(response)
     }
+}
+
+/// Resolves a job's workspace, its queue and, if it names one, its pool. The error reports all
+/// unknown names together.
+fn resolve_workspace_queue_and_pool(
+    view: &View,
+    parsed: &ParsedJob,
+) -> Result<(WorkspaceId, QueueId, Option<PoolId>), Refusal> {
+    let state = &view.state;
+    let spec = &parsed.spec;
+    let mut problems = ProblemCollector::default();
+    let workspace_name = spec.workspace.as_str();
+    let queue_name = spec.queue.as_str();
+    // If the job names no workspace and the user can only view `default`, report that workspace as
+    // unusable, so that the error suggests another one.
+    let role = if parsed.draft.has("workspace") { Role::Viewer } else { Role::User };
+    let is_usable = |id: &WorkspaceId| view.has_role(role, *id);
+    let names = state.workspaces.names().filter(|(_, id)| is_usable(id)).map(|(name, _)| name);
+    let id = state.workspaces.find(workspace_name).filter(is_usable);
+    let workspace = problems.record_if_unknown("workspace", workspace_name, id, names);
+    if workspace.is_none() {
+        problems.replace_last_fix(default_workspace::unknown_workspace_fix(view));
+    }
+    let names = state.queues.names().map(|(name, _)| name);
+    let queue: Option<QueueId> =
+        problems.record_if_unknown("queue", queue_name, state.queues.find(queue_name), names);
+    // `Some(None)`: the job names no pool. `None`: it names one that does not exist.
+    let pool: Option<Option<PoolId>> = match &spec.pool {
+        None => Some(None),
+        Some(pool_name) => {
+            let names = state.pools.names().map(|(name, _)| name);
+            let id = state.pools.find(pool_name.as_str());
+            problems.record_if_unknown("pool", pool_name.as_str(), id, names).map(Some)
+        }
+    };
+    let (Some(workspace), Some(queue), Some(pool)) = (workspace, queue, pool) else {
+        problems.into_result()?;
+        return Err(Refusal::invalid("spec", "the workspace, queue or pool does not exist"));
+    };
+    Ok((workspace, queue, pool))
 }
 
 /// Refuses a `strict` job in a cluster with one coordinator, since any restart of that coordinator
@@ -590,20 +601,20 @@ fn check_strict_with_one_coordinator(isolation: Isolation) -> Result<(), Refusal
 fn submit_response(
     state: &State,
     owner: PrincipalId,
-    submit: &JobSubmission,
+    submission: &JobSubmission,
     parsed: &ParsedJob,
 ) -> SubmitResponse {
-    let mut warnings = spec_warnings(state, submit, &parsed.spec);
-    warnings.extend(quota_warning::warning(state, owner, submit));
-    warnings.extend(unsatisfiable::topology_warning(state, submit));
+    let mut warnings = spec_warnings(state, submission, &parsed.spec);
+    warnings.extend(quota_warning::warning(state, owner, submission));
+    warnings.extend(unsatisfiable::topology_warning(state, submission));
     warnings.extend(vm_paths::missing_workdir_warning(
         state,
-        submit,
+        submission,
         &parsed.spec,
         parsed.has_explicit_workdir,
     ));
-    warnings.extend(vm_paths::ephemeral_path_warnings(state, submit, &parsed.spec));
-    let has_image = submit.compiled.has_image();
+    warnings.extend(vm_paths::ephemeral_path_warnings(state, submission, &parsed.spec));
+    let has_image = submission.compiled.has_image();
     warnings.extend(super::checkpoint_notes::image_workdir_warning(
         &parsed.spec,
         has_image,
@@ -611,10 +622,10 @@ fn submit_response(
     ));
     SubmitResponse {
         warnings,
-        canonical_spec: submit.spec.to_string(),
-        isolation: submit.compiled.isolation.class.to_proto().into(),
-        cut_off_ms: state.partition_survival_ms(&submit.compiled, submit.queue),
-        prices: prices::vm_prices(state, &submit.compiled, submit.queue),
+        canonical_spec: submission.spec.to_string(),
+        isolation: submission.compiled.isolation.class.to_proto().into(),
+        cut_off_ms: state.partition_survival_ms(&submission.compiled, submission.queue),
+        prices: prices::vm_prices(state, &submission.compiled, submission.queue),
         ..SubmitResponse::default()
     }
 }
@@ -651,8 +662,8 @@ fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses a relative `under` path, and an output below the working directory that is on a volume,
-/// where a node cannot collect it.
+/// Refuses an output whose `under` path is relative. Also refuses an output below the working
+/// directory if that path is on a volume, where a node cannot collect it.
 fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
     let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
     for (name, output) in &spec.outputs.0 {
@@ -697,22 +708,23 @@ fn submitted_job_id(reply: &Reply) -> Result<JobId, Refusal> {
 const GPUS_FIELD: &str = "resources.gpus";
 
 /// Warnings about a job's spec. They do not prevent its submission.
-fn spec_warnings(state: &State, submit: &JobSubmission, spec: &JobSpec) -> Vec<Warning> {
+fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> Vec<Warning> {
     let mut warnings: Vec<Warning> =
-        unsatisfiable::capacity_warning(state, submit).into_iter().collect();
-    warnings.extend(unsatisfiable::elastic_warning(state, submit));
-    warnings.extend(unsatisfiable::alternative_warnings(state, submit, spec));
-    if spec.workdir.is_none() && spec.code.is_none() && !submit.compiled.has_image() {
+        unsatisfiable::capacity_warning(state, submission).into_iter().collect();
+    warnings.extend(unsatisfiable::elastic_warning(state, submission));
+    warnings.extend(unsatisfiable::alternative_warnings(state, submission, spec));
+    if spec.workdir.is_none() && spec.code.is_none() && !submission.compiled.has_image() {
         let message = "the job has no working directory, so its ranks start in a temporary one, \
                        which is deleted with its files after the attempt";
         let fix = "set workdir, or send submit_dir";
         let field = "workdir".into();
         warnings.push(Warning { field, message: message.into(), fix: fix.into() });
     }
-    warnings.extend(crate::api::volumes::checkpoint_warnings(state, submit.workspace, spec));
+    warnings.extend(crate::api::volumes::checkpoint_warnings(state, submission.workspace, spec));
     warnings.extend(secret_in_env_warning(spec));
-    warnings.extend(super::checkpoint_notes::warnings(spec, &submit.compiled));
-    let shapes = std::iter::once(&submit.compiled.shape).chain(&submit.compiled.other_shapes);
+    warnings.extend(super::checkpoint_notes::warnings(spec, &submission.compiled));
+    let shapes =
+        std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
     let mut groups = shapes.flat_map(|shape| &shape.groups);
     if groups.any(|group| matches!(group.gpus.count, GpuCount::Part(_))) {
         let message = "fractional GPUs are accounted, but not enforced: jobs that share a GPU can \

@@ -15,14 +15,16 @@ pub(super) const FIELD: &str = "quota";
 pub(super) fn warning(
     state: &State,
     owner: PrincipalId,
-    submit: &JobSubmission,
+    submission: &JobSubmission,
 ) -> Option<v1::Warning> {
-    let payers = QuotaSubjects { queue: submit.queue, workspace: submit.workspace, owner };
+    let quota_subjects =
+        QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
     let quotas_without_usage = state.holdings.without_usage();
-    let excess_of =
-        |shape: &TaskShape| quotas_without_usage.first_excess(&payers, &minimum_resources(shape));
-    let excess_of_first_choice = excess_of(&submit.compiled.shape)?;
-    if submit.compiled.other_shapes.iter().any(|shape| excess_of(shape).is_none()) {
+    let excess_of = |shape: &TaskShape| {
+        quotas_without_usage.first_excess(&quota_subjects, &minimum_resources(shape))
+    };
+    let excess_of_first_choice = excess_of(&submission.compiled.shape)?;
+    if submission.compiled.other_shapes.iter().any(|shape| excess_of(shape).is_none()) {
         return None;
     }
     let (message, fix) = constraint::exceeds_whole_quota(&v1::LimitPassed {

@@ -51,8 +51,11 @@ impl ProblemCollector {
 
     /// Fails with all recorded problems, if there are any.
     pub(crate) fn into_result(self) -> Result<(), Refusal> {
-        let Some(first) = self.problems.first() else { return Ok(()) };
-        let message = format!("cannot submit the job: unknown {} {}", first.field, first.value);
+        let Some(first_problem) = self.problems.first() else { return Ok(()) };
+        let message = format!(
+            "cannot submit the job: unknown {} {}",
+            first_problem.field, first_problem.value
+        );
         let refused = Refused::new(Code::NotFound, ErrorCode::NotFound, message);
         let problems = Some(v1::ProblemList { problems: self.problems, left_out: 0 });
         Err(Refused { problems, ..refused }.into())

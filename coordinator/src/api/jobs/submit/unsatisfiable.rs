@@ -4,7 +4,7 @@
 use crate::api::jobs::explain::{message, pool_waits::pool_waits_to_proto};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
-use yard_common::id::PoolId;
+use yard_common::id::{JobId, PoolId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::gang::Resources;
 use yard_common::state::NodeState;
@@ -23,12 +23,12 @@ use yard_scheduler::{
 };
 
 /// A warning if the scheduler found a job unsatisfiable in a dry run. `state` includes that job.
-pub(super) fn dry_run_warning(state: &State, explained: &Explanation) -> Option<Warning> {
-    let job = explained.task.job;
-    if explained.reason() != Some(PendingReason::Unsatisfiable) {
+pub(super) fn dry_run_warning(state: &State, explanation: &Explanation) -> Option<Warning> {
+    let job = explanation.task.job;
+    if explanation.reason() != Some(PendingReason::Unsatisfiable) {
         return None;
     }
-    if let Some(Constraint::Machines(waits)) = explained.constraints.first() {
+    if let Some(Constraint::Machines(waits)) = explanation.constraints.first() {
         return pool_wait::warning(&pool_waits_to_proto(state, waits));
     }
     if state.jobs[job].compiled.shape.selector.spot == Some(true) {
@@ -36,58 +36,61 @@ pub(super) fn dry_run_warning(state: &State, explained: &Explanation) -> Option<
         return None;
     }
     let missing_capabilities =
-        explained.constraints.iter().find_map(|constraint| match constraint {
+        explanation.constraints.iter().find_map(|constraint| match constraint {
             Constraint::MissingCapabilities(incapable_sets) => {
                 Some(message::incapable_text(state, incapable_sets))
             }
             _ => None,
         });
-    let explanation = message::explanation_to_proto(state, explained, state.now_ms(), &|_| false);
-    Some(from_explanation(&explanation, missing_capabilities))
+    // The warning names no jobs.
+    let is_visible = |_: JobId| false;
+    let explanation_message =
+        message::explanation_to_proto(state, explanation, state.now_ms(), &is_visible);
+    Some(from_explanation(&explanation_message, missing_capabilities))
 }
 
 /// A warning if the only pools that could run the job have exhausted their budget.
-fn budget_warning(state: &State, queue: &Queue, submit: &JobSubmission) -> Option<Warning> {
+fn budget_warning(state: &State, queue: &Queue, submission: &JobSubmission) -> Option<Warning> {
     if state.spending.budgets.is_empty() {
         return None;
     }
-    let shape = &submit.compiled.shape;
-    let exhausted_budget = |pool: PoolId| state.exhausted_budget(pool, Some(submit.workspace));
+    let shape = &submission.compiled.shape;
+    let exhausted_budget = |pool: PoolId| state.exhausted_budget(pool, Some(submission.workspace));
     let pools = state.pools.iter().map(|(id, _)| id);
-    let (over_budget, within_budget): (Vec<PoolId>, Vec<PoolId>) = pools
+    let (pools_over_budget, pools_within_budget): (Vec<PoolId>, Vec<PoolId>) = pools
         .filter(|pool| fit::may_use_pool(shape, &queue.settings.pools, *pool))
         .partition(|pool| exhausted_budget(*pool).is_some());
-    let suitable = over_budget
+    let suitable_pool = pools_over_budget
         .into_iter()
         .find(|pool| check_pools_can_provide(state, shape, &[*pool]).is_ok())?;
-    let mut restricted = queue.clone();
-    restricted.settings.pools = within_budget;
-    // An empty list would allow all pools, so it must not be passed on.
-    let has_other_nodes = !restricted.settings.pools.is_empty()
-        && (find_group_with_too_few_nodes(state, &restricted, shape).is_none()
-            || check_pools_can_provide(state, shape, &restricted.settings.pools).is_ok());
+    let mut restricted_queue = queue.clone();
+    restricted_queue.settings.pools = pools_within_budget;
+    // An empty pool list would allow all pools, so check for that first.
+    let has_other_nodes = !restricted_queue.settings.pools.is_empty()
+        && (find_group_with_too_few_nodes(state, &restricted_queue, shape).is_none()
+            || check_pools_can_provide(state, shape, &restricted_queue.settings.pools).is_ok());
     if has_other_nodes {
         return None;
     }
-    let wait =
-        PoolWait { pool: suitable, cause: WaitCause::OverBudget(exhausted_budget(suitable)?) };
+    let wait = PoolWait {
+        pool: suitable_pool,
+        cause: WaitCause::OverBudget(exhausted_budget(suitable_pool)?),
+    };
     pool_wait::warning(&pool_waits_to_proto(state, &[wait]))
 }
 
 /// A warning if too few nodes match each of the job's shapes. Does not run the scheduler.
-pub(super) fn capacity_warning(state: &State, submit: &JobSubmission) -> Option<Warning> {
-    let queue = state.queues.get(submit.queue)?;
-    if let Some(warning) = budget_warning(state, queue, submit) {
+pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
+    let queue = state.queues.get(submission.queue)?;
+    if let Some(warning) = budget_warning(state, queue, submission) {
         return Some(warning);
     }
-    let shape = &submit.compiled.shape;
+    let shape = &submission.compiled.shape;
     let (group, fitting_nodes) = find_group_with_too_few_nodes(state, queue, shape)?;
-    if submit
-        .compiled
-        .other_shapes
-        .iter()
-        .any(|alternative| find_group_with_too_few_nodes(state, queue, alternative).is_none())
-    {
+    let can_run = |alternative: &TaskShape| {
+        find_group_with_too_few_nodes(state, queue, alternative).is_none()
+    };
+    if submission.compiled.other_shapes.iter().any(can_run) {
         return None;
     }
     let waits = check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
@@ -107,10 +110,10 @@ pub(super) fn capacity_warning(state: &State, submit: &JobSubmission) -> Option<
         })
     };
     let largest_amounts =
-        allowed_nodes().map(|node| node.inventory.amounts).reduce(|a, b| Amounts {
-            cpu_milli: a.cpu_milli.max(b.cpu_milli),
-            memory_bytes: a.memory_bytes.max(b.memory_bytes),
-            disk_bytes: a.disk_bytes.max(b.disk_bytes),
+        allowed_nodes().map(|node| node.inventory.amounts).reduce(|largest, amounts| Amounts {
+            cpu_milli: largest.cpu_milli.max(amounts.cpu_milli),
+            memory_bytes: largest.memory_bytes.max(amounts.memory_bytes),
+            disk_bytes: largest.disk_bytes.max(amounts.disk_bytes),
         });
     // Default amounts depend on the pool.
     let pool: Option<PoolId> = allowed_nodes().map(|node| node.pool).next().or(shape.pool);
@@ -124,7 +127,7 @@ pub(super) fn capacity_warning(state: &State, submit: &JobSubmission) -> Option<
     if group.cpus == RequestedAmount::Auto && group.gpus.count != GpuCount::None {
         amounts.cpu_milli = 0;
     }
-    let numbers = GroupNodeCounts {
+    let node_counts = GroupNodeCounts {
         name: group.name.clone(),
         nodes_needed: group.nodes_min,
         amounts,
@@ -140,26 +143,31 @@ pub(super) fn capacity_warning(state: &State, submit: &JobSubmission) -> Option<
             current_nodes().filter(|node| !node.inventory.devices.is_empty()),
         ),
     };
-    let incapable = incapable_node(state, queue, shape, group);
-    let missing =
-        incapable.as_ref().map(|incapable_set| message::missing_capability(state, incapable_set));
-    let numbers = message::group_numbers_to_proto(&numbers);
-    Some(too_few_nodes(&numbers, largest_amounts.as_ref().map(Into::into), missing.as_ref()))
+    let incapable_nodes = incapable_node(state, queue, shape, group);
+    let missing_capability = incapable_nodes
+        .as_ref()
+        .map(|incapable_set| message::missing_capability(state, incapable_set));
+    let node_counts = message::group_numbers_to_proto(&node_counts);
+    Some(too_few_nodes(
+        &node_counts,
+        largest_amounts.as_ref().map(Into::into),
+        missing_capability.as_ref(),
+    ))
 }
 
 /// Warnings about the alternatives of a job with `any_of` that can never run, or that request no
 /// resources.
 pub(super) fn alternative_warnings(
     state: &State,
-    submit: &JobSubmission,
+    submission: &JobSubmission,
     spec: &JobSpec,
 ) -> Vec<Warning> {
-    let Some(queue) = state.queues.get(submit.queue).filter(|_| !spec.any_of.is_empty()) else {
+    let Some(queue) = state.queues.get(submission.queue).filter(|_| !spec.any_of.is_empty()) else {
         return Vec::new();
     };
     let warning = |message, fix: &str| Warning { field: "any_of".into(), message, fix: fix.into() };
-    let shapes = submit.compiled.alternatives().enumerate();
-    let impossible = shapes.filter_map(|(position, shape)| {
+    let shapes = submission.compiled.alternatives().enumerate();
+    let impossible_warnings = shapes.filter_map(|(position, shape)| {
         let (group, fitting_nodes) = find_group_with_too_few_nodes(state, queue, shape)?;
         check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
         let choice = match position {
@@ -172,21 +180,22 @@ pub(super) fn alternative_warnings(
         Some(warning(message, "check its GPU model and amounts with yard node ls"))
     });
     let default_resources = Resources::defaults();
-    let without_resources =
+    let no_resources_warnings =
         spec.any_of.iter().zip(1..).filter(|(entry, _)| entry.resources == default_resources);
-    let without_resources =
-        without_resources.filter(|_| spec.resources != default_resources).map(|(_, position)| {
+    let no_resources_warnings = no_resources_warnings
+        .filter(|_| spec.resources != default_resources)
+        .map(|(_, position)| {
             let message = format!("entry {position} of any_of has no resources, and inherits none");
             warning(message, "write resources in each entry")
         });
-    impossible.chain(without_resources).collect()
+    impossible_warnings.chain(no_resources_warnings).collect()
 }
 
 /// A warning for an elastic job that only managed pools can run, since they order only its minimum
 /// size.
-pub(super) fn elastic_warning(state: &State, submit: &JobSubmission) -> Option<Warning> {
-    let shape = &submit.compiled.shape;
-    let queue = state.queues.get(submit.queue)?;
+pub(super) fn elastic_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
+    let shape = &submission.compiled.shape;
+    let queue = state.queues.get(submission.queue)?;
     let is_elastic = shape.groups.iter().any(|group| group.nodes_max > group.nodes_min);
     let needs_managed_pool = is_elastic
         && find_group_with_too_few_nodes(state, queue, shape).is_some()
@@ -197,14 +206,14 @@ pub(super) fn elastic_warning(state: &State, submit: &JobSubmission) -> Option<W
     let message = format!(
         "a managed pool orders VMs only for the job's minimum of {}; the job grows only onto \
          nodes that are idle",
-        submit.compiled.running_nodes_min()
+        submission.compiled.running_nodes_min()
     );
     let fix = "raise the minimum, or ask an operator to run yard pool scale".into();
     Some(Warning { field: "nodes".into(), message, fix })
 }
 
-/// The first group of a shape that too few nodes could ever run, and the number of those nodes.
-/// Counting stops at the group's minimum, so this is cheap for jobs that fit.
+/// The first group of a shape for which too few nodes could ever be suitable, and the number of
+/// suitable nodes. Counting stops at the group's minimum, so this is cheap for jobs that fit.
 pub(crate) fn find_group_with_too_few_nodes<'a>(
     state: &State,
     queue: &Queue,
@@ -216,9 +225,10 @@ pub(crate) fn find_group_with_too_few_nodes<'a>(
             let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
             fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
         };
-        let matching = state.nodes.iter().filter(|(_, node)| could_ever_pass(fits(node)));
-        let fitting_nodes =
-            saturating_count(matching.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)));
+        let matching_nodes = state.nodes.iter().filter(|(_, node)| could_ever_pass(fits(node)));
+        let fitting_nodes = saturating_count(
+            matching_nodes.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)),
+        );
         (fitting_nodes < group.nodes_min).then_some((group, fitting_nodes))
     })
 }
@@ -245,11 +255,11 @@ fn incapable_node(
         let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
         fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node).ok()?;
         let mut required_capabilities = shape.selector.required_capabilities.iter().flatten();
-        let (name, cause) = required_capabilities
+        let (name, reason) = required_capabilities
             .find_map(|name| Some((name, node.inventory.missing_capability_reason(name)?)))?;
         Some(IncapableNodes {
             capability: name.clone(),
-            reason: cause,
+            reason,
             nodes: vec![id],
             is_everywhere: false,
         })
@@ -257,8 +267,8 @@ fn incapable_node(
 }
 
 /// A warning if `place.within` cannot be met, or `place.prefer` would have no effect.
-pub(super) fn topology_warning(state: &State, submit: &JobSubmission) -> Option<Warning> {
-    let shape = &submit.compiled.shape;
+pub(super) fn topology_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
+    let shape = &submission.compiled.shape;
     let largest_domain_size = |label: &str| {
         let mut sizes: BTreeMap<&str, u32> = BTreeMap::new();
         for value in state.nodes.iter().filter_map(|(_, node)| fit::label_of(node, label)) {

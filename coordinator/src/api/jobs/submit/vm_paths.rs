@@ -1,4 +1,5 @@
-//! Warns about a job's paths that will not exist on the VMs of a managed pool, or not outlive them.
+//! Warns about a job's paths that will not exist on the VMs of a managed pool, or whose files are
+//! deleted with those VMs.
 
 use std::path::Path;
 use yard_common::id::PoolId;
@@ -16,7 +17,7 @@ const LOCAL_DRIVER: &str = "local";
 /// image or the pool's setup is assumed to provide it, unless it is in a home directory.
 pub(super) fn missing_workdir_warning(
     state: &State,
-    submit: &JobSubmission,
+    submission: &JobSubmission,
     spec: &JobSpec,
     is_explicit: bool,
 ) -> Option<Warning> {
@@ -25,12 +26,12 @@ pub(super) fn missing_workdir_warning(
     let is_provided = !is_below("/")
         || ["/", "/tmp"].contains(&workdir)
         || is_explicit && !is_below("/home") && !is_below("/root")
-        || submit.compiled.has_image()
+        || submission.compiled.has_image()
         || spec.mounts.iter().any(|mount| mount.covers(workdir));
     if is_provided {
         return None;
     }
-    let pool = pool_with_path_on_vm_disk(state, submit, workdir)?;
+    let pool = pool_with_path_on_vm_disk(state, submission, workdir)?;
     let message = format!(
         "the working directory {workdir} will not exist on the VMs of pool {}, and the job would \
          fail there",
@@ -43,7 +44,7 @@ pub(super) fn missing_workdir_warning(
 /// A warning for each absolute path at which the job saves results on a VM's own disk.
 pub(super) fn ephemeral_path_warnings(
     state: &State,
-    submit: &JobSubmission,
+    submission: &JobSubmission,
     spec: &JobSpec,
 ) -> Vec<Warning> {
     let outputs = spec.outputs.0.iter().filter_map(|(name, output)| match output {
@@ -61,7 +62,7 @@ pub(super) fn ephemeral_path_warnings(
         if !path.starts_with('/') || spec.mounts.iter().any(|mount| mount.covers(path)) {
             return None;
         }
-        let pool = &pool_with_path_on_vm_disk(state, submit, path)?.name;
+        let pool = &pool_with_path_on_vm_disk(state, submission, path)?.name;
         let message = format!(
             "{path} is not on a volume, so files written there are deleted with the VMs of pool \
              {pool}"
@@ -75,31 +76,31 @@ pub(super) fn ephemeral_path_warnings(
     outputs.chain(logs).chain(checkpoints).chain(batch_outputs).filter_map(warning).collect()
 }
 
-/// A pool of VMs in which the job may run, and which neither mounts nor requires `path`.
+/// A managed pool in which the job may run, and in which `path` is on each VM's own disk.
 fn pool_with_path_on_vm_disk<'a>(
     state: &'a State,
-    submit: &JobSubmission,
+    submission: &JobSubmission,
     path: &str,
 ) -> Option<&'a Pool> {
-    let queue_pools = &state.queues.get(submit.queue)?.settings.pools;
+    let queue_pools = &state.queues.get(submission.queue)?.settings.pools;
     state.managed_pools.iter().find_map(|(id, _)| {
         let mut shapes =
-            std::iter::once(&submit.compiled.shape).chain(&submit.compiled.other_shapes);
+            std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
         let may_run = (queue_pools.is_empty() || queue_pools.contains(id))
             && shapes.any(|shape| shape.pool.is_none_or(|job_pool| job_pool == *id));
         state.pools.get(*id).filter(|_| may_run && is_on_vm_disk(state, *id, path))
     })
 }
 
-/// Whether `path` is on a VM's own disk in a pool: the pool has VMs, and neither mounts nor
-/// requires it.
+/// Whether `path` is on each VM's own disk in a pool: the pool has real VMs, and `path` is neither
+/// on one of its volumes nor below one of its required mounts.
 pub(crate) fn is_on_vm_disk(state: &State, id: PoolId, path: &str) -> bool {
-    let Some((pool, managed)) = state.pools.get(id).zip(state.managed_pools.get(&id)) else {
+    let Some((pool, managed_pool)) = state.pools.get(id).zip(state.managed_pools.get(&id)) else {
         return false;
     };
     let volumes = pool.settings.volumes.iter().flatten().map(|mount| &mount.path);
     let mut shared_paths = volumes.chain(pool.settings.required_mounts.iter().flatten());
-    !uses_local_driver(state, managed)
+    !uses_local_driver(state, managed_pool)
         && !shared_paths.any(|directory| Path::new(path).starts_with(&**directory))
 }
 

@@ -22,11 +22,8 @@ fn apply(state: &mut State, actor: Actor, command: &Command) -> Reply {
     let leader = LeaderId { term: 1, member: MemberId(1) };
     let stamp = Stamp { cluster_ms: NOW_MS, wall_ms: 1_800_000_000_000 };
     let index = LogIndex(state.applied.0 + 1);
-    let request = Some(RequestId::from_u128(index.0.into()));
-    state
-        .apply(index, &Envelope { actor, leader, stamp, request_id: request }, command)
-        .reply
-        .unwrap()
+    let request_id = Some(RequestId::from_u128(index.0.into()));
+    state.apply(index, &Envelope { actor, leader, stamp, request_id }, command).reply.unwrap()
 }
 
 fn new_cluster() -> State {
@@ -74,15 +71,15 @@ fn join_node_with_one_gpu(state: &mut State) {
 
 fn submit(state: &mut State, yaml: &str) -> JobId {
     let spec = JobSpec::from_yaml(yaml).unwrap();
-    let submit = JobSubmission {
+    let submission = JobSubmission {
         workspace: WorkspaceId(0),
         queue: QueueId(0),
         experiment: None,
-        // The cluster is at the first feature level, which has no `needs`.
+        // The cluster is at the first feature level, which does not support required paths.
         compiled: CompiledJob { required_paths: None, ..compile(&spec, &CompileContext::EMPTY) },
         spec: spec.to_json().into(),
     };
-    match apply(state, ADMIN, &Command::Job(JobCommand::Submit(Box::new(submit)))) {
+    match apply(state, ADMIN, &Command::Job(JobCommand::Submit(Box::new(submission)))) {
         Reply::Job(job) => job,
         other => panic!("{other:?}"),
     }
@@ -93,12 +90,12 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
     let mut state = new_cluster();
     join_node_with_one_gpu(&mut state);
     let id = submit(&mut state, "name: big\nresources: { gpus: 8 }\ncommand: train\n");
-    let policy = SchedulerInputs::default();
-    let round = plan(&mut Cache::default(), &state, NOW_MS, &policy, WorkBudget::UNLIMITED);
+    let inputs = SchedulerInputs::default();
+    let round = plan(&mut Cache::default(), &state, NOW_MS, &inputs, WorkBudget::UNLIMITED);
     assert!(round.plan.placements.is_empty());
     let task_index = 0;
-    let explained = explain(&state, NOW_MS, &policy, id, task_index).unwrap();
-    let message = explanation_to_proto(&state, &explained, NOW_MS, &|_| true);
+    let explanation = explain(&state, NOW_MS, &inputs, id, task_index).unwrap();
+    let message = explanation_to_proto(&state, &explanation, NOW_MS, &|_| true);
     assert_eq!(message.outlook(), v1::Outlook::Waits);
     assert_eq!(message.reason(), PendingReason::Unsatisfiable.into());
     let groups = message.constraints.iter().find_map(|constraint| match &constraint.what {
@@ -106,6 +103,7 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
         _ => None,
     });
     let [group] = &groups.unwrap()[..] else { panic!("{message:?}") };
+    // The group needs one node, the cluster has one, and none could ever run the group.
     assert_eq!((group.wanted, group.nodes, group.ever), (1, 1, 0));
     assert_eq!(group.gpu_parts, 8 * u64::from(GPU_PARTS));
     assert_eq!(group.unfit[0].why(), v1::Unfit::GpusEver);
@@ -121,26 +119,26 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
 fn hidden_jobs_are_counted_but_not_named() {
     let mut state = new_cluster();
     let id = submit(&mut state, "command: train\n");
-    let holder =
+    let occupant =
         |job, nodes, gpu_parts| OccupyingJob { job: JobId(job), node_count: nodes, gpu_parts };
     let constraints = vec![
-        Constraint::UsedBy(vec![holder(7, 2, 10), holder(id.0, 1, 0), holder(8, 1, 5)]),
+        Constraint::UsedBy(vec![occupant(7, 2, 10), occupant(id.0, 1, 0), occupant(8, 1, 5)]),
         Constraint::JobsAhead(vec![(JobId(7), 2), (id, 1)]),
         Constraint::Dependency(vec![JobId(7)]),
     ];
     let task = TaskId { job: id, index: 0 };
-    let explained = explain(&state, NOW_MS, &SchedulerInputs::default(), id, task.index).unwrap();
-    let explained = Explanation { task, constraints, ..explained };
-    let message = explanation_to_proto(&state, &explained, NOW_MS, &|job| job == id);
+    let explanation = explain(&state, NOW_MS, &SchedulerInputs::default(), id, task.index).unwrap();
+    let explanation = Explanation { task, constraints, ..explanation };
+    let message = explanation_to_proto(&state, &explanation, NOW_MS, &|job| job == id);
     let [held_by, claimed, dependency] = &message.constraints[..] else { panic!("{message:?}") };
-    let Some(What::HeldBy(holders)) = &held_by.what else { panic!("{held_by:?}") };
-    let visible_ids: Vec<u64> = holders.holders.iter().map(|holder| holder.job_id).collect();
+    let Some(ConstraintKind::HeldBy(holders)) = &held_by.what else { panic!("{held_by:?}") };
+    let visible_ids: Vec<u64> = holders.holders.iter().map(|occupant| occupant.job_id).collect();
     let hidden = holders.hidden.unwrap();
     assert_eq!(visible_ids, vec![id.0]);
     assert_eq!((hidden.jobs, hidden.nodes, hidden.gpu_parts), (2, 3, 15));
-    let Some(What::Claimed(claims)) = &claimed.what else { panic!("{claimed:?}") };
+    let Some(ConstraintKind::Claimed(claims)) = &claimed.what else { panic!("{claimed:?}") };
     assert_eq!((claims.claims.len(), claims.hidden.unwrap().nodes), (1, 2));
-    let Some(What::Dependency(jobs)) = &dependency.what else { panic!("{dependency:?}") };
+    let Some(ConstraintKind::Dependency(jobs)) = &dependency.what else { panic!("{dependency:?}") };
     assert_eq!((jobs.job_ids.len(), jobs.hidden), (0, 1));
     assert!(
         message.constraints.iter().all(|constraint| !constraint.text.contains('7')),
