@@ -50,7 +50,7 @@ type TrackedChanges = BTreeMap<MemberId, TrackedChange>;
 /// The coordinators' addresses according to the Raft log.
 pub(crate) type Peers = BTreeMap<MemberId, Peer>;
 
-/// Reads the address changes in a file. Returns none if the file is missing or unreadable.
+/// Reads the address changes in a file. Returns an empty map if the file is missing or unreadable.
 pub(crate) fn read(path: &Path) -> BTreeMap<MemberId, AddressChange> {
     let text = match files::read_text(path, CONFIG_FILE_BYTES_MAX) {
         Ok(text) => text,
@@ -116,7 +116,8 @@ fn merge_reported_change(
     );
 }
 
-/// Updates `is_committed` from the log's addresses, and drops the changes that they supersede.
+/// Updates `is_committed` from the addresses in the log, and drops each change that a newer address
+/// in the log has superseded.
 fn reconcile_with_log(changes: &mut TrackedChanges, peers: &Peers) {
     changes.retain(|id, tracked| {
         let log_address = peers.get(id).map(|peer| &peer.address);
@@ -130,7 +131,8 @@ fn reconcile_with_log(changes: &mut TrackedChanges, peers: &Peers) {
 /// The known address changes, shared by all code that connects to other coordinators.
 pub(crate) struct AddressChanges {
     changes: watch::Sender<TrackedChanges>,
-    /// The file with the locally set changes, until all changes are committed.
+    /// The file with the locally set changes. `None` if there is none, or once all changes are
+    /// committed.
     file: Mutex<Option<PathBuf>>,
 }
 
@@ -186,10 +188,11 @@ impl AddressChanges {
         self.changes.subscribe()
     }
 
-    /// Drops superseded changes, and returns those that are not committed yet.
+    /// Drops superseded changes, and returns the remaining ones that are not committed yet.
     pub(crate) fn refresh_pending(&self, peers: &Peers) -> TrackedChanges {
         self.changes.send_if_modified(|changes| {
             reconcile_with_log(changes, peers);
+            // Subscribers need no notification, since no change was added.
             false
         });
         let changes = self.changes.borrow().clone();
@@ -203,7 +206,9 @@ impl AddressChanges {
     pub(crate) fn mark_verified(&self, id: MemberId, address: &str) {
         self.changes.send_if_modified(|changes| {
             let tracked = changes.get_mut(&id).filter(|tracked| tracked.change.to == address);
-            tracked.is_some_and(|tracked| !std::mem::replace(&mut tracked.is_verified, true))
+            let Some(tracked) = tracked else { return false };
+            let was_verified = std::mem::replace(&mut tracked.is_verified, true);
+            !was_verified
         });
     }
 

@@ -1,8 +1,8 @@
 //! Serves an agent the files of a job input that is another job's output.
 //!
 //! **Invariant.** An agent names only a job that is assigned to its node (the consumer) and one of
-//! that job's inputs, never the producer. It reads with the current permissions of the consumer's
-//! owner, and only within that output.
+//! that job's inputs, never the job that wrote the output (the producer). The agent reads with the
+//! current permissions of the consumer's owner, and only within that output.
 
 use crate::api::Api;
 use crate::api::jobs::task_position;
@@ -19,8 +19,8 @@ use yard_proto::v1;
 use yard_runtime::download::join_relative;
 
 impl Api {
-    /// Lists the tasks that produced an input or, if there is only one or the request selects one,
-    /// that task's nodes.
+    /// Lists the tasks that produced an input. If there is only one such task, or the request
+    /// selects one, lists that task's nodes instead.
     pub(crate) fn input_sources(
         &self,
         node: NodeId,
@@ -34,13 +34,14 @@ impl Api {
             let tasks = ranges.iter().flat_map(|range| range.first..range.end()).collect();
             return Ok(InputSources { tasks, nodes: Vec::new() });
         }
-        let task = task_position(job, place.task, 0)?;
+        let default_index = 0;
+        let task = task_position(job, place.task, default_index)?;
         if job.tasks.get(task).is_none_or(|status| status.attempt.0 == 0) {
             return Err(Refusal::plain(Code::NotFound, "the task has never run"));
         }
+        let latest_attempt = AttemptNumber(0);
+        let location = self.locate_attempt(&view, id, job, task, latest_attempt);
         // Each coordinator has its own attempt journal, so the agent should retry with another one.
-        // Attempt 0 selects the latest attempt.
-        let location = self.locate_attempt(&view, id, job, task, AttemptNumber(0));
         let location = location.map_err(|refusal| Refusal::unavailable(refusal.message()))?;
         let mut nodes = Vec::new();
         for assignment in &location.assignments {
@@ -76,6 +77,7 @@ impl Api {
         let (view, place) = self.resolve_input(node, &request.place.unwrap_or_default())?;
         let place = Some(place);
         let offset = request.offset;
+        // A length of 0 reads to the end of the file.
         self.read_file_at(&view, v1::ReadFileRequest { place, offset, len: 0, follow: false }).await
     }
 
@@ -102,7 +104,7 @@ impl Api {
             job.ok_or_else(|| Refusal::unavailable("the job is not assigned to this node"))?;
         let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
         let input = spec.inputs.iter().find(|(name, _)| name.as_str() == request.input);
-        let resolved = input.and_then(|(_, input)| {
+        let producer_output = input.and_then(|(_, input)| {
             let producer = input.job.as_ref()?;
             let (output, _) = output_and_path(input.path.as_str());
             if !producer.is_best {
@@ -111,7 +113,7 @@ impl Api {
             let (task, best_trial) = state.jobs.get(producer.id()?)?.best_trial()?;
             Some((best_trial.job, Some(task), output))
         });
-        let (producer, task, output) = resolved
+        let (producer, task, output) = producer_output
             .ok_or_else(|| Refusal::no_such("job or best trial for the input", &request.input))?;
         let place = v1::FilePlace {
             job_id: producer.0,

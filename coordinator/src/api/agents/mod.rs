@@ -210,7 +210,7 @@ impl AgentService for Api {
             )
         };
         let call = LinkCall::from_metadata(request.metadata()).ok_or_else(invalid_metadata)?;
-        let reach_result = relay_gang_link(self, node, &call, request.into_inner()).await;
+        let relay_result = relay_gang_link(self, node, &call, request.into_inner()).await;
         let to_refusal = |error: GangRelayError| {
             let code = match error {
                 GangRelayError::NotInGang | GangRelayError::NoShim(_) => Code::NotFound,
@@ -219,7 +219,7 @@ impl AgentService for Api {
             };
             Refusal::plain(code, error.to_string())
         };
-        Ok(Response::new(reach_result.map_err(to_refusal)?))
+        Ok(Response::new(relay_result.map_err(to_refusal)?))
     }
 }
 
@@ -229,22 +229,23 @@ impl Api {
         &self,
         request: internal::JoinRequest,
     ) -> Result<internal::JoinResponse, Refusal> {
-        let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
+        let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
-        let PresentedToken { id: token, secret_sha256 } = presented;
+        let PresentedToken { id: token, secret_sha256 } = presented_token;
         // The token of a managed pool's machine is stored in the machine's record, not with other
         // tokens.
         let is_machine_token =
             |state: &State| state.machine_to_join(&request.name, token, &secret_sha256).is_some();
-        if let Err(refusal) = self.check_token(&presented, &request_id).await {
+        if let Err(refusal) = self.check_token(&presented_token, &request_id).await {
             let (_, current_state) = self.raft.state();
             if !is_machine_token(&current_state) {
                 return Err(refusal);
             }
         }
-        // Use the initial feature level; the agent reports its full inventory once it starts. At
-        // the current level, a retry after a feature level raise would be a different request.
+        // Restrict the inventory to the initial feature level. Otherwise, a join that is retried
+        // after the level was raised would be a different request. The agent reports its full
+        // inventory once it starts.
         let inventory =
             Inventory::from_payload(&request.inventory)?.restricted_to_level(feature::INITIAL);
         let names = certificate_names(&inventory);

@@ -38,14 +38,13 @@ use yard_proto::{INCARNATION, MEMBERS_INDEX};
 use yard_runtime::identity::{Peer, Principal};
 use yard_runtime::tls::Caller;
 
-/// The content type of plain text.
 const PLAIN_TEXT: &str = "text/plain";
 
 /// The authenticated caller. Stored in the extensions of every request.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiCaller {
     peer: Option<Arc<Peer>>,
-    /// The permission that the RPC requires.
+    /// The permission that the called RPC requires, kept so that it can be checked again.
     required_permission: Permission,
 }
 
@@ -169,7 +168,7 @@ where
             .and_then(|required| {
                 Ok((required, self.acquire_unauthenticated_permit(connection.as_ref())?))
             });
-        let (required, permit) = match admission {
+        let (required, unauthenticated_permit) = match admission {
             Ok(admission) => admission,
             Err(refusal) => {
                 return std::future::ready(Ok(refusal_response(member, refusal))).boxed();
@@ -193,7 +192,7 @@ where
         let replacement = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, replacement);
         let respond = async move {
-            let _permit = permit;
+            let _unauthenticated_permit = unauthenticated_permit;
             let _user_permit = match limited_user {
                 Some(user) => {
                     match acquire_user_permit(&member, &api_caller, user, &mut request).await {
@@ -228,7 +227,7 @@ impl<S> AuthService<S> {
     fn serve_non_grpc(
         &self,
         request: &http::Request<Body>,
-        caller: Option<Caller>,
+        connection: Option<Caller>,
     ) -> BoxFuture<'static, http::Response<Body>> {
         let member = Arc::clone(&self.member);
         let path = request.uri().path().to_string();
@@ -237,20 +236,20 @@ impl<S> AuthService<S> {
         let is_download =
             request.method() == http::Method::GET && path.starts_with(program::PATH_PREFIX);
         let permit = if is_download {
-            self.acquire_unauthenticated_permit(caller.as_ref())
+            self.acquire_unauthenticated_permit(connection.as_ref())
         } else {
             Ok(None)
         };
         let respond = async move {
-            let mut response = match (caller, permit) {
+            let mut response = match (connection, permit) {
                 (_, Err(refusal)) => {
                     text_response(503, PLAIN_TEXT, format!("{}\n", refusal.message()))
                 }
-                (Some(caller), Ok(_permit)) if is_download => {
-                    program::serve(member, path, caller).await
+                (Some(connection), Ok(_permit)) if is_download => {
+                    program::serve(member, path, connection).await
                 }
-                (caller, Ok(_)) if is_http2 => {
-                    let peer = caller.and_then(|caller| caller.peer);
+                (connection, Ok(_)) if is_http2 => {
+                    let peer = connection.and_then(|connection| connection.peer);
                     serve_plain_http(&member, &path, peer.as_deref(), format)
                 }
                 (_, Ok(_)) => text_response(505, PLAIN_TEXT, "use HTTP/2\n".into()),
@@ -267,12 +266,13 @@ impl<S> AuthService<S> {
     /// Acquires a permit for a caller without a certificate. Other callers need none.
     fn acquire_unauthenticated_permit(
         &self,
-        caller: Option<&Caller>,
+        connection: Option<&Caller>,
     ) -> Result<Option<CallPermit>, Refusal> {
-        let Some(anonymous) = caller.filter(|caller| caller.peer.is_none()) else {
+        let Some(anonymous_connection) = connection.filter(|connection| connection.peer.is_none())
+        else {
             return Ok(None);
         };
-        match self.limits.try_acquire(anonymous.address) {
+        match self.limits.try_acquire(anonymous_connection.address) {
             Some(permit) => Ok(Some(permit)),
             None => {
                 let message = "too many concurrent calls on a connection without a certificate";
@@ -309,9 +309,9 @@ fn refusal_response(member: &Member, refusal: Refusal) -> http::Response<Body> {
     response
 }
 
-/// Adds two headers. The log index of the current coordinator list lets a client with an older list
-/// refresh it. The cluster's incarnation lets a client that knows a later one ignore this
-/// coordinator.
+/// Adds two headers. The log index of the current coordinator list shows a client that its own list
+/// is outdated. The incarnation lets a client ignore this coordinator if the cluster has since been
+/// restored elsewhere.
 fn add_membership_headers(member: &Member, response: &mut http::Response<Body>) {
     let headers = response.headers_mut();
     headers.insert(MEMBERS_INDEX, member.raft.membership_index().0.into());
@@ -461,7 +461,8 @@ fn check_certificate(member: &Member, state: &State, peer: &Peer) -> Result<(), 
 }
 
 /// Checks that a calling coordinator belongs to the cluster. A coordinator stops when it receives
-/// the error that it was removed, so that error is based only on the applied state.
+/// the "was removed" error, so that error is returned only if the applied state confirms the
+/// removal.
 fn check_membership(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal> {
     let peers = member.raft.peers();
     if peers.contains_key(&id) {
@@ -471,8 +472,8 @@ fn check_membership(member: &Member, state: &State, id: MemberId) -> Result<(), 
         let message = format!("coordinator {id} was removed from the cluster");
         return Err(Refusal::new(Code::Unauthenticated, ErrorCode::NotAMember, message));
     }
-    // If this coordinator is behind, it does not know those that joined since, and its leader may
-    // be one of them. Ids only increase, so admit any id above the highest known one.
+    // If this coordinator is behind, it does not know the coordinators that joined since, and the
+    // leader may be one of them. Ids only increase, so admit any id above the highest known one.
     if peers.last_key_value().is_none_or(|(highest_id, _)| id > *highest_id) {
         Ok(())
     } else {

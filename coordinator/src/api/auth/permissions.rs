@@ -8,7 +8,8 @@ use yard_core::command::Role;
 /// The kind of caller that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission {
-    /// Any caller, even without a certificate. The handler checks the request's token, if any.
+    /// Any caller, even without a certificate. Where the RPC needs a login or join token, its
+    /// handler checks that token.
     Token,
     /// Any user, regardless of role.
     User,
@@ -23,7 +24,7 @@ pub(crate) enum Permission {
     Agent,
     /// A coordinator.
     Member,
-    /// A service.
+    /// A service identity, such as that of the provider or the portal.
     Service,
     /// A user or a service.
     UserOrService,

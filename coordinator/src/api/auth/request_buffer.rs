@@ -31,7 +31,8 @@ pub(crate) async fn buffer_request(
     mut buffer_permit: UserPermit,
 ) -> Result<Body, Refusal> {
     let mut buffered = BytesMut::new();
-    // Stop at the size limit: the beginning of an oversized request suffices to refuse it later.
+    // Stop at the size limit: the gRPC decoder needs only the beginning of an oversized request to
+    // refuse it.
     while buffered.len() <= PUBLIC_REQUEST_BYTES_MAX {
         let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else { break };
         let frame = frame.map_err(|status| Refusal::plain(status.code(), status.message()))?;
@@ -99,8 +100,8 @@ mod tests {
         let body = |len: usize| Body::new("x".repeat(len));
         let new_permit = || quota.try_acquire(ANN).unwrap();
         let first_request = buffer_request(body(6), new_permit()).await.unwrap();
-        let refused = buffer_request(body(6), new_permit()).await.err().unwrap();
-        assert_eq!(Status::from(refused).code(), Code::Unavailable);
+        let refusal = buffer_request(body(6), new_permit()).await.err().unwrap();
+        assert_eq!(Status::from(refusal).code(), Code::Unavailable);
         let second_request = buffer_request(body(2), new_permit()).await.unwrap();
         assert_eq!(
             (collect_body(first_request).await.len(), collect_body(second_request).await.len()),

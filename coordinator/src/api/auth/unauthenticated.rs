@@ -67,10 +67,10 @@ pub(crate) struct SizeLimitedBody {
 
 impl SizeLimitedBody {
     pub(crate) fn new(inner: Body) -> SizeLimitedBody {
-        let allowance_bytes = UNAUTHENTICATED_BYTES_MAX;
+        let body_remaining_bytes = UNAUTHENTICATED_BYTES_MAX;
         SizeLimitedBody {
             inner,
-            allowance_bytes,
+            allowance_bytes: body_remaining_bytes,
             header: [0; HEADER_BYTES],
             header_len: 0,
             message_remaining_bytes: 0,
@@ -170,8 +170,8 @@ mod tests {
         body.count_and_check(&[7, 7, 0, 0xff, 0xff]).unwrap();
         assert_eq!(body.count_and_check(&[0xff, 0xff]).unwrap_err().code(), Code::OutOfRange);
         let mut body = SizeLimitedBody::new(Body::empty());
-        let len = u32::try_from(UNAUTHENTICATED_BYTES_MAX).unwrap().to_be_bytes();
-        body.count_and_check(&[0, len[0], len[1], len[2], len[3]]).unwrap();
+        let len_bytes = u32::try_from(UNAUTHENTICATED_BYTES_MAX).unwrap().to_be_bytes();
+        body.count_and_check(&[0, len_bytes[0], len_bytes[1], len_bytes[2], len_bytes[3]]).unwrap();
         body.count_and_check(&vec![0; UNAUTHENTICATED_BYTES_MAX - HEADER_BYTES]).unwrap();
         assert_eq!(
             body.count_and_check(&[0]).unwrap_err().code(),

@@ -1,8 +1,8 @@
 //! Streams a backup to an administrator.
 //!
 //! Any coordinator can write a backup, from a state that includes every acknowledged change. A
-//! blocking thread encodes and hashes it, a few pieces ahead of the client, while a Tokio task
-//! fetches the stored files for that thread.
+//! blocking thread encodes and hashes the backup, a few pieces ahead of the client, while a Tokio
+//! task fetches the stored files for that thread.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -49,7 +49,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SaveSnapshotRequest,
     ) -> Result<ResponseStream<v1::SnapshotPiece>, Refusal> {
-        // These clients cannot print a warning, so it is logged here.
+        // Such clients cannot print a warning, so it is logged here.
         tracing::warn!(
             "saving a backup without outputs, logs and attempt history: upgrade the client"
         );
@@ -59,8 +59,8 @@ impl Api {
         Ok(Box::pin(pieces.await?.map(move |piece| piece.map(to_legacy_piece))))
     }
 
-    /// Streams a backup that includes job code and copies of node files, unless the request omits
-    /// them.
+    /// Streams a backup that includes job code and the copies of outputs and logs, unless the
+    /// request omits them.
     pub(crate) async fn save_backup(
         &self,
         caller: &ApiCaller,
@@ -77,14 +77,14 @@ impl Api {
 
     /// Starts a backup in the background, and returns the stream of its pieces. With
     /// `wrapping_key`, the backup includes the cluster's sealing keys, encrypted with that key.
-    /// `recipe` holds the parameters with which the client derived `wrapping_key` from a
+    /// `kdf_params` holds the parameters with which the client derived `wrapping_key` from a
     /// passphrase.
     async fn stream_backup(
         &self,
         caller: &ApiCaller,
         mut scope: Scope,
         wrapping_key: Option<v1::Secret>,
-        recipe: String,
+        kdf_params: String,
     ) -> Result<ResponseStream<v1::BackupPiece>, Refusal> {
         // Fail early without the certificate authority, whose keys are part of every backup.
         self.authority()?;
@@ -95,11 +95,12 @@ impl Api {
             );
             Refusal::unavailable(message)
         })?;
+        // Wait until the local state includes every acknowledged change.
         self.fresh_state(LogIndex(0)).await?;
         let (index, state) = self.raft.state();
         let mut sealed_keys = None;
         if let Some(wrapping_key) = &wrapping_key {
-            let (keys, key_ids) = self.wrap_sealing_keys(&state, wrapping_key, &recipe).await?;
+            let (keys, key_ids) = self.wrap_sealing_keys(&state, wrapping_key, &kdf_params).await?;
             sealed_keys = Some(keys);
             scope.key_ids = Some(key_ids);
         }
@@ -109,7 +110,8 @@ impl Api {
         let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_CHUNKS_MAX);
         let api = self.clone();
         let prepared = PreparedBackup { head, sealed_keys, state, scope, permit };
-        // A separate Tokio task, so that a slow client cannot make a call to a peer time out.
+        // Write in a separate Tokio task, so that a slow client cannot make a call to a peer time
+        // out.
         tokio::spawn(async move {
             tokio::select! {
                 () = piece_tx.closed() => {}
@@ -139,7 +141,7 @@ impl Api {
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
         let plan = backup::plan(self, &state, &scope).await;
         let mut plan = plan.map_err(|error| backup_failed(error.to_string()))?;
-        let mut unreachable = std::mem::take(&mut plan.unreachable_coordinators);
+        let mut unreachable_coordinators = std::mem::take(&mut plan.unreachable_coordinators);
         let (fetch_tx, mut fetch_rx) = mpsc::channel(1);
         let api = self.clone();
         let write = move || {
@@ -168,11 +170,13 @@ impl Api {
             let sealed_keys = sealed_keys.as_ref();
             let state = &state;
             let backup = Backup { head, authority, sealed_keys, state, plan };
-            backup.write(&mut fetch, &mut sink, &|| items_done.set(items_done.get() + 1))
+            let on_item_done = || items_done.set(items_done.get() + 1);
+            backup.write(&mut fetch, &mut sink, &on_item_done)
         };
         let serve_fetches = async {
             while let Some((key, source, offset, reply_tx)) = fetch_rx.recv().await {
-                let fetched = backup::fetch(self, &key, source, offset, &mut unreachable).await;
+                let fetched =
+                    backup::fetch(self, &key, source, offset, &mut unreachable_coordinators).await;
                 let _ = reply_tx.send(fetched);
             }
         };
@@ -188,7 +192,7 @@ impl Api {
         &self,
         state: &State,
         wrapping_key: &v1::Secret,
-        recipe: &str,
+        kdf_params: &str,
     ) -> Result<(SealedKeys, BTreeSet<u64>), Refusal> {
         let invalid_key = || {
             Refusal::invalid(
@@ -197,10 +201,10 @@ impl Api {
             )
         };
         let wrapping_key = SealingKey::from_text(&wrapping_key.text).map_err(|_| invalid_key())?;
-        recipe.parse::<KdfParams>().map_err(|_| invalid_key())?;
+        kdf_params.parse::<KdfParams>().map_err(|_| invalid_key())?;
         let keys = secrets::export_keys(self, state).await?;
         let ids = keys.lines().filter_map(|line| Some(SealingKey::from_text(line).ok()?.id()));
-        Ok((SealedKeys::seal(&wrapping_key, recipe, self.cluster, &keys), ids.collect()))
+        Ok((SealedKeys::seal(&wrapping_key, kdf_params, self.cluster, &keys), ids.collect()))
     }
 
     fn backup_head(&self, index: LogIndex, state: &State) -> BackupHead {

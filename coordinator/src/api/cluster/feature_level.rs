@@ -43,19 +43,22 @@ impl Api {
         let candidates = statuses.keys().copied().chain(state.feature_level_members());
         let is_leaving =
             |id: &MemberId| state.members.get(id).is_some_and(|member| member.is_leaving);
-        let required: BTreeSet<MemberId> = candidates.filter(|id| !is_leaving(id)).collect();
-        let blockers: Vec<String> =
-            required.iter().filter_map(|id| upgrade_blocker(level, *id, &statuses)).collect();
+        let required_members: BTreeSet<MemberId> =
+            candidates.filter(|id| !is_leaving(id)).collect();
+        let blockers: Vec<String> = required_members
+            .iter()
+            .filter_map(|id| upgrade_blocker(level, *id, &statuses))
+            .collect();
         if !blockers.is_empty() {
-            let current = state.feature_level;
+            let current_level = state.feature_level;
             let blockers = blockers.join("; ");
-            let is_at_highest_level = required.iter().all(|id| match statuses.get(id) {
-                Some(Ok(status)) => status.feature_level_max <= current.0,
+            let is_at_highest_level = required_members.iter().all(|id| match statuses.get(id) {
+                Some(Ok(status)) => status.feature_level_max <= current_level.0,
                 Some(Err(_)) | None => false,
             });
             let message = if is_at_highest_level {
                 format!(
-                    "the cluster is already at feature level {current}, the highest that its \
+                    "the cluster is already at feature level {current_level}, the highest that its \
                      coordinators support; level {level} needs an upgrade first: {blockers}"
                 )
             } else {
@@ -63,10 +66,10 @@ impl Api {
             };
             return Err(version_too_old_error(message));
         }
-        // Apply checks `understood_by` again: a coordinator that joined in the meantime was not
+        // Apply checks `supported_by` again: a coordinator that joined in the meantime was not
         // queried.
         let version = self.build.version.into();
-        let raise = FeatureLevelRaise { level, version, supported_by: required };
+        let raise = FeatureLevelRaise { level, version, supported_by: required_members };
         let command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
         // Authorization has verified that the caller is an admin; the log records the leader as the
         // actor. The command includes the set of queried coordinators, which may differ in a retry,

@@ -29,7 +29,7 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 const PROMOTION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new leader may take to receive the first responses of its followers.
 const FOLLOWER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval for polling the membership or the leader's view of its followers.
+/// The interval for polling the applied state or the leader's view of its followers.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The retry delay that a client is given while no leader is known.
 const NO_LEADER_RETRY_DELAY_MS: u64 = 100;
@@ -97,7 +97,9 @@ impl Api {
             }
         };
         let lag = self.raft.leader_view().and_then(|view| {
-            view.match_indexes.get(&id).map(|matched| view.last_index.0.saturating_sub(matched.0))
+            view.match_indexes
+                .get(&id)
+                .map(|match_index| view.last_index.0.saturating_sub(match_index.0))
         });
         let reason = match (missing_data, lag) {
             (Some(missing_data), _) => {
@@ -157,36 +159,39 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         let keeps_quorum = |view: &LeaderView| {
-            let remaining = view.membership.voters_without(id, &state.members);
-            remaining.is_empty() || view.membership.has_quorum(&remaining)
+            let remaining_voters = view.membership.voters_without(id, &state.members);
+            remaining_voters.is_empty() || view.membership.has_quorum(&remaining_voters)
         };
         let Some(view) = self.wait_for_leader_view(keeps_quorum).await.filter(|_| self.is_leader())
         else {
             return Err(self.not_leader_error());
         };
-        let remaining = view.membership.voters_without(id, &state.members);
+        let remaining_voters = view.membership.voters_without(id, &state.members);
         // Check before proposing: a committed removal that has to wait for a quorum would take
         // effect later, when the operator no longer expects it.
         if view.membership.voters.contains(&id)
-            && !remaining.is_empty()
-            && !view.membership.has_quorum(&remaining)
+            && !remaining_voters.is_empty()
+            && !view.membership.has_quorum(&remaining_voters)
         {
-            let reachable = remaining.intersection(&view.membership.responsive).count();
+            let reachable_count =
+                remaining_voters.intersection(&view.membership.responsive).count();
             let message = format!(
-                "of the {} voting coordinators that would remain, only {reachable} answer, \
+                "of the {} voting coordinators that would remain, only {reachable_count} answer, \
                  which is not a quorum; start the others first, or remove them",
-                remaining.len()
+                remaining_voters.len()
             );
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
-        if id == self.id && !remaining.is_empty() {
-            let successor =
-                self.choose_successor().await.filter(|successor| remaining.contains(successor));
+        if id == self.id && !remaining_voters.is_empty() {
+            let successor = self
+                .choose_successor()
+                .await
+                .filter(|successor| remaining_voters.contains(successor));
             self.transfer_leadership_to(successor).await?;
             return Err(self.redirect_to_leader(successor));
         }
         let is_leaving = state.members.get(&id).is_some_and(|record| record.is_leaving);
-        Ok(!remaining.is_empty() && !is_leaving && self.is_known_member(id, &state))
+        Ok(!remaining_voters.is_empty() && !is_leaving && self.is_known_member(id, &state))
     }
 
     /// Waits until a committed removal has taken effect.
@@ -197,8 +202,7 @@ impl Api {
         Err(Refusal::unavailable(format!("the removal of coordinator {id} is still in progress")))
     }
 
-    /// Transfers leadership to the requested voter, or to the best successor if the request has id
-    /// 0.
+    /// Transfers leadership to the requested voter, or to the best successor if `member_id` is 0.
     pub(crate) async fn transfer_leadership(
         &self,
         _: &ApiCaller,
@@ -234,7 +238,8 @@ impl Api {
         }
         let target = self.transfer_leadership_to(target).await?;
         let (_, state) = self.raft.state();
-        let term = state.leader.filter(|id| id.member == target).map_or(0, |id| id.term);
+        let term =
+            state.leader.filter(|leader| leader.member == target).map_or(0, |leader| leader.term);
         Ok(v1::TransferLeaderResponse { leader: Some(v1::Leader { term, member_id: target.0 }) })
     }
 
@@ -244,9 +249,9 @@ impl Api {
         is_in_state || self.raft.peers().contains_key(&id)
     }
 
-    /// Waits until the leader's view of its followers meets `condition`, since a new leader has no
-    /// responses yet. After a timeout, returns the current view. `None` if this coordinator is not
-    /// the leader.
+    /// Waits until the leader's view of its followers meets `condition`. The wait is needed because
+    /// a new leader has no responses from them yet. After a timeout, returns the current view.
+    /// `None` if this coordinator is not the leader.
     async fn wait_for_leader_view(
         &self,
         condition: impl Fn(&LeaderView) -> bool,

@@ -52,12 +52,13 @@ impl Api {
             "" => None,
             key => Some(parse_usage_key(key).ok_or(convert::ConvertError::BadKey)?),
         };
-        let owner = match request.owner.as_str() {
+        let owner_filter = match request.owner.as_str() {
             "" => None,
-            // An unknown user matches nothing. An error would reveal which users exist.
+            // `Some(None)`, for an unknown user, matches nothing. An error would reveal which users
+            // exist.
             name => Some(yard_convert::user_id(&view.state, name).ok()),
         };
-        let queue = match request.queue.as_str() {
+        let queue_filter = match request.queue.as_str() {
             "" => None,
             name => Some(yard_convert::queue_id(&view.state, name)?),
         };
@@ -65,8 +66,8 @@ impl Api {
         let rows = view.state.usage.iter().filter(|(key, _)| {
             after_key.as_ref().is_none_or(|after_key| *key > after_key)
                 && (request.first_day..=last_day).contains(&key.day)
-                && owner.is_none_or(|owner| owner == Some(key.owner))
-                && queue.is_none_or(|queue| queue == key.queue)
+                && owner_filter.is_none_or(|owner| owner == Some(key.owner))
+                && queue_filter.is_none_or(|queue| queue == key.queue)
                 && may_see_usage(&view, key)
         });
         let keyed_rows = rows.map(|(key, usage)| {

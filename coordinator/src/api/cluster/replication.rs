@@ -40,8 +40,9 @@ impl Api {
         Ok(status)
     }
 
-    /// Advances the removal of a coordinator: waits briefly while its data is moved, and removes it
-    /// once that is done. The client repeats the call until the response has `is_removed`.
+    /// Advances the removal of a coordinator: waits briefly while its data is moved to the others,
+    /// and removes the coordinator once that is done. The client repeats the call until the
+    /// response has `is_removed`.
     pub(crate) async fn decommission(
         &self,
         caller: &ApiCaller,
@@ -57,9 +58,10 @@ impl Api {
                     response.bytes_left = bytes;
                     return Ok(response);
                 }
-                DrainStatus::Busy(other) => {
+                DrainStatus::Busy(other_id) => {
                     let message = format!(
-                        "cannot remove coordinator {id} while coordinator {other} is being removed"
+                        "cannot remove coordinator {id} while coordinator {other_id} is being \
+                         removed"
                     );
                     return Err(Refusal::unavailable(message));
                 }
@@ -89,7 +91,7 @@ impl Api {
     }
 }
 
-/// A viewer sees all jobs, but may not list secrets.
+/// Removes the names of secrets from `status`: a viewer sees all jobs, but may not list secrets.
 fn hide_secret_names(status: &mut v1::ReplicationStatusResponse) {
     let affected_by_kind = status
         .kinds

@@ -75,18 +75,21 @@ impl Api {
         let count_reachable = |voters: &BTreeSet<MemberId>| {
             voters.iter().filter(|id| statuses.get(*id).is_some_and(Result::is_ok)).count()
         };
-        let (reachable, voter_count) = std::iter::once(&membership.voters)
+        // During a membership change, both the old and the new voters need a majority.
+        let (reachable_count, voter_count) = std::iter::once(&membership.voters)
             .chain(&membership.new_voters)
             .map(|voters| (count_reachable(voters), voters.len()))
-            .find(|(reachable, voter_count)| *voter_count > 0 && *reachable <= voter_count / 2)?;
+            .find(|(reachable_count, voter_count)| {
+                *voter_count > 0 && *reachable_count <= voter_count / 2
+            })?;
         // Busy coordinators may miss the deadline of a status request, and still form a quorum.
         if self.read_index.fetch().await != Err(ReadIndexError::NoLeader) {
             return None;
         }
         let message = format!(
-            "no quorum: coordinator {} reaches {reachable} of {voter_count} voting coordinators, \
-             and {} are needed; start the others, or if they are permanently lost, follow \
-             docs/operating/bad-day.md",
+            "no quorum: coordinator {} reaches {reachable_count} of {voter_count} voting \
+             coordinators, and {} are needed; start the others, or if they are permanently lost, \
+             follow docs/operating/bad-day.md",
             self.id,
             voter_count / 2 + 1
         );

@@ -36,7 +36,8 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// How long to wait for the next message of an upload.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often to check whether this coordinator has capacity to serve a node that it redirected.
+/// How often to check whether this coordinator has capacity to take over the download of a node
+/// that it redirected.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum length of the version-control revision that is stored with a job's code.
 const REVISION_CHARS_MAX: usize = 64;
@@ -89,8 +90,8 @@ impl Api {
         user: PrincipalId,
         requests: Streaming<v1::UploadRequest>,
     ) -> ResponseStream<v1::UploadResponse> {
-        let initial = Some((self.clone(), UploadState::ReceivingManifest(requests)));
-        Box::pin(stream::unfold(initial, move |upload_state| async move {
+        let initial_state = Some((self.clone(), UploadState::ReceivingManifest(requests)));
+        Box::pin(stream::unfold(initial_state, move |upload_state| async move {
             let (api, upload_state) = upload_state?;
             let step = match upload_state {
                 UploadState::ReceivingManifest(mut requests) => {
@@ -144,8 +145,8 @@ impl Api {
         Ok(UploadManifest { encoded: bytes, manifest, contents, missing_positions: missing })
     }
 
-    /// Parses a manifest and checks its limits. A long one takes a while, so this uses a blocking
-    /// thread.
+    /// Parses a manifest and checks its limits. Parsing a long manifest is slow, so it runs on a
+    /// blocking thread.
     pub(crate) async fn parse_manifest(&self, bytes: Bytes) -> Result<Manifest, Refusal> {
         let parse = move || Ok::<_, io::Error>(Manifest::from_bytes(&bytes));
         let manifest = run_blocking(&*self.env, parse).await.map_err(BundleError::from)?;
@@ -195,19 +196,21 @@ impl Api {
         })
     }
 
-    /// Starts to store an upload. The store evicts nothing until it knows which code is still
-    /// needed. So if it is full, this passes it the code of the unfinished jobs and tries again.
+    /// Starts to store an upload. The store evicts nothing until it has the list of code that is
+    /// still needed. So if the store is full, collects its garbage with the code of the unfinished
+    /// jobs as that list, and tries again.
     async fn begin_upload(
         &self,
         user: PrincipalId,
         upload_manifest: &UploadManifest,
     ) -> Result<Upload, BundleError> {
         let begin = || {
+            let output_label = None;
             self.code_bundles.begin_upload(
                 user,
                 upload_manifest.encoded.clone(),
                 upload_manifest.missing_contents(),
-                None,
+                output_label,
             )
         };
         match begin().await {
@@ -259,15 +262,16 @@ impl Api {
         &self,
         mut pieces: Streaming<internal::PutPackRequest>,
     ) -> Result<internal::PutPackResponse, Refusal> {
-        let first = next_upload_message(&mut pieces).await?.and_then(|piece| piece.what);
-        let Some(put_pack_request::What::Head(head)) = first else {
+        let first_message = next_upload_message(&mut pieces).await?.and_then(|piece| piece.what);
+        let Some(put_pack_request::What::Head(head)) = first_message else {
             return Err(Refusal::invalid("head", "must be the first message"));
         };
         let contents = self.parse_manifest(head.list.clone()).await?.contents();
         let contents = contents_at(&contents, &head.positions);
+        let output_label = None;
         let mut upload = self
             .code_bundles
-            .begin_upload(PrincipalId(head.owner_id), head.list, contents, None)
+            .begin_upload(PrincipalId(head.owner_id), head.list, contents, output_label)
             .await?;
         while let Some(piece) = next_upload_message(&mut pieces).await? {
             let Some(put_pack_request::What::Data(data)) = piece.what else {
@@ -287,8 +291,8 @@ impl Api {
     ) -> Result<ResponseStream<TreePiece>, Refusal> {
         let (_, state) = self.raft.state();
         let job = JobId(request.job_id);
-        // This coordinator may not have applied the assignment yet, or may lack the files that
-        // another has.
+        // This coordinator may not have applied the assignment yet, or may lack files that another
+        // coordinator has.
         let try_another_coordinator =
             |problem: &str| Refusal::unavailable(format!("{problem}; ask another coordinator"));
         let tree_and_requester =
@@ -352,8 +356,8 @@ impl Api {
                 .is_ok_and(|is_present| !is_present)
     }
 
-    /// Redirects an agent to the node `source`. The stream stays open, and a later, empty piece
-    /// tells the agent that this coordinator now has capacity to serve it.
+    /// Redirects an agent to the node `source`. The stream stays open: a later, empty piece signals
+    /// that this coordinator now has capacity to serve the agent.
     fn redirect_to_node(
         &self,
         source: TreeSource,
@@ -445,10 +449,11 @@ fn requesting_node(
     request: &internal::FetchTreeRequest,
 ) -> Option<RequestingNode> {
     let record = state.nodes.get(node)?;
-    // An older agent sends no name for the tree, and cannot serve it.
+    // An older agent does not send the name under which it serves the tree, so it cannot be a
+    // source.
     let can_serve = request.name.len() == size_of::<Hash>();
     let port = record.inventory.peer_port().filter(|port| *port > 0 && can_serve);
-    let source = port.map(|port| TreeSource {
+    let peer_address = port.map(|port| TreeSource {
         node_id: node.0,
         address: record.inventory.address.clone(),
         port: port.into(),
@@ -457,7 +462,7 @@ fn requesting_node(
     Some(RequestingNode {
         node,
         pool: record.pool,
-        peer_address: source,
+        peer_address,
         can_read_from_peers: request.from_nodes,
     })
 }

@@ -37,23 +37,23 @@ impl Api {
             Refusal::invalid("provisioning", "required; send the complete settings")
         })?;
         let provider = provider_named(&view.state, &settings.provider)?;
-        let create = request
+        let new_pool_config = request
             .create
             .as_ref()
             .map(|pool_settings| self.validated_pool_change(&view, Some(pool_settings)));
         let mut new_settings = yard_convert::provisioning_from_proto(provider, settings)?;
         // An older client does not send this limit, and must not reset it.
         if settings.keep_limit.is_none() {
-            let current = view
+            let current_pool = view
                 .state
                 .pools
                 .find(&request.pool)
                 .and_then(|id| view.state.managed_pools.get(&id));
             new_settings.unsaved_data_timeout_ms =
-                current.and_then(|current| current.settings.unsaved_data_timeout_ms);
+                current_pool.and_then(|current_pool| current_pool.settings.unsaved_data_timeout_ms);
         }
         let command = ProvisionCommand::Configure {
-            new_pool_settings: create.transpose()?.map(Box::new),
+            new_pool_settings: new_pool_config.transpose()?.map(Box::new),
             settings: Box::new(new_settings),
             pool: request.pool,
             initial_count: request.initial,
@@ -72,17 +72,19 @@ impl Api {
         let state = &view.state;
         let pool = view.state.managed_pools.get(&id)?;
         let machines = state.machines_of(id).map(|(_, machine)| machine);
-        let stuck = machines
+        let stuck_machines = machines
             .filter(|machine| machine.unsaved.is_some() || machine.last_retried_error.is_some());
-        let stuck =
-            stuck.take(STUCK_MACHINES_MAX).map(|machine| view.machine_message(machine)).collect();
+        let stuck_machines = stuck_machines
+            .take(STUCK_MACHINES_MAX)
+            .map(|machine| view.machine_message(machine))
+            .collect();
         let provider = state.services.get(&pool.settings.provider).into_iter();
         let unknown_vms = provider.flat_map(|service| &service.unknown_vms);
         let to_failed_orders = |gang: &GangFailures| v1::FailedOrders {
             job_id: view.can_see_job(gang.job).then_some(gang.job.0),
             ..yard_convert::failed_orders_to_proto(gang, view.now_ms())
         };
-        // Console output is only shown with a single machine, and only to operators.
+        // A machine's console output is shown only in its own details, and only to operators.
         let with_logs = false;
         let details = v1::ManagedPool {
             errors: pool
@@ -90,7 +92,7 @@ impl Api {
                 .iter()
                 .map(|error| yard_convert::machine_error_to_proto(error, with_logs))
                 .collect(),
-            stuck,
+            stuck: stuck_machines,
             failed_gangs: state.waiting_failed_gangs(id).map(to_failed_orders).collect(),
             budgets: yard_convert::budgets_with_spending(state, view.stamp(), |scope| {
                 scope == BudgetScope::Pool(id)
@@ -98,10 +100,17 @@ impl Api {
             unknown_vms: unknown_vms.map(ToString::to_string).collect(),
             ..yard_convert::managed_pool_to_proto(state, id, view.now_ms())?
         };
-        let min = pool.settings.machines_min;
-        let max = pool.settings.machines_max;
-        let target = if min == max { Some(max) } else { self.pool_target_size(view, id).await };
-        Some(v1::ManagedPool { target: target.map(|count| count.clamp(min, max)), ..details })
+        let machines_min = pool.settings.machines_min;
+        let machines_max = pool.settings.machines_max;
+        let target = if machines_min == machines_max {
+            Some(machines_max)
+        } else {
+            self.pool_target_size(view, id).await
+        };
+        Some(v1::ManagedPool {
+            target: target.map(|count| count.clamp(machines_min, machines_max)),
+            ..details
+        })
     }
 
     /// The pool's target size: the machines that count toward its minimum, plus those that the
@@ -113,12 +122,13 @@ impl Api {
         let permit = self.dry_runs.acquire().await.ok()?;
         let compute_target = move || -> std::io::Result<u32> {
             let _permit = permit;
-            let existing =
+            let existing_count =
                 state.machines_of(id).filter(|(_, machine)| machine.counts_toward_min()).count();
             let requests = yard_autoscaler::decide(&state, now_ms).requests;
-            let to_order =
+            let order_counts =
                 requests.iter().filter(|request| request.pool == id).map(|request| request.count);
-            Ok(to_order.fold(u32::try_from(existing).unwrap_or(u32::MAX), u32::saturating_add))
+            Ok(order_counts
+                .fold(u32::try_from(existing_count).unwrap_or(u32::MAX), u32::saturating_add))
         };
         run_blocking(&*self.env, compute_target).await.ok()
     }

@@ -26,7 +26,8 @@ serve!(HolderService [] {
     get_queue: v1::GetQueueRequest => v1::GetQueueResponse = get_queue;
     create_queue: v1::CreateQueueRequest => v1::Changed = create_queue;
     set_queue: v1::SetQueueRequest => v1::Changed = set_queue;
-    set_queue_capacity_order: v1::SetQueueCapacityOrderRequest => v1::Changed = set_queue_capacity_order;
+    set_queue_capacity_order: v1::SetQueueCapacityOrderRequest => v1::Changed
+        = set_queue_capacity_order;
     set_queue_policy: v1::SetQueuePolicyRequest => v1::Changed = set_queue_policy;
     get_scheduling: v1::GetSchedulingRequest => v1::GetSchedulingResponse = get_scheduling;
     set_scheduler: v1::SetSchedulerRequest => v1::Changed = configure_scheduler;
@@ -91,11 +92,11 @@ impl Api {
         request: v1::CreateQueueRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        let change = match &request.settings {
+        let config = match &request.settings {
             Some(settings) => yard_convert::queue_config_from_proto(&view.state, settings)?,
             None => Default::default(),
         };
-        let command = Command::Config(ConfigCommand::AddQueue(request.queue, change));
+        let command = Command::Config(ConfigCommand::AddQueue(request.queue, config));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
@@ -109,8 +110,8 @@ impl Api {
         let settings = request.settings.as_ref();
         let settings = settings
             .ok_or_else(|| Refusal::invalid("settings", "required; send the complete settings"))?;
-        let change = yard_convert::queue_config_from_proto(&view.state, settings)?;
-        let command = Command::Config(ConfigCommand::SetQueue(id, change));
+        let config = yard_convert::queue_config_from_proto(&view.state, settings)?;
+        let command = Command::Config(ConfigCommand::SetQueue(id, config));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
@@ -122,11 +123,11 @@ impl Api {
         let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let capacity_order = Some(CapacityOrder::from_number("order", request.order)?);
-        let change = QueueConfig { capacity_order, ..view.state.queues[id].settings.clone() };
+        let config = QueueConfig { capacity_order, ..view.state.queues[id].settings.clone() };
         self.write_and_acknowledge(
             caller,
             &request.request_id,
-            Command::Config(ConfigCommand::SetQueue(id, change)),
+            Command::Config(ConfigCommand::SetQueue(id, config)),
         )
         .await
     }
@@ -142,7 +143,8 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
-    /// One page of pools. Only the leader has the nodes' reports for the image status.
+    /// One page of pools. The image status is filled in only on the leader, which receives the
+    /// nodes' reports.
     pub(crate) fn pool_page(
         &self,
         view: &View,
@@ -164,7 +166,8 @@ impl Api {
         Ok(v1::ListPoolsResponse { pools, page: Some(view.page_info(next_key)) })
     }
 
-    /// The details of one pool. Only the leader has the nodes' reports for the image status.
+    /// The details of one pool. The image status is filled in only on the leader, which receives
+    /// the nodes' reports.
     pub(crate) async fn pool_details(
         &self,
         view: &View,
@@ -191,20 +194,20 @@ impl Api {
         view: &View,
         settings: Option<&v1::PoolSettings>,
     ) -> Result<PoolConfig, Refusal> {
-        let change =
+        let config =
             settings.map(|settings| yard_convert::pool_config_from_proto(&view.state, settings));
-        let change = change.transpose()?.unwrap_or_default();
-        let longest_ms = self.leases.longest_lease().lease_ms();
-        if change.lease_ms > longest_ms {
+        let config = config.transpose()?.unwrap_or_default();
+        let longest_lease_ms = self.leases.longest_lease().lease_ms();
+        if config.lease_ms > longest_lease_ms {
             let problem = format!(
                 "{} exceeds the longest lease that the coordinators allow, {}; \
                  first raise longest_lease_ms in the configuration of every coordinator",
-                format_duration(change.lease_ms),
-                format_duration(longest_ms)
+                format_duration(config.lease_ms),
+                format_duration(longest_lease_ms)
             );
             return Err(Refusal::invalid("settings.lease_ms", &problem));
         }
-        Ok(change)
+        Ok(config)
     }
 
     async fn create_pool(
@@ -213,8 +216,8 @@ impl Api {
         request: v1::CreatePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        let change = self.validated_pool_change(&view, request.settings.as_ref())?;
-        let command = Command::Config(ConfigCommand::AddPool(request.pool, change));
+        let config = self.validated_pool_change(&view, request.settings.as_ref())?;
+        let command = Command::Config(ConfigCommand::AddPool(request.pool, config));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
@@ -228,8 +231,8 @@ impl Api {
         let settings = request.settings.as_ref();
         let settings = settings
             .ok_or_else(|| Refusal::invalid("settings", "required; send the complete settings"))?;
-        let change = self.validated_pool_change(&view, Some(settings))?;
-        let command = Command::Config(ConfigCommand::SetPool(id, change));
+        let config = self.validated_pool_change(&view, Some(settings))?;
+        let command = Command::Config(ConfigCommand::SetPool(id, config));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
@@ -304,9 +307,9 @@ impl Api {
         let after_position = page::after_number::<usize>(request.page.as_ref())?;
         let first_position = after_position.map_or(0, |position| position.saturating_add(1));
         let limits = view.state.holdings.quotas().enumerate().skip(first_position);
-        let rows = limits.map(|(position, (scope, limit))| {
+        let rows = limits.map(|(position, (scope, quota))| {
             let scope = Some(yard_convert::quota_scope_to_proto(&view.state, *scope));
-            (position, v1::Limit { scope, limit: Some(limit.to_proto()) })
+            (position, v1::Limit { scope, limit: Some(quota.to_proto()) })
         });
         let (limits, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListLimitsResponse { limits, page: Some(view.page_info(next_key)) })
@@ -319,8 +322,8 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let scope = yard_convert::quota_scope_from_proto(&view.state, request.scope.as_ref())?;
-        let limit = request.limit.as_ref().map(QuotaLimits::from_proto);
-        let command = Command::Config(ConfigCommand::SetQuota(scope, limit));
+        let quota = request.limit.as_ref().map(QuotaLimits::from_proto);
+        let command = Command::Config(ConfigCommand::SetQuota(scope, quota));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
@@ -331,7 +334,7 @@ impl Api {
     ) -> Result<v1::ListSettingsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
         let after_name = page::after_name(request.page.as_ref());
-        let settings = view.state.settings.iter().filter(|(name, _)| &***name > after_name);
+        let settings = view.state.settings.iter().filter(|&(name, _)| name[..] > *after_name);
         let rows = settings.map(|(name, value)| {
             (name, v1::Setting { name: name.to_string(), value: value.to_string() })
         });

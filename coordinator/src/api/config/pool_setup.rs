@@ -7,7 +7,7 @@ use crate::api::shared::refusal::Refusal;
 use crate::sessions::{ResponseStream, call_agent};
 use yard_convert::FromProto;
 use yard_core::command::{Command, ConfigCommand, Setup};
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{SetupLogWant, member_data};
 use yard_proto::v1;
 
@@ -33,13 +33,14 @@ impl Api {
     ) -> Result<ResponseStream<v1::SetupLogResponse>, Refusal> {
         let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, &request.node)?;
-        let log_request = SetupLogWant { back: u32::from(request.previous) };
+        let runs_ago = u32::from(request.previous);
+        let log_request = SetupLogWant { back: runs_ago };
         let agent_stream =
             call_agent(self, node, caller.user().ok(), member_data::What::SetupLog(log_request))
                 .await?;
         let responses =
             response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), |message| match message {
-                What::SetupLog(log) => Some(v1::SetupLogResponse { data: log.data }),
+                AgentPayload::SetupLog(log) => Some(v1::SetupLogResponse { data: log.data }),
                 _ => None,
             });
         Ok(self.while_authorized(caller, None, responses))

@@ -26,7 +26,8 @@ impl Api {
         let workspace = view.workspace(&request.workspace)?;
         let missing_target = || Refusal::invalid("target", "required; name a secret or a volume");
         let target = request.target.ok_or_else(missing_target)?;
-        // Parsing the specs of many jobs takes as long as a dry run.
+        // Parsing the specs of many jobs is as expensive as a dry run, so it counts toward the same
+        // concurrency limit.
         let state = view.state;
         let permit = self.dry_runs.acquire().await?;
         let search = move || -> io::Result<v1::GetReferencesResponse> {
@@ -54,8 +55,8 @@ fn find_references(
             volume_names.any(|volume| volume.as_str() == name)
         }
     };
-    let mut waiting = v1::JobSample::default();
-    let mut running = v1::JobSample::default();
+    let mut waiting_jobs = v1::JobSample::default();
+    let mut running_jobs = v1::JobSample::default();
     for (id, job) in state.jobs.iter() {
         // A text search is a cheap filter before the spec is parsed.
         let is_mentioned = |name: &String| job.spec.contains(name.as_str());
@@ -66,14 +67,14 @@ fn find_references(
         if is_referencing {
             let has_pending_task =
                 job.tasks.iter().any(|(_, status)| status.phase.state().is_pending());
-            let sample = if has_pending_task { &mut waiting } else { &mut running };
+            let sample = if has_pending_task { &mut waiting_jobs } else { &mut running_jobs };
             sample.count += 1;
             if sample.job_ids.len() < SAMPLE_IDS_MAX {
                 sample.job_ids.push(id.0);
             }
         }
     }
-    v1::GetReferencesResponse { volumes, waiting: Some(waiting), running: Some(running) }
+    v1::GetReferencesResponse { volumes, waiting: Some(waiting_jobs), running: Some(running_jobs) }
 }
 
 fn volumes_with_secret(state: &State, workspace: WorkspaceId, secret: &str) -> Vec<String> {

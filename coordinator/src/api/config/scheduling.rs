@@ -59,8 +59,8 @@ impl Api {
                     .unwrap_or(current.idle_gpus.stop_timeout_ms),
             },
         });
-        let change = ConfigCommand::SetQueue(id, QueueConfig { policy, ..settings.clone() });
-        self.write_and_acknowledge(caller, &request.request_id, Command::Config(change)).await
+        let command = ConfigCommand::SetQueue(id, QueueConfig { policy, ..settings.clone() });
+        self.write_and_acknowledge(caller, &request.request_id, Command::Config(command)).await
     }
 
     pub(super) async fn get_scheduling(
@@ -76,6 +76,7 @@ impl Api {
             let domains = label_values().collect::<BTreeSet<_>>().len() as u32;
             v1::TopologyLevel { label: label.into(), domains, nodes: label_values().count() as u32 }
         };
+        // An account key is a workspace and a user, or `None` for the workspace as a whole.
         let workspace_keys = state.workspaces.iter().map(|(id, _)| (id, None));
         let account_keys = sharing.accounts.iter().map(|(key, _)| *key);
         let mut user_keys = account_keys
@@ -115,10 +116,10 @@ impl Api {
         if request.set_topology {
             settings.topology_labels =
                 request.topology.iter().map(|label| label.trim().into()).collect();
-            for level in &settings.topology_labels {
-                level.parse::<LabelKey>().map_err(|rule| {
+            for label in &settings.topology_labels {
+                label.parse::<LabelKey>().map_err(|rule| {
                     let problem =
-                        format!("\"{level:.80}\" is not a label key such as rack: {rule}");
+                        format!("\"{label:.80}\" is not a label key such as rack: {rule}");
                     Refusal::invalid("topology", &problem)
                 })?;
             }
@@ -237,8 +238,8 @@ fn reservation_message(
     Reservation { request, window, nodes }: &Reservation,
 ) -> v1::Reservation {
     let state = &view.state;
-    let nodes = || nodes.iter().filter_map(|id| state.nodes.get(*id));
-    let conflicts = nodes().flat_map(|node| state.reservation_conflicts(*window, node));
+    let reserved_nodes = || nodes.iter().filter_map(|id| state.nodes.get(*id));
+    let conflicts = reserved_nodes().flat_map(|node| state.reservation_conflicts(*window, node));
     let jobs = conflicts.map(|id| state.allocations[id].job).filter(|job| view.can_see_job(*job));
     let name_if_visible = |name: &str| {
         if view.can_see_workspace(request.workspace) { name.into() } else { String::new() }
@@ -250,7 +251,7 @@ fn reservation_message(
         from_wall_ms: request.start_wall_ms,
         until_wall_ms: request.start_wall_ms + request.duration_ms,
         nodes_requested: request.node_count,
-        nodes: nodes().map(|node| node.name.to_string()).collect(),
+        nodes: reserved_nodes().map(|node| node.name.to_string()).collect(),
         active: window.starts_at_ms <= view.now_ms(),
         conflicting_job_ids: jobs.map(|job| job.0).collect::<BTreeSet<_>>().into_iter().collect(),
     }

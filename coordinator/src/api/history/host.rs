@@ -1,5 +1,5 @@
-//! Connects the history service to this coordinator: job records, which consist of API messages,
-//! and calls to the other coordinators.
+//! Implements the history service's `Host` for this coordinator: builds job records from API
+//! messages, and calls the other coordinators.
 
 use crate::api::jobs::{ended_attempts, job_details, job_labels};
 use crate::member::Member;
@@ -39,12 +39,13 @@ impl Host for Member {
         // Omit the parameters, which the job's spec already contains.
         runs.iter_mut().for_each(|run| run.parameters.clear());
         let journal_records = self.attempts.entries_of_job(id);
-        let mut bytes = 0;
-        let attempts =
-            journal_records.iter().flat_map(|(id, record)| ended_attempts(state, job, *id, record));
+        let mut attempt_bytes = 0;
+        let attempts = journal_records
+            .iter()
+            .flat_map(|(allocation, record)| ended_attempts(state, job, *allocation, record));
         let attempts_within_limit = attempts.take_while(|attempt| {
-            bytes += attempt.encoded_len();
-            bytes <= HISTORY_JOB_BYTES_MAX
+            attempt_bytes += attempt.encoded_len();
+            attempt_bytes <= HISTORY_JOB_BYTES_MAX
         });
         Some(jobs::finished_record(JobRecord {
             scope: jobs::workspace_scope(state, job.workspace),

@@ -1,7 +1,7 @@
 //! The `JobService` calls for archived jobs, which exist only in the history database. A job that
 //! is still in the state is always served from the state.
 
-use super::eviction_warning;
+use super::{ALL_WORKSPACES, eviction_warning};
 use crate::api::Api;
 use crate::api::jobs::hide_confidential;
 use crate::api::shared::read::{View, collect_page};
@@ -12,7 +12,7 @@ use yard_common::id::JobId;
 use yard_coordinator_history::jobs::{self, AbsenceReason, JobSearch};
 use yard_core::command::Role;
 use yard_proto::convert::page;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
@@ -28,7 +28,7 @@ impl Api {
             return Ok(None);
         }
         self.history.flush().await;
-        let scopes = view.history_scopes("")?;
+        let scopes = view.history_scopes(ALL_WORKSPACES)?;
         let lookup = self.history.read(move |db| match db.job(JobId(id), &scopes)? {
             Some(record) => Ok(Ok(record)),
             None => db.absence_reason(JobId(id), &scopes).map(Err),
@@ -59,7 +59,7 @@ impl Api {
     pub(crate) async fn check_not_archived(&self, view: &View, id: u64) -> Result<(), Refusal> {
         match self.find_archived_job(view, id).await {
             Ok(Some(_)) => {}
-            Err(evicted) if evicted.is_not_found() => return Err(evicted),
+            Err(eviction_error) if eviction_error.is_not_found() => return Err(eviction_error),
             Ok(None) | Err(_) => return Ok(()),
         }
         let message = format!(
@@ -103,24 +103,28 @@ impl Api {
             )?;
             Ok((db.search_jobs(&search)?, last_evicted_wall_ms))
         });
-        let (archived, loss_warning) = match query.await {
-            Ok((archived, last_evicted_wall_ms)) => {
-                (archived, last_evicted_wall_ms.map(eviction_warning))
+        let (archived_jobs, loss_warning) = match query.await {
+            Ok((archived_jobs, last_evicted_wall_ms)) => {
+                (archived_jobs, last_evicted_wall_ms.map(eviction_warning))
             }
             Err(error) => (Vec::new(), Some(Refusal::from(error).message().into())),
         };
         response.warnings = self.history_warnings(backlog_warning.into_iter().chain(loss_warning));
         let page_info = response.page.get_or_insert_default();
 
-        // If either source has more jobs, the page must end at that source's last job, or the next
-        // page would skip some. The page also ends at `rows_max`.
-        let sort_key = |id: u64| if newest_first { !id } else { id };
+        // Both the state and the database supply a page. If either has more jobs, the merged page
+        // must end at that source's last job, or the next page would skip some. It also ends after
+        // `rows_max` jobs.
+        let sort_key = |id: u64| if newest_first { u64::MAX - id } else { id };
         let source_last_ids =
-            [page_info.next_key.parse().ok(), archived.get(rows_max - 1).map(|job| job.id)];
+            [page_info.next_key.parse().ok(), archived_jobs.get(rows_max - 1).map(|job| job.id)];
         let jobs = &mut response.jobs;
         let is_archived = |job: &v1::Job| !view.state.jobs.contains(JobId(job.id));
         jobs.extend(
-            archived.into_iter().filter(is_archived).map(|job| v1::Job { archived: true, ..job }),
+            archived_jobs
+                .into_iter()
+                .filter(is_archived)
+                .map(|job| v1::Job { archived: true, ..job }),
         );
         jobs.sort_by_key(|job| sort_key(job.id));
         let last_id_that_fits = (jobs.len() > rows_max).then(|| jobs[rows_max - 1].id);
@@ -142,9 +146,10 @@ impl Api {
         let required_role = if view.owns_archived(job) { Role::User } else { Role::Operator };
         let mut workspaces = view.state.workspaces.iter().map(|(id, _)| id);
         let workspace = workspaces.find(|id| jobs::workspace_scope(&view.state, *id) == job.scope);
-        if !workspace
-            .map_or(view.has_cluster_role(required_role), |id| view.has_role(required_role, id))
-        {
+        // The job's workspace may have been deleted, so that only a cluster-wide role applies.
+        let is_allowed = workspace
+            .map_or(view.has_cluster_role(required_role), |id| view.has_role(required_role, id));
+        if !is_allowed {
             let message = format!("only its owner or an operator can remove job {id}");
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
@@ -158,7 +163,7 @@ impl Api {
         let removal = jobs::removal_record(id, view.now_ms());
         let audit = HistoryRecord {
             key: format!("audit/{}", removal.key),
-            what: Some(What::Audit(audit)),
+            what: Some(RecordPayload::Audit(audit)),
             ..removal
         };
         self.history.put([removal, audit].into()).await.map_err(Refusal::unavailable)?;

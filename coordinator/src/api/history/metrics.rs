@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** an agent uploads only metrics of ranks that ran on its own node.
 
+use super::ALL_WORKSPACES;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::log_replicas::ranks_on_node;
@@ -17,7 +18,7 @@ use yard_coordinator_history::usage;
 use yard_core::command::Actor;
 use yard_metrics::limits::SERIES_MAX;
 use yard_proto::convert::page;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryRecord, MetricBatch, PutMetricsRequest, PutMetricsResponse};
 use yard_proto::v1;
 use yard_proto::v1::metric_service_server::MetricService;
@@ -35,7 +36,8 @@ impl Api {
         node: NodeId,
         request: PutMetricsRequest,
     ) -> Result<PutMetricsResponse, Refusal> {
-        // An agent eventually drops a batch that is refused, so a stale state must not refuse any.
+        // An agent eventually drops a refused batch, so a coordinator with a stale state must not
+        // refuse any. It fails the whole call instead.
         if !self.is_ready() {
             return Err(Refusal::unavailable("this coordinator has no current state"));
         }
@@ -43,21 +45,21 @@ impl Api {
         let ran_on_node = |job, task, attempt, rank| {
             ranks_on_node(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
         };
-        // Use the current cluster time. The state's time may precede a history eviction, whose
-        // tombstone would then cover the batch.
+        // Use the current cluster time. The time of the last applied command may precede an
+        // eviction of the job's metrics, whose tombstone would then also discard this batch.
         let cluster_ms = self.now(&state).cluster_ms;
         let mut records = Vec::new();
-        let mut refused = Vec::new();
+        let mut refused_positions = Vec::new();
         for (position, batch) in (0..).zip(request.batches) {
             let is_valid = batch.recording.len() <= METRIC_BATCH_BYTES_MAX
                 && ran_on_node(batch.job_id, batch.task, batch.attempt, batch.rank);
             let Some(job) = state.jobs.get(JobId(batch.job_id)).filter(|_| is_valid) else {
-                refused.push(position);
+                refused_positions.push(position);
                 continue;
             };
             let task = TaskIndices::for_job(&job.compiled).to_user_index(batch.task);
             let owner = state.name_of_actor(Actor::User(job.owner));
-            let payload = Some(What::Metrics(MetricBatch { task, owner, ..batch }));
+            let payload = Some(RecordPayload::Metrics(MetricBatch { task, owner, ..batch }));
             records.push(HistoryRecord { cluster_ms, what: payload, ..Default::default() });
         }
         let idle_reports = request
@@ -66,7 +68,7 @@ impl Api {
             .filter(|report| ran_on_node(report.job_id, report.task, report.attempt, report.rank));
         records.extend(idle_reports.filter_map(|report| usage::idle_record(&state, node, report)));
         self.history.put(records.into()).await.map_err(Refusal::unavailable)?;
-        Ok(PutMetricsResponse { refused })
+        Ok(PutMetricsResponse { refused: refused_positions })
     }
 
     async fn read_metrics(
@@ -76,7 +78,7 @@ impl Api {
     ) -> Result<v1::ReadMetricsResponse, Refusal> {
         check_count("names", request.names.len(), SERIES_MAX)?;
         let view = self.view(caller, request.page.as_ref()).await?;
-        let job_finished = if self.find_archived_job(&view, request.job_id).await?.is_some() {
+        let is_job_finished = if self.find_archived_job(&view, request.job_id).await?.is_some() {
             true
         } else {
             let (_, job) = view.job(request.job_id)?;
@@ -88,7 +90,7 @@ impl Api {
             self.history.read(move |db| db.read_series(&request, first_task, tasks_max)).await?;
         response.warnings.extend(self.history_warnings(None));
         let page = Some(view.page_info(next_task.map(|task| task.to_string())));
-        Ok(v1::ReadMetricsResponse { job_finished, page, ..response })
+        Ok(v1::ReadMetricsResponse { job_finished: is_job_finished, page, ..response })
     }
 
     async fn latest_metrics(
@@ -102,11 +104,11 @@ impl Api {
         let page_key = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
         let first_task = TaskKey { job: (page_key >> 32) as u64, task: page_key as u32 };
         let tasks_max = page::rows_max(request.page.as_ref());
-        let scopes = view.history_scopes("")?;
-        let (mut visible_jobs, maybe_archived): (BTreeSet<u64>, _) =
+        let scopes = view.history_scopes(ALL_WORKSPACES)?;
+        let (mut visible_jobs, jobs_not_in_state): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
         let query = self.history.read(move |db| {
-            for id in maybe_archived {
+            for id in jobs_not_in_state {
                 let job = JobId(id);
                 if db.job(job, &scopes)?.is_some() || db.absence_reason(job, &scopes)?.is_some() {
                     visible_jobs.insert(id);

@@ -1,6 +1,6 @@
 //! Calls that are served from the history database. This file has `HistoryService` (audit, usage
-//! and experiments); the submodules serve metrics and archived jobs, and `host`
-//! connects the history service to this coordinator.
+//! and experiments). The submodules serve metrics and archived jobs, and connect the history
+//! service to this coordinator.
 
 mod host;
 mod jobs;
@@ -28,6 +28,9 @@ serve!(HistoryService [] {
     list_experiments: v1::ExperimentsRequest => v1::ExperimentsResponse = summarize_experiments;
 });
 
+/// The workspace name that selects all workspaces that the caller can see.
+const ALL_WORKSPACES: &str = "";
+
 impl From<HistoryError> for Refusal {
     fn from(error: HistoryError) -> Refusal {
         Refusal::plain(Code::DataLoss, format!("cannot read the job history: {error}"))
@@ -48,8 +51,8 @@ impl View {
     /// caller can see if the name is empty. `Scopes(None)` is unrestricted.
     fn history_scopes(&self, workspace: &str) -> Result<Scopes, Refusal> {
         let ids = match workspace {
-            "" if self.has_cluster_role(Role::Viewer) => return Ok(Scopes(None)),
-            "" => self
+            ALL_WORKSPACES if self.has_cluster_role(Role::Viewer) => return Ok(Scopes(None)),
+            ALL_WORKSPACES => self
                 .state
                 .workspaces
                 .iter()
@@ -80,11 +83,12 @@ impl Api {
     fn period_warnings(&self, since_wall_ms: u64, backlog_warning: Option<String>) -> Vec<String> {
         let retention_days = self.history.days();
         let retained_since_wall_ms = self.env.wall_ms().saturating_sub(retention_days * DAY_MS);
-        let is_older_than_retention = self.raft.local_cluster_ms() > retention_days * DAY_MS;
-        // A `since_wall_ms` of 0 requests whatever is retained, and needs no warning.
-        let reaches_expired =
-            is_older_than_retention && (1..retained_since_wall_ms).contains(&since_wall_ms);
-        let expiry_warning = reaches_expired.then(|| {
+        let is_cluster_older_than_retention =
+            self.raft.local_cluster_ms() > retention_days * DAY_MS;
+        // A `since_wall_ms` of 0 requests all retained records, and needs no warning.
+        let includes_expired_period =
+            is_cluster_older_than_retention && (1..retained_since_wall_ms).contains(&since_wall_ms);
+        let expiry_warning = includes_expired_period.then(|| {
             let date = moment(retained_since_wall_ms);
             format!(
                 "records from before {date} have expired, because history_days is {retention_days}"
@@ -192,7 +196,8 @@ impl Api {
                     summary.last_job_id = summary.last_job_id.max(id.0);
                 }
             }
-            Ok((summaries, db.last_evicted_job_end(&scopes, "", 0..u64::MAX)?))
+            let any_owner = "";
+            Ok((summaries, db.last_evicted_job_end(&scopes, any_owner, 0..u64::MAX)?))
         });
         let to_summary = |((name, scope), counts): ((String, String), _)| v1::ExperimentSummary {
             name,

@@ -19,7 +19,7 @@ use yard_core::command::{
     AccessCommand, Actor, Command, MissingCapabilityReason, NodeCommand, capability,
 };
 use yard_core::state::{Secret, SecretName, State};
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{ImageWant, image_want, member_data};
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{internal, v1};
@@ -41,8 +41,9 @@ serve!(ImageService [PullStream = v1::PullImageResponse] {
 
 impl Api {
     /// Returns an attempt's pinned digest to one of its nodes. If there is no pin yet, the digest
-    /// in the request becomes the pin. Without either, the response is empty: the node resolves the
-    /// reference itself, unless `is_awaited` says that the resolver is still working.
+    /// in the request becomes the pin. Without either, the response has no digest: the node calls
+    /// again if `is_awaited` is set, since the resolver is still working, and otherwise queries the
+    /// registry itself.
     pub(crate) async fn pin_attempt_image(
         &self,
         node: NodeId,
@@ -51,25 +52,28 @@ impl Api {
         let allocation = AllocationId(request.allocation_id);
         let (_, mut state) = self.raft.state();
         if !has_assignment_on(&state, allocation, node) {
+            // The local state may be behind, so catch up before refusing.
             state = self.fresh_state(LogIndex(0)).await?;
         }
         if !has_assignment_on(&state, allocation, node) {
             return Err(Refusal::no_such("assignment", allocation));
         }
         let resolved_digest = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
-        let mut pinned = state.image_digest(allocation);
+        let mut pinned_digest = state.image_digest(allocation);
         let mut is_awaited = false;
-        if let (None, Some(digest)) = (pinned, resolved_digest) {
+        if let (None, Some(digest)) = (pinned_digest, resolved_digest) {
             let command = Command::Node(NodeCommand::PinImage { node, allocation, digest });
             self.write(Actor::Node(node), &self.random_request_id(), command).await?;
             let (_, updated_state) = self.raft.state();
-            pinned = updated_state.image_digest(allocation);
-        } else if pinned.is_none() && state.image_resolver(allocation) != Some((allocation, node)) {
+            pinned_digest = updated_state.image_digest(allocation);
+        } else if pinned_digest.is_none()
+            && state.image_resolver(allocation) != Some((allocation, node))
+        {
             drop(state);
-            pinned = self.await_pin(allocation, node).await;
-            is_awaited = pinned.is_none();
+            pinned_digest = self.await_pin(allocation, node).await;
+            is_awaited = pinned_digest.is_none();
         }
-        let digest = pinned.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
+        let digest = pinned_digest.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
         Ok(internal::PinImageResponse { digest, is_awaited })
     }
 
@@ -82,15 +86,17 @@ impl Api {
             sleep(interval).await;
             interval = (interval * 2).min(PIN_POLL_INTERVAL_MAX);
             let (_, state) = self.raft.state();
-            let pinned = state.image_digest(allocation);
-            if pinned.is_some() || state.image_resolver(allocation) == Some((allocation, node)) {
-                return pinned;
+            let pinned_digest = state.image_digest(allocation);
+            if pinned_digest.is_some()
+                || state.image_resolver(allocation) == Some((allocation, node))
+            {
+                return pinned_digest;
             }
         }
         None
     }
 
-    /// What the nodes of a pool report about its default and preloaded images.
+    /// The status of a pool's default and preloaded images, from the reports of its nodes.
     pub(crate) fn pool_image_status(&self, state: &State, id: PoolId) -> Vec<v1::PoolImageStatus> {
         let Some(pool) = state.pools.get(id) else { return Vec::new() };
         let mut statuses: Vec<v1::PoolImageStatus> = Vec::new();
@@ -152,14 +158,14 @@ impl Api {
             let command = Command::Access(AccessCommand::DropRegistryLogin(host));
             return self.write_and_acknowledge(caller, &request.request_id, command).await;
         };
-        let put_command =
+        let build_command =
             |ciphertext, version| AccessCommand::PutRegistryLogin { host, ciphertext, version };
         self.seal_and_commit_secret(
             caller,
             &view,
             &request.request_id,
             (&key, &login.data),
-            put_command,
+            build_command,
         )
         .await
     }
@@ -185,7 +191,8 @@ impl Api {
         request: v1::ListImagesRequest,
     ) -> Result<v1::ListImagesResponse, Refusal> {
         let image_request = image_want::What::List(request.clone());
-        let extract = |message| if let What::Images(list) = message { Some(list) } else { None };
+        let extract =
+            |message| if let AgentPayload::Images(list) = message { Some(list) } else { None };
         single_response(
             self.send_image_request(caller, &request.node, image_request, extract).await?,
         )
@@ -208,8 +215,9 @@ impl Api {
             return Err(Refusal::invalid("reference", &problem));
         }
         let image_request = image_want::What::Pull(request.clone());
-        let extract =
-            |message| if let What::ImagePulled(progress) = message { Some(progress) } else { None };
+        let extract = |message| {
+            if let AgentPayload::ImagePulled(progress) = message { Some(progress) } else { None }
+        };
         let responses =
             self.send_image_request(caller, &request.node, image_request, extract).await?;
         Ok(self.while_authorized(caller, None, responses))
@@ -221,8 +229,9 @@ impl Api {
         request: v1::RemoveImageRequest,
     ) -> Result<v1::RemoveImageResponse, Refusal> {
         let image_request = image_want::What::Remove(request.clone());
-        let extract =
-            |message| if let What::ImageRemoved(freed) = message { Some(freed) } else { None };
+        let extract = |message| {
+            if let AgentPayload::ImageRemoved(removal) = message { Some(removal) } else { None }
+        };
         single_response(
             self.send_image_request(caller, &request.node, image_request, extract).await?,
         )
@@ -236,13 +245,13 @@ impl Api {
         caller: &ApiCaller,
         node_name: &str,
         request: image_want::What,
-        extract: impl Fn(What) -> Option<T> + Send + 'static,
+        extract: impl Fn(AgentPayload) -> Option<T> + Send + 'static,
     ) -> Result<ResponseStream<T>, Refusal> {
         let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, node_name)?;
-        let incapacity =
+        let unsupported_reason =
             view.state.nodes[node].inventory.missing_capability_reason(capability::IMAGE);
-        if let Some(MissingCapabilityReason::UnknownToAgent(version)) = incapacity {
+        if let Some(MissingCapabilityReason::UnknownToAgent(version)) = unsupported_reason {
             let problem =
                 format!("the agent of {node_name} ({version}) does not support images; upgrade it");
             return Err(Refusal::plain(Code::FailedPrecondition, problem));

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use yard_common::id::{NodeId, TaskRange};
 use yard_core::command::Interaction;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant, member_data};
 use yard_proto::v1;
 
@@ -38,8 +38,8 @@ impl Api {
         let allocations = view.state.allocations.iter().filter(|(_, record)| record.job == id);
         for (allocation, record) in allocations {
             for assignment in record.assignments.iter().filter(|assignment| !assignment.is_over()) {
-                let reference = assignment_ref(allocation, id, assignment);
-                assignments_by_node.entry(assignment.node).or_default().push(reference);
+                let assignment_id = assignment_ref(allocation, id, assignment);
+                assignments_by_node.entry(assignment.node).or_default().push(assignment_id);
             }
         }
         let requests = stream::iter(assignments_by_node).map(|(node, assignments)| async move {
@@ -77,7 +77,7 @@ impl Api {
         let tasks = tasks.map(v1::TaskRange::from);
         let request = member_data::What::Checkpoint(CheckpointWant { assignments, tasks });
         match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
-            What::Checkpoint(outcome) => Ok(outcome),
+            AgentPayload::Checkpoint(outcome) => Ok(outcome),
             _ => Err(unexpected_reply()),
         }
     }

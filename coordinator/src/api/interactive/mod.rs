@@ -1,8 +1,8 @@
 //! Exec sessions and port forwarding, which give a user access to the ranks of a running job.
 //!
 //! A session acts as the job's owner, so only the owner and admins of the job's workspace may open
-//! one. Each session starts with a command, which is authorized against the replicated state and
-//! leaves an audit record. After that, messages are relayed between the client and the agent.
+//! one. Each session starts with a Raft command, which is authorized against the replicated state
+//! and leaves an audit record. After that, messages are relayed between the client and the agent.
 
 mod checkpoint;
 
@@ -27,7 +27,7 @@ use yard_common::ErrorCode;
 use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_core::command::{Command, Interaction, JobCommand, Role};
 use yard_core::state::Job;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{AssignmentRef, ExecWant, ForwardWant, MemberData, member_data};
 use yard_proto::v1;
 use yard_proto::v1::interactive_service_server::InteractiveService;
@@ -81,8 +81,8 @@ impl Api {
         caller: &ApiCaller,
         mut inputs: Streaming<v1::ExecInput>,
     ) -> Result<ResponseStream<v1::ExecOutput>, Refusal> {
-        let first = first_message(&mut inputs).await?.what;
-        let Some(v1::exec_input::What::Start(start)) = first else {
+        let first_input = first_message(&mut inputs).await?.what;
+        let Some(v1::exec_input::What::Start(start)) = first_input else {
             return Err(Refusal::invalid("start", "must be the first message"));
         };
         check_exec_start(&start)?;
@@ -98,8 +98,9 @@ impl Api {
         let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
-        let responses = response_stream(agent_stream, None, move |message| match message {
-            What::Exec(mut output) => {
+        let idle_timeout = None;
+        let responses = response_stream(agent_stream, idle_timeout, move |message| match message {
+            AgentPayload::Exec(mut output) => {
                 if let Some(v1::exec_output::What::Started(started)) = &mut output.what {
                     started.node.clone_from(&node_name);
                 }
@@ -115,8 +116,8 @@ impl Api {
         caller: &ApiCaller,
         mut inputs: Streaming<v1::ForwardInput>,
     ) -> Result<ResponseStream<v1::ForwardOutput>, Refusal> {
-        let first = first_message(&mut inputs).await?.what;
-        let Some(v1::forward_input::What::Start(start)) = first else {
+        let first_input = first_message(&mut inputs).await?.what;
+        let Some(v1::forward_input::What::Start(start)) = first_input else {
             return Err(Refusal::invalid("start", "must be the first message"));
         };
         let port = u16::try_from(start.port).ok().filter(|port| *port > 0);
@@ -134,8 +135,9 @@ impl Api {
         let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
-        let responses = response_stream(agent_stream, None, move |message| match message {
-            What::Forward(mut output) => {
+        let idle_timeout = None;
+        let responses = response_stream(agent_stream, idle_timeout, move |message| match message {
+            AgentPayload::Forward(mut output) => {
                 if let Some(v1::forward_output::What::Opened(opened)) = &mut output.what {
                     opened.node.clone_from(&node_name);
                 }
@@ -158,10 +160,10 @@ impl Api {
     where
         S: Stream<Item = Result<MemberData, Status>> + Send + 'static,
     {
-        // Authorization is rechecked when the client reads a response, but a client might only
-        // send. So the inputs need their own check.
-        let revoked = self.clone().until_session_revoked(caller.clone(), target.job);
-        let inputs = inputs.take_until(Box::pin(revoked));
+        // The response stream rechecks authorization only while the client reads it, and a client
+        // might send without reading. So the inputs need their own check.
+        let revocation = self.clone().until_session_revoked(caller.clone(), target.job);
+        let inputs = inputs.take_until(Box::pin(revocation));
         Ok(call_agent_streaming(self, target.node, caller.user().ok(), request, Box::pin(inputs))
             .await?)
     }
@@ -179,21 +181,22 @@ impl Api {
         let job = view.authorise_session(id)?;
         let task = task_position(job, place.task, place.task_index)?;
         let location = self.locate_attempt(&view, id, job, task, AttemptNumber(place.attempt))?;
-        let contains_rank = |first_rank: u32, ranks: u32| {
-            (first_rank..first_rank.saturating_add(ranks)).contains(&place.rank)
+        let contains_rank = |first_rank: u32, rank_count: u32| {
+            (first_rank..first_rank.saturating_add(rank_count)).contains(&place.rank)
         };
-        let rank_location = location
+        let assignment_location = location
             .assignments
             .iter()
             .find(|candidate| contains_rank(candidate.first_rank, candidate.rank_count));
-        let rank_location = rank_location.ok_or_else(|| Refusal::no_such("rank", place.rank))?;
+        let assignment_location =
+            assignment_location.ok_or_else(|| Refusal::no_such("rank", place.rank))?;
         Ok(SessionTarget {
             job: id,
             task,
-            node: rank_location.node,
-            node_name: node_display_name(&view.state, rank_location.node),
-            assignment: rank_location.assignment,
-            local_rank: place.rank - rank_location.first_rank,
+            node: assignment_location.node,
+            node_name: node_display_name(&view.state, assignment_location.node),
+            assignment: assignment_location.assignment,
+            local_rank: place.rank - assignment_location.first_rank,
         })
     }
 
@@ -243,16 +246,16 @@ pub(crate) async fn first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Ref
 }
 
 fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
-    let bytes: usize = start.words.iter().map(String::len).sum();
-    if start.words.len() > EXEC_ARGUMENTS_MAX || bytes > EXEC_ARGS_BYTES_MAX {
+    let args_bytes: usize = start.words.iter().map(String::len).sum();
+    if start.words.len() > EXEC_ARGUMENTS_MAX || args_bytes > EXEC_ARGS_BYTES_MAX {
         let problem = format!(
-            "the command has {} arguments and {bytes} bytes; the limits are {EXEC_ARGUMENTS_MAX} \
-             arguments and {EXEC_ARGS_BYTES_MAX} bytes",
+            "the command has {} arguments and {args_bytes} bytes; the limits are \
+             {EXEC_ARGUMENTS_MAX} arguments and {EXEC_ARGS_BYTES_MAX} bytes",
             start.words.len()
         );
         return Err(Refusal::invalid("start.words", &problem));
     }
-    if start.words.iter().any(|word| word.contains('\0')) {
+    if start.words.iter().any(|argument| argument.contains('\0')) {
         return Err(Refusal::invalid("start.words", "an argument contains a NUL byte"));
     }
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-+._".contains(&byte);

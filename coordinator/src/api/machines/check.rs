@@ -1,5 +1,5 @@
-//! Serves `CheckPool`, which has a pool's provider check whether it could create the pool's VMs.
-//! Only the provider has the cloud's credentials, and only the leader is connected to it.
+//! Serves `CheckPool`: asks a pool's provider to check whether it could create the pool's VMs. Only
+//! the provider has the cloud's credentials, and only the leader is connected to the provider.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -44,6 +44,7 @@ impl Api {
                 "provider {provider} is not connected; see `yard service ls`"
             ))
         };
+        // Queries go to the instance that has been connected longest.
         let version =
             self.instances.oldest(provider_id).ok_or_else(not_connected)?.instance.version;
         if version_numbers(&version) < Some(PROVIDER_VERSION_MIN) {
@@ -65,6 +66,8 @@ impl Api {
                 .collect(),
         };
         let query = self.instances.query_active(provider_id, check.to_payload()?);
+        // The provider times out after `QUERY_TIMEOUT`; allow one heartbeat interval more for its
+        // reply.
         let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await;
         let response = reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
         response.ok_or_else(|| {

@@ -34,9 +34,9 @@ impl View {
     /// that were lost in a restore, because the machine may have the only copy of their results.
     pub(crate) fn machine_message(&self, machine: &Machine) -> v1::Machine {
         let now = self.now().unwrap_or_default();
-        let is_lost_and_shown =
+        let is_visible_lost_job =
             |job| !self.state.jobs.contains(job) && self.has_cluster_role(Role::Operator);
-        let is_visible = |job| self.can_see_job(job) || is_lost_and_shown(job);
+        let is_visible = |job| self.can_see_job(job) || is_visible_lost_job(job);
         let message = yard_convert::machine_to_proto(&self.state, machine, &now, is_visible);
         self.redact_machine(message)
     }
@@ -69,10 +69,10 @@ impl Api {
         let pool = Some(&request.pool).filter(|name| !name.is_empty());
         let pool = pool.map(|name| yard_convert::pool_id(&view.state, name)).transpose()?;
         let first_id = MachineId(after_id.map_or(0, |after_id| after_id.saturating_add(1)));
-        let matching = view.state.machines.range(first_id..).filter(|(_, machine)| {
+        let matching_machines = view.state.machines.range(first_id..).filter(|(_, machine)| {
             (request.deleted || machine.is_live()) && pool.is_none_or(|id| id == machine.pool)
         });
-        let rows = matching.map(|(id, machine)| (id.0, view.machine_message(machine)));
+        let rows = matching_machines.map(|(id, machine)| (id.0, view.machine_message(machine)));
         let (machines, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListMachinesResponse { machines, page: Some(view.page_info(next_key)) })
     }
@@ -99,7 +99,8 @@ impl Api {
                 *entry.machine == *request.machine || has_same_error(*pool, entry)
             })
             .collect();
-        // Console output can contain whatever the image and the setup script print.
+        // Only operators see console output, since the image and the setup script might print
+        // secrets.
         let with_logs = view.has_cluster_role(Role::Operator);
         let errors: Vec<_> = entries
             .iter()
@@ -107,8 +108,8 @@ impl Api {
             .collect();
         let machine = match (record, entries.last().zip(errors.last())) {
             (Ok(machine), _) => view.machine_message(machine),
-            // The machine's record has expired, but its errors remain: reconstruct it from the last
-            // one.
+            // The machine's record has expired, but its errors remain: reconstruct the machine from
+            // the last error.
             (Err(_), Some(((pool, _), error))) => v1::Machine {
                 name: request.machine,
                 pool: view.state.pools[*pool].name.to_string(),
@@ -144,8 +145,8 @@ impl Api {
         let force = request.force;
         let command = match record.phase {
             _ if request.forget => ProvisionCommand::ConfirmDeleted(machine),
-            // Also covers a retry, which would otherwise produce a different command for the same
-            // request id.
+            // The machine is already being deleted. This also covers a retry, which would otherwise
+            // produce a different command for the same request id.
             MachinePhase::Deleting | MachinePhase::Deleted => {
                 return Ok(v1::Changed { applied_index: view.applied_index() });
             }

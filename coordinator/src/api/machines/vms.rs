@@ -4,6 +4,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
+use crate::data_dir::FIRST_INCARNATION;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::timeout;
@@ -64,17 +65,18 @@ impl Api {
     /// Requests the VM list of one provider. A failure is reported in the listing's `error`.
     async fn fetch_provider_vms(&self, state: &State, id: PrincipalId) -> v1::ProviderVms {
         let error_listing = |error: String| v1::ProviderVms { error, ..Default::default() };
-        let (Some(candidate), Some(cluster)) = (self.instances.oldest(id), state.cluster) else {
+        let (Some(oldest_instance), Some(cluster)) = (self.instances.oldest(id), state.cluster)
+        else {
             // A provider that never connected has no VMs. After a restore that is uncertain, since
             // the backup may predate its first connection.
-            let was_restored = state.incarnation.0 > 1;
+            let was_restored = state.incarnation > FIRST_INCARNATION;
             let was_never_connected = state.services[id].account.is_none() && !was_restored;
             if was_never_connected {
                 return v1::ProviderVms::default();
             }
             return error_listing("no instance is connected".into());
         };
-        if let Some(problem) = version_problem(&candidate.instance) {
+        if let Some(problem) = version_problem(&oldest_instance.instance) {
             return error_listing(problem);
         }
         let query =
@@ -139,8 +141,8 @@ fn annotate_listing(
 ) -> Option<v1::ProviderVms> {
     let service = state.services.get(&id)?;
     listing.provider = state.principals[id].name.to_string();
-    // A listing may be incomplete, so a recorded unknown VM stays until a `get` call confirms that
-    // it is gone.
+    // A listing may be incomplete, so add the unknown VMs that the state has recorded. They stay on
+    // record until the provider confirms that each one is gone.
     for name in &service.unknown_vms {
         if listing.vms.iter().all(|vm| vm.name != **name) {
             listing.vms.push(v1::Vm { name: name.to_string(), ..Default::default() });
@@ -156,8 +158,8 @@ fn annotate_listing(
         vm.pool =
             state.pools.get(machine.pool).map(|pool| pool.name.to_string()).unwrap_or_default();
         vm.deleting = machine.phase >= MachinePhase::Deleting;
-        // Providers that share an account list each other's VMs. Show each VM under its own
-        // provider, if that exists.
+        // Providers that share an account list each other's VMs. Show each VM under the provider
+        // that created it, unless that provider was removed.
         machine.provider == id || !state.services.contains(&machine.provider)
     });
     listing.vms.sort_by(|a, b| a.name.cmp(&b.name));

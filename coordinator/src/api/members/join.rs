@@ -1,9 +1,10 @@
 //! Joins new coordinators to the cluster, and renews coordinators' certificates.
 //!
 //! **Invariant.** The private keys of the certificate authority leave this coordinator in only two
-//! responses: to a caller that presented the secret of a coordinator join token, and in a backup
-//! that an administrator saves, over a connection on which this coordinator has authenticated
-//! itself. A used token yields the keys again only for the same public key, and for no other.
+//! responses, over a connection on which this coordinator has authenticated itself: to a caller
+//! that presented the secret of a coordinator join token, and in a backup that an administrator
+//! saves. A token that was already used yields the keys again only for the public key that first
+//! used it.
 
 use crate::api::Api;
 use crate::api::shared::certificates::{PresentedToken, invalid_token, parse_token};
@@ -23,9 +24,9 @@ impl Api {
         &self,
         request: internal::JoinMemberRequest,
     ) -> Result<internal::JoinMemberResponse, Refusal> {
-        let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
+        let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let key_sha256 = csr_key_sha256(&request.csr_der)?;
-        self.check_member_token(&presented, &request.request_id, &key_sha256).await?;
+        self.check_member_token(&presented_token, &request.request_id, &key_sha256).await?;
         let address = request.address.clone();
         if endpoint(&address).is_err() {
             return Err(Refusal::invalid("address", "write host:port"));
@@ -37,8 +38,11 @@ impl Api {
         let peer_at_address =
             self.raft.peers().into_iter().find(|(_, peer)| peer.address == address);
         let (_, state) = self.raft.state();
-        let already_joined_as =
-            state.member_joined_with(presented.id, &presented.secret_sha256, &key_sha256);
+        let already_joined_as = state.member_joined_with(
+            presented_token.id,
+            &presented_token.secret_sha256,
+            &key_sha256,
+        );
         // Check Raft's peers here: the addresses of the founding coordinators are not in the state,
         // so apply cannot detect this conflict.
         if let (None, Some((id, _))) = (already_joined_as, peer_at_address) {
@@ -56,7 +60,7 @@ impl Api {
             Principal::Member(MemberId(u64::MAX)),
             &host_names,
         )?;
-        let PresentedToken { id: token, secret_sha256 } = presented;
+        let PresentedToken { id: token, secret_sha256 } = presented_token;
         let level_max = FeatureLevel(request.feature_level_max);
         let join =
             AccessCommand::JoinMember { token, secret_sha256, key_sha256, address, level_max };
@@ -75,7 +79,7 @@ impl Api {
         if state.member_joined_with(token, &secret_sha256, &key_sha256) != Some(member) {
             return Err(invalid_token());
         }
-        let issued =
+        let issued_certificate =
             self.issue_certificate(&request.csr_der, Principal::Member(member), &host_names)?;
         tracing::info!(%member, "coordinator joined");
         let keys = self.authority()?.keys_pem();
@@ -83,7 +87,7 @@ impl Api {
         Ok(internal::JoinMemberResponse {
             member_id: member.0,
             cluster_id: convert::cluster_id_bytes(self.cluster),
-            certificate: Some(self.member_certificate(issued)?),
+            certificate: Some(self.member_certificate(issued_certificate)?),
             members: Some(self.member_addresses()),
             authority_key_pem: keys.collect(),
             incarnation: state.incarnation.0,
@@ -93,15 +97,18 @@ impl Api {
     /// Checks that a token is valid, or was already used with this same key.
     async fn check_member_token(
         &self,
-        presented: &PresentedToken,
+        presented_token: &PresentedToken,
         request_id: &[u8],
         key_sha256: &[u8; 32],
     ) -> Result<(), Refusal> {
         let state = self.fresh_state(LogIndex(0)).await?;
-        if state.member_joined_with(presented.id, &presented.secret_sha256, key_sha256).is_some() {
+        if state
+            .member_joined_with(presented_token.id, &presented_token.secret_sha256, key_sha256)
+            .is_some()
+        {
             return Ok(());
         }
-        self.check_token(presented, request_id).await
+        self.check_token(presented_token, request_id).await
     }
 
     /// Issues a new certificate to an existing coordinator.
@@ -112,17 +119,18 @@ impl Api {
     ) -> Result<internal::MemberCertificate, Refusal> {
         let address = self.address_of(member).ok_or_else(|| Refusal::no_such("member", member))?;
         let host_names = crate::data_dir::host_of(&address.address).into_iter().collect::<Vec<_>>();
-        let issued = self.issue_certificate(csr, Principal::Member(member), &host_names)?;
-        self.member_certificate(issued)
+        let issued_certificate =
+            self.issue_certificate(csr, Principal::Member(member), &host_names)?;
+        self.member_certificate(issued_certificate)
     }
 
     fn member_certificate(
         &self,
-        issued: IssuedCertificate,
+        issued_certificate: IssuedCertificate,
     ) -> Result<internal::MemberCertificate, Refusal> {
-        let expires_wall_ms = issued.peer.not_after_wall_ms;
+        let expires_wall_ms = issued_certificate.peer.not_after_wall_ms;
         // The trust roots are in this order: coordinators, nodes, users.
-        let certificate = self.agent_certificate_response(issued)?;
+        let certificate = self.agent_certificate_response(issued_certificate)?;
         let mut trust_roots = certificate.trust_der.into_iter().map(|der| vec![der]);
         let mut next_root = || trust_roots.next().unwrap_or_default();
         Ok(internal::MemberCertificate {

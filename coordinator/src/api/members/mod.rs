@@ -295,9 +295,9 @@ impl Api {
         &self,
         request: &internal::ForwardRequest,
     ) -> Result<internal::ForwardResponse, Refusal> {
-        let ForwardedCommand { actor, request_id: request, command } =
+        let ForwardedCommand { actor, request_id, command } =
             ForwardedCommand::from_payload(&request.payload)?;
-        let answer = match self.raft.propose(actor, request, &command).await {
+        let answer = match self.raft.propose(actor, request_id, &command).await {
             Ok(outcome) => {
                 let (index, _) = self.raft.state();
                 let payload = ForwardedCommandReply::new(index, outcome).to_payload()?;

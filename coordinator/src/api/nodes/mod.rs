@@ -22,7 +22,8 @@ use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
 /// The longest maintenance window for a node that is shutting down, if the feature level is too low
-/// for `ShuttingDown`. By the end of the window, the node has stopped its jobs itself, or is about to.
+/// for `ShuttingDown`. By the end of the window, the node has stopped its jobs itself, or is about
+/// to do so.
 const SHUTDOWN_MAINTENANCE_MS_MAX: u64 = 10_000;
 
 serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
@@ -80,7 +81,8 @@ impl Api {
         });
         let rows = nodes.map(|(id, node)| {
             let heartbeat_age_ms = Some(self.leases.heartbeat_age_ms(id));
-            let to_message = if request.shares {
+            let includes_assignments = request.shares;
+            let to_message = if includes_assignments {
                 yard_convert::node_to_proto
             } else {
                 yard_convert::node_summary_to_proto
@@ -228,19 +230,19 @@ impl Api {
         let (actor, node) = resolve_actor_and_node(caller, &state, &request.node)?;
         let ends_maintenance = request.back;
         let command = match (ends_maintenance, request.for_ms) {
-            (false, for_ms) if request.goes_down => {
-                let command = NodeCommand::ShuttingDown { node, duration_ms: for_ms };
+            (false, duration_ms) if request.goes_down => {
+                let command = NodeCommand::ShuttingDown { node, duration_ms };
                 if required_level(&Command::Node(command.clone())) <= state.feature_level {
                     command
                 } else {
                     // After this window, the node can be marked `Lost`, which ends its attempts.
                     NodeCommand::Maintenance {
                         node,
-                        duration_ms: for_ms.min(SHUTDOWN_MAINTENANCE_MS_MAX),
+                        duration_ms: duration_ms.min(SHUTDOWN_MAINTENANCE_MS_MAX),
                     }
                 }
             }
-            (false, for_ms) => NodeCommand::Maintenance { node, duration_ms: for_ms },
+            (false, duration_ms) => NodeCommand::Maintenance { node, duration_ms },
             (true, 0) => NodeCommand::AgentBack(node),
             (true, _) => return Err(Refusal::invalid("for_ms", "cannot be combined with `back`")),
         };
@@ -258,13 +260,13 @@ impl Api {
         let v1::SetNoticeRequest { request_id, kind, name, in_ms, lead_ms, .. } = request;
         // An unspecified kind (0) withdraws the notice.
         let kind = (kind != 0).then(|| NoticeKind::from_number("kind", kind));
-        let plan = kind.transpose()?.map(|kind| NoticeReport {
+        let notice = kind.transpose()?.map(|kind| NoticeReport {
             kind,
             name,
             starts_in_ms: in_ms,
             drain_lead_ms: lead_ms,
         });
-        let command = Command::Node(NodeCommand::SetNotice { node, notice: plan });
+        let command = Command::Node(NodeCommand::SetNotice { node, notice });
         let outcome = self.write(actor, &request_id, command).await?;
         Ok(v1::Changed { applied_index: outcome.index.0 })
     }
@@ -279,8 +281,9 @@ impl Api {
         }
         let view = self.view(caller, None).await?;
         let pool = yard_convert::pool_id(&view.state, &request.pool)?;
-        let purpose = (TokenKind::Join, TokenScope::Join(pool));
-        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
+        let kind_and_scope = (TokenKind::Join, TokenScope::Join(pool));
+        let token =
+            self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateJoinTokenResponse {
             token: Some(token.text),
             token_id: convert::token_id_bytes(token.id),

@@ -15,16 +15,16 @@ use std::time::Duration;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::TaskIndices;
 use yard_core::state::{Allocation, Assignment, Job, State};
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SamplesWant, member_data};
 use yard_proto::v1;
 use yard_proto::v1::sample_service_server::SampleService;
 
 /// How long a node may take to return its samples.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A shorter timeout, for samples that only supplement another response.
+/// A shorter timeout, for the per-rank samples that only supplement an explanation.
 const SUPPLEMENT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of nodes that are queried concurrently.
+/// The maximum number of concurrent requests to nodes.
 const CONCURRENT_QUERIES: usize = 32;
 
 serve!(SampleService [] {
@@ -135,18 +135,18 @@ impl Api {
         timeout: Duration,
     ) -> Result<Vec<AssignmentSample>, Refusal> {
         match self.query_node(node, member_data::What::Samples(query), timeout).await? {
-            What::Samples(list) => Ok(list.samples),
+            AgentPayload::Samples(list) => Ok(list.samples),
             _ => Err(unexpected_reply()),
         }
     }
 }
 
-/// The highest mean GPU utilization among the nodes of each attempt, in percent. An attempt is left
-/// out unless all of its nodes with GPUs report one.
+/// The highest mean GPU utilization among the nodes of each allocation, in percent. An allocation
+/// is omitted unless all of its nodes with GPUs report their utilization.
 pub(crate) async fn gpu_utilization(
     member: &Arc<Member>,
     state: &State,
-    attempts: &[AllocationId],
+    allocation_ids: &[AllocationId],
 ) -> BTreeMap<AllocationId, u32> {
     let gpu_assignments = |id: AllocationId| {
         state.allocations[id]
@@ -155,7 +155,7 @@ pub(crate) async fn gpu_utilization(
             .filter(|assignment| !assignment.gpus.devices.is_empty() && !assignment.is_over())
     };
     let mut assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
-    for id in attempts {
+    for id in allocation_ids {
         for assignment in gpu_assignments(*id) {
             assignments_by_node.entry(assignment.node).or_default().push(assignment_ref(
                 *id,
@@ -169,19 +169,19 @@ pub(crate) async fn gpu_utilization(
         api.fetch_samples(node, SamplesWant { assignments, ranks: false }, SAMPLE_TIMEOUT)
     });
     let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_QUERIES).collect().await;
-    let mut percents_by_attempt: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+    let mut percents_by_allocation: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     for sample in answers.into_iter().flatten().flatten() {
         if let Some((assignment_id, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
-            percents_by_attempt.entry(assignment_id.allocation_id).or_default().push(percent);
+            percents_by_allocation.entry(assignment_id.allocation_id).or_default().push(percent);
         }
     }
     let highest_percent = |id: &AllocationId| {
-        let percents = percents_by_attempt
+        let percents = percents_by_allocation
             .get(&id.0)
             .filter(|percents| percents.len() == gpu_assignments(*id).count())?;
         Some((*id, *percents.iter().max()?))
     };
-    attempts.iter().filter_map(highest_percent).collect()
+    allocation_ids.iter().filter_map(highest_percent).collect()
 }
 
 impl NodeRequests {
@@ -195,8 +195,8 @@ impl NodeRequests {
                 continue;
             }
             self.assignment_count += 1;
-            let reference = assignment_ref(id, allocation.job, assignment);
-            self.assignments_by_node.entry(assignment.node).or_default().push(reference);
+            let assignment_id = assignment_ref(id, allocation.job, assignment);
+            self.assignments_by_node.entry(assignment.node).or_default().push(assignment_id);
         }
     }
 }
@@ -204,10 +204,10 @@ impl NodeRequests {
 /// Converts a sample to its API message. Returns `None` if the allocation no longer exists, or has
 /// no such assignment on `node`.
 fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Option<v1::Sample> {
-    let reference = sample.assignment?;
-    let allocation = view.state.allocations.get(AllocationId(reference.allocation_id))?;
+    let assignment_id = sample.assignment?;
+    let allocation = view.state.allocations.get(AllocationId(assignment_id.allocation_id))?;
     let is_sampled = |assignment: &&Assignment| {
-        assignment.node == node && u32::from(assignment.group_index) == reference.group
+        assignment.node == node && u32::from(assignment.group_index) == assignment_id.group
     };
     let assignment = allocation.assignments.iter().find(is_sampled)?;
     let job = view.state.jobs.get(allocation.job)?;
@@ -217,8 +217,8 @@ fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Optio
         job_id: allocation.job.0,
         job_name: job.compiled.name.to_string(),
         owner: owner.map_or(String::new(), |owner| owner.name.to_string()),
-        task_index: TaskIndices::for_job(&job.compiled).to_user_index(reference.task_index),
-        attempt: reference.attempt,
+        task_index: TaskIndices::for_job(&job.compiled).to_user_index(assignment_id.task_index),
+        attempt: assignment_id.attempt,
         node: node_display_name(&view.state, node),
         ranks: group.ranks_per_node,
         age_ms: sample.age_ms,

@@ -83,8 +83,8 @@ impl Api {
         match outcome {
             Err(refusal) if !refusal.is_unavailable() => {
                 let view = self.view(caller, None).await?;
-                let request = convert::request_id(request_id)?;
-                let first_try = view.state.dedup.get(Actor::User(view.user), request);
+                let parsed_request_id = convert::request_id(request_id)?;
+                let first_try = view.state.dedup.get(Actor::User(view.user), parsed_request_id);
                 let applied_index = view.applied_index();
                 first_try.map(|_| v1::Changed { applied_index }).ok_or(refusal)
             }
@@ -156,7 +156,9 @@ impl Api {
                 .into_iter()
                 .flatten()
                 .filter(|(_, volume)| launch::is_disjoint_from(volume, job_mount_paths()))
-                .filter_map(|(owner, volume)| Some((volume.secret?.to_string(), owner)));
+                .filter_map(|(secret_workspace, volume)| {
+                    Some((volume.secret?.to_string(), secret_workspace))
+                });
             // If the job and the pool use the same name, they refer to the same secret.
             let job_secrets = if volumes_only {
                 volume_secret_names(&state_snapshot, workspace, &spec)
@@ -180,7 +182,8 @@ impl Api {
             let secret =
                 state.secrets.get(&key).ok_or_else(|| missing_secret_error(&state, &key))?;
             let value = secrets::open(self, &key, secret).await.map_err(|error| match error {
-                // By this status, the agent distinguishes a lost key from a removed secret.
+                // The `DataLoss` code lets the agent distinguish a lost sealing key from a removed
+                // secret.
                 SecretError::NoKey => {
                     Refusal::plain(Code::DataLoss, format!("secret {name}: {error}"))
                 }

@@ -1,5 +1,5 @@
-//! The gRPC services that manage services (providers and portals), and that serve the streams of
-//! their instances.
+//! The gRPC APIs for services (providers and portals): `ServiceService` manages them, and
+//! `InstanceService` serves the streams of their running instances.
 
 pub(super) mod portal;
 mod stream;
@@ -24,7 +24,8 @@ use yard_runtime::identity::TokenKind;
 
 serve!(ServiceService [] {
     add: v1::AddServiceRequest => v1::Changed = add_service;
-    create_token: v1::CreateServiceTokenRequest => v1::CreateLoginTokenResponse = issue_service_token;
+    create_token: v1::CreateServiceTokenRequest => v1::CreateLoginTokenResponse
+        = issue_service_token;
     list: v1::ListServicesRequest => v1::ListServicesResponse = list_services;
     remove: v1::RemoveServiceRequest => v1::Changed = remove_service;
 });
@@ -56,8 +57,9 @@ impl Api {
         request: v1::CreateServiceTokenRequest,
     ) -> Result<v1::CreateLoginTokenResponse, Refusal> {
         let service = self.resolve_service_id(caller, &request.service).await?;
-        let purpose = (TokenKind::Login, TokenScope::Login(service));
-        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
+        let kind_and_scope = (TokenKind::Login, TokenScope::Login(service));
+        let token =
+            self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
             token: Some(token.text),
             token_id: convert::token_id_bytes(token.id),
@@ -92,16 +94,15 @@ impl Api {
         let name = &request.service;
         let state = self.view(caller, None).await?.state;
         let id = state.service_named(name).ok_or_else(|| Refusal::no_such("service", name))?;
-        let unknown_machines = &state.services[id].unknown_vms;
-        // Apply refuses a provider that a pool uses, and `force` does not change that.
-        if !request.force
-            && !unknown_machines.is_empty()
-            && state.pools_of_provider(id).next().is_none()
+        let unknown_vms = &state.services[id].unknown_vms;
+        // Skip this check for a provider that a pool uses: apply refuses its removal anyway, even
+        // with `force`.
+        if !request.force && !unknown_vms.is_empty() && state.pools_of_provider(id).next().is_none()
         {
             let message = format!(
                 "cannot remove service {name}: nothing else would report its unknown VMs, {}; \
                  delete them, or use `yard service rm {name} --force` to leave them running",
-                unknown_machines.join(", ")
+                unknown_vms.join(", ")
             );
             return Err(Refusal::new(
                 Code::FailedPrecondition,

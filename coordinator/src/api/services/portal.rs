@@ -14,7 +14,7 @@ use yard_core::command::{Actor, Command};
 use yard_core::portal::{NotificationId, PortalCommand, Webhook};
 use yard_core::provision::{BudgetLevel, ProviderHello, ProvisionCommand, ServiceInstance};
 use yard_core::state::State;
-use yard_proto::internal::portal_report::What;
+use yard_proto::internal::portal_report::What as ReportKind;
 use yard_proto::internal::{
     ConfiguredWorkspace, Delivery, Notification, NotificationKey, PortalHello, PortalReport,
     PortalWork,
@@ -30,8 +30,8 @@ pub(super) fn parse_hello(
 ) -> Result<(ServiceInstance, Vec<String>), CloseReason> {
     let PortalHello { host, version, url, issuer, workspaces } =
         PortalHello::decode(hello).map_err(decode_refusal)?;
-    // `ServiceInstance` and its validation are shared with providers. For a portal, `driver` holds the
-    // OIDC issuer, and `account` the portal's URL.
+    // `ServiceInstance` and its validation are shared with providers. For a portal, `driver` holds
+    // the OIDC issuer, and `account` the portal's URL.
     let instance = ServiceInstance {
         host: host.into(),
         version: version.into(),
@@ -90,13 +90,13 @@ pub(super) fn encode_work(state: &State) -> Bytes {
 /// The oldest budget alert of each webhook.
 fn budget_alerts(state: &State) -> Vec<Notification> {
     let mut oldest_by_webhook = BTreeMap::new();
-    for (number, alert) in state.spending.alerts.iter() {
+    for (alert_id, alert) in state.spending.alerts.iter() {
         let event = match alert.change.level {
             BudgetLevel::Exhausted => "exhausted",
             BudgetLevel::Ok | BudgetLevel::Warning => "warning",
         };
         oldest_by_webhook.entry(&alert.webhook).or_insert_with(|| Notification {
-            key: Some(NotificationKey { alert: Some(*number), ..Default::default() }),
+            key: Some(NotificationKey { alert: Some(*alert_id), ..Default::default() }),
             webhook: alert.webhook.to_string(),
             event: event.into(),
             wall_ms: alert.wall_ms,
@@ -114,16 +114,16 @@ pub(super) async fn commit_report(
     report: &[u8],
 ) -> Result<(), CloseReason> {
     let command = match PortalReport::decode(report).map_err(decode_refusal)?.what {
-        Some(What::Webhooks(list)) => {
+        Some(ReportKind::Webhooks(list)) => {
             let webhooks = list
                 .webhooks
                 .into_iter()
                 .map(|webhook| Webhook { name: webhook.name, workspaces: webhook.workspaces });
             Command::Portal(PortalCommand::SetWebhooks(webhooks.collect()))
         }
-        Some(What::Delivery(Delivery { key, failure })) => match key.unwrap_or_default() {
-            NotificationKey { alert: Some(number), .. } => {
-                Command::Provision(ProvisionCommand::AcknowledgeAlert(number, failure))
+        Some(ReportKind::Delivery(Delivery { key, failure })) => match key.unwrap_or_default() {
+            NotificationKey { alert: Some(alert_id), .. } => {
+                Command::Provision(ProvisionCommand::AcknowledgeAlert(alert_id, failure))
             }
             NotificationKey { job_id, index, position, alert: None } => {
                 let id = NotificationId {
@@ -180,10 +180,10 @@ pub(crate) fn check_webhooks(state: &State, spec: &JobSpec) -> Result<(), Refusa
 pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<String> {
     let is_connected = state.portal().is_some_and(|(_, portal)| portal.active_instance.is_some());
     let mut pending = state.outbox.pending.range(NotificationId::range_of_job(job));
-    let overdue = pending.find(|(_, notification)| {
+    let overdue_notification = pending.find(|(_, notification)| {
         !is_connected || notification.wall_ms.saturating_add(OVERDUE_AGE_MS) < now_wall_ms
     });
-    let overdue = overdue.map(|(_, notification)| {
+    let overdue_notification = overdue_notification.map(|(_, notification)| {
         let cause = if is_connected {
             "the webhook is failing or rate-limited; see the portal's log"
         } else {
@@ -192,7 +192,11 @@ pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64)
         format!("webhook {} has not been notified yet: {cause}", notification.subscription.webhook)
     });
     let failure = state.outbox.delivery_failures.get(&job).map(ToString::to_string);
-    failure.into_iter().chain(overdue).map(|text| format!("warning: notify: {text}")).collect()
+    failure
+        .into_iter()
+        .chain(overdue_notification)
+        .map(|text| format!("warning: notify: {text}"))
+        .collect()
 }
 
 fn decode_refusal(error: prost::DecodeError) -> CloseReason {

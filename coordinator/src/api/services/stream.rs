@@ -1,5 +1,5 @@
-//! The stream of one service instance: the leader sends it work, and receives its reports. The
-//! payloads depend on the kind of the service.
+//! The stream of one service instance: the leader sends the instance its *work* (machine intents
+//! for a provider, notifications for a portal), and receives its reports.
 //!
 //! **Invariants.** Work comes from the applied state, and is sent only after a majority has
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
@@ -22,15 +22,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::provision::ServiceKind;
-use yard_proto::instance::{QUERIES_MAX, TIMEOUT};
-use yard_proto::internal::instance_message::What as Received;
+use yard_proto::instance::{QUERIES_MAX, TIMEOUT as INSTANCE_TIMEOUT};
+use yard_proto::internal::instance_message::What as InboundMessage;
 use yard_proto::internal::instance_reply::What as Reply;
 use yard_proto::internal::{
     Heartbeat, InstanceMessage, InstanceQuery, InstanceRedirect, InstanceRefusal, InstanceReply,
     InstanceStandby, InstanceWelcome,
 };
 
-/// The pause after computing the work, as a multiple of the time that the computation took.
+/// The pause after computing the work, as a multiple of the time that the computation took. It
+/// limits the computation to a tenth of the time.
 const PAUSE_FACTOR: u32 = 9;
 /// The minimum length of that pause.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -74,18 +75,20 @@ impl Api {
         // The connection polls this future, so no Tokio task outlives the connection.
         let replies = async move {
             match Session::open(api.clone(), caller, service, inbound).await {
-                Ok((session, first_replies, closed)) => {
-                    stream::iter(first_replies).chain(session.into_replies(closed)).left_stream()
+                Ok((session, first_replies, close_rx)) => {
+                    stream::iter(first_replies).chain(session.into_replies(close_rx)).left_stream()
                 }
-                Err(close) => stream::iter([api.closing_reply(service, close)]).right_stream(),
+                Err(close_reason) => {
+                    stream::iter([api.closing_reply(service, close_reason)]).right_stream()
+                }
             }
         };
         Ok(Box::pin(replies.flatten_stream().map(|reply| Ok(InstanceReply { what: Some(reply) }))))
     }
 
     /// The reply that ends a stream, and that gives the instance the reason.
-    fn closing_reply(&self, service: PrincipalId, close: CloseReason) -> Reply {
-        match close {
+    fn closing_reply(&self, service: PrincipalId, close_reason: CloseReason) -> Reply {
+        match close_reason {
             CloseReason::Redirect(reason) => {
                 tracing::debug!(%service, reason, "the stream of a service instance closed");
                 let leader = self.leader().filter(|leader| *leader != self.id);
@@ -100,7 +103,7 @@ impl Api {
     }
 
     async fn confirm_leadership(&self) -> Result<(), CloseReason> {
-        let barrier = timeout(TIMEOUT, self.raft.read_barrier()).await;
+        let barrier = timeout(INSTANCE_TIMEOUT, self.raft.read_barrier()).await;
         if matches!(barrier, Ok(Ok(_))) { Ok(()) } else { Err(CloseReason::not_leader()) }
     }
 }
@@ -112,8 +115,9 @@ impl Session {
         service: PrincipalId,
         mut inbound: Streaming<InstanceMessage>,
     ) -> Result<OpenedSession, CloseReason> {
-        let first_message = timeout(TIMEOUT, inbound.message()).await;
-        let Ok(Ok(Some(InstanceMessage { what: Some(Received::Hello(hello)) }))) = first_message
+        let first_message = timeout(INSTANCE_TIMEOUT, inbound.message()).await;
+        let Ok(Ok(Some(InstanceMessage { what: Some(InboundMessage::Hello(hello)) }))) =
+            first_message
         else {
             return Err(CloseReason::Redirect("the stream did not begin with a hello".into()));
         };
@@ -132,7 +136,7 @@ impl Session {
             ServiceKind::Portal => portal::parse_hello(&state, &hello.payload)?,
         };
         provider::check_account(&state, service, &instance)?;
-        let Attachment { serial, activated, closed, queries } =
+        let Attachment { serial, activated, closed: close_rx, queries } =
             api.instances.attach(service, instance)?;
         let members = api.member_addresses();
         let members_index = members.index;
@@ -147,8 +151,8 @@ impl Session {
             first_replies
                 .push(Reply::Standby(InstanceStandby { active_host: active.instance.host.into() }));
         }
-        let mut applied = api.raft.watch_applied_index();
-        applied.mark_changed();
+        let mut applied_index = api.raft.watch_applied_index();
+        applied_index.mark_changed();
         let session = Session {
             api,
             caller,
@@ -157,7 +161,7 @@ impl Session {
             serial,
             activated,
             inbound,
-            applied_index: applied,
+            applied_index,
             last_work: None,
             paused_until: Instant::now(),
             members_index,
@@ -165,27 +169,31 @@ impl Session {
             pending_queries: BTreeMap::new(),
             last_query_id: 0,
         };
-        Ok((session, first_replies, closed))
+        Ok((session, first_replies, close_rx))
     }
 
     fn into_replies(
         self,
-        closed: oneshot::Receiver<CloseReason>,
+        close_rx: oneshot::Receiver<CloseReason>,
     ) -> impl stream::Stream<Item = Reply> + Send {
-        stream::unfold(Some((self, closed)), |stream_state| async move {
-            let (mut session, mut closed) = stream_state?;
+        stream::unfold(Some((self, close_rx)), |stream_state| async move {
+            let (mut session, mut close_rx) = stream_state?;
             let stop = session.api.stop.clone();
             let outcome = tokio::select! {
                 biased;
                 () = stop.cancelled() => {
                     Err(CloseReason::Redirect("this coordinator is stopping".into()))
                 }
-                close = &mut closed => Err(close.unwrap_or_else(|_| CloseReason::not_leader())),
+                close_reason = &mut close_rx => {
+                    Err(close_reason.unwrap_or_else(|_| CloseReason::not_leader()))
+                }
                 outcome = session.next_reply() => outcome,
             };
             Some(match outcome {
-                Ok(reply) => (reply, Some((session, closed))),
-                Err(close) => (session.api.closing_reply(session.service, close), None),
+                Ok(reply) => (reply, Some((session, close_rx))),
+                Err(close_reason) => {
+                    (session.api.closing_reply(session.service, close_reason), None)
+                }
             })
         })
     }
@@ -202,6 +210,7 @@ impl Session {
             let applied_index = &mut self.applied_index;
             let paused_until = self.paused_until;
             let work_due = async move {
+                // `activated` is a cancellation token that is used as a one-time signal.
                 activated.cancelled().await;
                 sleep_until(paused_until).await;
                 applied_index.changed().await
@@ -241,11 +250,11 @@ impl Session {
         self.api.instances.record_heartbeat(self.service, self.serial);
         self.check_caller()?;
         match message.what {
-            Some(Received::Heartbeat(_)) => {
+            Some(InboundMessage::Heartbeat(_)) => {
                 self.api.confirm_leadership().await?;
                 return Ok(Some(Reply::Heartbeat(Heartbeat {})));
             }
-            Some(Received::Report(report)) if self.last_work.is_some() => match self.kind {
+            Some(InboundMessage::Report(report)) if self.last_work.is_some() => match self.kind {
                 ServiceKind::Provider => {
                     provider::commit_observations(&self.api, self.service, &report).await?
                 }
@@ -253,7 +262,7 @@ impl Session {
                     portal::commit_report(&self.api, self.service, &report).await?
                 }
             },
-            Some(Received::Answer(answer)) => {
+            Some(InboundMessage::Answer(answer)) => {
                 // The sender of the query may have stopped waiting.
                 let _ = self
                     .pending_queries
@@ -261,7 +270,7 @@ impl Session {
                     .map(|sender| sender.send(answer.payload));
             }
             // `None` is a kind of message that a later version has added.
-            Some(Received::Report(_) | Received::Hello(_)) | None => {}
+            Some(InboundMessage::Report(_) | InboundMessage::Hello(_)) | None => {}
         }
         Ok(None)
     }

@@ -10,11 +10,11 @@ use tokio::time::timeout;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_core::state::{Assignment, Job, State};
 use yard_proto::convert::error::Refused;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{AssignmentRef, DataErrorKind, member_data};
 use yard_proto::{internal, v1};
 
-/// Longer error messages of agents are truncated.
+/// The maximum length of an agent's error message. Longer ones are truncated.
 const AGENT_MESSAGE_CHARS_MAX: usize = 1_000;
 
 /// One attempt of one task, and the nodes of its assignments.
@@ -53,7 +53,7 @@ impl Api {
         node: NodeId,
         request: member_data::What,
         reply_timeout: Duration,
-    ) -> Result<What, Refusal> {
+    ) -> Result<AgentPayload, Refusal> {
         let exchange = async {
             match call_agent(self, node, None, request).await?.next().await {
                 Ok(reply) => reply.ok_or_else(unexpected_reply),
@@ -74,8 +74,8 @@ impl Api {
         attempt: AttemptNumber,
     ) -> Result<AttemptLocation, Refusal> {
         let status = job.tasks.get(task).ok_or_else(|| Refusal::no_such("task", task))?;
-        let number = if attempt.0 == 0 { status.attempt } else { attempt };
-        if number.0 == 0 {
+        let attempt_number = if attempt.0 == 0 { status.attempt } else { attempt };
+        if attempt_number.0 == 0 {
             return Err(Refusal::new(
                 tonic::Code::FailedPrecondition,
                 yard_common::ErrorCode::WrongState,
@@ -83,10 +83,10 @@ impl Api {
             ));
         }
         // A running attempt is in the state; a finished one is in the attempt journal.
-        let live_id = status.phase.allocation().filter(|_| number == status.attempt);
-        let live =
+        let live_id = status.phase.allocation().filter(|_| attempt_number == status.attempt);
+        let live_allocation =
             live_id.and_then(|live_id| Some((live_id, view.state.allocations.get(live_id)?)));
-        let (allocation_id, assignments, names) = match live {
+        let (allocation_id, assignments, node_names) = match live_allocation {
             Some((allocation_id, allocation)) => {
                 let assignments = allocation
                     .assignments
@@ -97,15 +97,20 @@ impl Api {
             None => {
                 let (allocation_id, record) = self
                     .attempts
-                    .find(id, task, number)
-                    .ok_or_else(|| not_in_history(id, task, number, status.attempt))?;
+                    .find(id, task, attempt_number)
+                    .ok_or_else(|| not_in_history(id, task, attempt_number, status.attempt))?;
                 (allocation_id, record.assignments, record.node_names)
             }
         };
         Ok(AttemptLocation {
-            attempt: number,
-            node_names: names,
-            assignments: assignment_locations(job, allocation_id, &assignments, (id, task, number)),
+            attempt: attempt_number,
+            node_names,
+            assignments: assignment_locations(
+                job,
+                allocation_id,
+                &assignments,
+                (id, task, attempt_number),
+            ),
         })
     }
 }
@@ -142,7 +147,7 @@ pub(crate) fn assignment_locations(
     let mut first_rank = 0u32;
     let locate = |(node, group): &(NodeId, u8)| {
         let group_shape = job.compiled.shape.groups.get(usize::from(*group));
-        let ranks = group_shape.map_or(0, |shape| shape.ranks_per_node);
+        let rank_count = group_shape.map_or(0, |shape| shape.ranks_per_node);
         let location = AssignmentLocation {
             node: *node,
             assignment: AssignmentRef {
@@ -152,10 +157,10 @@ pub(crate) fn assignment_locations(
                 task_index: task,
                 attempt: attempt.0,
             },
-            rank_count: ranks,
+            rank_count,
             first_rank,
         };
-        first_rank = first_rank.saturating_add(ranks);
+        first_rank = first_rank.saturating_add(rank_count);
         location
     };
     assignments.iter().map(locate).collect()

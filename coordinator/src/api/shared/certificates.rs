@@ -82,26 +82,26 @@ impl Api {
     /// Builds the response that delivers a certificate to an agent.
     pub(crate) fn agent_certificate_response(
         &self,
-        issuance: IssuedCertificate,
+        issued_certificate: IssuedCertificate,
     ) -> Result<internal::AgentCertificate, Refusal> {
         Ok(internal::AgentCertificate {
-            chain_der: vec![issuance.certificate.into()],
+            chain_der: vec![issued_certificate.certificate.into()],
             trust_der: self.trust_der()?,
-            expires_wall_ms: issuance.peer.not_after_wall_ms,
+            expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
         })
     }
 
     /// Builds the response that delivers a certificate to a user.
     pub(crate) fn user_certificate_response(
         &self,
-        issuance: IssuedCertificate,
+        issued_certificate: IssuedCertificate,
         name: String,
     ) -> Result<v1::CertificateResponse, Refusal> {
         Ok(v1::CertificateResponse {
-            chain_der: vec![issuance.certificate.into()],
+            chain_der: vec![issued_certificate.certificate.into()],
             trust_der: self.trust_der()?,
-            expires_wall_ms: issuance.peer.not_after_wall_ms,
-            principal: issuance.peer.principal.uri(self.cluster),
+            expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
+            principal: issued_certificate.peer.principal.uri(self.cluster),
             name,
             cluster_id: convert::cluster_id_bytes(self.cluster),
         })
@@ -119,9 +119,9 @@ impl Api {
         // The token is derived from the request, so that a retry gets the same one. Apply would
         // reject a different token under the same request id.
         let user = caller.user()?;
-        let request = convert::request_id(request_id)?;
+        let parsed_request_id = convert::request_id(request_id)?;
         let mut derivation_input =
-            format!("{user}.{}.{lifetime_ms}.", request.to_u128()).into_bytes();
+            format!("{user}.{}.{lifetime_ms}.", parsed_request_id.to_u128()).into_bytes();
         // CBOR with numbered fields is stable across releases.
         minicbor::encode(scope, &mut derivation_input).expect("writing to memory does not fail");
         let token = self.authority()?.derive_token(kind, &derivation_input);
@@ -150,14 +150,15 @@ impl Api {
     /// consumed.
     pub(crate) async fn check_token(
         &self,
-        presented: &PresentedToken,
+        presented_token: &PresentedToken,
         request_id: &[u8],
     ) -> Result<(), Refusal> {
-        let request = convert::request_id(request_id)?;
+        let parsed_request_id = convert::request_id(request_id)?;
         let state = self.fresh_state(LogIndex(0)).await?;
-        let stored = state.tokens.get(&presented.id);
-        let is_valid = stored.is_some_and(|token| token.matches_secret(&presented.secret_sha256));
-        if is_valid || state.dedup.get(Actor::Bearer, request).is_some() {
+        let stored_token = state.tokens.get(&presented_token.id);
+        let is_valid =
+            stored_token.is_some_and(|token| token.matches_secret(&presented_token.secret_sha256));
+        if is_valid || state.dedup.get(Actor::Bearer, parsed_request_id).is_some() {
             Ok(())
         } else {
             Err(invalid_token())
@@ -175,13 +176,13 @@ pub(crate) fn key_bound_request_id(
     request_id: &bytes::Bytes,
     csr: &[u8],
 ) -> Result<bytes::Bytes, Refusal> {
-    let request = convert::request_id(request_id)?;
+    let parsed_request_id = convert::request_id(request_id)?;
     if state.feature_level < feature::USER_QUOTAS {
         return Ok(request_id.clone());
     }
     let mut hash = Sha256::default();
     hash.update(&csr_key_sha256(csr)?);
-    hash.update(&request.to_u128().to_be_bytes());
+    hash.update(&parsed_request_id.to_u128().to_be_bytes());
     let hash = hash.finish();
     let bytes = std::array::from_fn(|index| hash[index]);
     Ok(convert::request_id_bytes(RequestId::from_u128(u128::from_be_bytes(bytes))))

@@ -14,8 +14,8 @@ use yard_core::state::{Drain, Job, Node, Notice, TaskStatus};
 use yard_proto::v1;
 
 impl Api {
-    /// Describes the drains and notices that affect a task: on the nodes where it runs, that it had
-    /// to leave, and that it waits for.
+    /// Describes the drains and notices that affect a task: those of the nodes on which it runs, of
+    /// the nodes that it had to leave, and of the nodes that it waits for.
     pub(crate) fn describe_task_drains(
         &self,
         view: &View,
@@ -25,8 +25,9 @@ impl Api {
     ) -> Vec<String> {
         let mut nodes: Vec<NodeId> = allocation_nodes(view, status.phase.allocation()).collect();
         if matches!(status.cause, Some(ExitCause::Drained | ExitCause::PlannedEvent)) {
-            let attempts = self.attempts.entries_of_job(id);
-            let ended_attempt = attempts.iter().find(|(_, record)| record.end_of(task).is_some());
+            let journal_entries = self.attempts.entries_of_job(id);
+            let ended_attempt =
+                journal_entries.iter().find(|(_, record)| record.end_of(task).is_some());
             nodes.extend(
                 ended_attempt
                     .iter()
@@ -51,7 +52,7 @@ impl Api {
                 view.state.nodes.iter().filter(|(_, node)| is_blocked_by_drain(node));
             nodes.extend(blocked_nodes.map(|(node_id, _)| node_id));
             let mut all_nodes = view.state.nodes.iter().map(|(_, node)| node);
-            // The drain of a machine that is being removed cannot be ended.
+            // A node cannot be undrained while its machine is being removed.
             let can_undrain = |node: &Node| {
                 view.state.machine_of(node).is_none_or(|machine| machine.counts_toward_min())
             };
@@ -115,7 +116,7 @@ pub(crate) fn describe_for_nodes(
     }
     match nodes.count() {
         0 => {}
-        omitted => lines.push(format!("and {omitted} more: yard node ls")),
+        omitted_count => lines.push(format!("and {omitted_count} more: yard node ls")),
     }
     lines
 }
@@ -127,12 +128,14 @@ fn describe_drain(node: &str, drain: &Drain, now_ms: u64) -> String {
     };
     let reason =
         if drain.reason.is_empty() { String::new() } else { format!(" ({})", drain.reason) };
-    let effect_on_jobs = match drain.deadline_at_ms.map(|at_ms| rounded_time_until(at_ms, now_ms)) {
+    let effect_on_jobs = match drain.deadline_at_ms {
         None => "its running jobs may finish".into(),
-        Some(Some(delay)) => {
-            format!("jobs that still run there in {delay} are stopped and queued again")
-        }
-        Some(None) => "its jobs are stopped and queued again".into(),
+        Some(deadline_at_ms) => match rounded_time_until(deadline_at_ms, now_ms) {
+            Some(delay) => {
+                format!("jobs that still run there in {delay} are stopped and queued again")
+            }
+            None => "its jobs are stopped and queued again".into(),
+        },
     };
     format!("{node} {status}{reason}; {effect_on_jobs}")
 }

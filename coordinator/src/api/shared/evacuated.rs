@@ -39,7 +39,8 @@ impl Api {
                 "the node is not in a managed pool",
             ));
         }
-        // A job from before a restore may be missing from the state even if it was never removed.
+        // Report a removed job as forgotten, so that the node drops its files. But a job from
+        // before a restore may be missing from the state even if it was never removed.
         let is_current_incarnation = allocation_id >= state.incarnation.first_number();
         if is_current_incarnation
             && label.job < state.jobs.next_id()
@@ -104,9 +105,9 @@ fn has_several_submitters(state: &State) -> bool {
     second_submitter.is_some()
 }
 
-/// Builds the retention record of a copy. The copy is kept at least until the expiry date that the
-/// node has shown to users, and for the remaining retention time even if the node's clock is
-/// behind. `FINISHED_JOB_RETENTION_MS` limits both.
+/// Builds the `EvacuationPin` that protects a copy from eviction. The copy is kept at least until
+/// the expiry date that the node has shown to users, and for the remaining retention time even if
+/// the node's clock is behind. `FINISHED_JOB_RETENTION_MS` limits both.
 fn retention_pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin, Refusal> {
     let version = head.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;

@@ -1,7 +1,7 @@
 //! Reads the logs that a node has evacuated, and answers a request as its agent would have.
 //!
-//! The copy has one file per stream, which omits the gaps (ranges that the node dropped). An index
-//! lists the gaps, and the marks: the size of each stream at known times.
+//! The copy has one file per stream, which omits the *gaps*: ranges that the node dropped. An index
+//! lists the gaps, and the *marks*: the size of each stream at known times.
 
 use super::log_replicas::{last_lines_offset, may_be_evacuated};
 use super::refusal::Refusal;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use yard_common::id::NodeId;
 use yard_core::launch::Finding;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as AgentPayload;
 use yard_proto::internal::{IndexedLog, LogData, LogEnd, LogGap, LogIndex, LogSource, LogWant};
 use yard_proto::v1::LogStream;
 use yard_proto::{EVACUATED_LOG_INDEX, EVACUATED_LOGS};
@@ -68,7 +68,7 @@ impl EvacuatedLogs {
     }
 
     /// The next message, in the order in which the streams were written.
-    pub(crate) async fn next(&mut self) -> Result<Option<What>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<AgentPayload>, Refusal> {
         let sort_key = |cursor_index: &usize| {
             let Cursor { source, log, .. } = &self.cursors[*cursor_index];
             let WriteTime { is_after_last_mark, wall_ms, .. } = write_time_at(log, source.offset);
@@ -81,14 +81,25 @@ impl EvacuatedLogs {
         let LogSource { local_rank, stream, offset } = cursor.source;
         if offset >= cursor.log.size_bytes {
             self.cursors.remove(cursor_index);
-            return Ok(Some(What::LogEnd(LogEnd { local_rank, stream, offset, complete: true })));
+            return Ok(Some(AgentPayload::LogEnd(LogEnd {
+                local_rank,
+                stream,
+                offset,
+                complete: true,
+            })));
         }
         let gap = cursor.log.gaps.iter().find(|gap| gap_end(gap) > offset);
         if let Some(gap) = gap.filter(|gap| gap.offset <= offset) {
             let len = gap_end(gap) - offset;
             let reason = gap.reason.clone();
             cursor.source.offset += len;
-            return Ok(Some(What::LogGap(LogGap { local_rank, stream, offset, len, reason })));
+            return Ok(Some(AgentPayload::LogGap(LogGap {
+                local_rank,
+                stream,
+                offset,
+                len,
+                reason,
+            })));
         }
         if cursor.buffer.is_empty() {
             let bytes_before_gap = gap.map_or(cursor.log.size_bytes, |gap| gap.offset) - offset;
@@ -102,7 +113,7 @@ impl EvacuatedLogs {
             write_time_at(&cursor.log, offset);
         let data = cursor.buffer.split_to(whole_lines_len(&cursor.buffer, range_end - offset));
         cursor.source.offset += data.len() as u64;
-        Ok(Some(What::Log(LogData { local_rank, stream, offset, data, written_wall_ms })))
+        Ok(Some(AgentPayload::Log(LogData { local_rank, stream, offset, data, written_wall_ms })))
     }
 }
 
@@ -110,7 +121,8 @@ impl Cursor {
     /// Maps an offset in the stream to its offset in the copy.
     fn offset_in_copy(&self, offset: u64) -> u64 {
         let earlier_gaps = self.log.gaps.iter().filter(|gap| gap.offset < offset);
-        let offset_in_file = earlier_gaps.fold(offset, |rest, gap| rest.saturating_sub(gap.len));
+        let offset_in_file =
+            earlier_gaps.fold(offset, |file_offset, gap| file_offset.saturating_sub(gap.len));
         self.file_offset.saturating_add(offset_in_file)
     }
 
@@ -143,17 +155,17 @@ fn gap_end(gap: &LogGap) -> u64 {
 }
 
 /// Selects the log for a requested source. If the first rank of a node wrote nothing, falls back to
-/// the launcher's log, and then to the preparation log, which shows why the rank never started.
+/// the launcher's log, and then to the prepare log, which shows why the rank never started.
 fn select_log<'a>(
     index: &'a LogIndex,
     source: &LogSource,
     first_rank: u32,
-    wants_prepare_log: bool,
+    is_prepare_log: bool,
 ) -> Option<&'a IndexedLog> {
     let log_named = |name: &str| index.logs.iter().find(|log| log.name == name);
     let extension = if source.stream() == LogStream::Stderr { "err" } else { "out" };
     let log_of = |writer: &str| log_named(&format!("{writer}.{extension}"));
-    match (wants_prepare_log, source.local_rank) {
+    match (is_prepare_log, source.local_rank) {
         (true, Finding::LOG_LOCAL_RANK) => log_named("findings"),
         (true, _) => log_of("prepare"),
         (false, 0) => {
@@ -199,8 +211,8 @@ fn since_offset(log: &IndexedLog, since_wall_ms: u64) -> u64 {
     log.marks.iter().rfind(|mark| mark.wall_ms < since_wall_ms).map_or(0, |mark| mark.size_bytes)
 }
 
-/// The length of a prefix of `buffer` that has at least `len` bytes (and at least one), and that
-/// ends with a line. Returns the whole length if there is no such prefix.
+/// The length of the shortest prefix of `buffer` that has at least `len` bytes (and at least one),
+/// and that ends with a newline. Returns the whole length if there is no such prefix.
 fn whole_lines_len(buffer: &[u8], len: u64) -> usize {
     let len = usize::try_from(len).unwrap_or(usize::MAX).clamp(1, buffer.len());
     buffer[len - 1..]
@@ -223,9 +235,9 @@ mod tests {
         let logs = [("4.out", 3), ("4.err", 0), ("5.err", 1), ("prepare.err", 9), ("findings", 2)];
         let index = LogIndex { logs: logs.map(|(name, size)| indexed_log(name, size)).into() };
         let first_rank = 4;
-        let selected_name = |local_rank, stream: LogStream, wants_prepare_log| {
+        let selected_name = |local_rank, stream: LogStream, is_prepare_log| {
             let source = LogSource { local_rank, stream: stream.into(), offset: 0 };
-            select_log(&index, &source, first_rank, wants_prepare_log).map(|log| log.name.as_str())
+            select_log(&index, &source, first_rank, is_prepare_log).map(|log| log.name.as_str())
         };
         let rank_log = |local_rank, stream| selected_name(local_rank, stream, false);
         let prepare_log = |local_rank, stream| selected_name(local_rank, stream, true);

@@ -35,14 +35,14 @@ impl Api {
         node: NodeId,
         request: internal::CopyLogsRequest,
     ) -> Result<internal::CopyLogsResponse, Refusal> {
-        let copies = request.copies;
-        let total_bytes = copies.iter().map(|copy| copy.data.len()).sum::<usize>();
-        if copies.len() > LOG_REPLICA_PIECES_MAX
+        let replicas = request.copies;
+        let total_bytes = replicas.iter().map(|replica| replica.data.len()).sum::<usize>();
+        if replicas.len() > LOG_REPLICA_PIECES_MAX
             || total_bytes > LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX
         {
             let problem = format!(
                 "{} log replicas with {total_bytes} bytes exceed the limit of one request",
-                copies.len()
+                replicas.len()
             );
             return Err(Refusal::invalid("copies", &problem));
         }
@@ -52,19 +52,19 @@ impl Api {
         let mut refused_indexes = Vec::new();
         let mut ends = Vec::new();
         let mut end_indexes = Vec::new();
-        for (index, copy) in (0u32..).zip(copies) {
-            let job = JobId(copy.job_id);
-            let task = copy.task_index;
-            let attempt = AttemptNumber(copy.attempt);
+        for (index, replica) in (0u32..).zip(replicas) {
+            let job = JobId(replica.job_id);
+            let task = replica.task_index;
+            let attempt = AttemptNumber(replica.attempt);
             let ranks = ranks_by_attempt
                 .entry((job, task, attempt))
                 .or_insert_with(|| ranks_on_node(self, node, (job, task, attempt)));
-            if copy.offset > OFFSET_MAX || !ranks.contains(&copy.rank) {
+            if replica.offset > OFFSET_MAX || !ranks.contains(&replica.rank) {
                 refused_indexes.push(index);
                 continue;
             }
-            let stream = stream_id((job, task, attempt), copy.rank, copy.stream());
-            let LogCopy { offset, data, is_end, other_is_empty, .. } = copy;
+            let stream = stream_id((job, task, attempt), replica.rank, replica.stream());
+            let LogCopy { offset, data, is_end, other_is_empty, .. } = replica;
             if is_end {
                 end_indexes.push(index);
                 ends.push((
@@ -83,9 +83,9 @@ impl Api {
             stored_flags.extend(self.log_replicas.record_ends(ends).await);
             request_indexes.extend(end_indexes);
         }
-        let not_stored =
+        let unstored_entries =
             request_indexes.into_iter().zip(stored_flags).filter(|(_, is_stored)| !is_stored);
-        refused_indexes.extend(not_stored.map(|(index, _)| index));
+        refused_indexes.extend(unstored_entries.map(|(index, _)| index));
         Ok(internal::CopyLogsResponse { refused: refused_indexes })
     }
 
@@ -131,8 +131,9 @@ pub(crate) fn ranks_on_node(
     let live_id = status
         .filter(|status| status.attempt == attempt)
         .and_then(|status| status.phase.allocation());
-    let live = live_id.and_then(|live_id| Some((live_id, state.allocations.get(live_id)?)));
-    let (allocation_id, assignments) = match live {
+    let live_allocation =
+        live_id.and_then(|live_id| Some((live_id, state.allocations.get(live_id)?)));
+    let (allocation_id, assignments) = match live_allocation {
         Some((allocation_id, allocation)) => {
             let assignments = allocation
                 .assignments
@@ -211,12 +212,13 @@ impl ReplicaReader {
         stream: LogStream,
         offset: u64,
     ) -> Option<(u64, Bytes)> {
-        let mut earliest: Option<(u64, Bytes)> = None;
+        let mut earliest_chunk: Option<(u64, Bytes)> = None;
         let (job, ..) = self.attempt_key;
         for id in coordinators_by_log_replica_preference(job, member.raft.peers().into_keys()) {
-            let answer =
+            let response =
                 self.query_coordinator(member, id, self.build_request(rank, stream, offset)).await;
-            let ReadLogCopyResponse { found: true, offset: chunk_offset, data, .. } = answer else {
+            let ReadLogCopyResponse { found: true, offset: chunk_offset, data, .. } = response
+            else {
                 continue;
             };
             if chunk_offset == offset && !data.is_empty() {
@@ -226,11 +228,11 @@ impl ReplicaReader {
             let is_better = |(earliest_offset, earliest_data): &(u64, Bytes)| {
                 !data.is_empty() && (earliest_data.is_empty() || chunk_offset < *earliest_offset)
             };
-            if earliest.as_ref().is_none_or(is_better) {
-                earliest = Some((chunk_offset, data));
+            if earliest_chunk.as_ref().is_none_or(is_better) {
+                earliest_chunk = Some((chunk_offset, data));
             }
         }
-        earliest
+        earliest_chunk
     }
 
     /// Whether a stream is known to have ended at or before `offset`.
@@ -250,6 +252,7 @@ impl ReplicaReader {
             // An empty stream has no replica. The replica of the rank's other stream records that
             // it is empty.
             let other_stream_request = self.build_request(rank, other_stream, OFFSET_MAX);
+            // A `final_size` of 0 means that the stream's end is unknown.
             if (1..=offset).contains(&response.final_size)
                 || (!response.found
                     && self
@@ -283,17 +286,17 @@ impl ReplicaReader {
     }
 
     /// Returns the offset and the data of the last contiguous range of a stream, at or after
-    /// `from`. Returns `None` if no coordinator has a replica.
+    /// `from_offset`. Returns `None` if no coordinator has a replica.
     pub(crate) async fn read_tail(
         &mut self,
         member: &Member,
         rank: u32,
         stream: LogStream,
-        from: u64,
+        from_offset: u64,
     ) -> Option<(u64, Vec<u8>)> {
-        let mut tail_start = from;
+        let mut tail_start = from_offset;
         let mut bytes = Vec::new();
-        let mut next_offset = from;
+        let mut next_offset = from_offset;
         loop {
             let (offset, data) = self.read(member, rank, stream, next_offset).await?;
             if data.is_empty() {
