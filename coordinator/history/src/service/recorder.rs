@@ -114,12 +114,12 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
             sleep(BATCH_WINDOW).await;
         };
         tokio::select! {
-                    biased;
-                    () = stop.cancelled() => {}
-                    () = history.flush_requested.notified() => {}
-                    () = collect_entries => {}
-        () = compaction_hold.wait_for_blocked_snapshot(), if outcome.is_ok() => {}
-                }
+            biased;
+            () = stop.cancelled() => {}
+            () = history.flush_requested.notified() => {}
+            () = collect_entries => {}
+            () = compaction_hold.wait_for_blocked_snapshot(), if outcome.is_ok() => {}
+        }
     }
 }
 
