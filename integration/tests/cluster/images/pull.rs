@@ -4,6 +4,7 @@ use super::{
     IMAGE_FAILED, IMAGE_REFUSED, JobRunner, REGISTRY_SECRET, private_image_field,
     private_image_field_with, start_with_registry,
 };
+use crate::exit_code;
 use crate::multi_host::hosts::{self, Hosts};
 use crate::secrets::{files_containing, hex};
 use crate::world::gate::Gate;
@@ -96,8 +97,8 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
     untrusted_registry.start();
     let job = jobs.submit(&format!("image: {}/app:1", untrusted_registry.host), "true");
     jobs.assert_fails(&job, IMAGE_FAILED, "images.ca");
-    // A plain `openssl req -x509` creates a CA certificate, which is rejected. With the flag that
-    // the error suggests, TLS succeeds.
+    // A plain `openssl req -x509` creates a CA certificate, which is rejected as a server's
+    // certificate. With the flag that the error suggests, TLS succeeds.
     for extensions in [&[][..], &["-addext", "basicConstraints=CA:FALSE"]] {
         let mut self_signed_registry = Registry::self_signed(extensions, &registry);
         self_signed_registry.start();
@@ -111,8 +112,8 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
         }
     }
     assert_eq!(
-        jobs.run(&private_image_field(&valid_reference), "echo well"),
-        "well\n",
+        jobs.run(&private_image_field(&valid_reference), "echo ok"),
+        "ok\n",
         "the node still runs jobs"
     );
 }
@@ -157,12 +158,12 @@ fn late_tasks_of_an_array_do_not_revert_the_cached_tag_to_their_pinned_image() {
         "grep -q old /name || exit 1; [ $YARD_TASK_INDEX = 1 ] || {{ {}; }}",
         gate.script()
     );
-    let array = jobs.submit(&fields, &script);
+    let array_job = jobs.submit(&fields, &script);
     gate.await_sole_process(0);
     registry.put_image("app:1", &Image::named("new"));
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "new\n");
     gate.open(0);
-    jobs.await_success(&array);
+    jobs.await_success(&array_job);
     assert_eq!(
         jobs.run(&private_image_field_with(&reference, "pull: never"), "cat /name"),
         "new\n"
@@ -258,7 +259,7 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
         for subcommand in [&["show", "-o", "json"][..], &["why"], &["logs"], &["logs", "--prepare"]]
         {
             let response = cluster.yard(&[subcommand, &[job]].concat()).run();
-            assert_ne!(response.exit_code, 64, "{response}");
+            assert_ne!(response.exit_code, exit_code::USAGE, "{response}");
             assert!(!response.to_string().contains(&registry.password), "{response}");
         }
     }

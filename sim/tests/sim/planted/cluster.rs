@@ -118,7 +118,7 @@ fn observe_loss_after_maintenance(
     let state = State::default();
     let node = NodeId(1);
     let membership = state.membership.id;
-    let lost = yard_core::lease::MarkLost { node, lease: LeaseId(1), membership };
+    let mark_lost = yard_core::lease::MarkLost { node, lease: LeaseId(1), membership };
     let mut observe_after = |wait_ms: u64, command, events| {
         checkers.truth.now_us += wait_ms * yard_sim::clock::MS;
         checkers.observe_command((LEADER, Command::Node(command)), Ok(Reply::Done), events, &state)
@@ -128,7 +128,7 @@ fn observe_loss_after_maintenance(
     let maintenance_events = if is_repeated_request { vec![] } else { node_changed() };
     assert_eq!(observe_after(0, maintenance, maintenance_events), None);
     assert_eq!(observe_after(15_000, NodeCommand::AgentBack(node), node_changed()), None);
-    observe_after(lost_after_ms, NodeCommand::Lost(lost), node_changed())
+    observe_after(lost_after_ms, NodeCommand::Lost(mark_lost), node_changed())
 }
 
 fn detects_node_marked_lost_within_a_lease_after_maintenance() -> DetectedViolation {
@@ -175,30 +175,27 @@ fn accepts_unchanged_cluster_time() {
     assert_eq!(observe_cluster_times(10, [9, 9]), None);
 }
 
-/// The cluster's time advances by only 1 s between two log entries that are 10 s apart.
-/// `had_running_majority`: a majority of the coordinators ran throughout, and so knew the time.
-fn observe_lost_cluster_time(had_running_majority: bool) -> DetectedViolation {
+/// The cluster's time advances by only 1 s between two log entries that are 10 s apart. With
+/// `majority_stayed_up`, a majority of the coordinators ran throughout, and so knew the time.
+fn observe_lost_cluster_time(majority_stayed_up: bool) -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
-    let mut observe_stamp = |true_time_ms: u64, cluster_ms, had_running_majority| {
+    let mut observe_stamp = |true_time_ms: u64, cluster_ms, majority_stayed_up| {
         checkers.truth.now_us = true_time_ms * 1_000;
-        checkers.observe(&Observation::EntryStamped {
-            cluster_ms,
-            majority_stayed_up: had_running_majority,
-        })
+        checkers.observe(&Observation::EntryStamped { cluster_ms, majority_stayed_up })
     };
     assert_eq!(observe_stamp(10_000, 9_000, false), None);
-    observe_stamp(20_000, 10_000, had_running_majority)
+    observe_stamp(20_000, 10_000, majority_stayed_up)
 }
 
 fn detects_cluster_time_lost_while_a_majority_ran() -> DetectedViolation {
-    let had_running_majority = true;
-    observe_lost_cluster_time(had_running_majority)
+    let majority_stayed_up = true;
+    observe_lost_cluster_time(majority_stayed_up)
 }
 
 #[test]
 fn accepts_cluster_time_lost_while_no_majority_ran() {
-    let had_running_majority = false;
-    assert_eq!(observe_lost_cluster_time(had_running_majority), None);
+    let majority_stayed_up = false;
+    assert_eq!(observe_lost_cluster_time(majority_stayed_up), None);
 }
 
 /// Submits a job that must not start for an hour, and lets the checkers observe that.
@@ -250,19 +247,19 @@ fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
 
 fn detects_decreasing_fence_on_one_machine() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
-    let mut accept_fence = |machine_index, generation| {
+    let mut observe_fence = |machine_index, generation| {
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
         checkers.observe(&Observation::DesiredSetObeyed { machine_index, fence })
     };
-    assert_eq!((accept_fence(3, 4), accept_fence(3, 7), accept_fence(2, 6)), (None, None, None));
-    accept_fence(3, 6)
+    assert_eq!((observe_fence(3, 4), observe_fence(3, 7), observe_fence(2, 6)), (None, None, None));
+    observe_fence(3, 6)
 }
 
 fn detects_return_to_an_earlier_boot() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let mut machine = Machine::new(1, Clock::new(0, 0), 8, Vec::new());
-    let mut commit_boot = |boot| {
-        machine.boot_count = boot;
+    let mut commit_boot = |boot_count| {
+        machine.boot_count = boot_count;
         let update =
             NodeCommand::UpdateInventory { node: NodeId(1), inventory: machine.inventory() };
         checkers.observe_command(

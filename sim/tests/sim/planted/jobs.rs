@@ -26,13 +26,13 @@ fn detects_lost_acknowledged_job() -> DetectedViolation {
     let state = State::default();
     let actor = Actor::User(PrincipalId(1));
     let request = RequestId::from_u128(1);
-    let answer = Ok(Reply::Job(JobId(5)));
+    let result = Ok(Reply::Job(JobId(5)));
     let (_, command) = tick_command();
     let observation = Observation::ClientAnswered {
         actor,
         request,
         command: &command,
-        result: &answer,
+        result: &result,
         first_result: None,
     };
     assert_eq!(checkers.observe(&observation), None);
@@ -132,9 +132,9 @@ fn accepts_grant_after_a_rejected_hold() {
     assert_eq!(observe_grant_after(hold_command, rejection), None);
 }
 
-fn drain_command(in_ms: u64) -> impl Fn(JobId) -> Command {
+fn drain_command(delay_ms: u64) -> impl Fn(JobId) -> Command {
     move |_| {
-        let schedule = DrainSchedule { delay_ms: in_ms, grace_ms: None, reason: String::new() };
+        let schedule = DrainSchedule { delay_ms, grace_ms: None, reason: String::new() };
         Command::Node(NodeCommand::Drain { node: NodeId(1), schedule })
     }
 }
@@ -163,16 +163,17 @@ fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation 
 fn detects_pending_reason_that_contradicts_the_plan() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(1, |_| ());
-    let policy = SchedulerInputs::default();
+    let scheduler_inputs = SchedulerInputs::default();
     let observe_plan = |plan: Plan| {
-        let planned = yard_scheduler::RoundResult { plan, is_complete: true, ..Default::default() };
+        let round_result =
+            yard_scheduler::RoundResult { plan, is_complete: true, ..Default::default() };
         let state = &cluster.state;
         let now_ms = cluster.state.now_ms();
         Checkers::with_leader().observe(&Observation::Planned {
             state,
-            planned: &planned,
+            planned: &round_result,
             now_ms,
-            policy: &policy,
+            policy: &scheduler_inputs,
         })
     };
     assert_eq!(observe_plan(cluster.plan()), None);
@@ -197,7 +198,8 @@ fn accepts_correct_pending_reasons() {
     }
 }
 
-/// The result of `World::describe_unsettled_state` in a world whose only running coordinator has this state.
+/// The result of `World::describe_unsettled_state` in a world whose only running coordinator has
+/// this state.
 fn unfinished_work(state: &State) -> Option<String> {
     let should_trace = false;
     let mut world = World::new(1, should_trace);

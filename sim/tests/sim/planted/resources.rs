@@ -24,8 +24,8 @@ planted! {
     "usage_adds_up": detects_released_allocation_without_recorded_usage,
 }
 
-/// Two jobs have allocations but have not started, when a quota of one task is set. That recalls
-/// the excess allocation; unless `keeps_recall`, the test undoes the recall.
+/// Two jobs have allocations but have not started, when a quota of one task is set. The state then
+/// withdraws ("recalls") the excess allocation. Unless `keeps_recall` is set, the test undoes that.
 fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.state.feature_level = FEATURE_LEVEL_MAX;
@@ -84,7 +84,7 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_an_assignment_in_doubt() 
     );
 }
 
-/// A gang waits for all of nodes 0 and 1, and then a later job is placed on node 1. Node 2 has no
+/// A gang waits for both node 0 and node 1, and then a later job is placed on node 1. Node 2 has no
 /// GPUs, so the gang cannot use it. `modify_earlier` modifies `changed_node` in the state of the
 /// earlier round only, so the checkers see that modification being undone.
 fn observe_overtaken_gang(
@@ -98,16 +98,16 @@ fn observe_overtaken_gang(
     cluster.commit_plan();
     cluster.submit(2, make_exclusive);
     let mut checkers = Checkers::with_leader();
-    let policy = SchedulerInputs::default();
+    let scheduler_inputs = SchedulerInputs::default();
     let mut observe_round = |state: &State| {
         let plan = Plan::default();
         let now_ms = state.now_ms();
-        let planned = RoundResult { plan, is_complete: false, ..Default::default() };
+        let round_result = RoundResult { plan, is_complete: false, ..Default::default() };
         checkers.observe(&Observation::Planned {
             state,
-            planned: &planned,
+            planned: &round_result,
             now_ms,
-            policy: &policy,
+            policy: &scheduler_inputs,
         })
     };
     let node = NodeId(1);
@@ -268,16 +268,16 @@ fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
     cluster.submit(1, |_| ());
     cluster.submit(1, |_| ());
     let mut checkers = Checkers::with_leader();
-    let policy = SchedulerInputs::default();
+    let scheduler_inputs = SchedulerInputs::default();
     let mut observe_plan = |plan: Plan| {
-        let planned = RoundResult { plan, is_complete: true, ..Default::default() };
+        let round_result = RoundResult { plan, is_complete: true, ..Default::default() };
         let state = &cluster.state;
         let now_ms = cluster.state.now_ms();
         checkers.observe(&Observation::Planned {
             state,
-            planned: &planned,
+            planned: &round_result,
             now_ms,
-            policy: &policy,
+            policy: &scheduler_inputs,
         })
     };
     // The checker examines only every fifth plan, so the faulty one must be the tenth.
