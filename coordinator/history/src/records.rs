@@ -191,9 +191,12 @@ impl Writer<'_> {
         )?;
         keys.iter().try_for_each(|key| self.delete_record(key))?;
         let sql = "SELECT DISTINCT job FROM recordings INDEXED BY recordings_age
-                   WHERE cluster_ms < ? AND job NOT IN (SELECT id FROM jobs) LIMIT ?";
-        let mut jobs = self.query_rows(sql, cutoff_and_limit, |row| Ok(JobId(row.get(0)?)))?;
+                   WHERE cluster_ms < ? AND job NOT IN (SELECT id FROM jobs)";
+        let mut jobs =
+            self.query_rows(sql, [saturating_i64(cutoff_at_ms)], |row| Ok(JobId(row.get(0)?)))?;
+        // Filter before the limit, or jobs that stay in the state could fill every batch.
         jobs.retain(|job| !is_in_state(*job));
+        jobs.truncate(EXPIRED_RECORDS_MAX);
         jobs.iter().try_for_each(|job| self.delete_metrics(*job))?;
         self.execute("DELETE FROM gaps WHERE cluster_ms < ?", [saturating_i64(cutoff_at_ms)])?;
         self.execute(
