@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_argument_carries_the_dropped_groups() {
+    fn an_account_argument_carries_the_dropped_groups_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let full_identity =
             resolve_account_argument(&encode_account_argument("daemon", &[])).unwrap().unwrap();
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_run_as_root_only_if_the_policy_allows_it() {
+    fn jobs_run_as_root_only_if_the_policy_allows_it_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let error = resolve(Some("root"), &strict_policy(&["toor".into()])).unwrap_err();
         assert!(matches!(error, PrepareError::RootAccount { .. }), "{error}");

@@ -184,6 +184,7 @@ mod tests {
 
     #[test]
     fn a_public_copy_is_world_readable_and_owned_by_the_unprivileged_user_as_root() {
+        let initial_directory = std::env::current_dir().unwrap();
         let node = TestNode::new();
         let key = node.copy_input("/sets").unwrap();
         let copied_file = node.path("cache").join(&key).join("sets/deep/one");
@@ -195,7 +196,7 @@ mod tests {
         assert_eq!(node.copy_input("/sets"), Ok(key), "the copy is reused");
         let volume_key = node.copy_input("/").unwrap();
         assert!(node.path("cache").join(volume_key).join("all/sets/deep/one").exists());
-        assert_eq!(nix::unistd::getcwd().unwrap(), std::env::current_dir().unwrap());
+        assert_eq!(std::env::current_dir().unwrap(), initial_directory);
     }
 
     #[test]

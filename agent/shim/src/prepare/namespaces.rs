@@ -211,7 +211,7 @@ mod tests {
 
     /// Runs in a thread with its own IPC namespace, so that the node's limits stay unchanged.
     #[test]
-    fn a_new_ipc_namespace_inherits_the_limits_of_the_node() {
+    fn a_new_ipc_namespace_inherits_the_limits_of_the_node_as_root() {
         const LIMIT_PATH: &str = "/proc/sys/fs/mqueue/msg_max";
         let read_limit = || std::fs::read_to_string(LIMIT_PATH).unwrap_or_default();
         let node_limit = read_limit();
