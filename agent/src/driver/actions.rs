@@ -43,7 +43,9 @@ impl EventLoop {
                 let send_result =
                     self.report_tx.as_ref().map(|report_tx| report_tx.try_send(report));
                 if matches!(send_result, Some(Err(_))) {
-                    // The control stream has closed, or its queue is full.
+                    // The control stream has closed, or its queue is full. Dropping the sender
+                    // closes the channel; unacknowledged reports are sent again on the next
+                    // connection.
                     self.report_tx = None;
                 }
             }
@@ -82,8 +84,8 @@ impl EventLoop {
         }
     }
 
-    /// Starts the shim of an assignment, and sends it the commands that its placeholder has
-    /// buffered.
+    /// Starts the shim of an assignment, and sends it the commands that were buffered in a
+    /// placeholder handle while the assignment waited for its stages or its preflight check.
     pub(super) fn start_shim(&mut self, id: AssignmentId) {
         let placeholder = self.shims.remove(&id);
         let directory = self.paths.shim_dir(id);
@@ -225,7 +227,9 @@ impl EventLoop {
             FromShim::SlowPrepareStep(step, started_wall_ms) => {
                 self.set_preparing_step(id, Some((step, started_wall_ms)));
             }
-            FromShim::Started(count) => self.on_shim_event(id, ShimEvent::Started(count)),
+            FromShim::Started(started_count) => {
+                self.on_shim_event(id, ShimEvent::Started(started_count));
+            }
             FromShim::Exited(first_position, task_exits) => {
                 let exits: Vec<ObservedExit> =
                     task_exits.into_iter().map(ObservedExit::from).collect();
@@ -312,7 +316,7 @@ impl EventLoop {
     }
 
     /// Reconnects to a disconnected shim if its lock is still held. Otherwise the shim is dead, and
-    /// its state is recovered from its record.
+    /// its state is recovered from its record file.
     fn reconnect_or_recover(&mut self, id: AssignmentId) {
         let Some(shim) = self.shims.get_mut(&id) else { return };
         if !shim.is_lock_free() {
@@ -331,7 +335,7 @@ impl EventLoop {
         let chain_len = self.chain_len(id);
         let recorded_state = match RecordedState::read(&record_path) {
             Ok(recorded_state) => recorded_state,
-            // The shim died before it wrote its record, so it has started nothing.
+            // The shim died before it wrote its record file, so it has started nothing.
             Err(_) if !record_path.exists() && directory.exists() => RecordedState::default(),
             Err(_) => RecordedState {
                 is_damaged: true,
@@ -345,7 +349,7 @@ impl EventLoop {
             has_received_start: recorded_state.has_received_start,
             started_count: recorded_state.started_count,
             effective_len: recorded_state.effective_len,
-            exits: recorded_state.exits.iter().map(|ending| (*ending).into()).collect(),
+            exits: recorded_state.exits.iter().map(|exit| (*exit).into()).collect(),
             is_reaped: recorded_state.is_reaped,
             checkpoint: read_checkpoint(&directory),
             progress: read_progress(&directory),
@@ -375,15 +379,15 @@ impl EventLoop {
         self.persistent_state().records.get(&id).map_or(0, |record| record.assignment.chain.len())
     }
 
-    /// Writes the shim input of each new assignment, made from its `details`, into its shim
-    /// directory. Returns the ids of those assignments. A write error fails only the affected
-    /// assignment, when it is prepared.
+    /// Writes the shim input of each new assignment, made from its launch details in `details`,
+    /// into its shim directory. Returns the ids of those assignments, even if the write failed. A
+    /// write error fails only the affected assignment, when it is prepared.
     pub(super) fn write_shim_inputs(
         &mut self,
         desired: &DesiredSet,
         details: Vec<(AssignmentId, Assignment)>,
     ) -> Vec<AssignmentId> {
-        let mut written_ids = Vec::new();
+        let mut new_ids = Vec::new();
         let mut details: BTreeMap<AssignmentId, Assignment> = details.into_iter().collect();
         let known_records = &self.persistent_state().records;
         let is_new = |desired_assignment: &&DesiredAssignment| {
@@ -406,15 +410,15 @@ impl EventLoop {
                 let _ = std::fs::remove_dir_all(&directory);
                 refusals.push((desired_assignment.id, Refusal::from(error)));
             }
-            written_ids.push(desired_assignment.id);
+            new_ids.push(desired_assignment.id);
         }
         self.pending_refusals.extend(refusals);
-        written_ids
+        new_ids
     }
 
-    /// Removes the shim inputs of assignments that the automaton did not accept.
-    pub(super) fn remove_unused_shim_inputs(&mut self, written_ids: &[AssignmentId]) {
-        for id in written_ids {
+    /// Removes the shim inputs of those new assignments that the automaton did not accept.
+    pub(super) fn remove_unused_shim_inputs(&mut self, new_ids: &[AssignmentId]) {
+        for id in new_ids {
             if !self.persistent_state().records.contains_key(id) && !self.shims.contains_key(id) {
                 let _ = std::fs::remove_dir_all(self.paths.shim_dir(*id));
                 self.pending_refusals.remove(id);

@@ -17,6 +17,7 @@ use yard_runtime::reserved_space::is_disk_full;
 
 /// Why an assignment is not admitted.
 pub(super) struct Refusal {
+    /// The prepare step that is reported as failed.
     pub(super) step: PrepareStep,
     /// The human-readable reason.
     pub(super) reason: String,
@@ -41,8 +42,8 @@ impl EventLoop {
         }
         let shim_input = match read_shim_input(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // The agent drops assignment details in a format that is too new for it. That is
-                // not the node's fault.
+                // The agent writes no shim input if the launch details are in a format that is too
+                // new for it. That is not a fault of the node, so the `Code` step is reported.
                 let reason = "this agent cannot read the assignment details from the coordinator: \
                      upgrade the agent";
                 return Err(Refusal { step: PrepareStep::Code, reason: reason.into() });
@@ -80,9 +81,9 @@ impl EventLoop {
 
     /// Restores the CPU allocations, disk quotas and stage tracking of adopted assignments.
     pub(super) fn restore_adopted(&mut self) {
-        let adopted: Vec<_> =
+        let adopted_shims: Vec<_> =
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();
-        for (id, directory) in adopted {
+        for (id, directory) in adopted_shims {
             self.cpu_allocator.restore(id, &directory);
             if let Ok(shim_input) = read_shim_input(&directory) {
                 self.watch_disk_quota(id, &shim_input);

@@ -1,5 +1,8 @@
 //! Adopts the shims that exist when the agent starts, and recovers what they did while no agent
 //! ran.
+//!
+//! Two kinds of record are compared: the *shim record*, a file in which a shim logs its progress,
+//! and the *agent record*, the assignment's entry in the agent's persistent state.
 
 use super::shims::ShimHandle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -18,10 +21,10 @@ use yard_core::agent::{
     AssignmentId, AssignmentRecord, ObservedShim, PersistentState, ShimInstruction,
 };
 
-/// How long a live shim may take to respond. After that, its state is read from its record, and the
-/// driver connects later.
+/// How long a live shim may take to respond. After that, its state is read from the shim record,
+/// and the driver connects later.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long one `poll` waits for a shim's message, before its lock is checked again.
+/// How long one `poll` waits for a shim's message, before the shim's lock is checked again.
 const POLL_TIMEOUT_MS: u8 = 20;
 
 /// The assignments that earlier agents left on the node.
@@ -31,7 +34,7 @@ pub(super) struct AdoptedAssignments {
     pub(super) shims: BTreeMap<AssignmentId, ShimHandle>,
     /// Their state, for restoring the automaton.
     pub(super) shim_states: Vec<ObservedShim>,
-    /// Finished assignments that never had a shim, but may have staged data to release.
+    /// Finished or unknown assignments that never had a shim, but may have staged data to release.
     pub(super) to_release: Vec<AssignmentId>,
 }
 
@@ -57,37 +60,38 @@ pub(super) fn scan_shim_directories(
             } else if agent_state.boot == boot_id && agent_record.is_some_and(needs_shim) {
                 // The agent died after it persisted the decision to prepare the assignment and
                 // before it started the shim, perhaps during the preflight check. The free lock and
-                // the missing record prove that nothing ran, so the assignment is prepared again
-                // from the beginning.
+                // the missing shim record prove that nothing ran, so the assignment is prepared
+                // again from the beginning.
                 adopted.shim_states.push(unprepared_shim(id, boot_id));
             }
             continue;
         }
         let chain_len = agent_record.map_or(0, |record| record.assignment.chain.len());
-        let requested_starts = agent_record
+        let requested_start_count = agent_record
             .filter(|record| record.instruction == ShimInstruction::Start)
             .map(|record| record.effective_len);
-        let durable_exits = agent_record.map_or(0, |record| record.exited_count);
-        // If the record is unreadable, assume that every task may have started.
+        let durable_exit_count = agent_record.map_or(0, |record| record.exited_count);
+        // If the shim record is unreadable, assume that every task may have started.
         let recorded_state = RecordedState::read(&shim_record_path).unwrap_or(RecordedState {
             is_damaged: true,
             boot_id: Some(boot_id),
             ..RecordedState::default()
         });
-        // Read the checkpoint after the record, so that no exit is reported without the checkpoint
-        // that preceded it. On a full disk, only the shim knows the latest checkpoint.
+        // Read the checkpoint after the shim record, so that no exit is reported without the
+        // checkpoint that preceded it. On a full disk, only the live shim has the latest
+        // checkpoint.
         let checkpoints = read_checkpoint(&entry.path()).into_iter().chain(live_state.checkpoint);
         let checkpoint = checkpoints.max_by_key(|report| report.number);
-        let observed = recorded_state.to_observed_shim(
+        let observed_shim = recorded_state.to_observed_shim(
             id,
             is_alive,
             boot_id,
             chain_len,
-            requested_starts,
-            durable_exits,
+            requested_start_count,
+            durable_exit_count,
         );
         let progress = read_progress(&entry.path()).or(live_state.progress);
-        adopted.shim_states.push(ObservedShim { checkpoint, progress, ..observed });
+        adopted.shim_states.push(ObservedShim { checkpoint, progress, ..observed_shim });
         if !is_alive {
             shim = ShimHandle::dead(entry.path());
         }
@@ -100,19 +104,19 @@ pub(super) fn scan_shim_directories(
 fn unprepared_shim(id: AssignmentId, boot_id: BootId) -> ObservedShim {
     let is_alive = true;
     let chain_len = 0;
-    let requested_starts = None;
-    let durable_exits = 0;
+    let requested_start_count = None;
+    let durable_exit_count = 0;
     RecordedState::default().to_observed_shim(
         id,
         is_alive,
         boot_id,
         chain_len,
-        requested_starts,
-        durable_exits,
+        requested_start_count,
+        durable_exit_count,
     )
 }
 
-/// The cgroups of assignments that have neither a record in the agent's state nor a shim directory.
+/// The cgroups of assignments that have neither an agent record nor a shim directory.
 pub(super) fn unrecorded_cgroups(
     cgroups: &CgroupSupport,
     paths: &Paths,
@@ -130,8 +134,8 @@ pub(super) fn has_job_process(cgroup: &Cgroup) -> bool {
     cgroup.pids().into_iter().any(|pid| !process::has_subcommand(pid, "shim"))
 }
 
-/// Whether the record calls for a shim: the automaton has decided to start one, and the assignment
-/// is neither finished nor stopping.
+/// Whether the agent record calls for a shim: the automaton has decided to start one, and the
+/// assignment is neither finished nor stopping.
 fn needs_shim(record: &AssignmentRecord) -> bool {
     record.instruction > ShimInstruction::Nothing && record.is_live() && record.stop.is_none()
 }
@@ -152,11 +156,11 @@ fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
         let Some(wire) = shim.wire() else { continue };
         let mut fds = [PollFd::new(wire.fd(), PollFlags::POLLIN)];
         let _ = poll(&mut fds, PollTimeout::from(POLL_TIMEOUT_MS));
-        let mut has_answered = false;
+        let mut has_responded = false;
         for message in shim.receive() {
             match message {
                 FromShim::State(state) => {
-                    has_answered = true;
+                    has_responded = true;
                     *live_state = state;
                 }
                 FromShim::Checkpoint(report) => live_state.checkpoint = Some(report),
@@ -165,7 +169,7 @@ fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
                 FromShim::SlowPrepareStep(step, started_wall_ms) => {
                     shim.preparing_step = Some((step, started_wall_ms));
                 }
-                // These events are in the shim's record too.
+                // These events are in the shim record too, or do not affect the restored state.
                 FromShim::Prepared
                 | FromShim::PrepareFailed(_)
                 | FromShim::Started(_)
@@ -176,7 +180,7 @@ fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
                 | FromShim::Standby => {}
             }
         }
-        if has_answered {
+        if has_responded {
             return true;
         }
     }

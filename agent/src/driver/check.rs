@@ -1,8 +1,9 @@
 //! Requests health checks before an assignment starts and after it has failed, and handles faults
 //! of its GPUs.
 //!
-//! Checks are slow, so another Tokio task runs them. Until the result arrives, the assignment has
-//! only a placeholder that buffers the shim's commands, and a kill has no process to signal.
+//! Checks are slow, so another Tokio task runs them. Until the result of a preflight check arrives,
+//! the assignment has no shim process, only a placeholder handle that buffers the shim's commands.
+//! So a kill has no process to signal.
 
 use super::event_loop::EventLoop;
 use super::shims::ShimHandle;
@@ -160,6 +161,7 @@ impl EventLoop {
     /// Stops waiting for the assignment's stages or preflight check. Returns whether it was
     /// waiting, in which case it has no processes.
     pub(super) fn cancel_wait(&mut self, id: AssignmentId) -> bool {
+        // `|` does not short-circuit, so both waits are cancelled.
         let was_waiting = self.awaiting_preflight.remove(&id) | self.staging.cancel_wait(id);
         if was_waiting {
             let placeholder = self.shims.insert(id, ShimHandle::dead(self.paths.shim_dir(id)));
@@ -168,7 +170,8 @@ impl EventLoop {
         was_waiting
     }
 
-    /// After a prepare timeout, logs which stage was still in progress.
+    /// After a prepare timeout, logs which stage was still in progress. `stage` is its name and
+    /// start time.
     fn log_stage_timeout(&self, id: AssignmentId, stage: Option<(String, u64)>) {
         if let Some(reason) = self.prepare_timeout_message(id, stage) {
             self.log_start_failure(id, &reason);
@@ -195,15 +198,17 @@ impl EventLoop {
         id: AssignmentId,
         step: Option<(String, u64)>,
     ) -> Option<String> {
-        let stop = self.persistent_state().records.get(&id).and_then(|record| record.stop);
+        let scheduled_stop =
+            self.persistent_state().records.get(&id).and_then(|record| record.stop);
         let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        let (step, started_wall_ms) =
-            step.filter(|_| stop.is_some_and(|stop| stop.cause == timeout_cause))?;
+        let has_timed_out = scheduled_stop.is_some_and(|stop| stop.cause == timeout_cause);
+        let (step_name, started_wall_ms) = step.filter(|_| has_timed_out)?;
         let elapsed = format_rounded_duration(wall_ms().saturating_sub(started_wall_ms));
-        Some(format!("{step}: not ready after {elapsed}; raise prepare_timeout"))
+        Some(format!("{step_name}: not ready after {elapsed}; raise prepare_timeout"))
     }
 
     /// Reports a GPU fault to the automaton, for each assignment that uses one of the devices.
+    /// `xid` is the error number of NVIDIA's driver.
     pub(super) fn on_gpu_fault(&mut self, gpu_uuids: &[String], xid: u32, is_fatal: bool) {
         let records = self.persistent_state().records.values();
         let active_records = records
@@ -244,15 +249,15 @@ mod tests {
 
     #[test]
     fn a_task_that_was_stopped_on_request_has_not_failed() {
-        let own_exit = |status| ObservedExit { status, was_stopped: false, rank: None };
+        let unrequested_exit = |status| ObservedExit { status, was_stopped: false, rank: None };
         let stopped_exit =
             ObservedExit { status: ExitCause::Signaled(15), was_stopped: true, rank: None };
         let stop = |cause| Some(ScheduledStop { cause, kill_at_ms: 0, is_requested: true });
-        let failed_exit = own_exit(ExitCause::Exited(1));
+        let failed_exit = unrequested_exit(ExitCause::Exited(1));
         assert!(is_failure(failed_exit, None));
         assert!(is_failure(failed_exit, stop(ExitCause::Cancelled)), "it failed before the stop");
         assert!(is_failure(stopped_exit, stop(ExitCause::TimedOut)));
-        assert!(!is_failure(own_exit(ExitCause::Exited(0)), None));
+        assert!(!is_failure(unrequested_exit(ExitCause::Exited(0)), None));
         for cause in [ExitCause::Cancelled, ExitCause::Preempted, ExitCause::StoppedWithGang] {
             assert!(!is_failure(stopped_exit, stop(cause)), "{cause}");
         }

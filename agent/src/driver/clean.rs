@@ -1,5 +1,6 @@
 //! Removes directories and cgroups on a dedicated thread, because these calls can block.
-//! Directories that are large or cannot be removed are handed to the [`Sweeper`].
+//! Directories that are large or cannot be removed are left in the trash directory for the
+//! [`Sweeper`], which removes them in a separate process.
 
 use super::trash::{CleanupFailure, Sweeper};
 use crate::limits::{IN_PROCESS_REMOVAL_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_RETRY_DELAY_MS};
@@ -19,7 +20,7 @@ use yard_agent_base::tree::{RemoveOutcome, remove};
 
 /// The interval between tries to remove the cgroup of an exiting shim.
 const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// How often that removal is tried.
+/// The limit on tries to remove that cgroup.
 const CGROUP_REMOVAL_TRIES_MAX: u32 = 200;
 
 /// A request to the cleanup thread.
@@ -27,7 +28,8 @@ const CGROUP_REMOVAL_TRIES_MAX: u32 = 200;
 enum CleanupRequest {
     RemoveDirectory(PathBuf),
     RemoveCgroup(Cgroup),
-    /// Retries all failed removals, including quarantined entries.
+    /// Retries all failed removals, including the trash entries that the [`Sweeper`] has
+    /// quarantined.
     RetryAll,
 }
 
@@ -113,14 +115,14 @@ impl Drop for Cleaner {
 
 /// Creates the trash directory, private to the agent: otherwise a job's user could modify files
 /// while they are being removed.
-fn create_trash_directory(trash: &Path) -> io::Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(trash)?;
-    std::fs::set_permissions(trash, std::fs::Permissions::from_mode(0o700))
+fn create_trash_directory(trash_directory: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(trash_directory)?;
+    std::fs::set_permissions(trash_directory, std::fs::Permissions::from_mode(0o700))
 }
 
 /// A random path in the trash, which does not collide with entries of earlier agents.
-fn random_trash_path(trash: &Path) -> PathBuf {
-    trash.join(format!("{:016x}", rand::random::<u64>()))
+fn random_trash_path(trash_directory: &Path) -> PathBuf {
+    trash_directory.join(format!("{:016x}", rand::random::<u64>()))
 }
 
 /// The state of the cleanup thread.
@@ -234,16 +236,17 @@ mod tests {
     #[test]
     fn a_failed_removal_is_retried_automatically() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let trash = temp_dir.path().join("trash");
+        let trash_directory = temp_dir.path().join("trash");
         let leftover = temp_dir.path().join("left");
-        create_trash_directory(&trash).unwrap();
+        create_trash_directory(&trash_directory).unwrap();
         std::fs::create_dir(&leftover).unwrap();
         let (status_tx, _status_rx) = watch::channel(None);
-        let sweeper = Sweeper::start("/bin/true".into(), trash.clone(), status_tx).unwrap();
+        let sweeper =
+            Sweeper::start("/bin/true".into(), trash_directory.clone(), status_tx).unwrap();
         let failed_removals =
             BTreeMap::from([(leftover.clone(), "it contains a mount point".into())]);
         let mut worker = CleanupWorker {
-            trash_directory: trash,
+            trash_directory,
             sweeper,
             is_stopping: Arc::default(),
             failed_removals,

@@ -50,8 +50,8 @@ impl CpuAllocator {
         }
         let mut allocated_cpus = CpuList::default();
         self.allocations.values().for_each(|cpus| allocated_cpus.extend_from(cpus));
-        let count = usize::try_from(cpu_milli / 1_000).unwrap_or(usize::MAX);
-        let Some(cpus) = self.topology.choose(&allocated_cpus, count) else { return Ok(()) };
+        let cpu_count = usize::try_from(cpu_milli / 1_000).unwrap_or(usize::MAX);
+        let Some(cpus) = self.topology.choose(&allocated_cpus, cpu_count) else { return Ok(()) };
         std::fs::write(shim_dir.join(CPUS_FILE), cpus.to_string())?;
         self.allocations.insert(id, cpus);
         Ok(())

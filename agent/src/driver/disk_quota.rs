@@ -1,7 +1,7 @@
-//! Monitors the disk quotas of jobs. A dedicated thread measures their scratch and log directories
-//! in turn, since a tree may be large and its disk slow. Each job's interval is proportional to the
-//! duration of its last measurement, so a job with millions of files is measured rarely and the
-//! others often. In total, measuring takes at most 5% of the time.
+//! Monitors the disk quotas of assignments. A dedicated thread measures their scratch and log
+//! directories in turn, since a tree may be large and its disk slow. Each assignment's interval is
+//! proportional to the duration of its last measurement, so one with millions of files is measured
+//! rarely and the others often. In total, measuring takes at most 5% of the time.
 
 use crate::limits::DISK_SCAN_INTERVAL_MS;
 use std::collections::BTreeMap;
@@ -157,14 +157,14 @@ fn wait_until_due(shared: &SharedState) -> Option<(AssignmentId, DiskQuota)> {
         if state.is_stopping {
             return None;
         }
-        let earliest = state.watched.iter().min_by_key(|(_, watched)| watched.due_at);
-        let remaining =
-            earliest.map(|(_, watched)| watched.due_at.saturating_duration_since(Instant::now()));
-        if let (Some((id, watched)), Some(Duration::ZERO)) = (earliest, remaining) {
+        let next_due = state.watched.iter().min_by_key(|(_, watched)| watched.due_at);
+        let wait_time =
+            next_due.map(|(_, watched)| watched.due_at.saturating_duration_since(Instant::now()));
+        if let (Some((id, watched)), Some(Duration::ZERO)) = (next_due, wait_time) {
             return Some((*id, watched.quota.clone()));
         }
-        let remaining = remaining.unwrap_or(Duration::MAX);
-        let wait_result = shared.state_changed.wait_timeout(state, remaining);
+        let wait_time = wait_time.unwrap_or(Duration::MAX);
+        let wait_result = shared.state_changed.wait_timeout(state, wait_time);
         (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
     }
 }

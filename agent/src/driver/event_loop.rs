@@ -41,7 +41,7 @@ use yard_runtime::reserved_space::is_disk_full;
 const POLL_INTERVAL_MS: u64 = 5;
 /// How long a new agent waits for the previous one to release the directory lock.
 const LOCK_TIMEOUT_MS: u64 = 2_000;
-/// The longest single `poll` while a timer is pending.
+/// The longest single wait for events while a timer is pending.
 const POLL_TIMEOUT_MS: u64 = 60_000;
 
 /// The state of the driver's thread.
@@ -55,7 +55,8 @@ pub(super) struct EventLoop {
     store: Store,
     pub(super) lease_file: LeaseFile,
     pub(super) shims: BTreeMap<AssignmentId, ShimHandle>,
-    /// Assignments whose shim input could not be written. They fail when they are prepared.
+    /// Assignments whose shim input could not be written. They fail when the automaton asks to
+    /// prepare them.
     pub(super) pending_refusals: BTreeMap<AssignmentId, Refusal>,
     /// The progress of assignments that have stages.
     pub(super) staging: StagingState,
@@ -65,13 +66,14 @@ pub(super) struct EventLoop {
     pub(super) last_failure_check_at_ms: Option<u64>,
     pub(super) standby_shims: StandbyShims,
     pub(super) orphans: BTreeMap<AssignmentId, Orphans>,
-    /// Cgroups of unknown assignments, from startup until the first connection.
+    /// The cgroups, found at startup, of assignments that the agent has no record of. They are
+    /// checked when the first control stream connects; see `on_connected`.
     unrecorded_cgroups: Vec<Cgroup>,
     /// Released shims that are still exiting: the child process (unless an earlier agent started
     /// it), and the cgroup to remove afterwards.
     pub(super) exiting_shims: Vec<(Option<Child>, Cgroup)>,
-    /// Released assignments, until `DriverHandle::take_released` collects them to process their
-    /// logs.
+    /// Released assignments, until the caller of `DriverHandle::take_released` collects them to
+    /// process their logs.
     pub(super) released_assignments: VecDeque<ReleasedAssignment>,
     pub(super) cleaner: Cleaner,
     pub(super) cpu_allocator: CpuAllocator,
@@ -86,8 +88,9 @@ pub(super) struct EventLoop {
     wake_rx: UnixStream,
 }
 
-/// Locks the agent's directory. If the previous agent was killed while it spawned a shim, the
-/// forked child holds the lock until it calls `exec`.
+/// Locks the agent's data directory, and waits up to `LOCK_TIMEOUT_MS` for the lock: if the
+/// previous agent was killed while it spawned a shim, the forked child holds the lock until it
+/// calls `exec`.
 fn lock_data_directory(paths: &Paths) -> Result<File, DriverError> {
     let io_error = |source| DriverError::Io { step: "lock the agent's directory", source };
     let lock = File::create(paths.root().join("lock")).map_err(io_error)?;
@@ -179,9 +182,9 @@ impl EventLoop {
         };
         event_loop.restore_adopted();
         adopted.to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
-        // The cgroups of the assignments just released were removed above. The coordinator may send
-        // the same assignment again, and a removal in the background would then hit the cgroup of
-        // its new shim.
+        // `remove_empty` above has already removed the cgroups of the assignments just released, so
+        // cancel their background removal. The coordinator may send the same assignment again, and
+        // that removal would then hit the cgroup of its new shim.
         event_loop.exiting_shims.clear();
         event_loop.persist_and_execute(vec![actions])?;
         event_loop.process_inputs()?;
@@ -268,7 +271,8 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Sends each shim its time limit and its permit, which it enforces without the agent.
+    /// Sends each shim its time limit and its permit, the leader's answer to the progress of a
+    /// trial or a batch worker. The shim enforces both without the agent.
     fn send_time_limits_and_permits(&mut self) {
         for (id, record) in &self.automaton.persistent_state().records {
             if let Some(shim) = self.shims.get_mut(id) {
@@ -336,6 +340,8 @@ impl EventLoop {
         }
     }
 
+    /// Handles a new control stream. `last_received` is the last report that the leader has
+    /// received.
     fn on_connected(
         &mut self,
         last_received: Sequence,
@@ -358,12 +364,12 @@ impl EventLoop {
         loop {
             match self.request_rx.try_recv() {
                 Ok(Request::ApplyDesiredSet(desired, details, reply)) => {
-                    let written_ids = self.write_shim_inputs(&desired, details);
+                    let new_ids = self.write_shim_inputs(&desired, details);
                     self.inputs.push_back(Input::Desired(desired));
                     // Apply and persist the set before replying.
                     self.process_inputs()?;
                     self.shorten_save_timeouts();
-                    self.remove_unused_shim_inputs(&written_ids);
+                    self.remove_unused_shim_inputs(&new_ids);
                     let _ = reply.send(());
                 }
                 Ok(Request::ApplyLease(lease)) => self.apply_lease(lease)?,

@@ -32,11 +32,12 @@ pub struct DriverOptions {
     pub data_directory: PathBuf,
     /// The node's name.
     pub node_name: String,
-    /// The `yard` executable, run as `PROGRAM shim GROUP...` and `PROGRAM shim-dial HOST WORD...`.
+    /// The `yard` executable, which is run with the internal subcommands `shim`, `shim-dial` and
+    /// `sweep`.
     pub yard_executable: PathBuf,
     /// `PATH` of jobs.
     pub job_search_path: String,
-    /// Programs that mount volumes of the kind `custom`, by name.
+    /// The name and path of each program that mounts volumes of the kind `custom`.
     pub volume_programs: Vec<(String, String)>,
     /// The directory in which the shims of a gang find each other, if all nodes run on this host.
     pub gang_dir: Option<PathBuf>,
@@ -147,7 +148,8 @@ pub struct ReleasedAssignment {
     pub chain: Chain,
 }
 
-/// A request to the driver's thread. The methods of [`DriverHandle`] describe the requests.
+/// A request to the driver's thread. Each is described at the method of [`DriverHandle`] that sends
+/// it.
 pub(super) enum Request {
     ApplyDesiredSet(DesiredSet, Vec<(AssignmentId, Assignment)>, oneshot::Sender<()>),
     ApplyLease(LeaseDeadlines),
@@ -179,7 +181,7 @@ pub(super) enum Request {
     Shutdown,
 }
 
-/// The driver of one agent.
+/// The namespace of [`Driver::start`]. A running driver is used through its [`DriverHandle`].
 #[derive(Debug)]
 pub struct Driver;
 
@@ -217,8 +219,8 @@ impl Driver {
         let run = move || match EventLoop::start(options, request_rx, wake_rx, cleanup_status_tx) {
             Err(error) => drop(ready_tx.send(Err(error))),
             Ok(event_loop) => {
-                let recovered = event_loop.recovered_state();
-                if ready_tx.send(Ok(recovered)).is_ok() {
+                let recovered_state = event_loop.recovered_state();
+                if ready_tx.send(Ok(recovered_state)).is_ok() {
                     drop(result_tx.send(event_loop.run()));
                 }
             }
@@ -227,13 +229,13 @@ impl Driver {
         let thread = builder
             .spawn(run)
             .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
-        let recovered = ready_rx.await.map_err(|_| DriverError::Stopped)??;
+        let recovered_state = ready_rx.await.map_err(|_| DriverError::Stopped)??;
         Ok(DriverHandle {
             request_tx,
             wake_tx,
             thread: Some(thread),
             result_rx: Some(result_rx),
-            recovered,
+            recovered: recovered_state,
             cleanup_failure_rx,
         })
     }
@@ -241,10 +243,10 @@ impl Driver {
 
 fn wake_socket_pair() -> Result<(UnixStream, UnixStream), DriverError> {
     let io_error = |source| DriverError::Io { step: "create the wake-up socket pair", source };
-    let (sender, receiver) = UnixStream::pair().map_err(io_error)?;
-    sender.set_nonblocking(true).map_err(io_error)?;
-    receiver.set_nonblocking(true).map_err(io_error)?;
-    Ok((sender, receiver))
+    let (wake_tx, wake_rx) = UnixStream::pair().map_err(io_error)?;
+    wake_tx.set_nonblocking(true).map_err(io_error)?;
+    wake_rx.set_nonblocking(true).map_err(io_error)?;
+    Ok((wake_tx, wake_rx))
 }
 
 impl DriverHandle {
@@ -502,8 +504,8 @@ impl DriverOptions {
             dropped_groups: self.dropped_groups.clone(),
             is_managed: self.is_managed,
             gpu_device_files: self.gpu_device_files.clone(),
-            // If the probe fails, assume that hole punching works. The first log file that needs it
-            // shows whether that is true.
+            // If the probe fails, assume that hole punching works. If it does not, the first log
+            // file that needs it reveals that.
             lacks_hole_punching: !supports_holes(&self.data_directory).unwrap_or(true),
             volume_programs: self.volume_programs.clone(),
             packages: self.packages.clone(),

@@ -1,5 +1,6 @@
-//! Executes the decisions of the agent's automaton. One thread owns the automaton, the store and
-//! the connections to shims; the rest of the agent uses a [`DriverHandle`].
+//! The driver executes the decisions of the agent's *automaton*, the pure state machine in
+//! `yard_core::agent`. One thread owns the automaton, the store of its persistent state, and the
+//! connections to shims; the rest of the agent uses a [`DriverHandle`].
 //!
 //! ```text
 //!   DriverHandle --desired sets, leases, acknowledgements--> thread --step------> automaton

@@ -21,6 +21,7 @@ pub(crate) struct Orphans {
     cgroup: Cgroup,
     /// `None` if the assignment has a cgroup.
     marker_search: Option<MarkerSearch>,
+    /// The processes that the shim started directly, according to its record.
     main_processes: Vec<MainProcess>,
     /// The uid of the job's processes, unless it is unknown or root.
     job_uid: Option<u32>,
@@ -29,7 +30,7 @@ pub(crate) struct Orphans {
     /// When the next scan is due, by the boot clock.
     next_scan_at_ms: u64,
     scan_interval_ms: u64,
-    /// The processes that the last scan to find any has killed or is waiting for.
+    /// The processes that were killed or are awaited, as of the last scan that found any.
     remaining_pids: Vec<i32>,
 }
 
@@ -91,8 +92,8 @@ impl Orphans {
 
     /// Selects, from the processes whose environment is unreadable, those that the job's user
     /// started after the assignment's main processes. They may belong to the assignment, so they
-    /// are waited for, but not killed.
-    fn possible_orphans(&self, unreadable: &[(i32, u64)]) -> Vec<i32> {
+    /// are waited for, but not killed. Each process is given as its pid and start time.
+    fn possible_orphans(&self, unreadable_processes: &[(i32, u64)]) -> Vec<i32> {
         let Some(first_start_ticks) = self.main_processes.iter().map(|main| main.start_ticks).min()
         else {
             return Vec::new();
@@ -102,11 +103,11 @@ impl Orphans {
                 && self.job_uid.is_some()
                 && process::uid_of(*pid) == self.job_uid
         };
-        let running = unreadable
+        let running_processes = unreadable_processes
             .iter()
             .filter(may_be_orphan)
             .filter(|(pid, start_ticks)| process::is_running(*pid, *start_ticks));
-        running.map(|(pid, _)| *pid).collect()
+        running_processes.map(|(pid, _)| *pid).collect()
     }
 
     /// Kills the remaining processes, if a scan is due. Returns true once none remains.
@@ -123,7 +124,7 @@ impl Orphans {
             None => Some(MarkerSearchResult::default()),
         };
         self.next_scan_at_ms = now_ms + self.scan_interval_ms;
-        let is_search_empty =
+        let has_search_found_nothing =
             search_result.as_ref().is_some_and(|search_result| search_result.marked.is_empty());
         if search_result.is_some() {
             self.scan_interval_ms = (2 * self.scan_interval_ms).min(KILL_POLL_INTERVAL_MS_MAX);
@@ -141,10 +142,10 @@ impl Orphans {
         if remaining_pids.is_empty() && possible_orphans.is_empty() {
             // A process with the marker may have forked before it exited, so only a search that
             // found none proves that all have exited.
-            if is_search_empty {
+            if has_search_found_nothing {
                 self.cgroup.remove();
             }
-            return is_search_empty;
+            return has_search_found_nothing;
         }
         self.cgroup.kill();
         process::kill_all(&remaining_pids);

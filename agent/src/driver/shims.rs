@@ -22,21 +22,27 @@ use yard_core::agent::{AssignmentId, Permit};
 #[derive(Debug)]
 pub(super) struct ShimHandle {
     directory: PathBuf,
+    /// The connection to the shim; `None` while there is none.
     wire: Option<Wire>,
+    /// The shim's process, if this agent started it and has not reaped it.
     child: Option<Child>,
     /// Whether the connection is lost, and it is not known yet whether the shim is alive.
     pub(super) is_disconnected: bool,
     /// Whether the shim has died, or will never be started.
     pub(super) is_dead: bool,
-    /// The number of tasks to start. This field and the next seven hold the commands so far, which
-    /// are resent after a reconnect.
+    // The fields from `start_len` to `permit` hold the commands so far, which are resent after a
+    // reconnect.
+    /// The number of tasks to start.
     start_len: Option<u32>,
+    /// The length to which the chain has been truncated.
     truncated_len: Option<u32>,
     is_stop_requested: bool,
     is_kill_requested: bool,
     time_limit_ms: Option<u64>,
-    /// The cause of a stop that waits for a checkpoint, and the latest time of its signal.
+    /// The cause of a stop that waits for a checkpoint, and the deadline at which its signal is
+    /// sent anyway.
     checkpoint_before_stop: Option<(ExitCause, u64)>,
+    /// The number of the last checkpoint that was published.
     published_checkpoint: Option<u64>,
     permit: Option<Permit>,
     /// The progress of a kill; `None` if none was requested, or it is complete.
@@ -77,7 +83,7 @@ impl ShimHandle {
     }
 
     /// Hands an assignment to a standby shim or a new one. `directory` must hold the shim input,
-    /// and no record.
+    /// and no record file of an earlier shim.
     pub(super) fn launch(
         directory: PathBuf,
         id: AssignmentId,
@@ -248,8 +254,8 @@ impl ShimHandle {
         self.send(&ToShim::Kill);
     }
 
-    /// Notifies the shim that its job exceeds the disk quota. This is repeated while the job does
-    /// so.
+    /// Notifies the shim that its job exceeds the disk quota. The driver calls this repeatedly
+    /// while the job is over the quota.
     pub(super) fn send_quota_exceeded(&mut self) {
         self.track_kill();
         self.send(&ToShim::DiskQuotaExceeded);
@@ -263,10 +269,10 @@ impl ShimHandle {
         }
     }
 
-    pub(super) fn send_durable_exits(&mut self, durable_exits: u32) {
-        if durable_exits > self.durable_exits {
-            self.durable_exits = durable_exits;
-            self.send(&ToShim::ExitsSaved(durable_exits));
+    pub(super) fn send_durable_exits(&mut self, durable_exit_count: u32) {
+        if durable_exit_count > self.durable_exits {
+            self.durable_exits = durable_exit_count;
+            self.send(&ToShim::ExitsSaved(durable_exit_count));
         }
     }
 
@@ -278,8 +284,8 @@ impl ShimHandle {
     }
 
     pub(super) fn send_checkpoint_before_stop(&mut self, cause: ExitCause, signal_at_ms: u64) {
-        let previous = self.checkpoint_before_stop.replace((cause, signal_at_ms));
-        if previous != self.checkpoint_before_stop {
+        let previous_command = self.checkpoint_before_stop.replace((cause, signal_at_ms));
+        if previous_command != self.checkpoint_before_stop {
             self.send(&ToShim::CheckpointBeforeStop(cause, signal_at_ms));
         }
     }
@@ -327,7 +333,7 @@ impl ShimHandle {
         }
     }
 
-    /// Reaps the process if it has exited.
+    /// Reaps the shim's own process if it has exited.
     pub(super) fn reap(&mut self) {
         if let Some(child) = &mut self.child
             && matches!(child.try_wait(), Ok(Some(_)))

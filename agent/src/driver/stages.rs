@@ -2,9 +2,10 @@
 //! starts, saved before the assignment is reported as reaped, and released afterwards.
 //!
 //! Stages are slow, so a separate Tokio task, the staging task, runs them. During a fetch, the
-//! assignment has only a placeholder that buffers the shim's commands, and a stop or a kill has no
-//! process to signal. Rank exits are reported immediately; consumers of the saved data wait for
-//! `Reaped`. None of this state is persisted: the shims replay their events to the next agent.
+//! assignment has no shim process, only a placeholder handle that buffers the shim's commands. So a
+//! stop or a kill has no process to signal. Rank exits are reported immediately; consumers of the
+//! saved data wait for `Reaped`. None of this state is persisted: the shims replay their events to
+//! the next agent.
 
 use super::check::StartFailure;
 use super::event_loop::EventLoop;
@@ -69,11 +70,11 @@ impl StagingState {
 
     /// Stops waiting for the assignment's fetch. Returns whether one was in progress.
     pub(super) fn cancel_wait(&mut self, id: AssignmentId) -> bool {
-        let was_waiting = self.fetching.remove(&id);
-        if was_waiting {
+        let was_fetching = self.fetching.remove(&id);
+        if was_fetching {
             self.unsaved.remove(&id);
         }
-        was_waiting
+        was_fetching
     }
 
     /// Forgets a released assignment.
@@ -88,7 +89,7 @@ impl EventLoop {
         self.options
             .staging
             .as_ref()
-            .is_some_and(|stages| (stages.has_stages)(&shim_input.assignment))
+            .is_some_and(|staging_options| (staging_options.has_stages)(&shim_input.assignment))
     }
 
     /// Starts tracking an assignment if it has stages. Returns whether it has any.
@@ -104,8 +105,11 @@ impl EventLoop {
     /// staging task. A closed queue counts as success: the agent is stopping, and the next agent
     /// repeats the request.
     fn send_stage_request(&self, request: StageRequest) -> bool {
-        let send_result =
-            self.options.staging.as_ref().map(|stages| stages.queue.try_send(request));
+        let send_result = self
+            .options
+            .staging
+            .as_ref()
+            .map(|staging_options| staging_options.queue.try_send(request));
         !matches!(send_result, None | Some(Err(TrySendError::Full(_))))
     }
 
@@ -245,8 +249,8 @@ impl EventLoop {
     }
 
     /// Requests the release of an assignment's staged data. Returns false if it has no stages.
-    /// Otherwise the shim directory must remain until the release, so that the next agent can
-    /// repeat it.
+    /// Otherwise the shim directory must remain until the release has finished, so that the next
+    /// agent can repeat the release.
     pub(super) fn request_stage_release(
         &self,
         id: AssignmentId,

@@ -18,8 +18,8 @@ use yard_agent_shim::shim::message::FromShim;
 use yard_agent_sys as sys;
 use yard_core::agent::AssignmentId;
 
-/// The delay before a standby shim is started, after one was taken or started. It leaves the CPU to
-/// the job that is starting.
+/// The delay before a standby shim is started, after one was taken or started. The delay leaves the
+/// CPU to the job that is starting.
 const START_DELAY_MS: u64 = 5;
 /// The delay after a failed start.
 const RETRY_DELAY_MS: u64 = 1_000;
@@ -66,7 +66,7 @@ pub(super) struct StandbyShims {
     idle: Vec<StandbyShim>,
     /// The number of standby shims to maintain.
     target_len: usize,
-    /// The earliest time at which another may be started.
+    /// The earliest time at which another standby shim may be started, by the boot clock.
     next_start_at_ms: u64,
     /// A counter that makes cgroup names unique.
     name_counter: u64,
@@ -157,7 +157,7 @@ impl StandbyShims {
         spawn_shim(&self.program, assignment_cgroup.v1_directories(), was_standby)
     }
 
-    /// The index of the first ready shim. Discards those that have exited.
+    /// The index of the first ready shim. Discards the shims that have exited.
     fn poll_for_ready_shim(&mut self) -> Option<usize> {
         let mut index = 0;
         while let Some(standby) = self.idle.get_mut(index) {
@@ -174,8 +174,8 @@ impl StandbyShims {
         None
     }
 
-    /// Discards a shim that exited after it was taken, and removes its cgroups so that the next one
-    /// can use their names.
+    /// Discards a standby shim that exited after `take_or_spawn` returned it. Removes its cgroups,
+    /// which already have the assignment's name, so that the next shim can use that name.
     pub(super) fn discard_taken(
         &mut self,
         process: ShimProcess,

@@ -54,7 +54,8 @@ pub(super) struct Sweeper {
     external_failures: ExternalFailures,
 }
 
-/// Paths outside the trash that could be neither moved nor removed, with the reasons.
+/// Paths outside the trash that could be neither moved to it nor removed, with the reasons. They
+/// are called *external failures*.
 type ExternalFailures = Arc<Mutex<BTreeMap<String, String>>>;
 
 impl Sweeper {
@@ -88,7 +89,7 @@ impl Sweeper {
         self.send_command(SWEEP_COMMAND);
     }
 
-    /// Also retries quarantined entries, at an operator's request.
+    /// Requests a sweep that also retries quarantined entries, at an operator's request.
     pub(super) fn retry_all(&self) {
         self.send_command(RETRY_ALL_COMMAND);
     }
@@ -315,7 +316,7 @@ impl Supervisor {
     fn on_process_failure(&mut self, reason: &str) {
         let quarantined_count = self.quarantine_in_progress(reason);
         if quarantined_count == 0 {
-            // The process failed before its first entry, and an immediate retry would too.
+            // The process failed before its first entry, and an immediate retry would fail too.
             tracing::warn!(why = reason, "cannot remove leftover job files");
             self.schedule_retry();
         } else {
@@ -327,11 +328,11 @@ impl Supervisor {
     /// more try.
     fn mark_interrupted(&self) {
         for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
-            let unmarked = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
-            if !unmarked.ends_with(RETRY_SUFFIX) {
+            let unmarked_name = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
+            if !unmarked_name.ends_with(RETRY_SUFFIX) {
                 let _ = rename(
                     self.trash_directory.join(&name),
-                    self.trash_directory.join(format!("{unmarked}{RETRY_SUFFIX}")),
+                    self.trash_directory.join(format!("{unmarked_name}{RETRY_SUFFIX}")),
                 );
             }
         }
@@ -402,7 +403,7 @@ impl Supervisor {
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failures =
             external_failures.iter().chain(&self.quarantined).chain(&self.failed_entries);
-        let reason = failures.clone().next().map(|(name, reason)| {
+        let summary = failures.clone().next().map(|(name, reason)| {
             let others_note = match failures.count() {
                 1 => String::new(),
                 count => format!("; and {} more in that directory", count - 1),
@@ -415,13 +416,16 @@ impl Supervisor {
             );
             message[..message.floor_char_boundary(CONDITION_BYTES_MAX)].to_string()
         });
-        self.status_tx.send_if_modified(|current| {
-            if current.as_ref().map(|current| &current.reason) == reason.as_ref() {
+        self.status_tx.send_if_modified(|current_failure| {
+            if current_failure.as_ref().map(|current_failure| &current_failure.reason)
+                == summary.as_ref()
+            {
                 return false;
             }
-            let since_wall_ms =
-                current.as_ref().map_or_else(wall_ms, |current| current.since_wall_ms);
-            *current = reason.map(|reason| CleanupFailure { since_wall_ms, reason });
+            let since_wall_ms = current_failure
+                .as_ref()
+                .map_or_else(wall_ms, |current_failure| current_failure.since_wall_ms);
+            *current_failure = summary.map(|reason| CleanupFailure { since_wall_ms, reason });
             true
         });
     }
@@ -471,8 +475,8 @@ fn name_without_suffixes(name: &str) -> &str {
     name.strip_suffix(RETRY_SUFFIX).unwrap_or(name)
 }
 
-/// Whether the process was terminated by a signal that requests a stop, rather than crashed by the
-/// entry that it was removing.
+/// Whether a signal that requests a stop has terminated the process. Such an exit is not the fault
+/// of the entry that the process was removing.
 fn was_terminated(status: ExitStatus) -> bool {
     use nix::libc::{SIGHUP, SIGINT, SIGTERM};
     status.signal().is_some_and(|signal| [SIGHUP, SIGINT, SIGTERM].contains(&signal))
@@ -489,36 +493,38 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     /// A fake sweep program. The name of a file in an entry selects its behavior: see the constants
-    /// below. The script also checks that it has its own process group.
+    /// below. The script also checks that it has its own process group. The suffixes `.now`,
+    /// `.again` and `.aside` are `IN_PROGRESS_SUFFIX`, `RETRY_SUFFIX` and `QUARANTINE_SUFFIX`.
     const FAKE_SWEEP_SCRIPT: &str = "#!/bin/sh
 read -r _ _ _ _ group _ </proc/$$/stat
 [ $group = $$ ] || exit 1
 cd \"$2\" || exit 1
-for one in *; do
-  case $one in *.now|*.aside|'*') continue;; esac
-  /bin/mv $one $one.now
-  [ -e $one.now/bad ] && [ ! -e ../mended ] && kill -9 $$
-  [ -e $one.now/asked ] && : >../ended && kill -TERM $$
-  [ -e $one.now/slow ] && exec /bin/sleep 1000
-  [ -e $one.now/kept ] && /bin/mv $one.now $one && echo $one it is kept && continue
-  /bin/rm -r $one.now
+for entry in *; do
+  case $entry in *.now|*.aside|'*') continue;; esac
+  /bin/mv $entry $entry.now
+  [ -e $entry.now/crash ] && [ ! -e ../repaired ] && kill -9 $$
+  [ -e $entry.now/sigterm ] && : >../terminated && kill -TERM $$
+  [ -e $entry.now/hang ] && exec /bin/sleep 1000
+  [ -e $entry.now/fail ] && /bin/mv $entry.now $entry && echo $entry it is busy && continue
+  /bin/rm -r $entry.now
 done
 ";
 
-    /// In an entry: crashes the sweep, until `REPAIRED_FLAG` exists.
-    const CRASH_TRIGGER: &str = "bad";
-    /// In an entry: hangs the sweep.
-    const HANG_TRIGGER: &str = "slow";
-    /// In an entry: makes the sweep create `TERMINATED_FLAG`, and terminate itself with SIGTERM.
-    const SIGTERM_TRIGGER: &str = "asked";
-    /// In an entry: makes its removal fail.
-    const FAILURE_TRIGGER: &str = "kept";
-    /// In an entry: has no special effect.
+    /// A file in an entry that crashes the sweep, until `REPAIRED_FLAG` exists.
+    const CRASH_TRIGGER: &str = "crash";
+    /// A file in an entry that hangs the sweep.
+    const HANG_TRIGGER: &str = "hang";
+    /// A file in an entry that makes the sweep create `TERMINATED_FLAG`, and terminate itself with
+    /// SIGTERM.
+    const SIGTERM_TRIGGER: &str = "sigterm";
+    /// A file in an entry that makes the entry's removal fail.
+    const FAILURE_TRIGGER: &str = "fail";
+    /// A file in an entry that has no special effect.
     const PLAIN_FILE: &str = "x";
-    /// Next to the trash: disables `CRASH_TRIGGER`.
-    const REPAIRED_FLAG: &str = "mended";
-    /// Next to the trash: shows that the sweep has reached `SIGTERM_TRIGGER`.
-    const TERMINATED_FLAG: &str = "ended";
+    /// A file next to the trash that disables `CRASH_TRIGGER`.
+    const REPAIRED_FLAG: &str = "repaired";
+    /// A file next to the trash that shows that the sweep has reached `SIGTERM_TRIGGER`.
+    const TERMINATED_FLAG: &str = "terminated";
 
     struct Fixture {
         root: tempfile::TempDir,
@@ -568,7 +574,7 @@ done
             while self.entry_names() != expected_names {
                 assert!(
                     Instant::now() < deadline,
-                    "{:?}, and not {expected_names:?}",
+                    "expected {expected_names:?}, got {:?}",
                     self.entry_names()
                 );
                 std::thread::sleep(Duration::from_millis(2));
@@ -673,6 +679,6 @@ done
         fixture.add_entry("2", PLAIN_FILE);
         let (_sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["1"]);
-        wait_for_report(&mut status_rx, |reason| reason.ends_with("trash/1: it is kept"));
+        wait_for_report(&mut status_rx, |reason| reason.ends_with("trash/1: it is busy"));
     }
 }
