@@ -1,4 +1,4 @@
-//! Azure's Scheduled Events, version 2020-07-01.
+//! Reads and approves Azure's Scheduled Events, API version 2020-07-01.
 
 use super::metadata::{
     MetadataError, MetadataRequest, MetadataResponse, MetadataService, REQUEST_TIMEOUT,
@@ -17,8 +17,8 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(130);
 
 #[derive(Debug, Default)]
 pub(super) struct Azure {
-    /// The name of this VM. The service lists the events of its whole scale set or availability
-    /// set.
+    /// The name of this VM. It selects this VM's events, because the service lists those of the
+    /// whole scale set or availability set.
     vm_name: String,
     /// Whether a request for events has succeeded, which proves that the service is enabled.
     is_enabled: bool,

@@ -81,7 +81,8 @@ impl Ec2 {
         {
             Ok(response) => Some(response),
             Err(MetadataError::Status(StatusCode::NOT_FOUND)) => None,
-            // The token may have expired. Drop it, so that the next request fetches a new one.
+            // The token may have expired. `self.token` stays `None`, so the next request fetches a
+            // new one.
             Err(error) => return Err(error),
         };
         self.token = Some(token);

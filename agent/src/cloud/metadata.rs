@@ -129,9 +129,10 @@ impl MetadataService {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         let receive_response = async move {
             let (head, body) = sender.send_request(request).await?.into_parts();
-            let date = head.headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?));
+            let server_wall_ms =
+                head.headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?));
             let body = Limited::new(body, METADATA_BYTES_MAX).collect().await?;
-            Ok((head.status, date, body.to_bytes()))
+            Ok((head.status, server_wall_ms, body.to_bytes()))
         };
         // A connection error also fails the response, so it can be ignored here.
         let drive_connection = async {

@@ -38,7 +38,8 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// The polling interval. The shortest notice period is 30 seconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the metadata service, and then the cluster, may each delay a shutdown.
+/// The timeout of each of the two calls during a shutdown: to the metadata service, and to the
+/// cluster.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parts of the agent that notices act on.
@@ -131,8 +132,8 @@ async fn poll_events(settings: &CloudSettings, snapshot_tx: watch::Sender<Option
 }
 
 /// Polls once more during a system shutdown, and reports the notice to the cluster if the provider
-/// caused the shutdown. Google starts to shut a VM down at the same moment that it publishes the
-/// notice.
+/// caused the shutdown. Regular polling can miss that notice: Google starts to shut a VM down at
+/// the moment that it publishes the notice.
 pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSettings) {
     let mut source = EventSource::new(settings.provider);
     let Ok(Ok(events)) =
@@ -141,7 +142,8 @@ pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSe
         return;
     };
     let now_ms = boot_ms();
-    let notice = respond(&events, now_ms, settings.drain_lead_ms, now_ms).notice;
+    let polled_at_ms = now_ms;
+    let notice = respond(&events, polled_at_ms, settings.drain_lead_ms, now_ms).notice;
     if let Some(notice) = notice.filter(NoticeReport::stops_jobs_now)
         && let Err(error) = maintenance::request_maintenance(
             cluster,

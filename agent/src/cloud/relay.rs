@@ -12,9 +12,11 @@ use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
 use yard_core::notice::{NoticeReport, NoticeResponse, needs_report, respond};
 
-/// How often events are re-evaluated without a new poll result, since their start times approach.
+/// How often events are re-evaluated even without a new poll result, because the response depends
+/// on the time until they start.
 const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of a call to the cluster. A retry carries updated times.
+/// The timeout of a call to the cluster. A failed call is repeated in the next iteration, with
+/// updated times.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the maintenance window lasts beyond a freeze. The margin is short, because a node that
 /// dies within the window is marked `Lost` only afterwards. The window is renewed when half of the
@@ -58,6 +60,8 @@ impl<'a> NoticeRelay<'a> {
         }
     }
 
+    /// Acts on each poll result, and at least every `REEVALUATE_INTERVAL`, until the channel
+    /// closes.
     pub(super) async fn run(mut self, mut snapshot_rx: watch::Receiver<Option<EventSnapshot>>) {
         while !matches!(timeout(REEVALUATE_INTERVAL, snapshot_rx.changed()).await, Ok(Err(_))) {
             let Some(EventSnapshot { events, polled_at_ms }) =
@@ -66,10 +70,10 @@ impl<'a> NoticeRelay<'a> {
                 continue;
             };
             let now_ms = boot_ms();
-            let NoticeResponse { notice, freeze_duration_ms: freeze_ms, approval_ids } =
+            let NoticeResponse { notice, freeze_duration_ms, approval_ids } =
                 respond(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
-            if let Some(freeze_ms) = freeze_ms {
-                self.extend_lease(freeze_ms).await;
+            if let Some(freeze_duration_ms) = freeze_duration_ms {
+                self.extend_lease(freeze_duration_ms).await;
             }
             let must_stop_jobs = notice.as_ref().is_some_and(NoticeReport::stops_jobs_now);
             let age_ms = |last_sent: &SentNotice| now_ms.saturating_sub(last_sent.sent_at_ms);
@@ -119,12 +123,14 @@ impl<'a> NoticeRelay<'a> {
         };
     }
 
-    /// Extends the lease so that the ranks and the cluster tolerate a freeze of `freeze_ms`,
-    /// whenever it starts.
-    async fn extend_lease(&mut self, freeze_ms: u64) {
+    /// Extends the lease so that the ranks and the cluster tolerate a freeze of
+    /// `freeze_duration_ms`, whenever it starts.
+    async fn extend_lease(&mut self, freeze_duration_ms: u64) {
         let requested_at_ms = boot_ms();
-        let window_ms = freeze_ms + MAINTENANCE_MARGIN_MS;
-        if requested_at_ms + freeze_ms + MAINTENANCE_MARGIN_MS / 2 < self.lease_extended_until_ms {
+        let window_ms = freeze_duration_ms + MAINTENANCE_MARGIN_MS;
+        if requested_at_ms + freeze_duration_ms + MAINTENANCE_MARGIN_MS / 2
+            < self.lease_extended_until_ms
+        {
             return;
         }
         if let Err(error) = maintenance::request_maintenance(

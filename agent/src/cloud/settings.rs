@@ -6,11 +6,11 @@ use yard_runtime::config::Section;
 
 /// All three providers use this address for their metadata service.
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
-/// The default for `cloud_lead_ms`, which is Azure's notice period for a reboot. So jobs stop
+/// The default for `cloud_lead_ms`. It equals Azure's notice period for a reboot, so jobs stop
 /// immediately on a notice with that period or a shorter one.
 const DEFAULT_LEAD_MS: u64 = 15 * 60_000;
-/// The valid values of `cloud_lead_ms`. Less time is too short for jobs to stop; if they need more,
-/// drain the node instead.
+/// The valid values of `cloud_lead_ms`. Jobs cannot stop in less than the minimum. If they need
+/// more than the maximum, drain the node instead.
 const LEAD_MS_RANGE: std::ops::RangeInclusive<u64> = 10_000..=24 * 60 * 60_000;
 
 /// The cloud that hosts the node.

@@ -19,12 +19,12 @@ async fn poll_and_summarize(
     let summarize = |event: PlannedEvent| {
         // Round up to ten seconds, in case the test machine is slow.
         let starts_in_s = event.starts_at_ms.saturating_sub(boot_ms()).div_ceil(10_000) * 10;
-        let duration =
+        let duration_suffix =
             event.duration_ms.map_or(String::new(), |duration_ms| format!(" for {duration_ms}"));
-        let approval = event.approval_id.map_or(String::new(), |id| format!(" by {id}"));
+        let approval_suffix = event.approval_id.map_or(String::new(), |id| format!(" by {id}"));
         let shared_suffix = if event.affects_other_machines { " shared" } else { "" };
         format!(
-            "{:?} {} in {starts_in_s}{duration}{approval}{shared_suffix}",
+            "{:?} {} in {starts_in_s}{duration_suffix}{approval_suffix}{shared_suffix}",
             event.kind, event.name
         )
     };
@@ -42,7 +42,7 @@ async fn azure_reports_only_events_that_affect_this_vm() {
         azure_event("Freeze", &["set_0", "set_1"], "22:15:00", 9),
         azure_event("Freeze", &["set_1"], "22:15:00", 0),
         azure_event("Reboot", &["set_1"], "", unknown_duration),
-        azure_event("Polish", &["set_1"], "22:15:00", 1),
+        azure_event("UnknownType", &["set_1"], "22:15:00", 1),
         malformed_event,
     ]);
     let server =

@@ -1,9 +1,9 @@
 //! One persistent connection to each coordinator, for lease renewals, the control stream and small
 //! uploads. A change of leader then costs the fleet no TLS handshakes.
 //!
-//! Lease renewals test each connection, and remove it from the cache if it fails. Other users of a
-//! removed connection keep their handles to it. The next renewal opens a new connection, so a
-//! stream that congests the old one cannot delay it.
+//! Each lease renewal tests its connection, and removes it from the cache if the renewal fails.
+//! Other users of a removed connection keep their handles to it. The next renewal opens a new
+//! connection, so it is not delayed by a stream that congests the old one.
 
 use super::link::{self, Client};
 use super::pacing::ReconnectPacing;
@@ -65,8 +65,8 @@ impl Connections {
 
     /// A random delay that spreads the reconnections of a large fleet. Zero in a small one.
     pub(crate) fn random_stagger_delay(&self) -> Duration {
-        let max_ms = *self.heartbeat_interval_ms.borrow() - INTERVAL_MS_MIN;
-        Duration::from_millis(rand::random_range(max_ms / 4..=max_ms))
+        let delay_ms_max = *self.heartbeat_interval_ms.borrow() - INTERVAL_MS_MIN;
+        Duration::from_millis(rand::random_range(delay_ms_max / 4..=delay_ms_max))
     }
 
     /// Returns the persistent connection to a coordinator. Creates a new one if there is none, or
@@ -113,6 +113,7 @@ impl Connections {
         self.member_at(address).filter(|_| !self.pacing.unreachable.borrow().contains(address))
     }
 
+    /// The coordinator that the roster lists at an address.
     pub(crate) fn member_at(&self, address: &str) -> Option<MemberId> {
         self.roster
             .borrow()

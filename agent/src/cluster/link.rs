@@ -25,7 +25,8 @@ use yard_runtime::tls::{
     endpoint,
 };
 
-/// The name by which log filters select this module.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::session::link";
 
 /// How long a coordinator may take to respond.
@@ -75,24 +76,25 @@ pub(crate) struct LeaderRelay {
     pub(crate) relay_address: String,
 }
 
-/// Creates a client that connects on first use. It sends no request to a peer that does not match
-/// `expected_peer`.
+/// Creates a client that connects on first use. It sends no request to a server that does not match
+/// `expected_server`.
 pub(crate) fn direct_client(
     address: &str,
     tls: &Arc<ClientTls>,
-    expected_peer: ExpectedServer,
+    expected_server: ExpectedServer,
 ) -> Result<Client, ConnectError> {
-    Ok(client_with_limits(channel(address, tls, expected_peer)?))
+    Ok(client_with_limits(channel(address, tls, expected_server)?))
 }
 
 /// Creates a client whose connection is relayed to the coordinator `destination`, or to the leader
-/// if that is `None`. TLS runs end to end, so the peer is authenticated as on a direct connection.
+/// if that is `None`. TLS runs end to end, so the server is authenticated as on a direct
+/// connection.
 pub(crate) fn relayed_client(
     address: &str,
     relay_client: Client,
     destination: Option<MemberId>,
     tls: &Arc<ClientTls>,
-    expected_peer: ExpectedServer,
+    expected_server: ExpectedServer,
 ) -> Result<Client, ConnectError> {
     let dial_relay = move |_host, _port| {
         let mut relay_client = relay_client.clone();
@@ -109,7 +111,7 @@ pub(crate) fn relayed_client(
             Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx))
         }
     };
-    Ok(client_with_limits(channel_over(address, tls, expected_peer, dial_relay)?))
+    Ok(client_with_limits(channel_over(address, tls, expected_server, dial_relay)?))
 }
 
 /// Creates a client for one coordinator. It connects through `relay_address`, or directly if that
@@ -120,19 +122,20 @@ pub(crate) fn client_for_member(
     address: &str,
     tls: &Arc<ClientTls>,
 ) -> Result<Client, ConnectError> {
-    let expected_peer = ExpectedServer::Only(Principal::Member(member));
+    let expected_server = ExpectedServer::Only(Principal::Member(member));
     match relay_address {
         Some(relay_address) => {
             let relay_client =
                 direct_client(relay_address, tls, ExpectedServer::Any(PrincipalKind::Member))?;
-            relayed_client(address, relay_client, Some(member), tls, expected_peer)
+            relayed_client(address, relay_client, Some(member), tls, expected_server)
         }
-        None => direct_client(address, tls, expected_peer),
+        None => direct_client(address, tls, expected_server),
     }
 }
 
-/// Calls the coordinators in turn until one responds. There is no retry limit, because the cluster
-/// stops an attempt that is not prepared in time, without blaming the job or the node.
+/// Calls the coordinators in turn until one responds. There is no retry limit, because the callers
+/// prepare attempts: the cluster stops an attempt that is not prepared in time, without blaming the
+/// job or the node.
 ///
 /// Returns an error only for a rejection that every coordinator would give.
 pub(crate) async fn call_any<T, F>(

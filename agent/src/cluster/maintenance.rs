@@ -21,7 +21,8 @@ use yard_proto::v1::{MaintenanceRequest, SetNoticeRequest};
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{ConnectError, ExpectedServer, channel};
 
-/// The name by which log filters select this module.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::session::maintenance";
 
 /// How long one coordinator may take to respond.
@@ -120,6 +121,7 @@ async fn send_to_coordinator(
             MaintenanceAction::AnnounceShutdown { window_ms } => {
                 MaintenanceRequest { for_ms: window_ms, goes_down: true, ..defaults }
             }
+            // `back` means that the agent has returned, and the node accepts work again.
             MaintenanceAction::ResumeWork => MaintenanceRequest { back: true, ..defaults },
             // A window of length 0 cancels the current one.
             MaintenanceAction::CancelWindow => MaintenanceRequest { for_ms: 0, ..defaults },
@@ -142,11 +144,14 @@ async fn send_to_coordinator(
 }
 
 fn notice_request(notice: Option<&NoticeReport>) -> SetNoticeRequest {
-    let Some(NoticeReport { kind, name, starts_in_ms: in_ms, drain_lead_ms: lead_ms }) =
-        notice.cloned()
-    else {
+    let Some(NoticeReport { kind, name, starts_in_ms, drain_lead_ms }) = notice.cloned() else {
         return SetNoticeRequest::default();
     };
-    let kind = kind.to_proto().into();
-    SetNoticeRequest { kind, name, in_ms, lead_ms, ..SetNoticeRequest::default() }
+    SetNoticeRequest {
+        kind: kind.to_proto().into(),
+        name,
+        in_ms: starts_in_ms,
+        lead_ms: drain_lead_ms,
+        ..SetNoticeRequest::default()
+    }
 }

@@ -31,15 +31,15 @@ impl Cluster {
     pub(crate) fn new(
         node_name: String,
         tls: Arc<ClientTls>,
-        rosters: RosterStore,
+        roster_store: RosterStore,
         certificate_generation: watch::Receiver<u64>,
     ) -> Arc<Cluster> {
         let connections =
-            Connections::new(tls.clone(), certificate_generation, rosters.subscribe());
+            Connections::new(tls.clone(), certificate_generation, roster_store.subscribe());
         Arc::new(Cluster {
             node_name,
             tls,
-            rosters,
+            rosters: roster_store,
             connections,
             lease_duration_ms: watch::Sender::new(0),
             control_client: watch::Sender::new(None),
@@ -59,7 +59,8 @@ impl Cluster {
     pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
         let unreachable = self.connections.pacing.unreachable.borrow();
         let roster_rx = self.rosters.subscribe();
-        // Seed addresses are not used: one may be another name for the same coordinator.
+        // The addresses in the agent's configuration are not candidates: one may be another name
+        // for the unreachable coordinator.
         let roster = roster_rx.borrow();
         let mut candidates = roster.members.iter().map(|(_, candidate)| candidate);
         let can_relay =

@@ -17,12 +17,14 @@ pub(crate) struct ReconnectPacing {
 
 impl ReconnectPacing {
     /// Waits for `delay` before the next connection attempt to `address`. Returns early if the
-    /// pause is ended, or if no majority of `members` is reachable without this coordinator.
-    pub(crate) async fn pause(&self, address: &str, members: &[String], delay: Duration) {
+    /// pause is ended, or if no majority of `member_addresses` is reachable without this
+    /// coordinator.
+    pub(crate) async fn pause(&self, address: &str, member_addresses: &[String], delay: Duration) {
         let is_needed_for_majority = |unreachable: &BTreeSet<String>| {
-            let reachable_others =
-                members.iter().filter(|other| *other != address && !unreachable.contains(*other));
-            2 * reachable_others.count() <= members.len()
+            let reachable_others = member_addresses
+                .iter()
+                .filter(|other| *other != address && !unreachable.contains(*other));
+            2 * reachable_others.count() <= member_addresses.len()
         };
         let mut unreachable = self.unreachable.subscribe();
         let mut paused = self.paused.subscribe();
@@ -35,7 +37,7 @@ impl ReconnectPacing {
     }
 
     /// Ends a pause, and waits up to `wait_timeout` for the outcome of the connection attempt that
-    /// follows.
+    /// follows: the coordinator becomes reachable, or is paused again.
     pub(crate) async fn resume_and_wait(&self, address: &str, wait_timeout: Duration) {
         let mut unreachable = self.unreachable.subscribe();
         let mut paused = self.paused.subscribe();

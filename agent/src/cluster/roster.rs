@@ -8,7 +8,8 @@ use yard_common::id::MemberId;
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_proto::internal::Members;
 
-/// The name by which log filters select this module.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::session::roster";
 
 /// The longest address: a host name, a colon and a port of five digits.
@@ -17,14 +18,14 @@ const ADDRESS_BYTES_MAX: usize = LABEL_BYTES_MAX + 6;
 /// A list of coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roster {
-    /// The Raft log index of this version of the list.
+    /// The Raft log index of this version of the roster.
     pub(crate) log_index: u64,
     /// The id and address of each coordinator, sorted by id.
     pub(crate) members: Vec<(MemberId, String)>,
 }
 
 impl Roster {
-    /// Parses a list. Returns `None` if it is empty or too long, or has an invalid address.
+    /// Parses a roster. Returns `None` if it is empty or too long, or has an invalid address.
     pub(crate) fn from_message(message: &Members) -> Option<Roster> {
         let is_valid = |address: &str| !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX;
         let entries = &message.members;
@@ -65,8 +66,9 @@ impl Roster {
 /// The address at which this node reaches a coordinator that advertises `advertised`. `seeds` are
 /// the coordinator addresses in the agent's configuration.
 ///
-/// A coordinator that advertises a loopback address may run on this VM's hypervisor. If only
-/// non-loopback seeds have that port, such as `10.0.2.2`, the first of them is used instead.
+/// A coordinator that advertises a loopback address may run on this VM's hypervisor. So if all
+/// seeds with the same port are non-loopback addresses, such as `10.0.2.2`, the first of them is
+/// used instead.
 fn effective_address(advertised: &str, seeds: &[String]) -> String {
     let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback(),
@@ -93,25 +95,25 @@ pub(crate) struct RosterStore {
 }
 
 impl RosterStore {
-    /// Loads the list from disk.
+    /// Loads the roster from disk.
     pub(crate) fn load(
         node_files: NodeFiles,
         seeds: Vec<String>,
     ) -> Result<RosterStore, NodeFilesError> {
-        let stored = node_files.read_members()?.map(Roster::from_file).unwrap_or_default();
+        let stored_roster = node_files.read_members()?.map(Roster::from_file).unwrap_or_default();
         Ok(RosterStore {
-            newest: watch::Sender::new(stored.with_effective_addresses(&seeds)),
+            newest: watch::Sender::new(stored_roster.with_effective_addresses(&seeds)),
             node_files,
             seeds,
         })
     }
 
-    /// Subscribes to the list.
+    /// Subscribes to the roster.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Roster> {
         self.newest.subscribe()
     }
 
-    /// The configured coordinator addresses, which the list may not contain.
+    /// The configured coordinator addresses, which the roster may not contain.
     pub(crate) fn seeds(&self) -> &[String] {
         &self.seeds
     }
@@ -121,9 +123,9 @@ impl RosterStore {
         effective_address(advertised, &self.seeds)
     }
 
-    /// Adopts and saves a list from a coordinator, if it is valid and newer than the current one.
+    /// Adopts and saves a roster from a coordinator, if it is valid and newer than the current one.
     pub(crate) async fn update_if_newer(&self, message: &Members) -> Result<(), NodeFilesError> {
-        let Some(received) = Roster::from_message(message) else {
+        let Some(received_roster) = Roster::from_message(message) else {
             tracing::warn!(
                 target: LOG_TARGET,
                 count = message.members.len(),
@@ -131,20 +133,21 @@ impl RosterStore {
             );
             return Ok(());
         };
-        let is_newer =
-            |current: &Roster| received.log_index > current.log_index || current.members.is_empty();
+        let is_newer = |current: &Roster| {
+            received_roster.log_index > current.log_index || current.members.is_empty()
+        };
         if !is_newer(&self.newest.borrow()) {
             return Ok(());
         }
         tracing::info!(
             target: LOG_TARGET,
-            index = received.log_index,
-            members = received.members.len(),
+            index = received_roster.log_index,
+            members = received_roster.members.len(),
             "coordinator list updated"
         );
         let node_files = self.node_files.clone();
-        let file = received.to_file();
-        self.newest.send_replace(received.with_effective_addresses(&self.seeds));
+        let file = received_roster.to_file();
+        self.newest.send_replace(received_roster.with_effective_addresses(&self.seeds));
         let save_task = tokio::task::spawn_blocking(move || node_files.save_members(&file));
         save_task.await.expect("writing a file does not panic")
     }
@@ -180,12 +183,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(directory.path()).unwrap();
         let seeds = vec!["a:1".to_string(), "s:9".to_string()];
-        let rosters = RosterStore::load(node_files.clone(), seeds.clone()).unwrap();
-        assert_eq!(rosters.addresses(), seeds);
-        rosters.update_if_newer(&members_message(5, &[(2, "b:1"), (1, "a:1")])).await.unwrap();
-        rosters.update_if_newer(&members_message(4, &[(9, "old:1")])).await.unwrap();
-        rosters.update_if_newer(&members_message(6, &[])).await.unwrap();
-        assert_eq!(rosters.addresses(), ["a:1", "b:1", "s:9"]);
+        let roster_store = RosterStore::load(node_files.clone(), seeds.clone()).unwrap();
+        assert_eq!(roster_store.addresses(), seeds);
+        roster_store.update_if_newer(&members_message(5, &[(2, "b:1"), (1, "a:1")])).await.unwrap();
+        roster_store.update_if_newer(&members_message(4, &[(9, "old:1")])).await.unwrap();
+        roster_store.update_if_newer(&members_message(6, &[])).await.unwrap();
+        assert_eq!(roster_store.addresses(), ["a:1", "b:1", "s:9"]);
         let reloaded = RosterStore::load(node_files, Vec::new()).unwrap();
         assert_eq!(reloaded.addresses(), ["a:1", "b:1"]);
         assert_eq!(reloaded.subscribe().borrow().log_index, 5);

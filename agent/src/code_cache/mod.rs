@@ -23,11 +23,11 @@ use yard_agent_base::{disk, process};
 use yard_runtime::digest::{Hash, hex};
 use yard_runtime::files::{FileError, ensure_private_directory};
 
-/// How long other nodes can still open a bundle after its download completes. Coordinators redirect
-/// nodes here for a few more seconds, and connecting takes some more.
+/// How long other nodes can still open a bundle after its download completes. It covers the few
+/// seconds for which coordinators still redirect nodes here, plus the time to connect.
 const SHARING_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// How long peers are avoided after one was unreachable. With a firewall between nodes, every job
-/// would otherwise wait for the timeout.
+/// How long this node downloads from no other node after one was unreachable. With a firewall
+/// between nodes, every job would otherwise wait for the connection timeout.
 const PEER_AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The cache of code bundles.
@@ -41,7 +41,7 @@ pub(crate) struct CodeCache {
     partial_extension: String,
     /// The bundles that other nodes may read, by their secret names.
     shared_bundles: std::sync::Mutex<BTreeMap<Hash, SharedBundle>>,
-    /// The time until which peers are not used as sources.
+    /// The time until which other nodes are not used as sources.
     avoid_peers_until: std::sync::Mutex<Option<Instant>>,
 }
 
@@ -150,9 +150,11 @@ impl CodeCache {
             SharedBundle::Complete(bundle_hash, _) => *bundle_hash,
         };
         let file = File::open(self.bundle_path(bundle_hash)).ok()?;
-        let size = file.metadata().ok()?.len();
-        let (_, progress) =
-            watch::channel(DownloadProgress { downloaded_bytes: size, total_bytes: size });
+        let size_bytes = file.metadata().ok()?.len();
+        let (_, progress) = watch::channel(DownloadProgress {
+            downloaded_bytes: size_bytes,
+            total_bytes: size_bytes,
+        });
         Some(SharedDownload { file: Arc::new(file), progress })
     }
 
@@ -161,7 +163,7 @@ impl CodeCache {
         lock(&self.avoid_peers_until).is_none_or(|until| Instant::now() >= until)
     }
 
-    /// Stops using other nodes as sources for a while, after one was unreachable.
+    /// Stops using other nodes as sources for `PEER_AVOIDANCE_PERIOD`, after one was unreachable.
     pub(crate) fn avoid_peers(&self) {
         *lock(&self.avoid_peers_until) = Some(Instant::now() + PEER_AVOIDANCE_PERIOD);
     }
@@ -200,14 +202,14 @@ impl CodeCache {
         let mut bundles: Vec<_> = complete_paths.into_iter().filter_map(with_last_use).collect();
         bundles.sort();
         let mut total_bytes =
-            bundles.iter().fold(0, |sum: u64, (_, len, _)| sum.saturating_add(*len));
+            bundles.iter().fold(0, |sum: u64, (_, size_bytes, _)| sum.saturating_add(*size_bytes));
         // Keep the most recently used bundle, which was just linked.
         bundles.pop();
-        for (_, len, path) in bundles {
+        for (_, size_bytes, path) in bundles {
             if total_bytes <= bytes_max {
                 break;
             }
-            total_bytes -= len;
+            total_bytes -= size_bytes;
             let _ = std::fs::remove_file(path);
         }
     }

@@ -19,7 +19,8 @@ use yard_runtime::files::PRIVATE_MODE;
 pub(crate) struct PartialBundle<'a> {
     code_cache: &'a CodeCache,
     bundle_hash: Hash,
-    /// The name under which other nodes read it. Unlike the hash, it is secret.
+    /// The name under which other nodes read this download. Unlike the hash, it cannot be derived
+    /// from the content.
     secret_name: Hash,
     path: PathBuf,
     file: Arc<File>,
@@ -101,6 +102,7 @@ impl<'a> PartialBundle<'a> {
         };
         let task_result = tokio::task::spawn_blocking(write_and_check).await;
         let (checker, check_result) = task_result.map_err(|error| error.to_string())?;
+        // The outer result is that of the write, and the inner one that of the verification.
         match check_result {
             Ok(Ok(())) => {
                 self.checker = checker;

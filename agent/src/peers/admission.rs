@@ -1,5 +1,6 @@
-//! Authorizes calls from other agents. A gang link is accepted only from a child of this node in
-//! the gang's tree. A code bundle is served to any node that knows its secret name.
+//! Authorizes calls from other agents. The nodes of a gang form a tree, in which each node has a
+//! *gang link* to its parent. A link is accepted only from a child of this node in that tree. A
+//! code bundle is served to any node that knows its secret name.
 
 use thiserror::Error;
 use yard_agent_shim::gang_tree::parent;
@@ -24,9 +25,9 @@ pub(super) enum AdmissionError {
     NotAChild { node_rank: u32, own_node_rank: u32 },
 }
 
-/// Returns the id of the calling node. That suffices to read a code bundle whose name the caller
-/// knows: the serving node keeps the names secret, and coordinators reveal one only to the nodes
-/// that they direct to it.
+/// Returns the id of the calling node. No further authorization is needed to read a code bundle
+/// whose secret name the caller knows: coordinators reveal that name only to the nodes that they
+/// direct to the bundle.
 pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeId, AdmissionError> {
     match caller.principal {
         _ if !caller.is_unexpired(now_wall_ms) => Err(AdmissionError::Expired),

@@ -25,7 +25,7 @@ use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
-/// The node file that stores the terms.
+/// The name of the file, in the agent's data directory, that stores the terms.
 const TERMS_FILE: &str = "arbiters";
 /// The timeout of a request, including the connection. It is long because an arbiter's CPUs may be
 /// saturated by its ranks.
@@ -83,8 +83,8 @@ impl Arbiter {
     }
 }
 
-/// Asks all arbiters concurrently, and returns the poll as soon as it is won. Returns `None` if too
-/// few arbiters vouch in time.
+/// Asks all arbiters concurrently, and returns the poll as soon as enough of them have vouched.
+/// Returns `None` if too few arbiters vouch in time.
 pub(crate) fn poll_arbiters(
     tls: &Arc<ClientTls>,
     terms: &ArbiterTerms,
@@ -94,16 +94,16 @@ pub(crate) fn poll_arbiters(
     // in effect.
     let mut poll = ArbiterPoll::new(terms, lease_id, boot_ms());
     let mut vouch_requests = JoinSet::new();
-    for contact in &terms.arbiters {
+    for arbiter_address in &terms.arbiters {
         vouch_requests.spawn(timeout(
             VOUCH_TIMEOUT,
-            request_vouch(Arc::clone(tls), contact.clone(), poll.query),
+            request_vouch(Arc::clone(tls), arbiter_address.clone(), poll.query),
         ));
     }
     async move {
         while let Some(join_result) = vouch_requests.join_next().await {
-            if let Ok(Ok(Some(arbiter))) = join_result
-                && poll.on_vouch(arbiter)
+            if let Ok(Ok(Some(arbiter_id))) = join_result
+                && poll.on_vouch(arbiter_id)
             {
                 return Some(poll);
             }
@@ -115,10 +115,10 @@ pub(crate) fn poll_arbiters(
 /// Asks one arbiter, on a new connection. Returns its id if it vouches.
 async fn request_vouch(
     tls: Arc<ClientTls>,
-    contact: ArbiterAddress,
+    arbiter_address: ArbiterAddress,
     query: VouchQuery,
 ) -> Option<NodeId> {
-    let ArbiterAddress { node, host, port } = contact;
+    let ArbiterAddress { node, host, port } = arbiter_address;
     let channel =
         channel(&host_and_port(&host, port)?, &tls, ExpectedServer::Only(Principal::Node(node)))
             .ok()?;

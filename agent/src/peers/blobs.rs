@@ -17,8 +17,8 @@ use yard_common::id::NodeId;
 use yard_proto::internal::TreePiece;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a request waits for this node to start the download. It may never start: with a
-/// different CPU architecture, this node needs other blobs.
+/// How long a request waits for this node to start the download. The download may never start: with
+/// a different CPU architecture, this node needs other blobs.
 const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the download has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,6 +38,7 @@ pub(super) struct BlobRequest {
 
 impl BlobRequest {
     /// Streams the blob from `offset`, until it is complete or `stop` is cancelled.
+    /// `permit` counts against the limit of concurrent readers.
     pub(super) fn into_stream(
         self,
         permit: OwnedSemaphorePermit,
@@ -66,17 +67,21 @@ impl BlobRequest {
     async fn wait_for_download(&self, piece_tx: &PieceSender) -> Result<SharedDownload, Status> {
         let started_at = Instant::now();
         let mut last_keepalive_at = Instant::now();
-        let mut is_admitted = false;
+        let mut is_caller_in_gang = false;
         loop {
-            if !is_admitted && let Some(input) = read_shim_input(&self.shim_dir).await {
-                is_admitted =
-                    input.assignment.nodes.iter().any(|peer| peer.node_id == Some(self.caller));
-                if !is_admitted {
+            if !is_caller_in_gang && let Some(shim_input) = read_shim_input(&self.shim_dir).await {
+                is_caller_in_gang = shim_input
+                    .assignment
+                    .nodes
+                    .iter()
+                    .any(|gang_node| gang_node.node_id == Some(self.caller));
+                if !is_caller_in_gang {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
-            // The shim's directory lists the blobs of the assignment's image.
-            let is_gang_blob = is_admitted
+            // The cache's response file in the shim directory lists the blobs of the assignment's
+            // image.
+            let is_gang_blob = is_caller_in_gang
                 && cache::read_response(&self.shim_dir, CacheKind::Images).contains(&self.blob_key);
             if is_gang_blob {
                 if let Some(download) = self.images.open_blob(&self.blob_key) {

@@ -1,5 +1,7 @@
 //! Transfers *content*, a code bundle or an image blob, between nodes. An agent fetches content
 //! from another agent, and serves its own, even while it is still downloading it.
+//!
+//! In the protocol, a `TreePiece` is a chunk of content, and a `TreeSource` is a node that has it.
 
 use super::link::host_and_port;
 use crate::cluster::link::describe_status;
@@ -72,7 +74,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
 ) -> Result<Streaming<TreePiece>, FetchError> {
     let port = u16::try_from(source.port).unwrap_or(0);
     let address = host_and_port(&source.address, port).ok_or(FetchError::Unreachable)?;
-    let expected_peer = ExpectedServer::Only(Principal::Node(NodeId(source.node_id)));
+    let expected_server = ExpectedServer::Only(Principal::Node(NodeId(source.node_id)));
     let is_connected = Arc::new(AtomicBool::new(false));
     let connected_flag = Arc::clone(&is_connected);
     let dial_and_set_flag = move |host, port| {
@@ -83,7 +85,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
             Ok(socket)
         }
     };
-    let channel = channel_over(&address, tls, expected_peer, dial_and_set_flag);
+    let channel = channel_over(&address, tls, expected_server, dial_and_set_flag);
     let channel = channel.map_err(|error| FetchError::Refused(error.to_string()))?;
     let mut pending_call = pin!(call(PeerServiceClient::new(channel)));
     let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {

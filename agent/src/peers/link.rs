@@ -29,7 +29,7 @@ use yard_runtime::tls::{ExpectedServer, Tunnel, channel};
 const RETRY_DELAY_MS_MIN: u64 = 50;
 /// The longest delay before a failed connection is retried.
 const RETRY_DELAY_MS_MAX: u64 = 2_000;
-/// How long the other agent may take to respond. It first waits for its own shim to start.
+/// How long the parent's agent may take to respond, including its wait for its own shim to start.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node to which an assignment's link connects.
@@ -85,8 +85,8 @@ pub(super) fn host_and_port(host: &str, port: u16) -> Option<String> {
 pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
     let shim_dir = links.paths.shim_dir(id);
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
-    while let Some(input) = read_shim_input(&shim_dir).await {
-        let Some(parent) = ParentNode::for_assignment(id.allocation, &input.assignment) else {
+    while let Some(shim_input) = read_shim_input(&shim_dir).await {
+        let Some(parent) = ParentNode::for_assignment(id.allocation, &shim_input.assignment) else {
             return;
         };
         if let Ok(mut shim_socket) = connect_when_ready(&shim_dir).await {
@@ -103,11 +103,11 @@ pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
                     }
                 }
                 Err(error) => {
-                    let node = &links.node_name;
+                    let own_name = &links.node_name;
                     let ParentNode { name, address, .. } = &parent;
                     let reason = match error {
                         LinkError::Unreachable(cause) => {
-                            Some(format!("{node} cannot reach {name} at {address}: {cause}"))
+                            Some(format!("{own_name} cannot reach {name} at {address}: {cause}"))
                         }
                         LinkError::NoShimYet => None,
                     };
@@ -142,7 +142,7 @@ async fn open_link(
     links: &GangLinks,
     parent: &ParentNode,
 ) -> Result<impl AsyncRead + AsyncWrite + Unpin, LinkError> {
-    let (inbound, outbound) = match call_directly(links, parent).await {
+    let (inbound, outbound_tx) = match call_directly(links, parent).await {
         Err(LinkError::Unreachable(direct_error)) => {
             match call_through_coordinator(links, parent).await {
                 Err(LinkError::Unreachable(relay_error)) => {
@@ -155,27 +155,27 @@ async fn open_link(
         }
         result => result?,
     };
-    Ok(Tunnel::new(inbound.map(|result| result.map(|piece| piece.data)), outbound))
+    Ok(Tunnel::new(inbound.map(|result| result.map(|piece| piece.data)), outbound_tx))
 }
 
 /// Builds a link request, and the queue that feeds its stream.
 fn link_request(
     parent: &ParentNode,
 ) -> (Request<impl Stream<Item = RelayPiece> + Send + use<>>, mpsc::Sender<Bytes>) {
-    let (outbound, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+    let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let mut request =
         Request::new(ReceiverStream::new(outbound_rx).map(|data| RelayPiece { data }));
     parent.call.write_metadata(request.metadata_mut());
-    (request, outbound)
+    (request, outbound_tx)
 }
 
 /// Converts the result of a link request.
 fn into_streams(
     result: Result<Result<Response<Streaming<RelayPiece>>, Status>, Elapsed>,
-    outbound: mpsc::Sender<Bytes>,
+    outbound_tx: mpsc::Sender<Bytes>,
 ) -> Result<LinkStreams, LinkError> {
     match result {
-        Ok(Ok(response)) => Ok((response.into_inner(), outbound)),
+        Ok(Ok(response)) => Ok((response.into_inner(), outbound_tx)),
         Ok(Err(status)) if status.code() == Code::NotFound => Err(LinkError::NoShimYet),
         Ok(Err(status)) => Err(LinkError::Unreachable(describe_status(&status))),
         Err(_) => Err(LinkError::Unreachable("the connection timed out".to_string())),
@@ -191,12 +191,15 @@ async fn call_through_coordinator(
         links.coordinators.borrow().members.iter().map(|(_, address)| address.clone()).collect();
     let mut last_error = "no coordinator is known".to_string();
     for address in addresses {
-        let coordinator =
+        let coordinator_client =
             direct_client(&address, &links.tls, ExpectedServer::Any(PrincipalKind::Member));
-        let mut coordinator =
-            coordinator.map_err(|error| LinkError::Unreachable(error.to_string()))?;
-        let (request, outbound) = link_request(parent);
-        match into_streams(timeout(RESPONSE_TIMEOUT, coordinator.reach(request)).await, outbound) {
+        let mut coordinator_client =
+            coordinator_client.map_err(|error| LinkError::Unreachable(error.to_string()))?;
+        let (request, outbound_tx) = link_request(parent);
+        match into_streams(
+            timeout(RESPONSE_TIMEOUT, coordinator_client.reach(request)).await,
+            outbound_tx,
+        ) {
             Err(LinkError::Unreachable(reason)) => last_error = reason,
             result => return result,
         }
@@ -205,13 +208,13 @@ async fn call_through_coordinator(
 }
 
 async fn call_directly(links: &GangLinks, parent: &ParentNode) -> Result<LinkStreams, LinkError> {
-    let expected_peer = ExpectedServer::Only(Principal::Node(parent.call.node));
-    let channel = channel(&parent.address, &links.tls, expected_peer);
+    let expected_server = ExpectedServer::Only(Principal::Node(parent.call.node));
+    let channel = channel(&parent.address, &links.tls, expected_server);
     let channel = channel.map_err(|error| LinkError::Unreachable(error.to_string()))?;
-    let (request, outbound) = link_request(parent);
+    let (request, outbound_tx) = link_request(parent);
     into_streams(
         timeout(RESPONSE_TIMEOUT, PeerServiceClient::new(channel).link(request)).await,
-        outbound,
+        outbound_tx,
     )
 }
 

@@ -83,14 +83,14 @@ impl PeerListener {
     }
 
     /// Serves until `stop` is cancelled. Reloads the node's certificate from `identity_dir`
-    /// whenever `certificate_changes` changes.
+    /// whenever `certificate_generation` changes.
     pub(crate) async fn run(
         self,
         paths: Paths,
         code_cache: Arc<CodeCache>,
         images: Arc<Images>,
         arbiter: Arbiter,
-        (identity_dir, certificate_changes): (PathBuf, watch::Receiver<u64>),
+        (identity_dir, certificate_generation): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,
     ) {
         let PeerListener { incoming, tls } = self;
@@ -117,7 +117,7 @@ impl PeerListener {
                 let error: &(dyn std::error::Error + 'static) = &error;
                 tracing::error!(error, "the listener for other nodes failed");
             },
-            () = reload_certificates(&tls, identity_dir, certificate_changes) => {}
+            () = reload_certificates(&tls, identity_dir, certificate_generation) => {}
         }
         stop.cancelled().await;
     }
@@ -127,9 +127,9 @@ impl PeerListener {
 async fn reload_certificates(
     tls: &ServerTls,
     identity_dir: PathBuf,
-    mut certificate_changes: watch::Receiver<u64>,
+    mut certificate_generation: watch::Receiver<u64>,
 ) {
-    while certificate_changes.changed().await.is_ok() {
+    while certificate_generation.changed().await.is_ok() {
         let identity_dir = identity_dir.clone();
         let load_result = tokio::task::spawn_blocking(move || Identity::load(&identity_dir)).await;
         let replace_result =
@@ -164,14 +164,15 @@ impl PeerServer {
         let not_running_error = || {
             Status::not_found(format!("assignment {} is not running on this node", call.assignment))
         };
-        let input = loop {
+        let shim_input = loop {
             match read_shim_input(&shim_dir).await {
-                Some(input) => break input,
+                Some(shim_input) => break shim_input,
                 None if Instant::now() >= deadline => return Err(not_running_error()),
                 None => sleep(SHIM_POLL_INTERVAL).await,
             }
         };
-        let authorization = authorize_link(caller, wall_ms(), call.node_rank, &input.assignment);
+        let authorization =
+            authorize_link(caller, wall_ms(), call.node_rank, &shim_input.assignment);
         authorization.map_err(|error| Status::permission_denied(error.to_string()))?;
         connect_when_ready(&shim_dir).await.map_err(|_| not_running_error())
     }
@@ -210,15 +211,15 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::FetchStream>, Status> {
         let node = authenticate_request(&request)?;
         let FetchRequest { content: name_bytes, offset } = request.into_inner();
-        let name = Hash::try_from(name_bytes.as_ref())
+        let secret_name = Hash::try_from(name_bytes.as_ref())
             .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
         let content = self
             .code_cache
-            .open_shared(name)
+            .open_shared(secret_name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
         let sender =
             ContentSender { content, offset, _permit: acquire_permit(&self.code_reader_permits)? };
-        // Do not log the name: any node that knows it can read the code bundle.
+        // Do not log the secret name: any node that knows it can read the code bundle.
         tracing::debug!(%node, offset, "serving content to another node");
         Ok(Response::new(sender.into_stream(self.stop.clone())))
     }
@@ -268,9 +269,9 @@ impl PeerService for PeerServer {
         send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(call.node_rank))
             .await
             .map_err(unavailable_error)?;
-        let (outbound, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+        let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let inbound = request.into_inner().map(|result| result.map(|piece| piece.data));
-        let mut tunnel = Tunnel::new(inbound, outbound);
+        let mut tunnel = Tunnel::new(inbound, outbound_tx);
         let stop = self.stop.clone();
         // The link closes when either side does.
         tokio::spawn(async move {

@@ -1,6 +1,8 @@
-//! Communication between agents: *gang links*, which carry the messages between the shims of a
-//! gang; code bundles and image blobs that many nodes need ([`mod@fetch`]); and checks whether the
-//! cluster has a leader ([`arbiters`]).
+//! Communication between agents:
+//!
+//! - *Gang links* carry the messages between the shims of a gang.
+//! - Code bundles and image blobs that many nodes need pass from node to node ([`mod@fetch`]).
+//! - Nodes without a lease ask each other whether the cluster has a leader ([`arbiters`]).
 //!
 //! Every agent listens on one TLS port. For each assignment that needs a link, the agent connects
 //! to the agent of its parent in the gang's tree (`yard_agent_shim::shim::gang`), and splices that
@@ -57,7 +59,7 @@ pub(crate) struct GangLinks {
     pub(crate) node_name: String,
     pub(crate) paths: Paths,
     pub(crate) tls: Arc<ClientTls>,
-    /// The coordinators, which relay a link if there is no direct connection.
+    /// The list of coordinators, which relay a link if there is no direct connection.
     pub(crate) coordinators: watch::Receiver<Roster>,
 }
 
@@ -109,8 +111,8 @@ pub(crate) async fn connect_relayed_link(
     node_rank: u32,
 ) -> Option<UnixStream> {
     let shim_dir = paths.shim_dir(id);
-    let input = read_shim_input(&shim_dir).await?;
-    let is_child = parent(node_rank) == Some(input.assignment.node_rank);
+    let shim_input = read_shim_input(&shim_dir).await?;
+    let is_child = parent(node_rank) == Some(shim_input.assignment.node_rank);
     let mut shim_socket = connect_to_gang_socket(&shim_dir).await.ok().filter(|_| is_child)?;
     send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(node_rank)).await.ok()?;
     Some(shim_socket)
@@ -139,8 +141,8 @@ async fn connect_when_ready(shim_dir: &Path) -> io::Result<UnixStream> {
     }
 }
 
-/// Sends a message of the agent itself to its shim, such as which node is at the other end of the
-/// link. A shim does not accept such messages from other nodes.
+/// Sends the shim a message that originates from the agent, such as which node is at the other end
+/// of the link. A shim does not accept such messages from other nodes.
 async fn send_to_shim(shim_socket: &mut UnixStream, message: &ChannelMessage) -> io::Result<()> {
     shim_socket.write_all(&encode_frame(message)).await
 }

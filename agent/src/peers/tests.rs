@@ -197,11 +197,15 @@ struct TestNode {
     _certificate_changes_tx: watch::Sender<u64>,
 }
 
-/// Starts agents that listen, and their shims.
-async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken) -> Vec<TestNode> {
+/// Starts `node_count` listening agents, each with the shim's side of the gang.
+async fn start_nodes(
+    authority: &Authority,
+    node_count: u32,
+    stop: &CancellationToken,
+) -> Vec<TestNode> {
     let mut listeners = Vec::new();
     let mut nodes = Vec::new();
-    for node_rank in 0..count {
+    for node_rank in 0..node_count {
         let node_identity = issue_identity(authority, Principal::Node(NodeId(10 + node_rank)));
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         listeners.push((PeerListener::bind(address, &node_identity).await.unwrap(), node_identity));
@@ -217,9 +221,9 @@ async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken
         let gang_socket = UnixListener::bind(shim_dir.join(GANG_SOCKET)).unwrap();
         gang_socket.set_nonblocking(true).unwrap();
         let (new_assignments_tx, new_assignments_rx) = mpsc::channel(1);
-        let certificate_changes_tx = watch::Sender::new(0);
+        let certificate_generation_tx = watch::Sender::new(0);
         let certificate_source =
-            (directory.path().to_path_buf(), certificate_changes_tx.subscribe());
+            (directory.path().to_path_buf(), certificate_generation_tx.subscribe());
         let code_cache = Arc::new(CodeCache::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
@@ -231,16 +235,16 @@ async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken
         ));
         let node_name = format!("n{node_rank}");
         let tls = ClientTls::new(&node_identity).unwrap();
-        let (_, coordinators) = watch::channel(Roster::default());
-        let links = GangLinks { node_name, paths: paths.clone(), tls, coordinators };
+        let (_, roster_rx) = watch::channel(Roster::default());
+        let links = GangLinks { node_name, paths: paths.clone(), tls, coordinators: roster_rx };
         tokio::spawn(links.run(new_assignments_rx, stop.clone()));
-        let gang = GangNetwork::new((node_rank, count), Some(gang_socket), None);
+        let gang = GangNetwork::new((node_rank, node_count), Some(gang_socket), None);
         nodes.push(TestNode {
             _directory: directory,
             paths,
             gang,
             new_assignments_tx,
-            _certificate_changes_tx: certificate_changes_tx,
+            _certificate_changes_tx: certificate_generation_tx,
         });
     }
     nodes
@@ -251,10 +255,10 @@ async fn shims_exchange_bytes_through_their_agents() {
     let authority = create_authority();
     let stop = CancellationToken::new();
     let mut nodes = start_nodes(&authority, 3, &stop).await;
-    let parts: Vec<Vec<u8>> = (0..3u8).map(|node_rank| vec![node_rank; 100_000]).collect();
+    let contributions: Vec<Vec<u8>> = (0..3u8).map(|node_rank| vec![node_rank; 100_000]).collect();
     let round = 0;
-    for (node, part) in nodes.iter_mut().zip(&parts) {
-        node.gang.contribute(round, part.clone());
+    for (node, contribution) in nodes.iter_mut().zip(&contributions) {
+        node.gang.contribute(round, contribution.clone());
         // The startup scan finds the assignment too, but only one link is opened.
         node.new_assignments_tx.send(ASSIGNMENT_ID).await.unwrap();
     }
@@ -268,7 +272,7 @@ async fn shims_exchange_bytes_through_their_agents() {
         }
         tokio::task::yield_now().await;
     }
-    let expected = GangEvent::RoundComplete { round, parts };
+    let expected = GangEvent::RoundComplete { round, parts: contributions };
     assert!(events.into_iter().all(|event| event.as_ref() == Some(&expected)));
     // Removing the shim's directory finishes the assignment, and closes its link.
     for node in &nodes {
@@ -328,17 +332,17 @@ async fn content_is_served_while_it_is_still_downloading() {
     let offset = 5;
     let mut pieces = fetch_code(&tls, &source, offset as u64).await.unwrap();
     download_up_to(300_000);
-    let mut received = Vec::new();
-    while received.len() < 300_000 - offset {
-        received.extend_from_slice(&pieces.message().await.unwrap().unwrap().data);
+    let mut received_bytes = Vec::new();
+    while received_bytes.len() < 300_000 - offset {
+        received_bytes.extend_from_slice(&pieces.message().await.unwrap().unwrap().data);
     }
     assert!(pieces.message().await.unwrap().unwrap().data.is_empty(), "expected a keepalive");
     download_up_to(content.len());
     while let Some(piece) = pieces.message().await.unwrap() {
         assert_eq!((piece.size_bytes, piece.data.is_empty()), (total_bytes, false));
-        received.extend_from_slice(&piece.data);
+        received_bytes.extend_from_slice(&piece.data);
     }
-    assert!(received == content[offset..]);
+    assert!(received_bytes == content[offset..]);
 
     let mut pieces = fetch_code(&tls, &source, total_bytes - 1).await.unwrap();
     assert_eq!(pieces.message().await.unwrap().unwrap().data, content[content.len() - 1..]);
@@ -354,7 +358,7 @@ async fn content_is_served_while_it_is_still_downloading() {
 async fn content_is_served_only_to_nodes_that_know_its_name_up_to_the_reader_limit() {
     let authority = create_authority();
     let stop = CancellationToken::new();
-    let (source, _file, _progress) = start_content_server(&authority, &stop).await;
+    let (source, _file, _progress_tx) = start_content_server(&authority, &stop).await;
     let tls_as = |principal| ClientTls::new(&issue_identity(&authority, principal)).unwrap();
     for non_node in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
         let error = fetch_code(&tls_as(non_node), &source, 0).await.unwrap_err().to_string();
