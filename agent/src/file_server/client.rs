@@ -179,6 +179,7 @@ fn parse_reply(reply: &[u8]) -> Option<DiskSpace> {
     let mut words = reply.chunks_exact(4);
     let mut next_word = || Some(u32::from_be_bytes(words.next()?.try_into().ok()?));
     let _xid = next_word()?;
+    // The reply header, with an empty verifier, and then the status of the `COMPOUND`.
     for expected in [RPC_REPLY, RPC_ACCEPTED, AUTH_NONE, EMPTY, RPC_SUCCESS, NFS_OK] {
         if next_word()? != expected {
             return None;

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 const MARKER_FILE: &str = ".yard-volume";
 /// How long a disk may take to respond.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often to poll for the end of an earlier check of the same directory.
+/// How often to check whether an earlier check of the same directory has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Directories that must not be served, including their subdirectories.
@@ -94,7 +94,8 @@ pub(super) async fn check_with_timeout(
 ) -> Result<DiskSpace, String> {
     let check_future = async {
         // Wait until no other check of this directory is pending, and register this one.
-        while !with_pending_checks(|pending| pending.insert(directory.to_path_buf())) {
+        while !with_pending_checks(|pending_checks| pending_checks.insert(directory.to_path_buf()))
+        {
             sleep(POLL_INTERVAL).await;
         }
         let (result_tx, result_rx) = oneshot::channel();
@@ -103,12 +104,12 @@ pub(super) async fn check_with_timeout(
         let run_check = move || {
             let result = check_prepared(&owned_directory, &data_dir)
                 .and_then(|()| read_disk_space(&owned_directory));
-            with_pending_checks(|pending| pending.remove(&owned_directory));
+            with_pending_checks(|pending_checks| pending_checks.remove(&owned_directory));
             // The caller may have timed out.
             let _ = result_tx.send(result);
         };
         if let Err(error) = Builder::new().name("yard-served".into()).spawn(run_check) {
-            with_pending_checks(|pending| pending.remove(directory));
+            with_pending_checks(|pending_checks| pending_checks.remove(directory));
             return Err(error.to_string());
         }
         result_rx.await.unwrap_or_else(|_| Err("the directory check was interrupted".into()))

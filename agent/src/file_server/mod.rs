@@ -92,7 +92,7 @@ impl FileServer {
     }
 
     /// Whether the node has desired exports, and so stores users' data. Until the leader sends
-    /// them, a server configuration left by a previous agent counts as having exports.
+    /// them, this is true if a previous agent left a server configuration.
     pub(crate) fn may_store_volume_data(&self, paths: &Paths) -> bool {
         match &*self.desired_tx.borrow() {
             Some(desired) => !desired.exports.is_empty(),
@@ -125,8 +125,8 @@ struct DiskSpace {
     free_bytes: u64,
 }
 
-/// Returns the NFS port: the agent's peer port plus one. 0 means that no server is needed, because
-/// all nodes are on this machine.
+/// Returns the NFS port: the agent's peer port, on which it listens for other agents, plus one. 0
+/// means that no server is needed, because all nodes are on this machine.
 fn nfs_port(peer_port: &Result<u16, String>) -> Result<u16, String> {
     match peer_port {
         Ok(0) => Ok(0),
@@ -158,9 +158,11 @@ pub(crate) fn health_conditions(
 ) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
     let failed_exports =
+        // `starts` is true while the export is still starting.
         statuses.iter().filter(|status| !status.problem.is_empty() && !status.starts);
     failed_exports.map(move |status| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
+        // `bars` is the kind of work that the condition blocks.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: status.since_wall_ms,
         why: format!("{} is not served to other nodes: {}", status.directory, status.problem),
@@ -216,8 +218,8 @@ impl ServerProcess {
         match self {
             ServerProcess::Stopped => std::future::pending().await,
             ServerProcess::Child(child) => drop(child.wait().await),
-            ServerProcess::Adopted { pid, start_time } => {
-                while process::is_running(*pid, *start_time) {
+            ServerProcess::Adopted { pid, start_time: start_ticks } => {
+                while process::is_running(*pid, *start_ticks) {
                     sleep(ADOPTED_POLL_INTERVAL).await;
                 }
             }
@@ -276,8 +278,8 @@ impl Supervisor {
                     IDLE_INTERVAL
                 }
                 Some(desired) => {
-                    let is_settled = self.reconcile(&desired).await;
-                    if is_settled {
+                    let is_none_starting = self.reconcile(&desired).await;
+                    if is_none_starting {
                         CHECK_INTERVAL
                     } else if delay < CHECK_INTERVAL {
                         2 * delay
@@ -313,7 +315,8 @@ impl Supervisor {
     /// Records that the server exited or failed to start, and schedules a restart.
     fn record_failure(&mut self, reason: String) {
         tracing::warn!(why = reason, "the file server is not running");
-        // A server that ran for a while is restarted quickly again.
+        // If the server ran for longer than `CHECK_INTERVAL`, its restart delay starts again from
+        // the minimum.
         if self.restart_at.elapsed() > CHECK_INTERVAL {
             self.restart_backoff.reset();
         }
@@ -352,8 +355,8 @@ impl Supervisor {
         }
         let pid = self.server.find_pid();
         if let (ServerProcess::Stopped, Some(pid)) = (&self.server_process, pid) {
-            let start_time = process::stat(pid).map_or(0, |stat| stat.start_ticks);
-            self.server_process = ServerProcess::Adopted { pid, start_time };
+            let start_ticks = process::stat(pid).map_or(0, |stat| stat.start_ticks);
+            self.server_process = ServerProcess::Adopted { pid, start_time: start_ticks };
             self.last_failure = None;
         }
         let mut states = Vec::new();
@@ -371,9 +374,9 @@ impl Supervisor {
             .zip(&states)
             .map(|(export, state)| self.export_status(export, state))
             .collect();
-        let is_settled = statuses.iter().all(|status| !status.starts);
+        let is_none_starting = statuses.iter().all(|status| !status.starts);
         self.publish(statuses);
-        is_settled
+        is_none_starting
     }
 
     /// Probes an export. Its directory is checked only if the server does not serve it yet, so an
@@ -417,7 +420,7 @@ impl Supervisor {
         let is_configured = |export: &Export| {
             pid.is_some() && old_config.contains(&config::export_name_line(&export.name))
         };
-        let servable: Vec<&Export> = desired
+        let servable_exports: Vec<&Export> = desired
             .exports
             .iter()
             .zip(states)
@@ -426,8 +429,12 @@ impl Supervisor {
             })
             .map(|(export, _)| export)
             .collect();
-        let new_config =
-            config::generate(&servable, &desired.clients, self.server.state_dir(), self.port);
+        let new_config = config::generate(
+            &servable_exports,
+            &desired.clients,
+            self.server.state_dir(),
+            self.port,
+        );
         let has_config_changed = self.server.write_config(&new_config)?;
         self.server.rotate_log();
         let now = Instant::now();
@@ -441,7 +448,7 @@ impl Supervisor {
                 self.server.reload(pid);
                 self.reloaded_at = now;
             }
-            None if !servable.is_empty()
+            None if !servable_exports.is_empty()
                 && matches!(self.server_process, ServerProcess::Stopped)
                 && self.restart_at <= now =>
             {
@@ -455,7 +462,7 @@ impl Supervisor {
             Some(_) | None => {}
         }
         self.is_restart_pending =
-            !servable.is_empty() && matches!(self.server_process, ServerProcess::Stopped);
+            !servable_exports.is_empty() && matches!(self.server_process, ServerProcess::Stopped);
         Ok(())
     }
 
@@ -498,17 +505,18 @@ impl Supervisor {
 
     /// Publishes the statuses if they changed. An unchanged problem keeps its start time.
     fn publish(&self, mut statuses: Vec<v1::ServedDirectory>) {
-        self.status_tx.send_if_modified(|published| {
+        self.status_tx.send_if_modified(|published_statuses| {
             for status in &mut statuses {
-                let previous = published.iter().find(|candidate| candidate.name == status.name);
+                let previous =
+                    published_statuses.iter().find(|candidate| candidate.name == status.name);
                 if let Some(previous) =
                     previous.filter(|candidate| candidate.problem == status.problem)
                 {
                     status.since_wall_ms = previous.since_wall_ms;
                 }
             }
-            let has_changed = *published != statuses;
-            *published = statuses;
+            let has_changed = *published_statuses != statuses;
+            *published_statuses = statuses;
             has_changed
         });
     }

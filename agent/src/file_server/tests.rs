@@ -7,7 +7,7 @@ use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Generous, so that only a hang exceeds it.
+/// The timeout of each wait. It is generous, so that only a hang exceeds it.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node whose agent can be stopped and restarted.
@@ -87,7 +87,8 @@ impl TestNode {
             .send_replace(Some(DesiredExports { exports, clients }));
     }
 
-    /// Waits until each export reports the given problem. An empty string means that it is served.
+    /// Waits until each export reports the given problem. An empty string means that the export is
+    /// served.
     async fn wait_for_problems(&mut self, problems: &[&str]) {
         let status_rx = &mut self.agent.as_mut().unwrap().status_rx;
         let matches_problems = |statuses: &Vec<v1::ServedDirectory>| {

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use yard_agent_base::process::command_line_start;
 
-/// The limit on the walk up the process tree, which may be deep and may change meanwhile.
+/// The limit on the ancestors that are examined, since the process tree may be deep and may change
+/// during the walk.
 const ANCESTORS_MAX: usize = 64;
 
 /// Recognizes the processes of jobs by their cgroup or their shim.

@@ -1,5 +1,5 @@
-//! Reads XID errors, the numbered errors of NVIDIA's driver, from the kernel log. It includes the
-//! errors that NVML does not deliver.
+//! Reads XID errors, the numbered errors of NVIDIA's driver, from the kernel log. That log also has
+//! the errors that NVML does not deliver.
 
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
@@ -15,12 +15,14 @@ const MESSAGE_BYTES_MAX: usize = 8 * 1024;
 const MESSAGES_MAX: usize = 16 * 1024;
 /// The length limit of a PCI address in a message.
 const PCI_ADDRESS_BYTES_MAX: usize = 32;
-/// The node file that stores the [`KmsgCursor`].
+/// The name of the file, in the agent's data directory, that stores the [`KmsgCursor`]. Existing
+/// nodes have a file of this name, so it must not change.
 const CURSOR_FILE: &str = "heard";
 
 /// The saved read position in the kernel log, from which the next agent resumes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct KmsgCursor {
+    /// The boot during which the position was saved.
     #[n(0)]
     pub(super) boot_id: BootId,
     /// The path of the kernel log.
@@ -115,7 +117,8 @@ impl KmsgReader {
 /// Parses a line such as `NVRM: Xid (PCI:0000:17:00): 79, pid=1234, GPU has fallen off the bus.`
 /// For a MIG instance, the instance follows the address: `(PCI:0000:17:00 GPU-I:05)`.
 fn parse_xid(line: &str) -> Option<(String, u32)> {
-    // Match only at the start of the message, so that another program's line cannot pass as one.
+    // Match only at the start of the message, so that another program's line cannot be mistaken for
+    // the driver's.
     let message = line.split_once(';').map_or(line, |(_, message)| message);
     let rest = message.strip_prefix("NVRM: Xid (PCI:")?;
     let (location, rest) = rest.split_once("): ")?;

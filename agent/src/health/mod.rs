@@ -2,11 +2,11 @@
 //! derives conditions from them.
 //!
 //! ```text
-//!   probe      a thread that scans all GPUs through NVML, in rounds --> session::health
-//!   uvm        in each round: creates /dev/nvidia-uvm, or takes the GPUs out of service
-//!   xids       a thread that waits for GPU driver errors (XIDs) --> session::health
-//!   preflight  before a job: checks that its GPUs are usable, and runs the custom check
-//!   command    the custom check, a program that the operator configures
+//!   probe         a thread that scans all GPUs through NVML, in rounds --> session::health
+//!   uvm           in each round: creates /dev/nvidia-uvm, or takes the GPUs out of service
+//!   xids          a thread that waits for GPU driver errors (XIDs) --> session::health
+//!   preflight     before a job: checks that its GPUs are usable, and runs the custom check
+//!   custom_check  a program that the operator configures
 //! ```
 //!
 //! **Invariants:** NVML is called only on detached threads, so a hung GPU driver blocks only those

@@ -147,13 +147,10 @@ pub(super) fn scan_gpus(
                 }
             }
             Err(error) => match uuids_by_index.get(&index) {
-                Some(uuid) => {
-                    let query_status = query_status_of(&error);
-                    scan.readings.push(GpuReading {
-                        response: query_status,
-                        ..GpuReading::healthy(uuid, 0)
-                    });
-                }
+                Some(uuid) => scan.readings.push(GpuReading {
+                    response: query_status_of(&error),
+                    ..GpuReading::healthy(uuid, 0)
+                }),
                 // A GPU that never responded has no known UUID, and was never allocated.
                 None => scan.unlisted_gpu_messages.push(unlisted_gpu_message(
                     index,
@@ -255,6 +252,7 @@ fn scan_gpu(
             ..detail.clone()
         });
         let model = model_name(&name);
+        // An instance whose profile cannot be parsed is not usable.
         let is_healthy = mig_profile.is_some();
         scan.devices.push(GpuDevice {
             uuid: instance_uuid,
@@ -281,17 +279,20 @@ fn read_memory_bytes(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
 
 /// Returns the pids that use a GPU, or `None` if the driver does not list them.
 fn read_pids(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
-    let compute = match device.running_compute_processes() {
+    let compute_processes = match device.running_compute_processes() {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_compute_processes_v2(),
         result => result,
     };
-    let graphics = match device.running_graphics_processes() {
+    let graphics_processes = match device.running_graphics_processes() {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_graphics_processes_v2(),
         result => result,
     };
-    let Some(compute) = ignore_error_unless_lost(compute)? else { return Ok(None) };
-    let graphics = ignore_error_unless_lost(graphics)?.unwrap_or_default();
-    let mut pids: Vec<u32> = compute.iter().chain(&graphics).map(|process| process.pid).collect();
+    let Some(compute_processes) = ignore_error_unless_lost(compute_processes)? else {
+        return Ok(None);
+    };
+    let graphics_processes = ignore_error_unless_lost(graphics_processes)?.unwrap_or_default();
+    let mut pids: Vec<u32> =
+        compute_processes.iter().chain(&graphics_processes).map(|process| process.pid).collect();
     pids.sort_unstable();
     pids.dedup();
     pids.truncate(GPU_PROCESSES_MAX);
@@ -435,16 +436,17 @@ fn read_topology(
             active_links.map(|link| link.remote_pci_info().ok().map(|pci| pci.bus_id)).collect();
         // A link leads either to a GPU, or to a switch that connects all GPUs.
         let is_gpu = |remote: &&Option<String>| remote.is_some() && gpu_addresses.contains(remote);
-        let switch_links = remote_addresses.iter().filter(|remote| !is_gpu(remote)).count();
+        let switch_link_count = remote_addresses.iter().filter(|remote| !is_gpu(remote)).count();
         let other_gpus =
             gpus.iter().zip(&gpu_addresses).filter(|((other_uuid, _), _)| other_uuid != uuid);
         let connections = other_gpus.map(|((other_uuid, other_gpu), other_address)| {
             let level = nvml.topology_common_ancestor(gpu, other_gpu).ok();
-            let direct_links = remote_addresses
+            let direct_link_count = remote_addresses
                 .iter()
                 .filter(|remote| remote.is_some() && *remote == other_address)
                 .count();
-            let nvlink_count = u32::try_from(direct_links + switch_links).unwrap_or(u32::MAX);
+            let nvlink_count =
+                u32::try_from(direct_link_count + switch_link_count).unwrap_or(u32::MAX);
             GpuConnection {
                 uuid: other_uuid.clone(),
                 pci_ancestor: level.map_or("", topology_level_name),

@@ -1,5 +1,5 @@
-//! Health checks before a job starts: its GPUs must be present, healthy and not used by others, and
-//! the custom health check must pass.
+//! Health checks before a job starts: its GPUs must be present, healthy and not used by other
+//! processes, and the custom health check must pass.
 
 use super::command::CustomCheck;
 use super::probe::ProbeClient;
@@ -114,17 +114,17 @@ mod tests {
     use yard_core::agent::AssignmentId;
     use yard_health::RecoveryAction;
 
-    fn shared_request(gpus: &[&str]) -> PreflightRequest {
+    fn shared_request(gpu_uuids: &[&str]) -> PreflightRequest {
         let id = AssignmentId { allocation: AllocationId(7), group: 0 };
         PreflightRequest {
             id,
-            gpu_uuids: gpus.iter().map(|uuid| uuid.to_string()).collect(),
+            gpu_uuids: gpu_uuids.iter().map(|uuid| uuid.to_string()).collect(),
             is_exclusive: false,
         }
     }
 
-    fn exclusive_request(gpus: &[&str]) -> PreflightRequest {
-        PreflightRequest { is_exclusive: true, ..shared_request(gpus) }
+    fn exclusive_request(gpu_uuids: &[&str]) -> PreflightRequest {
+        PreflightRequest { is_exclusive: true, ..shared_request(gpu_uuids) }
     }
 
     #[test]

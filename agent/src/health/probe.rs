@@ -160,7 +160,7 @@ impl GpuProbe {
     /// Sets whether NVML is unloaded between rounds, so that GPUs can be reset.
     pub(crate) fn set_nvml_unloading(&self, should_unload: bool) {
         if self.nvml_unload_flag.set(should_unload) {
-            // The next round unloads the library, or keeps it loaded again.
+            // The next round applies the change: it unloads the library, or leaves it loaded.
             self.request_round();
         }
     }
@@ -361,13 +361,13 @@ mod tests {
         assert_eq!(progress.hung_step(Duration::ZERO), Some(Some("b".into())));
         assert_eq!(progress.hung_step(Duration::from_secs(3_600)), None);
         let round = with_hang(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
-        let answers: Vec<_> = round
+        let responses: Vec<_> = round
             .scan
             .readings
             .iter()
             .map(|reading| (&*reading.uuid, reading.response.clone()))
             .collect();
-        assert_eq!(answers, [("a", DriverResponse::Success), ("b", DriverResponse::Hung)]);
+        assert_eq!(responses, [("a", DriverResponse::Success), ("b", DriverResponse::Hung)]);
         assert_eq!(round.detection, GpuDetection::Nvml);
     }
 

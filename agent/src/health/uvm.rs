@@ -1,7 +1,8 @@
 //! The device `/dev/nvidia-uvm`, without which CUDA fails with "unknown error".
 //!
-//! NVML does not need the device, so nothing may have created it since the boot. CUDA would run the
-//! setuid program `nvidia-modprobe` for it, but ranks have `no_new_privs`. So the agent runs it.
+//! NVML does not need the device, so it may not have been created since the boot. CUDA would create
+//! it with the setuid program `nvidia-modprobe`, but ranks have `no_new_privs`. So the agent runs
+//! that program.
 
 use super::Options;
 use std::fs::File;
@@ -9,8 +10,8 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a round of the GPU probe waits for `nvidia-modprobe`. If that takes longer, a later
-/// round finds the device.
+/// How long a round of the GPU probe waits for `nvidia-modprobe`. If the program takes longer, a
+/// later round finds the device.
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the exit of `nvidia-modprobe` is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -23,7 +24,8 @@ pub(super) struct UvmDevice {
 }
 
 impl UvmDevice {
-    /// Creates the device if it is missing. Returns why CUDA cannot work, if it cannot. Blocks.
+    /// Creates the device if it is missing. Returns `None` if it is usable or not needed, and
+    /// otherwise the reason why CUDA cannot work. Blocks.
     pub(super) fn ensure_present(&mut self, options: &Options) -> Option<String> {
         self.try_reap_modprobe();
         // Without `nvidiactl`, the node does not use the native Linux driver, and does not need the
@@ -31,7 +33,8 @@ impl UvmDevice {
         if !options.dev_dir.join("nvidiactl").exists() {
             return None;
         }
-        // A device file that an unloaded module left behind exists, but cannot be opened.
+        // Open the device rather than test for its existence: an unloaded module may have left a
+        // device file behind.
         let device = options.dev_dir.join("nvidia-uvm");
         let open_error = || File::options().read(true).write(true).open(&device).err();
         // Each `?` returns `None` if the device can be opened.
@@ -75,7 +78,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    /// Regular files act as the devices.
+    /// Regular files take the place of the devices.
     #[test]
     fn only_a_node_with_the_linux_driver_needs_the_device() {
         let temp_dir = tempfile::tempdir().unwrap();

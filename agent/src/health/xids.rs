@@ -201,8 +201,9 @@ impl XidListener {
             Some(XidError::Value(number)) => u32::try_from(number).ok(),
             Some(XidError::Unknown) | None => None,
         };
-        // A GPU that fell off the bus reports no UUID, so assume the node's only GPU. With several
-        // GPUs, the error is left to the kernel log, which has the PCI address.
+        // A GPU that fell off the bus reports no UUID. If the node has one GPU, the error is
+        // attributed to it. With several GPUs, the error is left to the kernel log, which has the
+        // PCI address.
         let only_gpu_uuid = || {
             state
                 .uuids_by_address

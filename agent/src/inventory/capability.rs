@@ -35,17 +35,21 @@ static HUNG_SEARCHES: Mutex<BTreeMap<String, Receiver<ProgramPaths>>> = Mutex::n
 /// Whether jobs can get their own mount namespace. This does not change while the agent runs.
 static CAN_MOUNT: LazyLock<bool> = LazyLock::new(namespaces_are_possible);
 
-/// Detects the built-in capabilities and those that depend on programs in `job_path`, the `PATH` of
-/// jobs. Returns them together with `extra_capabilities`, sorted by name.
-pub(super) fn detect(job_path: &str, extra_capabilities: Vec<Capability>) -> Box<[Capability]> {
-    let built_in = AGENT_FEATURES.iter().filter(|feature| feature.support == Support::Always);
-    let built_in = built_in.map(|feature| Capability {
+/// Detects the built-in capabilities and those that depend on programs in `job_search_path`, the
+/// `PATH` of jobs. Returns them together with `extra_capabilities`, sorted by name.
+pub(super) fn detect(
+    job_search_path: &str,
+    extra_capabilities: Vec<Capability>,
+) -> Box<[Capability]> {
+    let built_in_capabilities =
+        AGENT_FEATURES.iter().filter(|feature| feature.support == Support::Always);
+    let built_in_capabilities = built_in_capabilities.map(|feature| Capability {
         name: feature.name.into(),
         details: "".into(),
         unavailable_reason: None,
     });
     let program_paths =
-        search_with_timeout(SEARCH_TIMEOUT, job_path, find_programs).unwrap_or_default();
+        search_with_timeout(SEARCH_TIMEOUT, job_search_path, find_programs).unwrap_or_default();
     let launcher_capabilities = launcher_programs().filter_map(|(launch, program)| {
         let (_, program_path) = program_paths.iter().find(|(name, _)| *name == program)?;
         let missing_message = format!("{program} not found in job_path of agent.toml: install it");
@@ -60,7 +64,7 @@ pub(super) fn detect(job_path: &str, extra_capabilities: Vec<Capability>) -> Box
         program_path.clone()
     });
     let mut capabilities: Vec<Capability> = launcher_capabilities
-        .chain(built_in)
+        .chain(built_in_capabilities)
         .chain(package_capabilities)
         .chain([secrets_capability()])
         .chain(extra_capabilities)
@@ -83,10 +87,10 @@ pub(super) fn gang_capability(port: &Result<u16, String>) -> Capability {
 }
 
 /// The capability to restrict which networks jobs can reach.
-pub(super) fn egress_capability(has_cgroup_programs: bool) -> Capability {
+pub(super) fn egress_capability(has_cgroup_bpf: bool) -> Capability {
     static CAN_LOAD_FILTER: LazyLock<bool> =
         LazyLock::new(|| yard_agent_sys::EgressFilter::new(&[]).is_ok());
-    let unavailable_reason = (!(has_cgroup_programs && *CAN_LOAD_FILTER))
+    let unavailable_reason = (!(has_cgroup_bpf && *CAN_LOAD_FILTER))
         .then(|| "the agent needs root, cgroup v2 and BPF".into());
     Capability { name: capability::EGRESS.into(), details: "".into(), unavailable_reason }
 }
@@ -124,9 +128,10 @@ pub(super) fn mount_capabilities(
             details: program_result.unwrap_or_default().into(),
         }
     };
-    let built_in = KINDS.iter().filter(|kind| kind.name != capability::CUSTOM_VOLUME_KIND);
-    let built_in = built_in.map(move |kind| detect_kind(kind.name, &|| kind.find_client_path()));
-    let custom = custom_programs.iter().map(move |(name, path)| {
+    let built_in_kinds = KINDS.iter().filter(|kind| kind.name != capability::CUSTOM_VOLUME_KIND);
+    let built_in_kinds =
+        built_in_kinds.map(move |kind| detect_kind(kind.name, &|| kind.find_client_path()));
+    let custom_kinds = custom_programs.iter().map(move |(name, path)| {
         let find_program = || {
             if Path::new(path).is_file() {
                 Ok(path.clone())
@@ -136,7 +141,7 @@ pub(super) fn mount_capabilities(
         };
         detect_kind(&format!("{}.{name}", capability::CUSTOM_VOLUME_KIND), &find_program)
     });
-    built_in.chain(custom)
+    built_in_kinds.chain(custom_kinds)
 }
 
 /// The capability to give jobs secrets, which needs an in-memory file system.
@@ -204,13 +209,13 @@ mod tests {
     #[test]
     fn launcher_programs_are_reported_as_found_or_missing() {
         let tools_dir = tempfile::tempdir().unwrap();
-        let job_path = format!("/nowhere:{}", tools_dir.path().display());
-        let without_mpirun = detect(&job_path, Vec::new());
+        let job_search_path = format!("/nowhere:{}", tools_dir.path().display());
+        let without_mpirun = detect(&job_search_path, Vec::new());
         assert!(without_mpirun.iter().any(|capability| {
             capability.unavailable_reason.as_ref().is_some_and(|reason| reason.contains("mpirun"))
         }));
         std::fs::write(tools_dir.path().join("mpirun"), "").unwrap();
-        let with_mpirun = detect(&job_path, vec![gang_capability(&Ok(7_101))]);
+        let with_mpirun = detect(&job_search_path, vec![gang_capability(&Ok(7_101))]);
         assert_eq!(check_capabilities(&with_mpirun), Ok(()));
         let is_built_in = |name: &str| {
             AGENT_FEATURES
@@ -218,9 +223,11 @@ mod tests {
                 .any(|feature| feature.name == name && feature.support == Support::Always)
         };
         assert!(with_mpirun.iter().any(|capability| *capability.name == *capability::LAUNCH));
-        let detected = with_mpirun.iter().filter(|capability| !is_built_in(&capability.name));
-        let reported: Vec<_> =
-            detected.map(|capability| (&*capability.name, &*capability.details)).collect();
+        let detected_capabilities =
+            with_mpirun.iter().filter(|capability| !is_built_in(&capability.name));
+        let names_and_details: Vec<_> = detected_capabilities
+            .map(|capability| (&*capability.name, &*capability.details))
+            .collect();
         let mpirun_path = tools_dir.path().join("mpirun").display().to_string();
         let expected = [
             ("gang", "7101"),
@@ -231,7 +238,7 @@ mod tests {
             ("packages.options", ""),
             ("secrets", ""),
         ];
-        assert_eq!(reported, expected);
+        assert_eq!(names_and_details, expected);
         let unavailable =
             with_mpirun.iter().filter(|capability| capability.unavailable_reason.is_some());
         let unavailable: Vec<_> = unavailable.map(|capability| &*capability.name).collect();

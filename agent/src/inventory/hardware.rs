@@ -86,6 +86,7 @@ fn read_numa_cpu_lists(sysfs_root: &Path) -> Vec<String> {
     let read_cpu_list = |numa_node: &u32| {
         read_attribute(&directory.join(format!("node{numa_node}/cpulist"))).unwrap_or_default()
     };
+    // NUMA nodes share the list limit of network interfaces.
     numa_nodes.iter().take(NETWORK_INTERFACES_MAX).map(read_cpu_list).collect()
 }
 

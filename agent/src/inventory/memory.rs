@@ -19,8 +19,8 @@ pub(super) struct NodeMemory {
 }
 
 impl NodeMemory {
-    /// The memory for jobs. It is never less than the `allocated_bytes` that running jobs already
-    /// hold, unless the total is.
+    /// The memory for jobs: the total minus the reserve. If running jobs already hold more
+    /// (`allocated_bytes`), it is that amount instead, up to the total.
     pub(super) fn bytes_for_jobs(self, allocated_bytes: u64) -> u64 {
         self.total_bytes
             .saturating_sub(self.reserved_bytes)

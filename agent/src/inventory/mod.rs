@@ -75,7 +75,7 @@ pub struct NodeScan {
     pub hostname: String,
     /// The kernel's release, as `uname -r` prints it.
     pub kernel_release: String,
-    /// A description of the cgroup support that contains and limits ranks.
+    /// A description of the node's cgroup support, with which ranks are tracked and limited.
     pub cgroup_description: String,
     /// Memory reserved for the system.
     pub(crate) memory_reserved_bytes: u64,
@@ -144,8 +144,8 @@ pub fn collect(
     extra_capabilities.push(capability::egress_capability(cgroups.has_device_bpf));
     extra_capabilities.push(file_server::detect_capability(&options.peer_port));
     extra_capabilities.extend(capability::mount_capabilities(&options.volume_programs));
-    if let Some(program) = &options.program {
-        extra_capabilities.extend(images::root::capabilities(&options.data_dir, program));
+    if let Some(yard_executable) = &options.program {
+        extra_capabilities.extend(images::root::capabilities(&options.data_dir, yard_executable));
     }
     extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared_dir_capability));
     let inventory = Inventory {

@@ -20,7 +20,7 @@ struct LocalAddress {
     prefix_len: u8,
 }
 
-/// Returns a capability per subnet, and two that list the remaining addresses and interfaces.
+/// Returns a capability per subnet, and up to two that list the remaining addresses and interfaces.
 /// Among equally fast interfaces, the one with `agent_address` is preferred, since that address is
 /// known to work.
 pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
@@ -45,7 +45,7 @@ fn remaining_interfaces_capability(
     addresses: &[LocalAddress],
     subnets: &[Capability],
 ) -> Option<Capability> {
-    // The value of a subnet's capability is `ADDRESS INTERFACE SPEED`, and optionally an RDMA
+    // The `details` of a subnet's capability are `ADDRESS INTERFACE SPEED`, and optionally an RDMA
     // device.
     let is_reported =
         |name: &str| subnets.iter().any(|subnet| subnet.details.split(' ').nth(1) == Some(name));
@@ -133,9 +133,9 @@ fn subnet_capabilities(
         }
     };
     let mut interfaces: Vec<Interface> = addresses.map(describe_interface).collect();
-    // In each subnet, prefer the fastest interface, then the agent's, then the primary one, since
-    // the others may need policy routing. The kernel lists the primary interface and address first,
-    // and the sorts are stable.
+    // In each subnet, prefer the fastest interface, then the one with the agent's address, then the
+    // primary one, since the others may need policy routing. The kernel lists the primary interface
+    // and address first, and the sorts are stable.
     interfaces.sort_by_key(|interface| {
         (Reverse(interface.speed_mbit), Some(interface.address) != agent_address)
     });
