@@ -27,8 +27,8 @@ const DERIVED_UIDS: Range<u32> = 0x7000_0000..0x7ffe_0000;
 const UID_MIN: u32 = 1_000;
 /// The longest name that `useradd` accepts.
 const LOGIN_BYTES_MAX: usize = 32;
-/// The prefix of default logins. It keeps users out of the accounts of the machine image, which may
-/// have `sudo`.
+/// The prefix of default logins. It prevents a user from being mapped to an account of the machine
+/// image, which may have `sudo`.
 const LOGIN_PREFIX: &str = "yard-";
 /// The number of hex digits in a default login that is made from a hash of the user name.
 const LOGIN_HASH_DIGITS: usize = 24;
@@ -205,7 +205,7 @@ fn create_home(home: &Path, uid: u32) -> Result<(), String> {
     match fs::metadata(home).map_err(describe_error)?.uid() {
         // On a shared /home, another node has created it.
         owner if owner == uid => Ok(()),
-        // An empty directory of root's, such as the one just created.
+        // An empty directory that root owns, such as the one just created.
         0 if fs::read_dir(home).map_err(describe_error)?.next().is_none() => {
             lchown(home, Some(uid), Some(uid)).map_err(describe_error)
         }
@@ -216,8 +216,8 @@ fn create_home(home: &Path, uid: u32) -> Result<(), String> {
     }
 }
 
-/// Adds an account with a locked password and a group of its own. `useradd` refuses a name that a
-/// group has already, such as `sudo` or `docker`.
+/// Adds an account with a locked password and a group of its own. `useradd` refuses the name of an
+/// existing group, such as `sudo` or `docker`.
 fn add_user(login: &str, uid: u32, home: &Path) -> Result<(), String> {
     let mut command = Command::new("useradd");
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null());

@@ -5,7 +5,7 @@ use yard_agent_base::node_files::NodeFilesError;
 /// An error in one of the agent's Tokio tasks that stops the whole agent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FatalError {
-    /// The driver has stopped. `driver::Handle::shutdown` returns the cause.
+    /// The driver has stopped. `DriverHandle::shutdown` returns the cause.
     #[error("the agent's event loop has stopped")]
     DriverStopped,
     /// A file of the agent cannot be written.

@@ -151,9 +151,10 @@ pub enum JoinError {
     /// The response is malformed.
     #[error("cannot read the coordinator's response: {0}")]
     MalformedResponse(#[from] ConvertError),
-    /// The response and its certificate name different principals.
+    /// The response and its certificate name different principals (identities in the cluster).
     #[error(
-        "the coordinator's response is for {in_response}, but the certificate is for {in_certificate}"
+        "the coordinator's response is for {in_response}, but the certificate is for \
+         {in_certificate}"
     )]
     PrincipalMismatch {
         /// The principal in the response.
@@ -368,9 +369,9 @@ fn store_identity(
     PendingRequest { file: join_file, key }: PendingRequest,
     VerifiedResponse { response, tls }: VerifiedResponse,
 ) -> Result<JoinedNode, JoinError> {
-    let missing_part_error = CertificateError::MissingField;
-    let trust = tls.pinned_trust().ok_or(missing_part_error("authority"))?;
-    let certificate = response.certificate.as_ref().ok_or(missing_part_error("certificate"))?;
+    let missing_field_error = CertificateError::MissingField;
+    let trust = tls.pinned_trust().ok_or(missing_field_error("authority"))?;
+    let certificate = response.certificate.as_ref().ok_or(missing_field_error("certificate"))?;
     let identity = certificate::build_identity(key, certificate, &trust)?;
     let node = NodeId(response.node_id);
     let in_response = Principal::Node(node);

@@ -56,18 +56,21 @@ pub enum KillAllError {
 /// # Errors
 /// If the directory cannot be read, or processes do not exit.
 pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillAllError> {
-    let mut remaining: Vec<RemainingAssignment> = list_assignments(data_dir)?
+    let mut remaining_assignments: Vec<RemainingAssignment> = list_assignments(data_dir)?
         .into_iter()
         .map(|(id, shim_dir)| RemainingAssignment::new(id, shim_dir))
         .collect();
-    let mut killed_count = kill_round(&mut remaining);
+    let mut killed_count = kill_round(&mut remaining_assignments);
     let deadline = Instant::now() + EXIT_TIMEOUT;
-    while !remaining.is_empty() {
+    while !remaining_assignments.is_empty() {
         if Instant::now() > deadline {
-            return Err(KillAllError::StillRunning(remaining.len(), data_dir.to_path_buf()));
+            return Err(KillAllError::StillRunning(
+                remaining_assignments.len(),
+                data_dir.to_path_buf(),
+            ));
         }
         std::thread::sleep(POLL_INTERVAL);
-        killed_count += kill_round(&mut remaining);
+        killed_count += kill_round(&mut remaining_assignments);
     }
     let paths = Paths::new(data_dir);
     file_server::kill_server(&paths);
@@ -108,8 +111,8 @@ fn kill_untracked(
     }
 }
 
-/// The pids of the ranks whose environment has the marker of this data directory, preceded by the
-/// pids of their shims.
+/// The pids of the ranks whose environment has the *marker* of this data directory, a variable that
+/// shims set for their ranks. The pids of their shims come first in the list.
 fn marked_processes(data_dir: &Path) -> Vec<i32> {
     let mut rank_pids =
         process::find_marked_with_prefix(&launch::assignment_marker_prefix(data_dir));
@@ -170,12 +173,12 @@ struct RemainingAssignment {
 
 /// Kills the processes of these assignments once, and removes from the list each assignment that
 /// has none left. Returns how many of the removed ones ever had a process to kill.
-fn kill_round(remaining: &mut Vec<RemainingAssignment>) -> usize {
+fn kill_round(remaining_assignments: &mut Vec<RemainingAssignment>) -> usize {
     let had_processes = |assignment: &RemainingAssignment| {
         assignment.had_live_shim
             || assignment.orphans.as_ref().is_some_and(Orphans::has_found_processes)
     };
-    remaining.extract_if(.., RemainingAssignment::kill).filter(had_processes).count()
+    remaining_assignments.extract_if(.., RemainingAssignment::kill).filter(had_processes).count()
 }
 
 impl RemainingAssignment {
@@ -202,14 +205,15 @@ impl RemainingAssignment {
 
 /// The orphans of a dead shim; `None` if the shim's input cannot be read.
 fn load_orphans(id: AssignmentId, shim_dir: &Path) -> Option<Orphans> {
-    let input = ShimInput::from_bytes(&std::fs::read(shim_dir.join(SHIM_INPUT_FILE)).ok()?).ok()?;
-    let history = RecordedState::read(&shim_dir.join(RECORD_FILE)).unwrap_or_default();
-    let is_same_boot = history.boot_id == Some(input.settings.boot_id);
-    let main_processes = if is_same_boot { history.processes } else { Vec::new() };
-    let cgroup = input.settings.cgroups().cgroup_named(&assignment_tag(id));
+    let shim_input =
+        ShimInput::from_bytes(&std::fs::read(shim_dir.join(SHIM_INPUT_FILE)).ok()?).ok()?;
+    let recorded_state = RecordedState::read(&shim_dir.join(RECORD_FILE)).unwrap_or_default();
+    let is_same_boot = recorded_state.boot_id == Some(shim_input.settings.boot_id);
+    let main_processes = if is_same_boot { recorded_state.processes } else { Vec::new() };
+    let cgroup = shim_input.settings.cgroups().cgroup_named(&assignment_tag(id));
     Some(Orphans::new(
         cgroup,
-        launch::assignment_marker(&input.settings, &assignment_tag(id)),
+        launch::assignment_marker(&shim_input.settings, &assignment_tag(id)),
         main_processes,
     ))
 }

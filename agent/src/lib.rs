@@ -16,7 +16,7 @@
 //! - `subprograms`: the table of helper programs that run as hidden subcommands of `yard`; see
 //!   [`run_subprogram`].
 //! - [`service`] starts and stops the daemon; [`join`] makes a machine a node.
-//! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts them.
+//! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts jobs.
 //! - `session` implements the protocol between a node and the coordinators.
 //! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
 //! - `pool_images` preloads and checks the images of the node's pool.

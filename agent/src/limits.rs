@@ -46,8 +46,8 @@ pub const LOG_REPLICA_FINISHED_MAX: usize = 1_024;
 /// Attempts that are queued for replication again because the coordinators have lost their logs;
 /// further ones are not queued.
 pub const LOST_LOGS_MAX: usize = 50_000;
-/// A replication round takes attempts from that queue until it has this many finished attempts to
-/// replicate.
+/// A replication round takes attempts from the queue of lost logs until it has this many
+/// finished attempts to replicate.
 pub const LOST_LOGS_ROUND_MAX: usize = 32;
 
 // --- Log export ------------------------------------------------------------------------------
@@ -120,7 +120,8 @@ pub const HEALTH_CHECK_TTL_MS: u64 = 5_000;
 pub const HEALTH_CHECK_STDOUT_BYTES_MAX: usize = 1_024;
 /// Arguments of the custom health check's command, including the program.
 pub const HEALTH_CHECK_ARGUMENTS_MAX: usize = 64;
-/// XID errors that wait to be processed. Drops are tolerable: the kernel repeats serious errors.
+/// GPU driver errors (XIDs) that wait to be processed; further ones are dropped. That is tolerable,
+/// because the kernel repeats serious errors.
 pub const XID_QUEUE_LEN_MAX: usize = 256;
 /// The difference from the coordinator's wall clock above which a node reports clock skew, in
 /// milliseconds.
@@ -166,7 +167,7 @@ const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
 
 // --- Metrics ---------------------------------------------------------------------------------
 
-/// Spooled bytes after which an upload of metrics ends. The rest follows in the next one.
+/// An upload of metrics ends once it has this many spooled bytes. The next upload sends the rest.
 pub const METRIC_UPLOAD_BYTES_MAX: usize = 2 << 20;
 /// Spooled files in one upload of metrics.
 pub const METRIC_UPLOAD_FILES_MAX: usize = 1_024;
@@ -175,5 +176,6 @@ pub const METRIC_UPLOAD_FILES_MAX: usize = 1_024;
 pub const SYSTEM_RECORDINGS_MAX: usize = 1_024;
 /// Resource usage samples of one series that wait for upload. A longer series is downsampled.
 pub const SYSTEM_POINTS_UNSENT_MAX: usize = 64;
-/// Rounds of samples that wait while an upload is in progress. Further ones are dropped.
+/// Rounds of resource usage samples that wait while an upload is in progress. Further ones are
+/// dropped.
 pub const SAMPLE_ROUNDS_MAX: usize = 32;

@@ -16,7 +16,7 @@ use yard_runtime::tls::ClientTls;
 /// Pulls an image that all workspaces may use. `report_progress` receives the number of bytes
 /// pulled so far, and the total.
 pub(crate) async fn pull_shared_image(
-    images: &Arc<Images>,
+    image_store: &Arc<Images>,
     cluster: &Cluster,
     reference: &str,
     report_progress: impl Fn(u64, u64),
@@ -24,8 +24,8 @@ pub(crate) async fn pull_shared_image(
     let Ok(Reference::Registry(remote)) = reference.parse() else {
         return Err(ImageFailure::job_error("not a registry image reference"));
     };
-    let login = shared_credentials(images, cluster, &remote).await?;
-    images::pull_for_all_jobs(images, remote, login, report_progress).await
+    let credentials = shared_credentials(image_store, cluster, &remote).await?;
+    images::pull_for_all_jobs(image_store, remote, credentials, report_progress).await
 }
 
 /// The registry credentials for an image that all workspaces may use: those of the node's
@@ -53,9 +53,9 @@ pub(crate) async fn fetch_cluster_credentials(
     };
     let response =
         link::call_any(cluster, request_credentials).await.map_err(ImageFailure::node_error)?;
-    let login =
+    let credentials =
         response.login.map(|login| RegistryCredentials::parse(&login.data, host)).transpose();
-    login.map_err(|reason| {
+    credentials.map_err(|reason| {
         ImageFailure::node_error(format!("the cluster's login for {host} {reason}"))
     })
 }

@@ -16,7 +16,8 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::images::operator";
 /// How often the tags of the pool's images are resolved again, in milliseconds.
 const REFRESH_INTERVAL_MS: u64 = 600_000;
@@ -38,6 +39,7 @@ pub(crate) fn health_conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::Healt
     let kind = ConditionKind::Missing;
     let to_condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
+        // `bars` is the kind of work that the condition blocks.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: result.since_wall_ms,
         why: format!("the pool's image {}: {}", result.reference, result.problem),
@@ -108,8 +110,8 @@ impl PoolImagePreloader {
             Reference::File(file) => return images::check_file(&self.images, file).await,
             Reference::Registry(remote) => remote,
         };
-        let login = shared_credentials(&self.images, &self.cluster, remote).await?;
-        match images::check_remote(&self.images, remote, login).await {
+        let credentials = shared_credentials(&self.images, &self.cluster, remote).await?;
+        match images::check_remote(&self.images, remote, credentials).await {
             // The workspaces that use the pool may have access through their own credential
             // helpers.
             Err(ImageFailure { blame: Blame::Credentials, .. })

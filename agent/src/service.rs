@@ -126,7 +126,7 @@ impl ServiceError {
     }
 }
 
-/// The entry point for starting an agent: see [`Service::start`].
+/// The namespace of [`Service::start`], which starts an agent.
 #[derive(Debug)]
 pub struct Service;
 
@@ -139,7 +139,7 @@ pub struct RunningAgent {
     /// All Tokio tasks except `maintenance_task`.
     tasks: TokioTasks,
     /// The Tokio task that manages maintenance windows. A planned stop must stop it before the
-    /// others.
+    /// others, or it could end the window that the stop requests.
     maintenance_task: TokioTasks,
     fatal_rx: mpsc::Receiver<FatalError>,
     /// Incremented with each new certificate.
@@ -192,12 +192,17 @@ impl RunningAgent {
     pub async fn wait_for_failure(&mut self) -> AgentFailure {
         loop {
             let exited_task = tokio::select! {
-                Some(error) = self.fatal_rx.recv() => return AgentFailure(FailureCause::Fatal(error)),
+                Some(error) = self.fatal_rx.recv() => {
+                    return AgentFailure(FailureCause::Fatal(error));
+                }
                 Some(exited_task) = self.tasks.next_finished() => exited_task,
-                Some(exited_task) = self.maintenance_task.next_finished() => match exited_task.outcome {
-                    Outcome::Returned => continue,
-                    Outcome::Panicked(_) | Outcome::Aborted => exited_task,
-                },
+                Some(exited_task) = self.maintenance_task.next_finished() => {
+                    match exited_task.outcome {
+                        // This Tokio task returns normally if there are no cloud notices to watch.
+                        Outcome::Returned => continue,
+                        Outcome::Panicked(_) | Outcome::Aborted => exited_task,
+                    }
+                }
             };
             // A task sends its fatal error before it exits.
             if let Ok(error) = self.fatal_rx.try_recv() {
@@ -249,9 +254,10 @@ impl RunningAgent {
     }
 
     async fn stop_maintenance_task(&mut self) {
-        for late_task in std::mem::take(&mut self.maintenance_task).stop(TASK_STOP_TIMEOUT).await {
+        for overdue_task in std::mem::take(&mut self.maintenance_task).stop(TASK_STOP_TIMEOUT).await
+        {
             tracing::warn!(
-                outcome = ?late_task.outcome,
+                outcome = ?overdue_task.outcome,
                 "the task that ends maintenance did not stop in time"
             );
         }
@@ -259,10 +265,10 @@ impl RunningAgent {
 
     async fn stop_tasks_and_driver(mut self) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
-        for late_task in self.tasks.stop(TASK_STOP_TIMEOUT).await {
+        for overdue_task in self.tasks.stop(TASK_STOP_TIMEOUT).await {
             tracing::warn!(
-                task = late_task.name,
-                outcome = ?late_task.outcome,
+                task = overdue_task.name,
+                outcome = ?overdue_task.outcome,
                 "a background task did not stop in time"
             );
         }
@@ -335,7 +341,9 @@ async fn supervise(
                     systemd.ping_watchdog();
                 }
             }
-            failure = agent.wait_for_failure() => return Err(agent.stop_after_failure(failure).await),
+            failure = agent.wait_for_failure() => {
+                return Err(agent.stop_after_failure(failure).await);
+            }
         }
     }
 }

@@ -69,8 +69,8 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     options
 }
 
-/// Returns the driver's settings for health checks, or `None` if no assignment needs one, and the
-/// receiver of its check requests.
+/// Returns the driver's settings for health checks, and the receiver of the driver's check
+/// requests. The settings are `None` if no assignment needs a check.
 pub(super) fn create_check_channel(
     options: &health::Options,
     has_fake_gpus: bool,
@@ -78,7 +78,7 @@ pub(super) fn create_check_channel(
     let (request_tx, request_rx) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
     let checks_all_jobs = !options.command.is_empty();
     let checks_gpu_jobs = options.checks_gpus_before_jobs && !has_fake_gpus;
-    let checks = (checks_all_jobs || checks_gpu_jobs)
+    let check_options = (checks_all_jobs || checks_gpu_jobs)
         .then_some(HealthCheckOptions { checks_all_jobs, queue: request_tx });
-    (checks, request_rx)
+    (check_options, request_rx)
 }

@@ -83,8 +83,9 @@ pub struct Options {
     /// Whether jobs whose owner has no login run under the agent's own account, even if that is
     /// root. For machines that belong to one person, as with `yard dev`.
     pub jobs_as_agent: bool,
-    /// Whether jobs are bound to their CPUs: whole CPUs are then exclusive to a job, and fractional
-    /// ones a CPU quota. Otherwise a CPU request is only a weight.
+    /// The setting `cpus_bound`: whether a CPU request is a limit. Whole CPUs are then exclusive to
+    /// the job, and a fractional request becomes a CPU quota. Otherwise a CPU request is only a
+    /// weight.
     pub cpus_bound: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
@@ -121,10 +122,10 @@ impl Options {
 
     /// The default settings, with this data directory and executable.
     #[must_use]
-    pub fn new(data_dir: PathBuf, program: PathBuf) -> Options {
+    pub fn new(data_dir: PathBuf, yard_executable: PathBuf) -> Options {
         Options {
             data_dir,
-            program,
+            program: yard_executable,
             version: env!("CARGO_PKG_VERSION").into(),
             coordinators: Vec::new(),
             address: None,
@@ -163,8 +164,8 @@ impl Options {
     ///
     /// # Errors
     /// If the file cannot be read or is invalid. The error lists every problem.
-    pub fn read(path: &Path, program: PathBuf) -> Result<Options, ConfigError> {
-        config::read(path, |root| Some(Options::from_root_section(root, program)))
+    pub fn read(path: &Path, yard_executable: PathBuf) -> Result<Options, ConfigError> {
+        config::read(path, |root| Some(Options::from_root_section(root, yard_executable)))
     }
 
     /// Parses the text of a configuration file. Messages refer to it as `file_name`.
@@ -183,10 +184,10 @@ impl Options {
         config::settings(|root| Options::from_root_section(root, PathBuf::new()))
     }
 
-    fn from_root_section(root: &mut Section<'_>, program: PathBuf) -> Options {
+    fn from_root_section(root: &mut Section<'_>, yard_executable: PathBuf) -> Options {
         root.describe("Directory for the node's identity, and for job scratch space and logs");
         let data_dir = root.path("directory", Path::new(Options::DEFAULT_DATA_DIR));
-        let mut options = Options::new(data_dir, program);
+        let mut options = Options::new(data_dir, yard_executable);
         root.describe(
             "Additional coordinators to try; those learned from the cluster are remembered",
         );
@@ -298,7 +299,7 @@ impl Options {
         &self,
         node_file: &NodeIdentityFile,
         cgroups: &CgroupSupport,
-        checks: Option<driver::HealthCheckOptions>,
+        health_checks: Option<driver::HealthCheckOptions>,
         stage_queue: mpsc::Sender<driver::StageRequest>,
     ) -> driver::DriverOptions {
         // Staging also creates the job's account. So if this node creates accounts, every
@@ -320,7 +321,7 @@ impl Options {
             is_managed: node_file.is_managed,
             gpu_device_files: GpuDeviceFiles::default(),
             initial_state: (node_file.initial_fence(), Sequence(0)),
-            health_checks: checks,
+            health_checks,
             staging: Some(driver::StagingOptions { has_stages: needs_staging, queue: stage_queue }),
             packages: self.packages.clone(),
             cache_bytes: self.cache_size.map(|Bytes(bytes)| bytes),
@@ -356,14 +357,11 @@ impl Options {
         node_file: &NodeIdentityFile,
         cgroups: &CgroupSupport,
     ) -> TemporaryMounts {
-        let as_agent = self.jobs_as_agent;
-        let root_logins = self.root_logins.clone();
-        let dropped_groups = self.effective_dropped_groups(node_file);
         let policy = AccountPolicy {
             node: node_file.name.clone(),
-            allows_agent_account: as_agent,
-            root_logins,
-            dropped_groups,
+            allows_agent_account: self.jobs_as_agent,
+            root_logins: self.root_logins.clone(),
+            dropped_groups: self.effective_dropped_groups(node_file),
         };
         TemporaryMounts::new(policy, cgroups.clone(), self.volume_programs.clone())
     }
@@ -445,11 +443,11 @@ fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
 /// Reads `offered_cpus` and `offered_memory`, the settings of a node that shares its machine.
 fn read_resource_overrides(
     root: &mut Section<'_>,
-    cpus_bound: bool,
+    has_cpu_quota: bool,
 ) -> inventory::ResourceOverrides {
     root.describe("CPUs to offer instead of the detected ones; requires cpus_bound = false");
     let cpus = root.optional::<yard_common::Cpus>("offered_cpus", "a number such as \"4\"");
-    if let Some(cpus) = cpus.filter(|_| cpus_bound) {
+    if let Some(cpus) = cpus.filter(|_| has_cpu_quota) {
         let message = "jobs cannot be pinned to CPUs that may not exist";
         root.report_conflict("offered_cpus", &cpus.to_string(), message, "add cpus_bound = false");
     }
@@ -478,9 +476,9 @@ fn read_setup(root: &mut Section<'_>) -> setup::SetupOptions {
             .describe("Whether the pool's setup may run on this node, under the agent's account");
         let is_allowed = section.flag("allowed", defaults.is_allowed);
         section.describe("PATH of the pool's setup");
-        let path =
+        let search_path =
             section.value_or("path", defaults.search_path, "\"/usr/sbin:/usr/bin:/sbin:/bin\"");
-        setup::SetupOptions { is_allowed, search_path: path, reboot_command }
+        setup::SetupOptions { is_allowed, search_path, reboot_command }
     })
 }
 
@@ -493,8 +491,8 @@ fn read_packages(section: &mut Section<'_>) -> packages::PackageSettings {
         .optional::<PackageIndex>("index", expected_form)
         .map(|PackageIndex(location)| location);
     section.describe("CA certificates for the index; default: the system's");
-    let ca = section.optional::<AbsPath>("ca", "an absolute path");
-    packages::PackageSettings { index, ca_file: ca.map(|path| path.to_string()) }
+    let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
+    packages::PackageSettings { index, ca_file: ca_file.map(|path| path.to_string()) }
 }
 
 /// The name or the GID of a Unix group.
@@ -748,7 +746,7 @@ mod tests {
             .into_iter()
             .filter(|setting| setting.description.is_empty())
             .collect();
-        assert_eq!(undocumented, [], "describe them with Section::about");
+        assert_eq!(undocumented, [], "describe them with Section::describe");
     }
 
     #[test]

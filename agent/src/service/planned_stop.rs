@@ -1,6 +1,7 @@
 //! Planned stops of the agent or its node, and the end of the maintenance window after a restart.
 //! During a *maintenance window*, the node is not marked `Lost`, and shims do not fence their
-//! ranks.
+//! ranks. A stopping agent saves a *pending return* marker, which makes the next agent end the
+//! window.
 
 use super::{RunningAgent, ServiceError, TASK_STOP_TIMEOUT};
 use crate::cloud;
@@ -18,7 +19,8 @@ use yard_core::lease::times::maintenance_until_ms;
 use yard_runtime::sd_notify::ServiceManager;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::service::leaving";
 
 /// How long the coordinators may take to grant a maintenance window.
@@ -80,8 +82,7 @@ impl RunningAgent {
         let started_at = Instant::now();
         loop {
             let (_, statuses) = self.driver.statuses().await?;
-            // Do not wait for stop requests forever: coordinators of the previous version send
-            // none.
+            // Do not wait for stop requests forever: older coordinators send none.
             let may_be_stopping = statuses.iter().any(|status| status.is_stopping)
                 || started_at.elapsed() < JOB_STOP_REQUEST_TIMEOUT;
             let has_time_left =
@@ -135,8 +136,9 @@ impl RunningAgent {
     }
 }
 
-/// Ends the maintenance window of the last stop, then handles cloud notices. The order matters:
-/// otherwise this could end a window that was granted for a notice, such as a pause of the VM.
+/// Ends the maintenance window of the last stop, then handles cloud notices. The order matters: in
+/// the other order, a window that was granted for a notice, such as a pause of the VM, could be
+/// ended by mistake.
 pub(super) async fn manage_maintenance(
     shared: Arc<Shared>,
     stop: CancellationToken,
@@ -145,20 +147,22 @@ pub(super) async fn manage_maintenance(
         announce_return(&shared, &stop).await?;
     }
     if let Some(cloud_settings) = &shared.cloud {
-        let node = cloud::NoticeContext {
+        let context = cloud::NoticeContext {
             cluster: &shared.cluster,
             driver: &shared.driver,
             file_server: &shared.file_server,
             lease: &shared.lease,
         };
-        cloud::watch_notices(node, cloud_settings, stop).await;
+        cloud::watch_notices(context, cloud_settings, stop).await;
     }
     Ok(())
 }
 
 /// Reports that the agent has restarted, and ends the maintenance window unless ranks depend on it.
-/// Waits for a lease first, because the coordinators may meanwhile have promised not to renew it.
-/// After the report the node gets jobs immediately, and without a lease it would be marked `Lost`.
+///
+/// Waits for a lease first: while the agent was down, the coordinators may have promised not to
+/// renew it. After the report the node gets jobs immediately, and without a lease it would be
+/// marked `Lost`.
 async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<(), FatalError> {
     let mut lease_rx = shared.lease.clone();
     tokio::select! {
@@ -176,11 +180,11 @@ async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<()
     } else {
         MaintenanceAction::CancelWindow
     };
-    let response = tokio::select! {
+    let request_result = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        response = request_maintenance(&shared.cluster, action, WINDOW_END_TIMEOUT) => response,
+        result = request_maintenance(&shared.cluster, action, WINDOW_END_TIMEOUT) => result,
     };
-    if let Err(error) = response {
+    if let Err(error) = request_result {
         tracing::warn!(
             target: LOG_TARGET,
             %error,

@@ -1,5 +1,5 @@
-//! Powers off an idle VM that has long been unable to reach the coordinators. Without them, no
-//! provider would ever delete it (docs/adr/0085).
+//! Powers off an idle VM that has long been unable to reach the coordinators. Without the
+//! coordinators, no provider would ever delete the VM (docs/adr/0085).
 //!
 //! **Invariants.** Nothing here runs without `power_off_command`, which by default only a VM's
 //! first-boot script sets. If a condition cannot be checked, the node stays on.
@@ -47,7 +47,8 @@ impl Options {
         root.describe("Command that powers off an idle node without coordinators; default: none");
         let command = root.list("power_off_command", POWER_COMMAND_ARGUMENTS_MAX, "\"argument\"");
         root.describe("How long the coordinators must be unreachable before that, in milliseconds");
-        // Only a number: the first-boot script of a VM reads this setting too, in Python.
+        // A plain number, not a duration with a unit: the first-boot script of a VM reads this
+        // setting too, in Python.
         let outage_timeout_ms = root.number(
             "power_off_after_ms",
             DEFAULT_OUTAGE_TIMEOUT_MS,
@@ -79,6 +80,7 @@ struct UnsavedWork {
     unreplicated_data: Option<String>,
 }
 
+/// Whether to power off.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     /// The outage is too short so far.
@@ -206,25 +208,36 @@ mod tests {
 
     #[test]
     fn the_outage_spans_agent_restarts_but_each_agent_first_tries_to_reconnect() {
-        let idle = UnsavedWork::default;
+        let no_unsaved_work = UnsavedWork::default;
         assert_eq!(
-            decide_for_outage(DEFAULT_OUTAGE_TIMEOUT_MS - 1, DEFAULT_OUTAGE_TIMEOUT_MS - 1, idle()),
+            decide_for_outage(
+                DEFAULT_OUTAGE_TIMEOUT_MS - 1,
+                DEFAULT_OUTAGE_TIMEOUT_MS - 1,
+                no_unsaved_work()
+            ),
             Decision::Wait
         );
         assert_eq!(
-            decide_for_outage(DEFAULT_OUTAGE_TIMEOUT_MS, RECONNECT_GRACE_MS, idle()),
+            decide_for_outage(DEFAULT_OUTAGE_TIMEOUT_MS, RECONNECT_GRACE_MS, no_unsaved_work()),
             Decision::PowerOff
         );
         assert_eq!(
-            decide_for_outage(9 * DEFAULT_OUTAGE_TIMEOUT_MS, RECONNECT_GRACE_MS - 1, idle()),
+            decide_for_outage(
+                9 * DEFAULT_OUTAGE_TIMEOUT_MS,
+                RECONNECT_GRACE_MS - 1,
+                no_unsaved_work()
+            ),
             Decision::Wait
         );
     }
 
     #[test]
     fn a_job_or_unreplicated_data_keeps_the_node_on() {
-        let busy = UnsavedWork { assignment_count: 1, unreplicated_data: None };
-        assert!(matches!(decide_for_outage(u64::MAX, u64::MAX, busy), Decision::StayOn(_)));
+        let with_assignment = UnsavedWork { assignment_count: 1, unreplicated_data: None };
+        assert!(matches!(
+            decide_for_outage(u64::MAX, u64::MAX, with_assignment),
+            Decision::StayOn(_)
+        ));
         let with_unreplicated_data =
             UnsavedWork { assignment_count: 0, unreplicated_data: Some("logs".into()) };
         let expected = Decision::StayOn("it has the only copy of logs".into());

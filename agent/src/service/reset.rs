@@ -36,8 +36,8 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
             kernel_boot: boot_id,
             reported_boot: boot_id.with_alias(rand::random()),
         })?;
-        // The agent may have requested a maintenance window after the backup, so the next agent
-        // must end it.
+        // The agent may have requested a maintenance window after the backup. This marker makes the
+        // next agent end that window.
         node_files.save_pending_return()?;
         let store_path = Paths::new(&data_dir).state_log();
         Store::replace(
@@ -48,5 +48,5 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
         tracing::warn!(ended = killed_count, "node state reset");
         Ok(())
     };
-    tokio::task::spawn_blocking(reset).await.expect("the work does not panic")
+    tokio::task::spawn_blocking(reset).await.expect("the reset does not panic")
 }

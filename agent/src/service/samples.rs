@@ -1,5 +1,5 @@
-//! Samples the resource use of running assignments, and reports those that stall, do not exit after
-//! a kill, or are slow to prepare.
+//! Samples the resource usage of running assignments. Also reports the assignments that stall, do
+//! not exit after a kill, or are slow to prepare.
 
 use crate::driver::AssignmentStatus;
 use crate::session::metrics::SampleRound;
@@ -43,13 +43,16 @@ pub(super) async fn run(
                 is_reported_stalled: status.is_stalled,
             })
         };
-        let running: Vec<RunningAssignment> =
+        let running_assignments: Vec<RunningAssignment> =
             statuses.iter().filter_map(to_running_assignment).collect();
         let gpu_usage = gpu_usage_by_uuid(&shared.node_details.borrow());
         let paths = shared.paths.clone();
-        let samples = shared.samples.clone();
+        let sampler = shared.samples.clone();
         let sampling_task = tokio::task::spawn_blocking(move || {
-            (samples.sample_all(&paths, &running, &gpu_usage), samples.latest_reports(&gpu_usage))
+            (
+                sampler.sample_all(&paths, &running_assignments, &gpu_usage),
+                sampler.latest_reports(&gpu_usage),
+            )
         });
         let (round, reports) = match sampling_task.await {
             Ok(results) => results,
@@ -130,9 +133,9 @@ fn publish_assignment_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
             .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
             .collect(),
     };
-    shared.delays.send_if_modified(|published| {
-        let has_changed = *published != delays;
-        *published = delays;
+    shared.delays.send_if_modified(|published_delays| {
+        let has_changed = *published_delays != delays;
+        *published_delays = delays;
         has_changed
     });
 }

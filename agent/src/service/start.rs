@@ -49,7 +49,8 @@ use yard_runtime::files::DirectoryLock;
 use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 use yard_runtime::tls::ClientTls;
 
-/// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::service";
 /// Fatal errors that may be queued; the first one stops the agent.
 const FATAL_QUEUE_LEN_MAX: usize = 8;
@@ -73,13 +74,14 @@ impl Service {
             .map_err(ServiceError::DirectoryInUse)?;
         let identity = load_identity(&node_files, &node_file)?;
         let seed_addresses = [options.coordinators.clone(), node_file.addresses.clone()].concat();
-        let rosters = RosterStore::load(node_files.clone(), seed_addresses)?;
+        let roster_store = RosterStore::load(node_files.clone(), seed_addresses)?;
         let cgroups = options.configure_cgroups(&node_file);
-        let (checks, check_requests) =
+        let (check_options, check_requests) =
             health::create_check_channel(&options.health, options.fake_gpu_count.is_some());
         let (stage_tx, stage_rx) = mpsc::channel(STAGE_QUEUE_LEN_MAX);
         let driver =
-            Driver::start(options.driver_options(&node_file, &cgroups, checks, stage_tx)).await?;
+            Driver::start(options.driver_options(&node_file, &cgroups, check_options, stage_tx))
+                .await?;
         let (fatal_tx, fatal_rx) = mpsc::channel(FATAL_QUEUE_LEN_MAX);
         let mut startup = Startup {
             tls: ClientTls::new(&identity)?,
@@ -94,12 +96,12 @@ impl Service {
             listener: options.listen_for_peers(&identity).await,
         };
 
-        // Renew the lease before anything else: ranks may be in its last seconds.
+        // Renew the lease before anything else: running ranks may have only seconds of it left.
         let leader_relay = watch::Sender::new(None);
         let cluster = Cluster::new(
             startup.node_file.name.clone(),
             startup.tls.clone(),
-            rosters,
+            roster_store,
             startup.certificate_generation.subscribe(),
         );
         let lease_handles = startup.spawn_lease_renewal(&cluster, leader_relay.subscribe())?;
@@ -107,7 +109,7 @@ impl Service {
         let requested_check_tx = watch::Sender::new(startup.node_files.read_requested_check()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
         let status_channels = StatusChannels::default();
-        let HealthMonitorParts { monitor, setup_status } = startup
+        let HealthMonitorParts { monitor, setup_status: setup_status_tx } = startup
             .create_health_monitor(
                 &options,
                 &setup_file,
@@ -164,7 +166,7 @@ impl Service {
 
         startup.spawn_file_server(&shared, status_channels.served_directories);
         startup.spawn_path_checks(&shared, &options, status_channels.path_results);
-        startup.spawn_setup(&shared, &options, setup_file, setup_status);
+        startup.spawn_setup(&shared, &options, setup_file, setup_status_tx);
         startup.spawn_peers(&shared, code_cache.clone(), link_rx);
         startup.spawn_staging(&shared, code_cache, stage_rx);
         startup.spawn_volume_watcher(&shared);
@@ -340,7 +342,7 @@ impl Startup {
             gpus,
             "hardware detected"
         );
-        let machine = HostInfo {
+        let host_info = HostInfo {
             hostname: scan.hostname,
             kernel: scan.kernel_release,
             cgroups: scan.cgroup_description,
@@ -362,23 +364,28 @@ impl Startup {
             .send_replace(base_inventory.path_results.clone().unwrap_or_default());
         let previous_inventory = previous_inventory.unwrap_or_else(|| base_inventory.clone());
         let conditions = conditions_from_boot(&previous_inventory, base_inventory.boot_id);
-        let mut tracker = ConditionTracker::new(options.health.xid_rules.clone(), conditions);
-        let findings = HealthProblems::new();
-        let setup_status = watch::Sender::new(setup_file.stored_status(base_inventory.boot_id));
-        add_setup_status(&mut base_inventory, &mut findings.clone(), &setup_status.borrow());
+        let mut condition_tracker =
+            ConditionTracker::new(options.health.xid_rules.clone(), conditions);
+        let health_problems = HealthProblems::new();
+        let setup_status_tx = watch::Sender::new(setup_file.stored_status(base_inventory.boot_id));
+        add_setup_status(
+            &mut base_inventory,
+            &mut health_problems.clone(),
+            &setup_status_tx.borrow(),
+        );
         let inventory = evaluate_health(
-            &mut tracker,
+            &mut condition_tracker,
             &previous_inventory,
             base_inventory.clone(),
             &round,
-            &findings,
+            &health_problems,
         );
         // A failure is not fatal: a full disk must not keep the agent from managing the jobs that
         // run here, and the previously saved inventory is good enough for now.
         if let Err(error) = self.node_files.save_inventory(&inventory) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot save the inventory");
         }
-        let xids = match options.fake_gpu_count {
+        let xid_stream = match options.fake_gpu_count {
             Some(_) => XidStream::empty(),
             None => XidStream::start(
                 &options.health,
@@ -388,23 +395,23 @@ impl Startup {
             )
             .map_err(ServiceError::SpawnThread)?,
         };
-        let reported_setup_status = setup_status.borrow().clone();
+        let published_setup_status = setup_status_tx.borrow().clone();
         let monitor = HealthMonitor {
             inventory_options,
             cgroups: self.cgroups.clone(),
             node_files: self.node_files.clone(),
             driver: self.driver.clone(),
             probe,
-            xid_events: xids,
-            condition_tracker: tracker,
+            xid_events: xid_stream,
+            condition_tracker,
             check_requests,
             should_probe_before_jobs: options.health.checks_gpus_before_jobs,
             custom_check: Arc::new(CustomCheck::new(options.health.command.clone())),
-            health_problems: watch::Sender::new(findings),
+            health_problems: watch::Sender::new(health_problems),
             delays: status_channels.assignment_delays.subscribe(),
             export_problems: status_channels.late_log_exports.subscribe(),
-            setup_status: setup_status.subscribe(),
-            published_setup_status: reported_setup_status,
+            setup_status: setup_status_tx.subscribe(),
+            published_setup_status,
             path_results: status_channels.path_results.subscribe(),
             volumes: status_channels.volumes.subscribe(),
             served_directories: status_channels.served_directories.subscribe(),
@@ -412,11 +419,11 @@ impl Startup {
             requested_check_number: requested_check_rx,
             base_inventory,
             inventory: watch::Sender::new(inventory),
-            node_details: watch::Sender::new(node_details::build_node_details(&machine, &round)),
-            host_info: machine,
+            node_details: watch::Sender::new(node_details::build_node_details(&host_info, &round)),
+            host_info,
             running_checks: JoinSet::new(),
         };
-        Ok(HealthMonitorParts { monitor, setup_status })
+        Ok(HealthMonitorParts { monitor, setup_status: setup_status_tx })
     }
 
     /// Serves directories of this node to other nodes.
