@@ -58,8 +58,8 @@ impl VolumeServer {
     }
 
     /// Records a probe result. Returns whether the kind of state changed; the text of a problem may
-    /// vary between probes. Errors are ignored unless `is_used`, since an unused volume is being
-    /// unmounted.
+    /// vary between probes. A `Problem` is ignored unless an assignment uses the volume
+    /// (`is_used`), since an unused volume is being unmounted.
     #[must_use]
     pub(super) fn record_probe(
         &mut self,
@@ -172,7 +172,8 @@ mod tests {
         assert!(!server.record_probe(ProbeOutcome::NotMounted, USED, now));
         assert!(!server.record_probe(problem_outcome("has lost its client"), UNUSED, now));
         assert_eq!(server.problem(), None);
-        // The volume's last job was killed, and the connection was aborted to release it.
+        // The volume's last job was killed, and its mount was aborted. The server still counts as
+        // unresponsive.
         assert!(server.record_probe(ProbeOutcome::NoResponse, USED, now));
         assert!(!server.record_probe(ProbeOutcome::NotMounted, UNUSED, now));
         assert!(!server.record_probe(problem_outcome("has lost its client"), UNUSED, now));

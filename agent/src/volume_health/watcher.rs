@@ -5,8 +5,8 @@
 //! the results, and `report` formats them for the coordinators.
 //!
 //! A volume is unmounted when its last job finishes. If its server was unresponsive then, the
-//! watcher probes it by mounting and releasing it, so that jobs return to the node only once the
-//! server responds.
+//! watcher probes it by mounting and releasing it, so that the node accepts jobs with that volume
+//! again only once the server responds.
 
 use super::keys::{self, MountWithSecret};
 use super::notices::{self, VolumeNotices};
@@ -45,18 +45,18 @@ const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const UNUSED_PROBE_PERIOD: Duration = Duration::from_secs(3_600);
 /// The interval between scans of the volumes directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The minimum interval between probes or key refreshes is this duration times the number of
-/// volumes.
+/// Limits the load from many volumes: the interval between probes of one volume, and between key
+/// refreshes, is at least this duration times the number of volumes.
 const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(200);
 /// The limit on concurrent probes that do not hang, and separately on hung probes per server.
 const CONCURRENT_PROBES_MAX: usize = 8;
 /// A probe is killed after this long, and restarted once it has exited: a process that waits on an
 /// old connection does not notice a new one.
 const PROBE_KILL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long an NFS server must be unresponsive before a killed job's mount is aborted. A server
-/// that fails over returns sooner, and still receives the last writes.
+/// How long an NFS server must be unresponsive before a killed job's mount is aborted (forcibly
+/// unmounted). A server that fails over recovers sooner, and still receives the last writes.
 const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
-/// The tag with which the watcher registers its use of a volume. It collides with no assignment's
+/// The consumer name under which the watcher mounts a volume to probe it. It equals no assignment's
 /// tag.
 const WATCHER_TAG: &str = "watcher";
 
@@ -102,7 +102,7 @@ impl Volumes {
     /// If the mount fails or times out. The error includes the mount client's message, and a fix.
     pub(crate) async fn mount(
         &self,
-        program: &Path,
+        yard_executable: &Path,
         request: &HelperRequest,
     ) -> Result<(), MountFailure> {
         let mut request = request.clone();
@@ -123,7 +123,7 @@ impl Volumes {
             last_mounts.insert(request.directory.clone(), last_mount);
         }
         // The result is `None` after a timeout.
-        let mount_result = mount(program, &request).await;
+        let mount_result = mount(yard_executable, &request).await;
         if !matches!(mount_result, Some(Err(_)))
             && let Some(last_mount) = self.lock_last_mounts().get_mut(&request.directory)
         {
@@ -164,19 +164,22 @@ struct WatchedVolume {
 pub(crate) struct WatcherContext {
     pub(crate) node_name: String,
     pub(crate) paths: Paths,
-    /// The `yard` executable.
     pub(crate) program: PathBuf,
     pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) cluster: Arc<Cluster>,
 }
 
-/// The Tokio task that probes volumes, refreshes their keys, and publishes their status.
+/// The Tokio task that probes volumes, refreshes their keys (credentials), and publishes their
+/// status.
 pub(crate) struct Watcher {
     context: WatcherContext,
+    /// Keyed by the volume's directory.
     volumes: BTreeMap<String, WatchedVolume>,
+    /// The running probes. Each returns its volume's directory with the outcome.
     probes: JoinSet<(String, ProbeOutcome)>,
-    /// The mounts that were aborted, each with the killed assignment that was stuck on it.
+    /// The directories of the mounts that were aborted, each with the killed assignment that was
+    /// stuck on it.
     aborted_mounts: BTreeSet<(String, AssignmentId)>,
     abort_tasks: JoinSet<()>,
     /// The running key refresh, if there is one.
@@ -215,7 +218,9 @@ impl Watcher {
                     }
                 }
                 Some(_) = self.abort_tasks.join_next(), if !self.abort_tasks.is_empty() => {}
-                Some(outcomes) = self.key_refresh_task.join_next(), if !self.key_refresh_task.is_empty() => {
+                Some(outcomes) = self.key_refresh_task.join_next(),
+                    if !self.key_refresh_task.is_empty() =>
+                {
                     self.record_key_rotations(outcomes.unwrap_or_default());
                 }
             }
@@ -291,7 +296,7 @@ impl Watcher {
     /// Starts the probes that are due, and handles those that have timed out.
     fn start_due_probes(&mut self) {
         let now = Instant::now();
-        let mut active_probes = 0;
+        let mut active_probe_count = 0;
         let mut hung_probes_by_server = BTreeMap::<Option<Box<str>>, usize>::new();
         for volume in self.volumes.values().filter(|volume| volume.is_probing) {
             if volume.server.is_unresponsive() {
@@ -299,7 +304,7 @@ impl Watcher {
                     .entry(volume.spec.reachability_capability.clone())
                     .or_default() += 1;
             } else {
-                active_probes += 1;
+                active_probe_count += 1;
             }
         }
         let last_mounts = self.context.volumes.lock_last_mounts();
@@ -316,22 +321,22 @@ impl Watcher {
             let has_too_many_hung_probes = hung_probes_by_server
                 .get(&volume.spec.reachability_capability)
                 .is_some_and(|count| *count >= CONCURRENT_PROBES_MAX);
-            if active_probes >= CONCURRENT_PROBES_MAX || has_too_many_hung_probes {
+            if active_probe_count >= CONCURRENT_PROBES_MAX || has_too_many_hung_probes {
                 continue;
             }
-            active_probes += 1;
+            active_probe_count += 1;
             volume.is_probing = true;
             volume.probe_due_at = now + PROBE_TIMEOUT;
-            let program = self.context.program.clone();
+            let yard_executable = self.context.program.clone();
             let directory = directory.clone();
             let request = last_mount.map(|last_mount| last_mount.request.clone());
             match request.filter(|_| volume.uses.is_empty()) {
                 None => self.probes.spawn(async move {
-                    let outcome = probe(&program, &directory).await;
+                    let outcome = probe(&yard_executable, &directory).await;
                     (directory, outcome)
                 }),
                 Some(request) => self.probes.spawn(async move {
-                    let outcome = probe_by_mounting(&program, request).await;
+                    let outcome = probe_by_mounting(&yard_executable, request).await;
                     (directory, outcome)
                 }),
             };
@@ -344,20 +349,20 @@ impl Watcher {
         if now < self.key_refresh_due_at || !self.key_refresh_task.is_empty() {
             return;
         }
-        let with_secret = self.volumes.iter().filter_map(|(directory, volume)| {
+        let mounts_with_secret = self.volumes.iter().filter_map(|(directory, volume)| {
             let secret_name = volume.spec.secret.clone()?;
             let &(assignment, _) = volume.uses.first()?;
             Some(MountWithSecret { directory: directory.clone(), secret_name, assignment })
         });
-        let mounts: Vec<MountWithSecret> = with_secret.collect();
+        let mounts: Vec<MountWithSecret> = mounts_with_secret.collect();
         let interval_min =
             INTERVAL_PER_VOLUME.saturating_mul(u32::try_from(mounts.len()).unwrap_or(u32::MAX));
         self.key_refresh_due_at = now + KEY_REFRESH_INTERVAL.max(interval_min);
         if !mounts.is_empty() {
             let cluster = self.context.cluster.clone();
-            let program = self.context.program.clone();
+            let yard_executable = self.context.program.clone();
             self.key_refresh_task
-                .spawn(async move { keys::refresh(&cluster, &program, mounts).await });
+                .spawn(async move { keys::refresh(&cluster, &yard_executable, mounts).await });
         }
     }
 
@@ -388,12 +393,12 @@ impl Watcher {
                     .iter()
                     .find(|assignment| assignment.id == *id && assignment.started_count > 0);
                 let Some(assignment) = assignment else { continue };
-                let errors = if spec.read_only {
+                let logged_errors = if spec.read_only {
                     Vec::new()
                 } else {
                     client_errors(directory, &assignment_tag(*id))
                 };
-                for message in notices.take_new_messages(*id, fault, &errors) {
+                for message in notices.take_new_messages(*id, fault, &logged_errors) {
                     notices::append_to_job_log(&self.context.paths, assignment, target, &message);
                 }
             }
@@ -406,7 +411,7 @@ impl Watcher {
     fn abort_mounts_of_killed_jobs(&mut self, assignments: &[AssignmentStatus]) {
         let now = Instant::now();
         for (directory, volume) in &self.volumes {
-            // Treat a read-only volume as unresponsive in any case: its client may retry a
+            // A read-only mount may be aborted even if its server responds: its client may retry a
             // throttled read for a minute, and aborting a read loses nothing.
             let read_only_fallback = volume.spec.read_only.then_some(Duration::ZERO);
             let Some(unresponsive_duration) =
@@ -425,12 +430,12 @@ impl Watcher {
                     continue;
                 }
                 self.aborted_mounts.insert((directory.clone(), *id));
-                let program = self.context.program.clone();
+                let yard_executable = self.context.program.clone();
                 let directory = directory.clone();
                 let assignment_tag = assignment_tag(*id);
                 let is_unresponsive = true;
                 self.abort_tasks.spawn(async move {
-                    release(&program, &directory, &assignment_tag, is_unresponsive).await
+                    release(&yard_executable, &directory, &assignment_tag, is_unresponsive).await
                 });
             }
         }
@@ -586,14 +591,15 @@ fn read_uses(directory: &Path) -> VolumeUses {
 }
 
 /// Probes a volume's server, and waits until the probe process exits.
-async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
+async fn probe(yard_executable: &Path, directory: &str) -> ProbeOutcome {
     let request = HelperRequest {
         directory: directory.into(),
         consumer: String::new(),
         operation: Operation::Probe,
     };
     let should_await_exit = true;
-    match run_helper_process(program, &request, PROBE_KILL_TIMEOUT, should_await_exit).await {
+    match run_helper_process(yard_executable, &request, PROBE_KILL_TIMEOUT, should_await_exit).await
+    {
         Some(Ok(Some(capacity))) => ProbeOutcome::Responsive(capacity),
         Some(Ok(None)) => ProbeOutcome::NotMounted,
         Some(Err(MountFailure { reason, .. })) if reason != PROBLEM_UNRESPONSIVE => {
@@ -604,10 +610,11 @@ async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
 }
 
 /// Probes an unused volume by mounting it, and then releases it.
-async fn probe_by_mounting(program: &Path, request: HelperRequest) -> ProbeOutcome {
+async fn probe_by_mounting(yard_executable: &Path, request: HelperRequest) -> ProbeOutcome {
     let request = HelperRequest { consumer: WATCHER_TAG.into(), ..request };
-    let outcome = match mount(program, &request).await {
-        Some(Ok(())) => match probe(program, &request.directory).await {
+    let outcome = match mount(yard_executable, &request).await {
+        Some(Ok(())) => match probe(yard_executable, &request.directory).await {
+            // The mount succeeded, so the server responds.
             ProbeOutcome::Problem(_) => ProbeOutcome::Responsive(Capacity::default()),
             outcome => outcome,
         },
@@ -616,7 +623,7 @@ async fn probe_by_mounting(program: &Path, request: HelperRequest) -> ProbeOutco
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
     let is_unresponsive = outcome == ProbeOutcome::NoResponse;
-    release(program, &request.directory, WATCHER_TAG, is_unresponsive).await;
+    release(yard_executable, &request.directory, WATCHER_TAG, is_unresponsive).await;
     outcome
 }
 
