@@ -99,10 +99,9 @@ mod tests {
             }
         };
         sock_addr[word_index(offset)..][..address_words.len()].copy_from_slice(&address_words);
-        let all_programs = programs_by_hook(blocklist);
+        let programs = programs_by_hook(blocklist);
         let [may_connect, may_send] = hooks.map(|hook| {
-            let (_, code) =
-                all_programs.iter().find(|(other_hook, _)| *other_hook == hook).unwrap();
+            let (_, code) = programs.iter().find(|(other_hook, _)| *other_hook == hook).unwrap();
             bpf::interpret(code, &sock_addr)
         });
         assert_eq!(may_connect, may_send);

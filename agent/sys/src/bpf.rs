@@ -109,6 +109,7 @@ struct LoadArgs {
     instruction_count: u32,
     instructions_ptr: u64,
     license_ptr: u64,
+    /// The level, size and buffer of the verifier's log, which is not used.
     log: [u64; 2],
     kernel_version: u32,
     flags: u32,
@@ -144,7 +145,7 @@ unsafe fn bpf<T>(command: libc::c_int, argument: &mut T) -> io::Result<RawFd> {
 pub(crate) fn load(hook: Hook, code: &[Instruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
     const LICENSE: &CStr = c"Apache-2.0";
-    let mut argument = LoadArgs {
+    let mut load_args = LoadArgs {
         program_type: hook.program_type(),
         instruction_count: code.len() as u32,
         instructions_ptr: code.as_ptr() as u64,
@@ -157,7 +158,7 @@ pub(crate) fn load(hook: Hook, code: &[Instruction]) -> io::Result<OwnedFd> {
         attach_type: hook.attach_type(),
     };
     // SAFETY: the code and the license outlive the call.
-    let fd = unsafe { bpf(PROG_LOAD, &mut argument)? };
+    let fd = unsafe { bpf(PROG_LOAD, &mut load_args)? };
     // SAFETY: the descriptor is new, and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
@@ -166,14 +167,14 @@ pub(crate) fn load(hook: Hook, code: &[Instruction]) -> io::Result<OwnedFd> {
 pub(crate) fn attach(cgroup: BorrowedFd<'_>, program: &OwnedFd, hook: Hook) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const ALLOW_MULTI: u32 = 2;
-    let mut argument = AttachArgs {
+    let mut attach_args = AttachArgs {
         cgroup_fd: cgroup.as_raw_fd() as u32,
         program_fd: program.as_raw_fd() as u32,
         attach_type: hook.attach_type(),
         flags: ALLOW_MULTI,
     };
     // SAFETY: the argument contains no pointers.
-    unsafe { bpf(PROG_ATTACH, &mut argument) }.map(drop)
+    unsafe { bpf(PROG_ATTACH, &mut attach_args) }.map(drop)
 }
 
 /// Replaces all programs that are attached to a hook of the cgroup itself.
@@ -184,18 +185,18 @@ pub(crate) fn replace(
 ) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
     let old_programs = attached_programs(cgroup, hook)?;
-    // Attaching fails next to an exclusive program, which agents before 0.8.0 used. It is then
-    // retried after the old programs are detached.
+    // Attaching fails if the cgroup has a program without `ALLOW_MULTI`, as agents before 0.8.0
+    // attached them. It is then retried after the old programs are detached.
     let unattached_program = new_program.filter(|program| attach(cgroup, program, hook).is_err());
     for program in old_programs {
-        let mut argument = AttachArgs {
+        let mut detach_args = AttachArgs {
             cgroup_fd: cgroup.as_raw_fd() as u32,
             program_fd: program.as_raw_fd() as u32,
             attach_type: hook.attach_type(),
             flags: 0,
         };
         // SAFETY: the argument contains no pointers.
-        unsafe { bpf(PROG_DETACH, &mut argument)? };
+        unsafe { bpf(PROG_DETACH, &mut detach_args)? };
     }
     unattached_program.map_or(Ok(()), |program| attach(cgroup, program, hook))
 }
@@ -233,8 +234,8 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
     ids.into_iter().take(query.count as usize).map(open_program).collect()
 }
 
-/// Creates a longest-prefix map from IPv6 networks, each an address and a prefix length, to 32-bit
-/// booleans.
+/// Creates a longest-prefix map from IPv6 networks to booleans, which are stored as 32 bits. Each
+/// entry is an address, a prefix length and the value.
 pub(crate) fn create_prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd> {
     const MAP_CREATE: libc::c_int = 0;
     const MAP_UPDATE_ELEM: libc::c_int = 2;

@@ -33,10 +33,10 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
     }
     drop(write_end);
     let mut pipe = File::from(read_end);
-    let mut lines = Vec::new();
+    let mut argument_lists = Vec::new();
     let mut record = [0; RECORD_BYTES];
     let deadline_at_ms = boot_ms() + TIMEOUT_MS;
-    while lines.len() < pids.len() {
+    while argument_lists.len() < pids.len() {
         let poll_timeout = PollTimeout::try_from(deadline_at_ms.saturating_sub(boot_ms()));
         let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
         let is_ready = poll(&mut fds, poll_timeout.unwrap_or(PollTimeout::ZERO)) == Ok(1);
@@ -44,20 +44,20 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
             break;
         }
         let arguments = record.split(|byte| *byte == 0).filter(|argument| !argument.is_empty());
-        lines.push(
+        argument_lists.push(
             arguments.map(|argument| String::from_utf8_lossy(argument).into_owned()).collect(),
         );
     }
     if child_pid > 0 {
         // A child that blocked is reaped later, with the other children of the shim.
-        let flags = if lines.len() == pids.len() { 0 } else { libc::WNOHANG };
+        let flags = if argument_lists.len() == pids.len() { 0 } else { libc::WNOHANG };
         // SAFETY: plain system calls on our own child, which has not been reaped.
         unsafe {
             libc::kill(child_pid, libc::SIGKILL);
             libc::waitpid(child_pid, ptr::null_mut(), flags);
         }
     }
-    lines
+    argument_lists
 }
 
 /// Runs in the child: writes one record, padded with zeros, for each file.

@@ -29,13 +29,13 @@ pub(crate) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
 /// groups; the process then keeps all CPUs. Does not allocate, since it runs in a child that uses
 /// the parent's memory.
 pub(crate) fn select_cpus(
-    allowed: &libc::cpu_set_t,
+    allowed_set: &libc::cpu_set_t,
     (share_index, share_count): (usize, usize),
     groups: &[libc::cpu_set_t],
 ) -> Option<libc::cpu_set_t> {
     // SAFETY: every CPU number that is passed is below `CPU_SETSIZE`.
     let contains = |set: &libc::cpu_set_t, cpu: usize| unsafe { libc::CPU_ISSET(cpu, set) };
-    let allowed_cpus = || (0..libc::CPU_SETSIZE as usize).filter(|cpu| contains(allowed, *cpu));
+    let allowed_cpus = || (0..libc::CPU_SETSIZE as usize).filter(|cpu| contains(allowed_set, *cpu));
     let cpu_count = allowed_cpus().count();
     if share_count == 0 || cpu_count < share_count && groups.is_empty() {
         return None;
@@ -45,15 +45,15 @@ pub(crate) fn select_cpus(
     let first_cpu = allowed_cpus().nth(first_index)?;
     let group = groups.iter().find(|group| contains(group, first_cpu));
     // SAFETY: all zeros is an empty set.
-    let mut selected: libc::cpu_set_t = unsafe { std::mem::zeroed() };
+    let mut selected_set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     for (index, cpu) in allowed_cpus().enumerate() {
         let is_in_share = (first_index..end_index.max(first_index + 1)).contains(&index);
         if is_in_share || group.is_some_and(|group| contains(group, cpu)) {
             // SAFETY: the CPU number is below the capacity of the set.
-            unsafe { libc::CPU_SET(cpu, &mut selected) };
+            unsafe { libc::CPU_SET(cpu, &mut selected_set) };
         }
     }
-    Some(selected)
+    Some(selected_set)
 }
 
 #[cfg(test)]
@@ -62,16 +62,16 @@ mod tests {
 
     #[test]
     fn shares_are_equal_and_extend_to_their_numa_node() {
-        let allowed = [1, 2, 3, 4, 5, 6, 7, 8];
+        let allowed_cpus = [1, 2, 3, 4, 5, 6, 7, 8];
         let numa_nodes = [cpu_set(&[0, 1, 2, 3, 4]), cpu_set(&[5, 6, 7, 8, 9])];
         let select = |share_index, share_count, groups: &[libc::cpu_set_t]| {
-            select_cpus(&cpu_set(&allowed), (share_index, share_count), groups)
+            select_cpus(&cpu_set(&allowed_cpus), (share_index, share_count), groups)
         };
         for (share_index, share_count, share_cpus, numa_node_cpus) in [
-            (0, 2, &allowed[..4], &allowed[..4]),
-            (1, 2, &allowed[4..], &allowed[4..]),
-            (3, 4, &allowed[6..], &allowed[4..]),
-            (2, 3, &allowed[5..], &allowed[4..]),
+            (0, 2, &allowed_cpus[..4], &allowed_cpus[..4]),
+            (1, 2, &allowed_cpus[4..], &allowed_cpus[4..]),
+            (3, 4, &allowed_cpus[6..], &allowed_cpus[4..]),
+            (2, 3, &allowed_cpus[5..], &allowed_cpus[4..]),
         ] {
             assert_eq!(
                 select(share_index, share_count, &[]),
@@ -85,6 +85,6 @@ mod tests {
             );
         }
         assert_eq!(select(15, 16, &[]), None);
-        assert_eq!(select(15, 16, &numa_nodes), Some(cpu_set(&allowed[4..])));
+        assert_eq!(select(15, 16, &numa_nodes), Some(cpu_set(&allowed_cpus[4..])));
     }
 }

@@ -23,7 +23,8 @@ pub struct DeviceRule {
 fn filter_program(rule: &DeviceRule) -> Vec<Instruction> {
     const MAJOR_OFFSET: i16 = 4;
     const MINOR_OFFSET: i16 = 8;
-    // Another major number skips the load of the minor number, its comparisons, and the denial.
+    // A device with another major number is allowed: skip the load of the minor number, its
+    // comparisons, and the denial.
     let comparisons_len = (1 + VERDICT_LEN) * rule.allowed_minors.len() as i16;
     let skip_to_allow = 1 + comparisons_len + VERDICT_LEN;
     let mut code = vec![load_word(R2, MAJOR_OFFSET), skip_unless(R2, rule.major, skip_to_allow)];

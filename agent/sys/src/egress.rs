@@ -34,7 +34,8 @@ const V6_ADDRESS_BYTES: i16 = 16;
 
 /// Initializes the key as the IPv4-mapped address 0.0.0.0, with a prefix length of 128.
 fn init_key() -> Vec<Instruction> {
-    let words = [128, 0, 0, 0xffff_u32.to_be(), 0];
+    let prefix_len = 128;
+    let words = [prefix_len, 0, 0, 0xffff_u32.to_be(), 0];
     (KEY_OFFSET..)
         .step_by(4)
         .zip(words)
@@ -60,7 +61,7 @@ fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
     code.extend(point_to_stack(R2, KEY_OFFSET));
     code.extend([
         instruction(CALL, 0, 0, MAP_LOOKUP_ELEM),
-        // If no entry matches, skip the next three instructions and the approval.
+        // If no entry matches, skip the next three instructions and the `Allow` verdict.
         instruction(SKIP_IF_EQUAL, R0, 3 + VERDICT_LEN, 0),
         // Copy the pointer to the entry from `R0`, and read the entry.
         instruction(MOVE_REGISTER, R1, 0, 0),
@@ -76,7 +77,8 @@ fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruct
     [&[load_word(R2, offset), skip_unless(R2, value, body.len() as i16)], body].concat()
 }
 
-/// The program for `struct bpf_sock_addr`, whose address has `address_bytes` at `address_offset`.
+/// The program that checks a `connect` call. Its context is a `struct bpf_sock_addr`, whose address
+/// has `address_bytes` at `address_offset`.
 fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Vec<Instruction> {
     const SOCKET_TYPE_OFFSET: i16 = 32;
     let mut body = init_key();
@@ -96,11 +98,13 @@ fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Ve
     .concat()
 }
 
-/// The program for `struct __sk_buff`, whose data begins with the IP header.
+/// The program that checks a packet. Its context is a `struct __sk_buff`, whose data begins with
+/// the IP header.
 fn packet_program(map: &OwnedFd) -> Vec<Instruction> {
     const PROTOCOL_OFFSET: i16 = 16;
     const SKB_LOAD_BYTES: u32 = 26;
     let mut code = init_key();
+    // The offset and size of the destination address in each protocol's header.
     for (protocol, destination_offset, address_bytes) in
         [(libc::ETH_P_IP, 16, 4), (libc::ETH_P_IPV6, 24, 16)]
     {

@@ -175,22 +175,22 @@ pub fn receive_files(
     let mut control_buffer = nix::cmsg_space!([RawFd; 4]);
     let mut io_slices = [io::IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let received = loop {
-        let received =
+    let message = loop {
+        let recv_result =
             recvmsg::<()>(stream.as_raw_fd(), &mut io_slices, Some(&mut control_buffer), flags);
-        match received {
+        match recv_result {
             Err(nix::errno::Errno::EINTR) => {}
-            received => break received?,
+            recv_result => break recv_result?,
         }
     };
     let mut files = Vec::new();
-    for message in received.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(fds) = message {
+    for control_message in message.cmsgs()? {
+        if let ControlMessageOwned::ScmRights(fds) = control_message {
             // SAFETY: the descriptors are new in this process, and have no other owner.
             files.extend(fds.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));
         }
     }
-    Ok((received.bytes, files))
+    Ok((message.bytes, files))
 }
 
 /// Gives this process and its future children a new, empty session keyring, since the agent's may

@@ -32,8 +32,8 @@ impl Stack {
 /// The function that the child runs.
 type ChildEntry<T> = extern "C" fn(&T) -> !;
 
-/// Starts a child, in the v2 cgroup with the directory `cgroup` if one is given. Returns once the
-/// child has called `exec` or exited.
+/// Starts a child. `cgroup` is the open directory of the v2 cgroup in which it starts, if any.
+/// Returns its PID once the child has called `exec` or exited.
 ///
 /// # Safety
 /// This process must be single-threaded. The child must be async-signal-safe, use little stack, and
@@ -42,32 +42,34 @@ type ChildEntry<T> = extern "C" fn(&T) -> !;
 pub(crate) unsafe fn spawn<T>(
     cgroup: Option<RawFd>,
     stack: &mut Stack,
-    child: ChildEntry<T>,
+    child_entry: ChildEntry<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
     match cgroup {
         // SAFETY: guaranteed by the caller of this function.
-        Some(cgroup) => unsafe { in_cgroup(cgroup, stack, child, argument) },
+        Some(cgroup) => unsafe { in_cgroup(cgroup, stack, child_entry, argument) },
         // SAFETY: guaranteed by the caller of this function.
-        None => unsafe { in_current_cgroup(stack, child, argument) },
+        None => unsafe { in_current_cgroup(stack, child_entry, argument) },
     }
 }
 
+/// Starts the child with `clone`, in this process's cgroup.
+///
 /// # Safety
 /// See [`spawn`].
 // SAFETY: callers must meet the requirements above.
 unsafe fn in_current_cgroup<T>(
     stack: &mut Stack,
-    child: ChildEntry<T>,
+    child_entry: ChildEntry<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
     struct Call<'a, T>(ChildEntry<T>, &'a T);
     extern "C" fn trampoline<T>(call: *mut libc::c_void) -> libc::c_int {
         // SAFETY: the pointer is to the `Call` below, whose owner is suspended.
-        let Call(child, argument) = unsafe { &*call.cast::<Call<'_, T>>() };
-        child(argument)
+        let Call(child_entry, argument) = unsafe { &*call.cast::<Call<'_, T>>() };
+        child_entry(argument)
     }
-    let mut call = Call(child, argument);
+    let mut call = Call(child_entry, argument);
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
     // SAFETY: the stack grows down from its end. The caller guarantees the rest.
     let pid =
@@ -75,6 +77,9 @@ unsafe fn in_current_cgroup<T>(
     Errno::result(pid)
 }
 
+/// Starts the child with `clone3`, directly in `cgroup`. The C library has no wrapper for that
+/// call, so assembly switches to the child's function.
+///
 /// # Safety
 /// See [`spawn`].
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
@@ -138,7 +143,7 @@ unsafe fn in_cgroup<T>(
     if result < 0 { Err(Errno::from_raw(-result as i32)) } else { Ok(result as libc::pid_t) }
 }
 
-/// Other architectures are untested, so callers fall back to entering the cgroup afterwards.
+/// Fails on the other architectures, which are untested. The child then enters the cgroup itself.
 ///
 /// # Safety
 /// See [`spawn`].

@@ -1,4 +1,4 @@
-//! Bindings to the PMIx library, following its headers `pmix.h` and `pmix_server_process.h`.
+//! Bindings to the PMIx library, following its headers `pmix.h` and `pmix_server.h`.
 //!
 //! **Invariant:** only interfaces that are identical from version 4.1 to 5 are declared here. The
 //! library builds the attribute arrays itself, so this code need not know the size of an attribute.
@@ -60,7 +60,7 @@ pub(super) struct AttributeArray {
 pub(super) type OnDone = Option<unsafe extern "C" fn(Status, *mut c_void)>;
 /// The callback that releases a buffer when the library no longer needs it.
 pub(super) type OnRelease = Option<extern "C" fn(*mut c_void)>;
-/// The callback through which this server passes data to the library.
+/// The callback through which this server passes data to the library; `None` for a null pointer.
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
 pub(super) type OnReplyData = Option<ReplyDataCallback>;
 // SAFETY: callers must meet the requirements above.
@@ -247,10 +247,11 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
     loop {
         let is_eof = library.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
         // A version text that starts in the last bytes may continue in the next chunk.
-        let end = if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_BYTES) };
-        let mut unsearched = &chunk[..end];
+        let search_end =
+            if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_BYTES) };
+        let mut unsearched = &chunk[..search_end];
         while unsearched.skip_until(b'O').ok()? > 0 {
-            let text = &chunk[end - unsearched.len() - 1..];
+            let text = &chunk[search_end - unsearched.len() - 1..];
             if text.starts_with(b"OpenPMIx ") {
                 return parse_version(&String::from_utf8_lossy(
                     &text[..text.len().min(VERSION_BYTES)],
@@ -260,7 +261,7 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
         if is_eof {
             return None;
         }
-        chunk.drain(..end);
+        chunk.drain(..search_end);
     }
 }
 

@@ -111,7 +111,7 @@ impl PmixLibraryServer {
         EVENT_SINK.get_or_init(|| EventSink { world_size, on_event: Box::new(on_event) });
         let directory = to_c_string(&namespace.server_directory());
         let (node_name, _) = &namespace.nodes[namespace.node_index as usize];
-        let settings = library.build_attributes(&[
+        let server_attributes = library.build_attributes(&[
             (c"pmix.srvr.tmpdir", AttributeValue::Text(&directory)),
             (c"pmix.sys.tmpdir", AttributeValue::Text(&directory)),
             (c"pmix.hname", AttributeValue::Text(&to_c_string(node_name))),
@@ -120,7 +120,7 @@ impl PmixLibraryServer {
         ])?;
         // SAFETY: the library reads both arguments before the call returns.
         check_status("PMIx_server_init", unsafe {
-            (library.init)(&CALLBACKS, settings.elements, settings.len)
+            (library.init)(&CALLBACKS, server_attributes.elements, server_attributes.len)
         })?;
         let server = PmixLibraryServer { library, namespace_name: to_c_string(&namespace.name) };
         server.register(namespace)?;
@@ -149,7 +149,7 @@ impl PmixLibraryServer {
         check_status("PMIx_generate_ppn", rank_map_status)?;
         let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count).sum();
         let directory = to_c_string(&namespace.ranks_directory());
-        let job_info = self.library.build_attributes(&[
+        let job_attributes = self.library.build_attributes(&[
             (c"pmix.jobid", AttributeValue::Text(&self.namespace_name)),
             (c"pmix.nmap", AttributeValue::Map(node_map)),
             (c"pmix.pmap", AttributeValue::Map(rank_map)),
@@ -164,8 +164,15 @@ impl PmixLibraryServer {
         // SAFETY: without a callback, the library reads the name and attributes before it returns.
         check_status("PMIx_server_register_nspace", unsafe {
             let name = self.namespace_name.as_ptr();
-            let count = local_ranks.len() as i32;
-            register_namespace(name, count, job_info.elements, job_info.len, None, ptr::null_mut())
+            let local_rank_count = local_ranks.len() as i32;
+            register_namespace(
+                name,
+                local_rank_count,
+                job_attributes.elements,
+                job_attributes.len,
+                None,
+                ptr::null_mut(),
+            )
         })?;
         for rank in local_ranks {
             let uid = getuid().as_raw();
@@ -227,8 +234,9 @@ impl PmixLibraryServer {
             emit(PmixEvent::DataReady(context as u64, bytes));
         }
         let context = request_id as *mut c_void;
+        let request_rank_data = self.library.find;
         // SAFETY: the context is an integer, and is never dereferenced.
-        let status = unsafe { (self.library.find)(&self.process_id(rank), on_rank_data, context) };
+        let status = unsafe { request_rank_data(&self.process_id(rank), on_rank_data, context) };
         if status != SUCCESS {
             emit(PmixEvent::DataReady(request_id, None));
         }
@@ -256,11 +264,18 @@ impl Library {
         &self,
         attributes: &[(&CStr, AttributeValue<'_>)],
     ) -> Result<AttributeArray, PmixError> {
+        let Library {
+            list: create_list,
+            add: add_to_list,
+            convert: list_to_array,
+            release: free_list,
+            ..
+        } = *self;
         let mut array = AttributeArray { element_type: 0, len: 0, elements: ptr::null_mut() };
         // SAFETY: the list is created and released here. Each value has the declared type, and is
         // copied.
         unsafe {
-            let list = (self.list)();
+            let list = create_list();
             for (name, value) in attributes {
                 let (data_type, value): (u16, *const c_void) = match value {
                     AttributeValue::Flag(flag) => (TYPE_BOOL, ptr::from_ref(flag).cast()),
@@ -270,11 +285,11 @@ impl Library {
                 };
                 check_status(
                     "PMIx_Info_list_add",
-                    (self.add)(list, name.as_ptr(), value, data_type),
+                    add_to_list(list, name.as_ptr(), value, data_type),
                 )?;
             }
-            let convert_status = (self.convert)(list, &mut array);
-            (self.release)(list);
+            let convert_status = list_to_array(list, &mut array);
+            free_list(list);
             check_status("PMIx_Info_list_convert", convert_status)?;
         }
         Ok(array)

@@ -217,7 +217,7 @@ pub(crate) unsafe fn become_user(
 /// Whether the kernel reports the expected ids, and the process cannot regain root.
 ///
 /// # Safety
-/// Must be called only in the child.
+/// Must be called only in the child, or in a single-threaded process.
 // SAFETY: callers must meet the requirements above.
 unsafe fn verify_identity(uid: u32, gid: u32, group_count: usize) -> bool {
     // SAFETY: the pointers are to local integers; no groups are written for a size of 0.
@@ -228,20 +228,20 @@ unsafe fn verify_identity(uid: u32, gid: u32, group_count: usize) -> bool {
         let could_read_ids = libc::getresuid(real, effective, saved) == 0;
         let [real, effective, saved] = &mut group_ids;
         let could_read_ids = could_read_ids && libc::getresgid(real, effective, saved) == 0;
-        let do_ids_match = could_read_ids
+        let has_expected_ids = could_read_ids
             && user_ids == [uid; 3]
             && group_ids == [gid; 3]
             && libc::getgroups(0, ptr::null_mut()) == group_count as libc::c_int;
         // This check comes last, since its expected failure sets `errno`.
         let is_irreversible = uid == 0 || libc::syscall(libc::SYS_setresuid, 0, 0, 0) != 0;
-        do_ids_match && is_irreversible
+        has_expected_ids && is_irreversible
     }
 }
 
 /// Drops all capabilities, and sets `no_new_privs`. Returns whether none remain.
 ///
 /// # Safety
-/// Must be called only in the child.
+/// Must be called only in the child, or in a single-threaded process.
 // SAFETY: callers must meet the requirements above.
 unsafe fn drop_privileges() -> bool {
     /// `_LINUX_CAPABILITY_VERSION_3`, and PID 0 for this process.
@@ -307,12 +307,13 @@ unsafe fn inherit_descriptor(fd: Option<RawFd>) -> bool {
 unsafe fn bind_cpus(share_index: usize, share_count: usize, groups: &[libc::cpu_set_t]) {
     // SAFETY: all zeros is an empty set, and the pointers are to local sets.
     unsafe {
-        let mut allowed: libc::cpu_set_t = std::mem::zeroed();
+        let mut allowed_cpus: libc::cpu_set_t = std::mem::zeroed();
         let size = size_of::<libc::cpu_set_t>();
-        if libc::sched_getaffinity(0, size, &mut allowed) == 0
-            && let Some(selected) = select_cpus(&allowed, (share_index, share_count), groups)
+        if libc::sched_getaffinity(0, size, &mut allowed_cpus) == 0
+            && let Some(selected_cpus) =
+                select_cpus(&allowed_cpus, (share_index, share_count), groups)
         {
-            libc::sched_setaffinity(0, size, &selected);
+            libc::sched_setaffinity(0, size, &selected_cpus);
         }
     }
 }
@@ -324,15 +325,15 @@ unsafe fn bind_cpus(share_index: usize, share_count: usize, groups: &[libc::cpu_
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
 unsafe fn set_limit(limit: &ProcessLimit) {
-    let requested = libc::rlimit { rlim_cur: limit.value, rlim_max: limit.value };
-    let mut current = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    let requested_limits = libc::rlimit { rlim_cur: limit.value, rlim_max: limit.value };
+    let mut current_limits = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the pointers are to local structures.
     unsafe {
-        if libc::setrlimit(limit.resource, &requested) != 0
-            && libc::getrlimit(limit.resource, &mut current) == 0
+        if libc::setrlimit(limit.resource, &requested_limits) != 0
+            && libc::getrlimit(limit.resource, &mut current_limits) == 0
         {
-            current.rlim_cur = limit.value.min(current.rlim_max);
-            libc::setrlimit(limit.resource, &current);
+            current_limits.rlim_cur = limit.value.min(current_limits.rlim_max);
+            libc::setrlimit(limit.resource, &current_limits);
         }
     }
 }

@@ -93,7 +93,8 @@ pub struct Program<'a> {
     pub identity: Option<&'a Identity>,
     /// Whether the process keeps root's capabilities. Otherwise it has none, and cannot gain any.
     pub is_privileged: bool,
-    /// The time on the boot clock, in milliseconds, from which the program must not be executed.
+    /// The deadline on the boot clock, in milliseconds. Once it has passed, the program is not
+    /// executed.
     pub deadline_at_ms: u64,
 }
 
