@@ -2,9 +2,9 @@
 //! cannot be known is reported as lost.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE, TestNode,
-    assignment_from_yaml, assignment_id, desired_entry, desired_set, driver_options, eventually,
-    is_alive, read_log, require_cgroups, shim_directory, single_task, test_cgroup_name,
+    AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE,
+    TestNode, assignment_from_yaml, assignment_id, desired_entry, desired_set, driver_options,
+    eventually, is_alive, read_log, require_cgroups, shim_directory, single_task, test_cgroup_name,
 };
 use std::path::Path;
 use std::process::Command;
@@ -15,7 +15,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_shim::shim::record::RecordedState;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
-use yard_common::id::{AttemptNumber, Sequence, TaskRange};
+use yard_common::id::{AttemptNumber, Generation, Sequence, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 fn chain_of_length(len: u32) -> Chain {
@@ -52,7 +52,8 @@ fn agents_may_die_after_any_report() {
          exit $((YARD_TASK_INDEX * 50))'\narray: 0-5",
         gate_prefix.display()
     );
-    let desired = desired_set(1, vec![desired_entry(1, chain_of_length(6), DesiredPhase::Run)]);
+    let desired =
+        desired_set(Generation(1), vec![desired_entry(1, chain_of_length(6), DesiredPhase::Run)]);
     let details = [(assignment_id(1), assignment_from_yaml(&yaml))];
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
@@ -103,12 +104,15 @@ fn agents_may_die_in_the_middle_of_a_start() {
     for round in 1..=20u64 {
         let run_log = data_dir.path().join(format!("ran.{round}"));
         let yaml = format!("command: 'echo x >>{}; exit 3'", run_log.display());
-        let desired =
-            desired_set(round, vec![desired_entry(round, single_task(), DesiredPhase::Run)]);
+        let desired = desired_set(
+            Generation(round),
+            vec![desired_entry(round, single_task(), DesiredPhase::Run)],
+        );
         let details = [(assignment_id(round), assignment_from_yaml(&yaml))];
         let mut agent = AgentProcess::start(data_dir.path());
         agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
+        // Wait a little longer in each round.
         for _ in 0..round * 2_000 {
             std::hint::spin_loop();
         }
@@ -149,7 +153,7 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     agent.grant_lease(ONE_HOUR_MS);
     let details = [(assignment_id(1), assignment_from_yaml("command: ls $YARD_JOB_TEMP"))];
     agent.send_desired(
-        &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Prepare)]),
+        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Prepare)]),
         &details,
     );
     agent.wait_until(&mut reports, |reports| reports.is_ready(assignment_id(1)));
@@ -159,6 +163,8 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
         .unwrap();
     eventually("the shim is gone", || !is_alive(shim_pid));
     let scratch_dir = Paths::new(data_dir.path()).scratch(JOB_ID, assignment_id(1));
+    // Leave an old file in the scratch directory, and only the assignment's details in the shim's
+    // directory.
     std::fs::write(scratch_dir.join("old"), "").unwrap();
     for file in std::fs::read_dir(shim_directory(data_dir.path(), 1)).unwrap().flatten() {
         if file.file_name() != "detail" {
@@ -168,12 +174,15 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
-        &desired_set(2, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+        &desired_set(Generation(2), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
         &details,
     );
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
-    assert_eq!(read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout), "tmp\n");
+    assert_eq!(
+        read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout),
+        "tmp\n"
+    );
     agent.kill();
 }
 
@@ -183,14 +192,15 @@ async fn ranks_survive_a_graceful_agent_shutdown() {
     node.start_job(1, "command: echo $$; exec sleep 1000").await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     eventually("the rank runs", || {
-        node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).ends_with('\n')
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout).ends_with('\n')
     });
-    let pid: i32 = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
+    let pid: i32 =
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     let TestNode { data_dir, driver, .. } = node;
     driver.shutdown().await.unwrap();
     assert!(is_alive(pid));
     let mut agent = AgentProcess::start(data_dir.path());
-    agent.send_desired(&desired_set(2, Vec::new()), &[]);
+    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(pid));
@@ -208,12 +218,16 @@ fn the_processes_of_a_killed_shim_are_killed_as_root() {
             cgroup_override.unwrap_or(&cgroup_name),
         );
         let yaml = "command: 'setsid sleep 1000 & echo $!; sleep 1000'\narray: 0-2";
-        let desired = desired_set(1, vec![desired_entry(1, chain_of_length(3), DesiredPhase::Run)]);
+        let desired = desired_set(
+            Generation(1),
+            vec![desired_entry(1, chain_of_length(3), DesiredPhase::Run)],
+        );
         agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &[(assignment_id(1), assignment_from_yaml(yaml))]);
         let mut reports = ReportLog::default();
         agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
-        let read_stdout = || read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout);
+        let read_stdout =
+            || read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
         eventually("the daemon runs", || read_stdout().ends_with('\n'));
         let daemon_pid = read_stdout().trim().parse().unwrap();
         let shim_pid = nix::unistd::Pid::from_raw(find_shim_pid(data_dir.path(), 1));
@@ -230,7 +244,8 @@ fn the_processes_of_a_killed_shim_are_killed_as_root() {
 fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
-    let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+    let desired =
+        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
     agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
         &desired,
@@ -241,7 +256,8 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
-    let read_stdout = || read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout);
+    let read_stdout =
+        || read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the daemon runs", || read_stdout().ends_with('\n'));
     let daemon_pid = read_stdout().trim().parse().unwrap();
     let shim_pid = nix::unistd::Pid::from_raw(find_shim_pid(data_dir.path(), 1));
@@ -272,20 +288,22 @@ fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
         agent.grant_lease(ONE_HOUR_MS);
         let job_assignment = assignment_from_yaml(&format!("command: '{command}'"));
         agent.send_desired(
-            &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+            &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
             &[(assignment_id(1), job_assignment)],
         );
         let mut reports = ReportLog::default();
         agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
         agent.kill();
         let shim_pid = find_shim_pid(data_dir.path(), 1);
-        let history =
+        let shim_record =
             RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
-        let rank_pid = history.processes[0].pid;
+        let rank_pid = shim_record.processes[0].pid;
         std::fs::remove_dir_all(shim_directory(data_dir.path(), 1)).unwrap();
-        let marker = format!("{}/7-0", data_dir.path().display());
+        // Start an unrelated process that claims to belong to an assignment.
+        let assignment_marker = format!("{}/7-0", data_dir.path().display());
         let mut impostor = Command::new("sleep");
-        let mut impostor = impostor.arg("1000").env("YARD_ASSIGNMENT", marker).spawn().unwrap();
+        let mut impostor =
+            impostor.arg("1000").env("YARD_ASSIGNMENT", assignment_marker).spawn().unwrap();
         let killed_assignment_count = yard_agent::kill_all(data_dir.path(), &cgroups);
         let is_impostor_spared = is_alive(impostor.id() as i32);
         impostor.kill().unwrap();
@@ -306,7 +324,7 @@ async fn an_unrecorded_running_job_marks_the_data_directory_as_stale_as_root() {
     agent.grant_lease(ONE_HOUR_MS);
     let job_assignment = assignment_from_yaml("command: sleep 1000");
     agent.send_desired(
-        &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     agent.wait_until(&mut ReportLog::default(), |reports| {
@@ -335,7 +353,8 @@ async fn an_unrecorded_running_job_marks_the_data_directory_as_stale_as_root() {
 fn the_shim_record_lists_the_started_processes() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
-    let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+    let desired =
+        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
     agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
         &desired,
@@ -343,11 +362,15 @@ fn the_shim_record_lists_the_started_processes() {
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
-    let history = RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
-    assert_eq!((history.starting_count, history.started_count, history.effective_len), (1, 1, 1));
-    assert_eq!(history.processes.len(), 2);
-    assert!(history.processes.iter().all(|process| is_alive(process.pid)));
-    agent.send_desired(&desired_set(2, Vec::new()), &[]);
+    let shim_record =
+        RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
+    assert_eq!(
+        (shim_record.starting_count, shim_record.started_count, shim_record.effective_len),
+        (1, 1, 1)
+    );
+    assert_eq!(shim_record.processes.len(), 2);
+    assert!(shim_record.processes.iter().all(|process| is_alive(process.pid)));
+    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     agent.kill();
 }

@@ -20,7 +20,8 @@ async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() 
     let mut node = TestNode::start().await;
     let yaml = format!("command: {WAIT_FOR_REQUEST_SCRIPT}\ncheckpoint: {{ dir: /c, notice: 1m }}");
     let mut job_assignment = assignment_from_yaml(&yaml);
-    // With a notice of one minute, the request is due 50 ms after the start.
+    // The request is due one minute (`checkpoint.notice`) before the time limit, so 50 ms after the
+    // start.
     job_assignment.time_limit_ms = Some(60_050);
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange::between(0, 2), attempt: AttemptNumber(1) }]);

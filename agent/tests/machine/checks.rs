@@ -28,7 +28,7 @@ async fn next_check(check_rx: &mut Receiver<HealthCheckRequest>) -> HealthCheckR
         .unwrap()
 }
 
-/// Waits for the request to check an assignment before its start.
+/// Waits for the request to check the node before an assignment starts. Returns that assignment.
 async fn next_check_before_start(check_rx: &mut Receiver<HealthCheckRequest>) -> AssignmentId {
     match next_check(check_rx).await {
         HealthCheckRequest::Preflight(request) => request.id,

@@ -1,7 +1,8 @@
 //! The forms of a job's command: argument lists, shell lines and script files.
 
 use crate::machine::harness::{
-    ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log, single_task,
+    FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log,
+    single_task,
 };
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -12,15 +13,15 @@ use yard_core::agent::DesiredPhase;
 async fn stdout_of(yaml: &str) -> String {
     let mut node = TestNode::start().await;
     let cause = node.run_to_exit(1, yaml).await;
-    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
+    let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     assert_eq!(cause, ExitCause::Exited(0), "{stderr}");
-    node.read_log(0, WriterId::Rank(0), StreamKind::Stdout)
+    node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout)
 }
 
 #[tokio::test]
 async fn a_parameter_value_is_never_executed() {
-    let sweep = "sweep: { name: ['$(echo X)\"; echo Y; \"'] }\n";
-    let value = "$(echo X)\"; echo Y; \"\n";
+    let sweep_yaml = "sweep: { name: ['$(echo X)\"; echo Y; \"'] }\n";
+    let parameter_value = "$(echo X)\"; echo Y; \"\n";
     for command in [
         r#"[bash, -c, 'echo "${YARD_PARAM_NAME}"']"#,
         r#"[env, A=b, /bin/sh, -ec, 'echo "${YARD_PARAM_NAME}"']"#,
@@ -29,10 +30,17 @@ async fn a_parameter_value_is_never_executed() {
         r#"[awk, 'BEGIN { print ENVIRON["YARD_PARAM_NAME"] }']"#,
         r#"[echo, '${YARD_PARAM_NAME}']"#,
     ] {
-        assert_eq!(stdout_of(&format!("{sweep}command: {command}")).await, value, "{command}");
+        assert_eq!(
+            stdout_of(&format!("{sweep_yaml}command: {command}")).await,
+            parameter_value,
+            "{command}"
+        );
     }
-    let prepare = "prepare: [bash, -c, 'echo \"${YARD_PARAM_NAME}\" > $YARD_JOB_TEMP/p']\n";
-    assert_eq!(stdout_of(&format!("{sweep}{prepare}command: cat $YARD_JOB_TEMP/p")).await, value);
+    let prepare_yaml = "prepare: [bash, -c, 'echo \"${YARD_PARAM_NAME}\" > $YARD_JOB_TEMP/p']\n";
+    assert_eq!(
+        stdout_of(&format!("{sweep_yaml}{prepare_yaml}command: cat $YARD_JOB_TEMP/p")).await,
+        parameter_value
+    );
 }
 
 /// A script whose `multiprocessing` workers re-import it, and import a module from the workdir.
@@ -61,10 +69,13 @@ async fn a_python_script_runs_from_a_file_and_imports_from_the_workdir() {
 
 #[tokio::test]
 async fn a_job_named_prepare_does_not_collide_with_its_prepare_script() {
-    let python = "shell: [/usr/bin/env, python3, -c]\nname: prepare\n";
-    let prepare = "prepare: |\n  import os\n  print('before')\n";
-    let command = "command: |\n  import os\n  print(os.path.basename(__file__))\n";
-    assert_eq!(stdout_of(&format!("{python}{prepare}{command}")).await, "prepare.py\n");
+    let python_yaml = "shell: [/usr/bin/env, python3, -c]\nname: prepare\n";
+    let prepare_yaml = "prepare: |\n  import os\n  print('before')\n";
+    let command_yaml = "command: |\n  import os\n  print(os.path.basename(__file__))\n";
+    assert_eq!(
+        stdout_of(&format!("{python_yaml}{prepare_yaml}{command_yaml}")).await,
+        "prepare.py\n"
+    );
 }
 
 #[tokio::test]
@@ -89,11 +100,12 @@ async fn a_script_may_exceed_the_size_limit_of_an_argument() {
 }
 
 /// A job whose script waits for a long-running child, which saves its state on SIGTERM.
-const JOB_THAT_SAVES_ON_SIGTERM: &str = "command: |\n  #!/bin/bash\n  cd /\n  /usr/bin/python3 -u -c '\n  \
-                     import signal\n  signals = [signal.SIGTERM]\n  \
-                     signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"on\")\n  \
-                     signal.sigwait(signals)\n  print(\"saved\")\n  \
-                     '\n  echo never\n";
+const JOB_THAT_SAVES_ON_SIGTERM: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
+    /usr/bin/python3 -u -c '\n  \
+    import signal\n  signals = [signal.SIGTERM]\n  \
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"on\")\n  \
+    signal.sigwait(signals)\n  print(\"saved\")\n  \
+    '\n  echo never\n";
 
 /// The script's shell is the main process, and SIGTERM kills it immediately. Its child must still
 /// have time to save.
@@ -103,7 +115,7 @@ async fn the_child_of_a_script_gets_the_grace_period() {
     node.start_job(1, JOB_THAT_SAVES_ON_SIGTERM).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let data_dir = node.data_dir.path().to_path_buf();
-    let read_stdout = || read_log(&data_dir, 0, WriterId::Rank(0), StreamKind::Stdout);
+    let read_stdout = || read_log(&data_dir, FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the child runs", || read_stdout() == "on\n");
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: ONE_HOUR_MS };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;

@@ -1,5 +1,5 @@
 //! Kills agents and shims between any two system calls of a job's start and exit. `strace` kills
-//! them right before a call, so that each test case stops after exactly one more step.
+//! them right before a chosen call, and the test cases cover each call in turn.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
@@ -8,6 +8,7 @@ use crate::machine::harness::{
 use std::process::{Child, Command, Stdio};
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
+use yard_common::id::Generation;
 use yard_core::agent::DesiredPhase;
 
 /// Commands, and the exit causes that must be reported for them.
@@ -59,20 +60,23 @@ impl Drop for Tracer {
 /// The ids of a process's threads that have this name.
 fn thread_ids_by_name(pid: u32, name: &str) -> Vec<i32> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let tids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    tids.filter(|tid| {
-        let comm = std::fs::read_to_string(format!("/proc/{pid}/task/{tid}/comm"));
-        comm.is_ok_and(|comm| comm.trim() == name)
-    })
-    .collect()
+    let thread_ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    thread_ids
+        .filter(|thread_id| {
+            let comm = std::fs::read_to_string(format!("/proc/{pid}/task/{thread_id}/comm"));
+            comm.is_ok_and(|comm| comm.trim() == name)
+        })
+        .collect()
 }
 
 /// The pids of the shims that an agent's driver thread has started.
-fn shim_pids(pid: u32) -> Vec<i32> {
-    let children_of =
-        |tid: i32| std::fs::read_to_string(format!("/proc/{pid}/task/{tid}/children"));
-    let child_lists =
-        thread_ids_by_name(pid, "yard-driver").into_iter().filter_map(|tid| children_of(tid).ok());
+fn shim_pids(agent_pid: u32) -> Vec<i32> {
+    let children_of = |thread_id: i32| {
+        std::fs::read_to_string(format!("/proc/{agent_pid}/task/{thread_id}/children"))
+    };
+    let child_lists = thread_ids_by_name(agent_pid, "yard-driver")
+        .into_iter()
+        .filter_map(|thread_id| children_of(thread_id).ok());
     let child_lists: Vec<String> = child_lists.collect();
     child_lists
         .iter()
@@ -95,7 +99,8 @@ fn run_with_injected_kill(
     let mut job_assignment =
         assignment_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", run_log.display()));
     job_assignment.amounts.memory_bytes = 32 << 20;
-    let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+    let desired =
+        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
     let details = [(assignment_id(1), job_assignment)];
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());

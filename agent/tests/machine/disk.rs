@@ -1,8 +1,8 @@
 //! A node's disk: per-job quotas, and the reserve of free space.
 
 use crate::machine::harness::{
-    DataDirectory, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry, is_alive,
-    single_task,
+    DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
+    desired_entry, is_alive, single_task,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::Path;
@@ -17,16 +17,16 @@ use yard_core::agent::DesiredPhase;
 async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
     let mut node = TestNode::start().await;
     let run_entry = |allocation| desired_entry(allocation, single_task(), DesiredPhase::Run);
-    let mut over_quota =
+    let mut over_quota_job =
         assignment_from_yaml("command: head -c 20000000 /dev/zero >$YARD_JOB_TEMP/x; sleep 1000");
-    over_quota.amounts.disk_bytes = 10_000_000;
-    let mut within_quota =
+    over_quota_job.amounts.disk_bytes = 10_000_000;
+    let mut within_quota_job =
         assignment_from_yaml("command: echo $$; head -c 5000000 /dev/zero >x; exec sleep 1000");
-    within_quota.job = JobId(2);
-    within_quota.amounts.disk_bytes = 10_000_000;
+    within_quota_job.job = JobId(2);
+    within_quota_job.amounts.disk_bytes = 10_000_000;
     node.send_desired(
         vec![run_entry(1), run_entry(2)],
-        vec![(assignment_id(1), over_quota), (assignment_id(2), within_quota)],
+        vec![(assignment_id(1), over_quota_job), (assignment_id(2), within_quota_job)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -90,7 +90,7 @@ async fn nothing_new_starts_on_a_disk_that_is_nearly_full_as_root() {
     let mut node = TestNode::start_with(data_dir, "n1", |_| {}).await;
     let cause = node.run_to_exit(1, "command: 'true'").await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Disk));
-    let stderr = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let stderr = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         stderr.starts_with("less than 5 % of the bytes of the disk of node n1 are free"),
         "{stderr}"
@@ -124,7 +124,8 @@ async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
     // 500,000 lines have 3.4 MB.
     let yaml = "command: seq 500000; echo said >&2; exit 3\nlogs: {max_per_rank: 1MiB}";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(3));
-    let logs = AttemptLogs::new(&Paths::new(node.data_dir.path()), JOB_ID, 0, AttemptNumber(1));
+    let logs =
+        AttemptLogs::new(&Paths::new(node.data_dir.path()), JOB_ID, FIRST_TASK, AttemptNumber(1));
     let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
     let expected_log: String = (1..=500_000).map(|line| format!("{line}\n")).collect();
     assert_eq!(
@@ -147,13 +148,13 @@ async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
                 offset += bytes.len();
                 retained_bytes += bytes.len();
             }
-            LogPiece::Gap { resume_offset: upto, .. } => {
-                offset = upto as usize;
+            LogPiece::Gap { resume_offset, .. } => {
+                offset = resume_offset as usize;
                 gap_count += 1;
             }
         }
     }
     assert_eq!(gap_count, 1);
     assert!((256 << 10..=1 << 20).contains(&retained_bytes), "{retained_bytes}");
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stderr), "said\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr), "said\n");
 }

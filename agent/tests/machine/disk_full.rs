@@ -11,7 +11,7 @@ use std::io::Write;
 use std::path::Path;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_common::id::{AttemptNumber, JobId, TaskRange};
+use yard_common::id::{AttemptNumber, Generation, JobId, TaskRange};
 use yard_core::agent::{AssignmentId, Chain, ChainLink, DesiredAssignment, DesiredPhase};
 
 /// The resource of the disk that is used up.
@@ -86,7 +86,7 @@ fn check_full_disk(resource: DiskResource) {
         run_entry(4, three_tasks),
     ];
     agent.send_desired(
-        &desired_set(1, entries.clone()),
+        &desired_set(Generation(1), entries.clone()),
         &[1, 2, 3, 4].map(|allocation| gated_job(allocation, gate_dir)),
     );
     agent.wait_until(&mut reports, |reports| {
@@ -103,9 +103,10 @@ fn check_full_disk(resource: DiskResource) {
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(1)], "{resource:?}");
     // One desired set cancels job 2 and adds job 5.
-    entries[1].phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 10_000 };
+    let job_2_entry = &mut entries[1];
+    job_2_entry.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 10_000 };
     entries.push(run_entry(5, single_task()));
-    agent.send_desired(&desired_set(2, entries.clone()), &[gated_job(5, gate_dir)]);
+    agent.send_desired(&desired_set(Generation(2), entries.clone()), &[gated_job(5, gate_dir)]);
     agent.wait_until(&mut reports, |reports| {
         reports.is_reaped(assignment_id(2)) && reports.is_reaped(assignment_id(5))
     });
@@ -122,7 +123,7 @@ fn check_full_disk(resource: DiskResource) {
 
     std::fs::remove_dir_all(&filler).unwrap();
     entries.push(run_entry(6, single_task()));
-    agent.send_desired(&desired_set(3, entries), &[gated_job(6, gate_dir)]);
+    agent.send_desired(&desired_set(Generation(3), entries), &[gated_job(6, gate_dir)]);
     open_gate(gate_dir, 6);
     open_gate(gate_dir, 3);
     agent.wait_until(&mut reports, |reports| {
@@ -154,12 +155,12 @@ fn an_agent_survives_a_failed_write_of_its_lease_file() {
     agent.grant_lease(ONE_HOUR_MS);
     let mut entry = run_entry(1, single_task());
     agent.send_desired(
-        &desired_set(1, vec![entry.clone()]),
+        &desired_set(Generation(1), vec![entry.clone()]),
         &[(assignment_id(1), assignment_from_yaml("command: 'true'"))],
     );
     agent.grant_lease(ONE_HOUR_MS);
     entry.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
-    agent.send_desired(&desired_set(2, vec![entry]), &[]);
+    agent.send_desired(&desired_set(Generation(2), vec![entry]), &[]);
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.started_count(assignment_id(1)), 0, "nothing starts without a lease");

@@ -5,7 +5,7 @@
 //! `UPDATE=1` rewrites the file, so that you can review the diff.
 
 use crate::machine::harness::{
-    DataDirectory, TestNode, assignment_from_yaml, assignment_id, parse_variables,
+    DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, parse_variables,
 };
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -23,8 +23,8 @@ const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
     for word; do at=$((at + 1)); printf 'word %02d=%s\\n' $at \"$word\"; done\n\
     tr '\\0' '\\n' </proc/$$/environ\n";
 
-/// Runs a job with a launcher. Returns the environments of its command, whose log is that of
-/// `writer`, and of its `prepare`.
+/// Runs a job with a launcher. Returns two environments: that of its command, which is read from
+/// the log of `writer`, and that of its `prepare` command.
 async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<String, String>; 2] {
     // A custom launcher starts further ranks itself.
     let rank_count = if launcher == "custom" { 1 } else { 2 };
@@ -49,8 +49,9 @@ async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<Str
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let placeholders = [(tools_dir.path(), "<TOOLS>"), (node.data_dir.path(), "<ROOT>")];
-    [writer, WriterId::Prepare]
-        .map(|writer| normalize(&node.read_log(0, writer, StreamKind::Stdout), &placeholders))
+    [writer, WriterId::Prepare].map(|writer| {
+        normalize(&node.read_log(FIRST_TASK, writer, StreamKind::Stdout), &placeholders)
+    })
 }
 
 /// Parses the variables, and removes or masks everything that varies between runs.

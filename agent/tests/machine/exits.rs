@@ -1,7 +1,8 @@
 //! Every way in which ranks exit is reported exactly.
 
 use crate::machine::harness::{
-    JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry, is_alive, require_cgroups,
+    FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry, is_alive,
+    require_cgroups,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -36,7 +37,7 @@ async fn a_missing_or_non_executable_program_fails_to_start() {
     assert_eq!(cause, ExitCause::StartFailed(nix::libc::EACCES));
     // Both jobs ran as the first attempt of the same task, so they share a log.
     assert_eq!(
-        node.read_log(0, WriterId::Rank(0), StreamKind::Stderr),
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr),
         "yard: no-such-program did not start: not found\nyard: /etc/passwd did not start: not \
          executable\n"
     );
@@ -77,13 +78,14 @@ async fn the_tail_of_a_chain_is_recalled() {
     let gate_file = directory.path().join("gate");
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 4 }, attempt: AttemptNumber(1) }]);
+    // Each task waits until the gate file exists.
     let yaml =
-        // Each task waits until the gate file exists.
         format!("command: while [ ! -e {} ]; do sleep 0.1; done\narray: 0-3", gate_file.display());
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
     node.send_desired(vec![entry.clone()], vec![(assignment_id(1), assignment_from_yaml(&yaml))])
         .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    // Recall (take back) the last two tasks of the chain.
     entry.startable_tasks = 2;
     node.send_desired(vec![entry], Vec::new()).await;
     node.wait_until(|reports| reports.recalled_count(assignment_id(1)) == 2).await;
@@ -97,10 +99,11 @@ async fn the_first_failing_rank_is_blamed_and_the_others_are_killed() {
     let mut node = TestNode::start().await;
     let yaml = "ranks_per_node: 3\ncommand: if [ $YARD_RANK = 1 ]; then exit 7; fi; sleep 1000";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(7));
+    let overridden_status = None;
     let blamed_rank = Some(1);
     assert_eq!(
         node.report_log.exits(assignment_id(1)),
-        [(ExitCause::Exited(7), None, blamed_rank)]
+        [(ExitCause::Exited(7), overridden_status, blamed_rank)]
     );
 }
 
@@ -109,7 +112,8 @@ async fn orphans_are_killed_when_their_rank_exits() {
     let mut node = TestNode::start().await;
     let yaml = "command: (setsid sleep 1000 & echo $!; setsid sh -c 'sleep 1000 & sleep 1000' &)";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let pid = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
+    let pid =
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     assert!(!is_alive(pid), "process {pid} was left behind");
 }
 
@@ -121,8 +125,8 @@ async fn the_last_lines_arrive_through_a_child_that_outlives_the_rank() {
     let yaml =
         "command: 'exec > >(sleep 0.3; cat; sleep 0.2; echo copied) 2>&1; echo error; exit 3'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(3));
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "error\ncopied\n");
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stderr), "");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "error\ncopied\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr), "");
 }
 
 #[tokio::test]
@@ -130,7 +134,7 @@ async fn killed_orphans_are_named_in_the_log() {
     let mut node = TestNode::start().await;
     let yaml = "command: 'nohup sleep 1000 & (trap \"\" TERM; tail -f /dev/null) &'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
+    let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     let warning = stderr.lines().last().unwrap_or_default();
     assert!(warning.contains("the command exited: sleep, tail. A job lasts"), "{warning}");
     assert!(warning.ends_with("or end the script with `wait`"), "{warning}");
@@ -162,7 +166,7 @@ async fn a_missing_working_directory_is_named_in_the_log() {
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Workdir);
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
-    let stderr = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let stderr = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         stderr.starts_with("the working directory /no/such/directory does not exist on node n1;")
     );
@@ -193,8 +197,8 @@ async fn node_memory_exhaustion_is_not_blamed_on_the_job_as_root() {
     let mut node = TestNode::start().await;
     let cgroups = require_cgroups(node.data_dir.path(), &["memory"]);
     // A limit on the parent cgroup simulates a full node. The job is far below its own limit.
-    let v1_memory = cgroups.v1_roots.iter().find(|(name, _)| name == "memory");
-    let limit_file = match v1_memory {
+    let v1_memory_root = cgroups.v1_roots.iter().find(|(name, _)| name == "memory");
+    let limit_file = match v1_memory_root {
         Some((_, path)) => path.join("memory.limit_in_bytes"),
         None => cgroups.v2_root.as_ref().unwrap().join("memory.max"),
     };

@@ -2,8 +2,8 @@
 //! arguments.
 
 use crate::machine::harness::{
-    DataDirectory, TestNode, assignment_from_yaml, assignment_id, desired_entry, eventually,
-    single_task,
+    DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    eventually, single_task,
 };
 use std::os::unix::fs::PermissionsExt;
 use yard_agent::driver::DriverOptions;
@@ -14,7 +14,7 @@ use yard_common::spec::JobSpec;
 use yard_core::agent::DesiredPhase;
 use yard_core::launch;
 
-/// Prints its arguments without their directories, and the content of a hostfile.
+/// Prints its arguments without their directories, and the content of the `--hostfile`, if any.
 const FAKE_FRAMEWORK_SCRIPT: &str = "#!/bin/sh\n\
     for word; do printf '%s ' \"${word##*/}\"; done; echo\n\
     if [ \"$1\" = --hostfile ]; then cat \"$2\"; fi\n";
@@ -46,7 +46,8 @@ async fn logs_of(yaml: &str) -> String {
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let writer = WriterId::Rank(1);
-    node.read_log(0, writer, StreamKind::Stdout) + &node.read_log(0, writer, StreamKind::Stderr)
+    node.read_log(FIRST_TASK, writer, StreamKind::Stdout)
+        + &node.read_log(FIRST_TASK, writer, StreamKind::Stderr)
 }
 
 #[tokio::test]
@@ -113,7 +114,7 @@ async fn the_shared_directory_is_removed_with_the_job() {
     let entries = vec![desired_entry(1, single_task(), DesiredPhase::Run)];
     node.send_desired_uncompiled(entries, vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "a\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "a\n");
     eventually("the job's shared directory is removed", || {
         !shared_dir.path().join("yard-0").exists()
     });

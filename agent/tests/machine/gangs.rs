@@ -1,8 +1,8 @@
 //! Gangs of several nodes, all on this machine.
 
 use crate::machine::harness::{
-    DataDirectory, TestNode, assignment_from_yaml, assignment_id, desired_entry, eventually,
-    is_alive, parse_variables, single_task,
+    DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    eventually, is_alive, parse_variables, single_task,
 };
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -13,7 +13,8 @@ use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::DesiredPhase;
 
-/// Starts nodes whose shims communicate through a shared directory.
+/// Starts nodes whose shims communicate through a shared directory. Returns that directory and the
+/// nodes.
 pub(crate) async fn start_nodes(count: u32) -> (tempfile::TempDir, Vec<TestNode>) {
     start_nodes_with(count, |_, _| ()).await
 }
@@ -34,8 +35,8 @@ async fn start_nodes_with_mpirun(count: u32) -> (tempfile::TempDir, Vec<TestNode
     .await
 }
 
-/// Starts nodes, after `configure` has adjusted the options of each. It also receives the shared
-/// directory.
+/// Like [`start_nodes`], but `configure` adjusts the options of each node. Its first argument is
+/// the shared directory.
 async fn start_nodes_with(
     count: u32,
     configure: impl Fn(&Path, &mut DriverOptions),
@@ -106,14 +107,15 @@ pub(crate) async fn start_gang(nodes: &mut [TestNode], yaml: &str, ranks_per_nod
 async fn torch_ranks_get_the_same_rendezvous_address() {
     let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nranks_per_node: 2\nlaunch: torch\ncommand: env; cat $YARD_HOSTFILE";
-    start_gang(&mut nodes, yaml, 2).await;
+    let ranks_per_node = 2;
+    start_gang(&mut nodes, yaml, ranks_per_node).await;
     let mut ports = Vec::new();
     for (node_rank, node) in (0..).zip(&mut nodes) {
         node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
         assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
-        for local_rank in 0..2 {
-            let rank = node_rank * 2 + local_rank;
-            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
+        for local_rank in 0..ranks_per_node {
+            let rank = node_rank * ranks_per_node + local_rank;
+            let stdout = node.read_log(FIRST_TASK, WriterId::Rank(rank), StreamKind::Stdout);
             assert!(stdout.ends_with("\nyard-node-0 slots=2\nyard-node-1 slots=2\n"), "{stdout}");
             let env = parse_variables(&stdout);
             let expected = [
@@ -148,7 +150,8 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     // A single-node gang switches to another port.
     let yaml = "launch: torch\ncommand: echo $MASTER_PORT";
     assert_eq!(node.run_to_exit(BLOCKED_ALLOCATION, yaml).await, ExitCause::Exited(0));
-    let port: u16 = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
+    let port: u16 =
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     assert!(port > 27_777, "{port}");
     // The nodes of a larger gang derive the port independently, so they cannot switch.
     let (_shared_dir, mut nodes) = start_nodes(2).await;
@@ -162,7 +165,7 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     assert_eq!(nodes[0].report_log.exit_causes(assignment_id(BLOCKED_ALLOCATION)), [cause]);
     assert_eq!(cause.fault(), Fault::Infra);
-    let stderr = nodes[0].read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let stderr = nodes[0].read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(stderr.starts_with("rendezvous port 27777 is in use"), "{stderr}");
     drop(port_blocker);
 }
@@ -204,9 +207,11 @@ async fn a_port_that_is_taken_after_the_start_is_not_blamed_on_the_job() {
 #[tokio::test]
 async fn a_custom_launcher_runs_on_the_first_node_and_the_others_wait_to_be_stopped() {
     let (_shared_dir, mut nodes) = start_nodes(2).await;
-    start_gang(&mut nodes, "nodes: 2\nlaunch: custom\ncommand: echo $YARD_NODE_RANK", 1).await;
+    let yaml = "nodes: 2\nlaunch: custom\ncommand: echo $YARD_NODE_RANK";
+    let ranks_per_node = 1;
+    start_gang(&mut nodes, yaml, ranks_per_node).await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout), "0\n");
+    assert_eq!(nodes[0].read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
     nodes[1].wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     assert_eq!(nodes[1].report_log.exit_causes(assignment_id(1)), []);
     let cause = ExitCause::Exited(0);
@@ -223,15 +228,16 @@ async fn a_custom_job_runs_mpirun_on_all_nodes_repeatedly() {
     let yaml = "nodes: 2\nlaunch: custom\ncommand: |\n  \
                 for run in 1 2; do\n    \
                 mpirun -np 2 sh -c \"echo $run on \\$YARD_NODE_NAME\"\n  done";
-    start_gang(&mut nodes, yaml, 1).await;
+    let ranks_per_node = 1;
+    start_gang(&mut nodes, yaml, ranks_per_node).await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let stderr = nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stderr);
+    let stderr = nodes[0].read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     assert_eq!(
         nodes[0].report_log.exit_causes(assignment_id(1)),
         [ExitCause::Exited(0)],
         "{stderr}"
     );
-    let stdout = nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+    let stdout = nodes[0].read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     let mut lines: Vec<&str> = stdout.lines().collect();
     lines.sort_unstable();
     let expected = ["1 on yard-node-0", "1 on yard-node-1", "2 on yard-node-0", "2 on yard-node-1"];
@@ -255,19 +261,20 @@ async fn mpi_reaches_the_other_nodes_through_their_shims() {
     let (_shared_dir, mut nodes) = start_nodes_with_mpirun(2).await;
     let yaml = "nodes: 2\nranks_per_node: 2\nlaunch: mpi\n\
                 command: 'echo rank $YARD_RANK of $OMPI_COMM_WORLD_SIZE on $YARD_NODE_NAME'";
-    start_gang(&mut nodes, yaml, 2).await;
+    let ranks_per_node = 2;
+    start_gang(&mut nodes, yaml, ranks_per_node).await;
     for (node_rank, node) in (0..).zip(&mut nodes) {
         node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-        let launcher_stderr = || node.read_log(0, WriterId::Launcher, StreamKind::Stderr);
+        let launcher_stderr = || node.read_log(FIRST_TASK, WriterId::Launcher, StreamKind::Stderr);
         assert_eq!(
             node.report_log.exit_causes(assignment_id(1)),
             [ExitCause::Exited(0)],
             "{}",
             launcher_stderr()
         );
-        for local_rank in 0..2 {
-            let rank = node_rank * 2 + local_rank;
-            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
+        for local_rank in 0..ranks_per_node {
+            let rank = node_rank * ranks_per_node + local_rank;
+            let stdout = node.read_log(FIRST_TASK, WriterId::Rank(rank), StreamKind::Stdout);
             assert_eq!(stdout, format!("rank {rank} of 4 on yard-node-{node_rank}\n"));
         }
     }
@@ -286,13 +293,14 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
          fi\n  while [ ! -e {gate} ]; do sleep 0.1; done\n",
         gate = shared_dir.path().join("gate").display()
     );
-    start_gang(&mut nodes, &yaml, 2).await;
+    let ranks_per_node = 2;
+    start_gang(&mut nodes, &yaml, ranks_per_node).await;
     for node in &mut nodes {
         node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
         assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
     }
     assert_eq!(
-        nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout),
+        nodes[0].read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout),
         "cmd=barrier_out rc=0\n"
     );
 }
@@ -324,7 +332,8 @@ async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
          while [ ! -e {gate} ]; do sleep 0.1; done; exit 7'",
         gate = gate_file.display()
     );
-    start_gang(&mut nodes, &yaml, 1).await;
+    let ranks_per_node = 1;
+    start_gang(&mut nodes, &yaml, ranks_per_node).await;
     nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let (cause, _, blamed_local_rank) = nodes[1].report_log.exits(assignment_id(1))[0];
     assert_eq!((cause, blamed_local_rank), (ExitCause::Exited(7), Some(0)));
@@ -332,6 +341,10 @@ async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
     let stop = DesiredPhase::Stop { cause, grace_ms: 1_000 };
     nodes[0].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let pid = nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
+    let pid = nodes[0]
+        .read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout)
+        .trim()
+        .parse()
+        .unwrap();
     eventually("rank 0 is gone", || !is_alive(pid));
 }

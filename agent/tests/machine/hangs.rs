@@ -24,10 +24,10 @@ use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_shim::shim::record::RecordedState;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
-use yard_common::id::JobId;
+use yard_common::id::{Generation, JobId};
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
 
-/// How a process hangs that accesses a [`HungFileSystem`].
+/// How a process hangs when it accesses a [`HungFileSystem`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Hang {
     /// The server never reads the request, so a signal can still kill the process.
@@ -172,7 +172,8 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// Covers each reason to stop: a cancellation, a time limit and an expired lease.
+/// A frozen shim is one that SIGSTOP has stopped. The test covers each reason to kill ranks: a
+/// cancellation, a time limit and an expired lease.
 #[tokio::test]
 async fn ranks_of_a_frozen_shim_are_still_killed() {
     const ALLOCATIONS: [u64; 3] = [1, 2, 3];
@@ -199,9 +200,9 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
     for allocation in ALLOCATIONS {
         let shim_pid = find_shim_pid(node.data_dir.path(), allocation);
         kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
-        let record = shim_directory(node.data_dir.path(), allocation).join("record");
+        let record_path = shim_directory(node.data_dir.path(), allocation).join("record");
         rank_pids.extend(
-            RecordedState::read(&record).unwrap().processes.iter().map(|process| process.pid),
+            RecordedState::read(&record_path).unwrap().processes.iter().map(|process| process.pid),
         );
     }
     assert!(rank_pids.len() == 3 && rank_pids.iter().all(|pid| is_alive(*pid)));
@@ -232,18 +233,18 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
     agent.grant_lease(ONE_HOUR_MS);
     let job_assignment = assignment_from_yaml("command: exec sleep 1000");
     agent.send_desired(
-        &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let shim_pid = find_shim_pid(data_dir.path(), 1);
-    let record = shim_directory(data_dir.path(), 1).join("record");
-    let rank_pid = RecordedState::read(&record).unwrap().processes[0].pid;
+    let record_path = shim_directory(data_dir.path(), 1).join("record");
+    let rank_pid = RecordedState::read(&record_path).unwrap().processes[0].pid;
     kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(&desired_set(2, Vec::new()), &[]);
+    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(rank_pid) && !is_alive(shim_pid));
     agent.kill();
@@ -270,8 +271,8 @@ async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
     node.start_job(1, "command: exec sleep 1000").await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let shim_pid = find_shim_pid(node.data_dir.path(), 1);
-    let record = shim_directory(node.data_dir.path(), 1).join("record");
-    let rank_pid = RecordedState::read(&record).unwrap().processes[0].pid;
+    let record_path = shim_directory(node.data_dir.path(), 1).join("record");
+    let rank_pid = RecordedState::read(&record_path).unwrap().processes[0].pid;
     kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
@@ -302,7 +303,8 @@ fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
     });
 }
 
-/// Starts a job under `old_cgroup`, and checks that an agent with another cgroup kills it.
+/// Starts a job under `old_cgroup`, and checks that an agent with another cgroup kills the job's
+/// processes when their shim dies.
 fn check_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str) {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), old_cgroup);
@@ -310,7 +312,10 @@ fn check_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str)
     let mut job_assignment = assignment_from_yaml("command: sleep 1000 & echo $!; wait");
     job_assignment.job = JobId(1);
     let run_entries = || vec![desired_entry(1, single_task(), DesiredPhase::Run)];
-    agent.send_desired(&desired_set(1, run_entries()), &[(assignment_id(1), job_assignment)]);
+    agent.send_desired(
+        &desired_set(Generation(1), run_entries()),
+        &[(assignment_id(1), job_assignment)],
+    );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let stdout_path = data_dir.path().join("logs/1/0.1/0.out");
     let child_pid = || std::fs::read_to_string(&stdout_path).ok()?.trim().parse::<i32>().ok();
@@ -318,7 +323,7 @@ fn check_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str)
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(&desired_set(2, run_entries()), &[]);
+    agent.send_desired(&desired_set(Generation(2), run_entries()), &[]);
     kill(Pid::from_raw(find_shim_pid(data_dir.path(), 1)), Signal::SIGKILL).unwrap();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(child_pid().unwrap()));

@@ -31,6 +31,8 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const ONE_HOUR_MS: u64 = 3_600_000;
 /// The job that assignments belong to by default.
 pub(crate) const JOB_ID: JobId = JobId(812);
+/// The index of a job's first task, which is the only one in most tests.
+pub(crate) const FIRST_TASK: u32 = 0;
 
 /// The id of an allocation's assignment in node group 0.
 pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
@@ -128,12 +130,15 @@ pub(crate) fn desired_entry(
 
 /// The chain of one task.
 pub(crate) fn single_task() -> Chain {
-    Chain::one(0, AttemptNumber(1))
+    Chain::one(FIRST_TASK, AttemptNumber(1))
 }
 
 /// A desired set of the given generation.
-pub(crate) fn desired_set(generation: u64, assignments: Vec<DesiredAssignment>) -> DesiredSet {
-    let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
+pub(crate) fn desired_set(
+    generation: Generation,
+    assignments: Vec<DesiredAssignment>,
+) -> DesiredSet {
+    let fence = Fence { incarnation: Incarnation(1), generation };
     DesiredSet { fence, lease: LeaseId(1), assignments, health_check_number: 0 }
 }
 
@@ -184,7 +189,7 @@ pub(crate) fn detect_cgroups(data_dir: &Path) -> CgroupSupport {
     CgroupSupport::detect(&test_cgroup_name(data_dir))
 }
 
-/// Like [`cgroups`], but fails unless these controllers are available, in cgroup v1 or v2.
+/// Like [`detect_cgroups`], but fails unless these controllers are available, in cgroup v1 or v2.
 pub(crate) fn require_cgroups(data_dir: &Path, controllers: &[&str]) -> CgroupSupport {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let support = detect_cgroups(data_dir);
@@ -285,7 +290,8 @@ pub(crate) struct ReportLog {
 }
 
 impl ReportLog {
-    /// The exit cause, process status and blamed rank of each task, in order.
+    /// For each task, in order: its exit cause, the process's own exit status if that cause
+    /// overrides it, and the blamed local rank.
     pub(crate) fn exits(
         &self,
         assignment: AssignmentId,
@@ -320,7 +326,7 @@ impl ReportLog {
             .sum()
     }
 
-    /// The number of tasks that were reported as recalled.
+    /// The number of tasks that were reported as recalled: taken back before they started.
     pub(crate) fn recalled_count(&self, assignment: AssignmentId) -> u32 {
         let assignment_reports =
             self.reports.iter().filter(|report| report.assignment == assignment);
@@ -393,7 +399,7 @@ impl TestNode {
     ) {
         self.generation += 1;
         self.driver
-            .apply_desired_set(desired_set(self.generation, assignments), details)
+            .apply_desired_set(desired_set(Generation(self.generation), assignments), details)
             .await
             .unwrap();
     }
@@ -424,7 +430,7 @@ impl TestNode {
     /// Runs a job until it is reaped, and returns its exit cause.
     pub(crate) async fn run_to_exit(&mut self, allocation: u64, yaml: &str) -> ExitCause {
         self.start_job(allocation, yaml).await;
-        self.wait_until(|received| received.is_reaped(assignment_id(allocation))).await;
+        self.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         self.report_log.exit_causes(assignment_id(allocation))[0]
     }
 
@@ -446,7 +452,8 @@ pub(crate) fn read_log(data_dir: &Path, task: u32, writer: WriterId, kind: Strea
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Polls for a condition that no report announces, such as a file.
+/// Polls until a condition holds, and panics after a timeout. It is for conditions that no report
+/// announces, such as the existence of a file.
 pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !condition() {
@@ -519,8 +526,8 @@ impl AgentProcess {
         self.send_line(&format!("lease {duration_ms} {fenced_duration_ms}"));
     }
 
-    pub(crate) fn acknowledge(&mut self, up_to: Sequence) {
-        self.send_line(&format!("acknowledged {up_to}"));
+    pub(crate) fn acknowledge(&mut self, last_sequence: Sequence) {
+        self.send_line(&format!("acknowledged {last_sequence}"));
     }
 
     pub(crate) fn send_desired(
@@ -553,7 +560,8 @@ impl AgentProcess {
         }
     }
 
-    /// Like [`AgentProcess::wait_until`], but returns false if the agent dies first.
+    /// Like [`AgentProcess::wait_until`], but also stops if the agent exits. Returns whether the
+    /// condition holds.
     pub(crate) fn wait_until_or_death(
         &mut self,
         report_log: &mut ReportLog,

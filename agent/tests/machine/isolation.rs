@@ -1,13 +1,14 @@
 //! Ranks inherit nothing from the agent's process, and are isolated from other attempts.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE, TestNode,
+    AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE, TestNode,
     assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, read_log,
     single_task, test_cgroup_name,
 };
 use std::process::Command;
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
+use yard_common::id::Generation;
 use yard_core::agent::DesiredPhase;
 
 /// A shell script that starts an agent with open files, ignored signals, an unusual umask and a
@@ -42,13 +43,13 @@ fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
     job_assignment.login = Some("nobody".into());
     agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
-        &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
-    let stdout = read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout);
-    let stderr = read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stderr);
+    let stdout = read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
+    let stderr = read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)], "{stdout}{stderr}");
     let printed_value = |name: &str| {
         let line = stdout.lines().find_map(|line| line.strip_prefix(name));
@@ -102,7 +103,7 @@ async fn a_rank_has_its_own_session_keyring() {
     let mut node = TestNode::start().await;
     let yaml = format!("command: [python3, -c, '{script}']");
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    let rank_keyring = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+    let rank_keyring = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     assert_ne!(
         agent_keyring.trim(),
         "-1",
@@ -133,7 +134,7 @@ async fn temporary_files_are_private_to_each_attempt_as_root() {
         job_assignment.login = Some("nobody".into());
         node.start_assignment(allocation, job_assignment).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
-        let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+        let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
         let expected = format!("0\n{file_name}\n/tmp\n1777\n1777\n");
         // Both allocations run the same task, so they append to the same log.
         assert_eq!(stdout, expected.repeat(allocation as usize));
@@ -163,7 +164,7 @@ async fn only_the_job_enters_its_mount_namespace_as_root() {
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let mut stdout = String::new();
     eventually("the rank has printed both lines", || {
-        stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+        stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
         stdout.lines().count() == 2
     });
     let (first_path_entry, pids) = stdout.trim_end().split_once('\n').unwrap();
@@ -227,6 +228,6 @@ async fn a_job_with_the_root_login_fails_unless_the_node_allows_it_as_root() {
     let cause = node.run_to_exit(1, "command: id").await;
     let step = yard_common::cause::PrepareStep::Account;
     assert_eq!(cause, ExitCause::PrepareFailed(step));
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.starts_with("cannot run jobs as root on node n1"), "{prepare_log}");
 }

@@ -2,7 +2,7 @@
 //! the main process.
 
 use crate::machine::harness::{
-    ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, single_task,
+    FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, single_task,
 };
 use tempfile::TempDir;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -96,7 +96,7 @@ impl RunningJob {
     }
 
     fn output(&self, kind: StreamKind) -> String {
-        self.node.read_log(0, WriterId::Rank(0), kind)
+        self.node.read_log(FIRST_TASK, WriterId::Rank(0), kind)
     }
 
     async fn wait_for_exit(&mut self) -> ExitCause {

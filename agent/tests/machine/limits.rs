@@ -1,8 +1,8 @@
 //! Resource limits of a job, and its isolation from other jobs.
 
 use crate::machine::harness::{
-    DataDirectory, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry,
-    eventually, require_cgroups, single_task,
+    DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
+    desired_entry, eventually, require_cgroups, single_task,
 };
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
@@ -15,15 +15,15 @@ use yard_core::agent::{DesiredAssignment, DesiredPhase};
 /// Reads a controller file in the cgroup of allocation 1, which is named `1-0`. `v2_file` and
 /// `v1_file` are the file's names in the two cgroup versions.
 fn read_cgroup_file(
-    support: &CgroupSupport,
+    cgroups: &CgroupSupport,
     controller: &str,
     v2_file: &str,
     v1_file: &str,
 ) -> String {
-    let v1_root = support.v1_roots.iter().find(|(name, _)| name == controller);
+    let v1_root = cgroups.v1_roots.iter().find(|(name, _)| name == controller);
     let path = match v1_root {
         Some((_, root_path)) => root_path.join("1-0").join(v1_file),
-        None => support.v2_root.clone().unwrap().join("1-0").join(v2_file),
+        None => cgroups.v2_root.clone().unwrap().join("1-0").join(v2_file),
     };
     std::fs::read_to_string(path).unwrap().trim().to_string()
 }
@@ -87,13 +87,13 @@ async fn whole_cpus_are_exclusive_as_root() {
 #[tokio::test]
 async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
     let mut node = TestNode::start().await;
-    let support = require_cgroups(node.data_dir.path(), &["cpu"]);
+    let cgroups = require_cgroups(node.data_dir.path(), &["cpu"]);
     let JobId(job_id) = JOB_ID;
     let cpu_milli = 500;
     let job_assignment = assignment_with_cpus("command: sleep 1000", job_id, cpu_milli);
     node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
-    let quota_us = read_cgroup_file(&support, "cpu", "cpu.max", "cpu.cfs_quota_us");
+    let quota_us = read_cgroup_file(&cgroups, "cpu", "cpu.max", "cpu.cfs_quota_us");
     assert!(quota_us.starts_with("50000"), "{quota_us}");
     node.send_desired(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -102,19 +102,19 @@ async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
 #[tokio::test]
 async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
     let mut node = TestNode::start().await;
-    let support = require_cgroups(node.data_dir.path(), &["memory"]);
+    let cgroups = require_cgroups(node.data_dir.path(), &["memory"]);
     let mut job_assignment = assignment_from_yaml("command: sleep 1000");
     job_assignment.amounts.memory_bytes = 64 << 20;
     node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
-    let memory_limit = read_cgroup_file(&support, "memory", "memory.max", "memory.limit_in_bytes");
+    let memory_limit = read_cgroup_file(&cgroups, "memory", "memory.max", "memory.limit_in_bytes");
     assert_eq!(memory_limit, (64 << 20).to_string());
-    let v1_root = support.v1_roots.iter().find(|(name, _)| name == "memory");
+    let v1_root = cgroups.v1_roots.iter().find(|(name, _)| name == "memory");
     let has_swap_accounting =
         v1_root.is_none_or(|(_, root_path)| root_path.join("memory.memsw.limit_in_bytes").exists());
     assert!(has_swap_accounting, "this test needs swap accounting: boot with swapaccount=1");
     let swap_limit =
-        read_cgroup_file(&support, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
+        read_cgroup_file(&cgroups, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
     // The limit of cgroup v1 covers memory plus swap; that of v2 covers only swap.
     let expected_swap_limit = if v1_root.is_some() { memory_limit } else { "0".into() };
     assert_eq!(swap_limit, expected_swap_limit);
@@ -125,16 +125,17 @@ async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
 #[tokio::test]
 async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     let mut node = TestNode::start().await;
-    let support = require_cgroups(node.data_dir.path(), &["pids"]);
+    let cgroups = require_cgroups(node.data_dir.path(), &["pids"]);
     let yaml = "command: 'b() { b | b & }; echo on; b 2>/dev/null; while :; do sleep 1; done'\n\
                 limits: { pids: 64 }";
     node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), assignment_from_yaml(yaml))])
         .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let process_count = || {
-        read_cgroup_file(&support, "pids", "pids.current", "pids.current").parse::<u32>().unwrap()
+        read_cgroup_file(&cgroups, "pids", "pids.current", "pids.current").parse::<u32>().unwrap()
     };
     eventually("the job has forked many processes", || process_count() > 40);
+    // In cgroup v1, the shim counts as one more process.
     assert!(process_count() <= 65);
     // Another job still starts.
     node.send_desired(
@@ -147,19 +148,19 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 100 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(support.cgroup_named("1-0").pids(), Vec::<i32>::new());
+    assert_eq!(cgroups.cgroup_named("1-0").pids(), Vec::<i32>::new());
 }
 
 /// Two devices that every machine has, /dev/zero and /dev/full, act as two GPUs.
 #[tokio::test]
 async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
-    let driver_dir = tempfile::tempdir().unwrap();
+    let gpu_driver_dir = tempfile::tempdir().unwrap();
     for (uuid, minor) in [("GPU-zero", 5), ("GPU-full", 7)] {
-        std::fs::create_dir(driver_dir.path().join(uuid)).unwrap();
+        std::fs::create_dir(gpu_driver_dir.path().join(uuid)).unwrap();
         let information = format!("GPU UUID: \t {uuid}\nDevice Minor: \t {minor}\n");
-        std::fs::write(driver_dir.path().join(uuid).join("information"), information).unwrap();
+        std::fs::write(gpu_driver_dir.path().join(uuid).join("information"), information).unwrap();
     }
-    let directory = driver_dir.path().to_string_lossy().into_owned();
+    let directory = gpu_driver_dir.path().to_string_lossy().into_owned();
     // Major 1 is the kernel's memory devices. Of these, null (3), random (8) and urandom (9) act as
     // the driver's control devices, which all jobs may open.
     let device_files = GpuDeviceFiles { directory, major: 1, control_minors: vec![3, 8, 9] };
@@ -200,7 +201,7 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
 #[tokio::test]
 async fn a_job_cannot_reach_blocked_addresses_as_root() {
     let data_dir = DataDirectory::new();
-    let mut support = require_cgroups(data_dir.path(), &[]);
+    let mut cgroups = require_cgroups(data_dir.path(), &[]);
     let allowed_listener = TcpListener::bind("127.0.0.78:0").unwrap();
     let blocked_listener = TcpListener::bind("127.0.0.77:0").unwrap();
     let blocked_udp_socket = UdpSocket::bind("127.0.0.77:0").unwrap();
@@ -216,18 +217,18 @@ async fn a_job_cannot_reach_blocked_addresses_as_root() {
         closed = port_of(&blocked_listener),
         datagrams = blocked_udp_socket.local_addr().unwrap().port(),
     );
-    support.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
+    cgroups.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
     // Changing the blocked addresses and changing them back, as across agent restarts, restores the
     // same state.
-    let initial_support = support.clone();
-    support.block_addresses(&[]);
-    support.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
-    assert_eq!(initial_support, support);
-    assert!(support.blocks_addresses, "this test needs cgroup v2 with BPF programs");
-    let mut node = TestNode::start_with(data_dir, "n1", |options| options.cgroups = support).await;
+    let initial_cgroups = cgroups.clone();
+    cgroups.block_addresses(&[]);
+    cgroups.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
+    assert_eq!(initial_cgroups, cgroups);
+    assert!(cgroups.blocks_addresses, "this test needs cgroup v2 with BPF programs");
+    let mut node = TestNode::start_with(data_dir, "n1", |options| options.cgroups = cgroups).await;
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
-    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
+    let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
+    let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     // On the blocked address, only DNS (UDP port 53) is reachable.
     assert_eq!(stdout, "tcp 127.0.0.78\nudp 127.0.0.77\ndone\n", "{stderr}");
     assert!(stderr.contains("Operation not permitted"), "{stderr}");
@@ -240,13 +241,13 @@ async fn a_limit_that_the_node_does_not_allow_is_reported() {
     let mut node = TestNode::start().await;
     let yaml = "command: ulimit -n\nlimits: { nofile: 4000000000 }";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         prepare_log.starts_with("limits.nofile: 4000000000 was requested, but this node"),
         "{prepare_log}"
     );
     let actual_limit: u64 =
-        node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     assert!(
         prepare_log.contains(&format!("allows {actual_limit}")),
         "{prepare_log}, and the rank's limit is {actual_limit}"

@@ -1,5 +1,8 @@
 //! The agent with real processes: every test runs a driver, its shims, and ranks that exit, hang,
 //! fork and are killed.
+//!
+//! Tests identify an assignment by the number of its allocation, usually 1: it is the first
+//! argument of `start_job`, `run_to_exit`, `desired_entry` and `assignment_id`.
 
 mod adoption;
 mod checkpoint;

@@ -2,7 +2,7 @@
 //! install side by side.
 
 use crate::machine::gangs::{start_gang, start_nodes};
-use crate::machine::harness::{TestNode, assignment_id, desired_entry, single_task};
+use crate::machine::harness::{FIRST_TASK, TestNode, assignment_id, desired_entry, single_task};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -13,8 +13,8 @@ use yard_core::agent::DesiredPhase;
 /// Builds `ring.c` with the MPI implementation `mpi`. `test_name` keeps the executables of
 /// concurrent tests apart.
 ///
-/// With the arguments `RANK TEST_LINK`, that rank ends early, by `exit` (code 9), `kill` (SIGKILL),
-/// `abort` (code 7) or `leave` (code 0).
+/// With the arguments `RANK MODE`, that rank exits early. The mode is `exit` (code 9), `kill`
+/// (SIGKILL), `abort` (code 7) or `leave` (code 0).
 fn build_ring_program(mpi: &str, test_name: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/ring.c");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("ring-{test_name}-{mpi}"));
@@ -43,10 +43,10 @@ async fn run_three_ranks(program: &Path, yaml_tail: &str) -> (ExitCause, Option<
 async fn ranks_communicate_with_either_mpi_implementation() {
     for mpi in ["mpich", "openmpi"] {
         let (cause, _, node) = run_three_ranks(&build_ring_program(mpi, "whichever"), "").await;
-        let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
+        let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
         assert_eq!(cause, ExitCause::Exited(0), "{mpi}: {stderr}");
         for rank in 0..3 {
-            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
+            let stdout = node.read_log(FIRST_TASK, WriterId::Rank(rank), StreamKind::Stdout);
             assert_eq!(stdout, format!("rank {rank} of 3: ring 6, all 6\n"), "{mpi}");
         }
     }
@@ -108,12 +108,12 @@ async fn a_rank_may_run_several_mpi_programs_in_turn() {
     let ranks_per_node = 2;
     start_gang(&mut gang, &yaml, ranks_per_node).await;
     gang[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let stderr = gang[1].read_log(0, WriterId::Rank(2), StreamKind::Stderr);
+    let stderr = gang[1].read_log(FIRST_TASK, WriterId::Rank(2), StreamKind::Stderr);
     assert_eq!(
         (gang[1].report_log.exit_causes(assignment_id(1)), &*stderr),
         (vec![ExitCause::Exited(0)], "")
     );
-    let stdout = gang[1].read_log(0, WriterId::Rank(2), StreamKind::Stdout);
+    let stdout = gang[1].read_log(FIRST_TASK, WriterId::Rank(2), StreamKind::Stdout);
     assert_eq!(stdout, "rank 2 of 4: ring 10, all 10\n".repeat(2));
 }
 
@@ -129,7 +129,7 @@ async fn ranks_are_bound_to_cpus_as_requested() {
              command: env -u OMP_NUM_THREADS nproc"
         );
         assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-        let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+        let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
         assert_eq!(stdout, format!("{cpus_per_rank}\n"), "{bind}");
     }
 }
@@ -140,7 +140,7 @@ async fn a_program_linked_against_another_mpi_is_rejected() {
         run_three_ranks(&build_ring_program("mpich", "other"), "\nlaunch_options: {mpi: openmpi}")
             .await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     let expected_message = "uses MPICH (libmpich.so.12), but its ranks are started for Open MPI: \
                             set launch_options.mpi: mpich";
     assert!(prepare_log.contains(expected_message), "{prepare_log}");
@@ -153,7 +153,7 @@ async fn ranks_that_load_another_mpi_at_run_time_fail() {
     let yaml_tail = format!("{python_args}\nlaunch_options: {{mpi: mpich}}");
     let (cause, _, node) = run_three_ranks(Path::new("/usr/bin/python3"), &yaml_tail).await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.contains(" uses Open MPI (libmpi.so.40"), "{prepare_log}");
 }
 
@@ -178,14 +178,14 @@ async fn assert_ring_works_on_two_nodes(program: &Path) {
     start_gang(&mut gang, &yaml_with_args(""), ranks_per_node).await;
     for (first_rank, node) in (0..).step_by(2).zip(&mut gang) {
         node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-        let stderr = node.read_log(0, WriterId::Rank(first_rank), StreamKind::Stderr);
+        let stderr = node.read_log(FIRST_TASK, WriterId::Rank(first_rank), StreamKind::Stderr);
         assert_eq!(
             node.report_log.exit_causes(assignment_id(1)),
             [ExitCause::Exited(0)],
             "{stderr}"
         );
         for rank in first_rank..first_rank + 2 {
-            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
+            let stdout = node.read_log(FIRST_TASK, WriterId::Rank(rank), StreamKind::Stdout);
             assert_eq!(stdout, format!("rank {rank} of 4: ring 10, all 10\n"));
         }
     }

@@ -1,7 +1,7 @@
 //! The preflight check of a gang: whether it runs its all-reduce test, and on which port.
 
 use crate::machine::gangs::{start_gang, start_nodes};
-use crate::machine::harness::assignment_id;
+use crate::machine::harness::{FIRST_TASK, assignment_id};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -27,7 +27,7 @@ async fn run_preflight(python_script: Option<&str>) -> String {
         assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
     }
     [StreamKind::Stdout, StreamKind::Stderr]
-        .map(|kind| nodes[0].read_log(0, WriterId::Prepare, kind))
+        .map(|kind| nodes[0].read_log(FIRST_TASK, WriterId::Prepare, kind))
         .concat()
 }
 

@@ -1,23 +1,24 @@
 //! Prepare steps and the job's `prepare` command, which run before the ranks, and their cleanup.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, JOB_ID, ONE_HOUR_MS, ReportLog, TestNode, WAIT_TIMEOUT,
-    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
-    require_cgroups, shim_directory, single_task,
+    AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TestNode,
+    WAIT_TIMEOUT, assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually,
+    is_alive, require_cgroups, shim_directory, single_task,
 };
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_common::id::{AttemptNumber, TaskRange};
+use yard_common::id::{AttemptNumber, Generation, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 const PREPARE_COMMAND_FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::Setup);
 
 /// The stdout of task 0's `prepare` command; empty while that log does not exist yet.
 fn read_prepare_stdout(node: &TestNode) -> String {
-    let log_dir = Paths::new(node.data_dir.path()).attempt_logs(JOB_ID, 0, AttemptNumber(1));
+    let log_dir =
+        Paths::new(node.data_dir.path()).attempt_logs(JOB_ID, FIRST_TASK, AttemptNumber(1));
     std::fs::read_to_string(log_dir.join("prepare.out")).unwrap_or_default()
 }
 
@@ -51,7 +52,7 @@ async fn prepare_runs_once_before_all_tasks_of_a_chain() {
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0); 3]);
-    let prepare_stdout = node.read_log(0, WriterId::Prepare, StreamKind::Stdout);
+    let prepare_stdout = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout);
     assert!(
         prepare_stdout.starts_with("made for nobody in /") && prepare_stdout.ends_with(" by 7\n"),
         "{prepare_stdout}"
@@ -68,10 +69,10 @@ async fn prepare_runs_once_before_all_tasks_of_a_chain() {
 async fn a_gang_is_ready_once_prepare_has_succeeded() {
     let mut node = TestNode::start().await;
     let gate_dir = tempfile::tempdir().unwrap();
-    let gate = gate_dir.path().join("gate");
+    let gate_file = gate_dir.path().join("gate");
     let yaml = format!(
         "command: echo ran\nprepare: 'echo $$; while [ ! -e {} ]; do sleep 0.1; done'",
-        gate.display()
+        gate_file.display()
     );
     let job_assignment = assignment_from_yaml(&yaml);
     node.send_desired(
@@ -81,13 +82,13 @@ async fn a_gang_is_ready_once_prepare_has_succeeded() {
     .await;
     eventually("prepare has printed its pid", || read_prepare_stdout(&node).ends_with('\n'));
     assert!(!node.report_log.is_ready(assignment_id(1)));
-    std::fs::write(&gate, "").unwrap();
+    std::fs::write(&gate_file, "").unwrap();
     node.wait_until(|reports| reports.is_ready(assignment_id(1))).await;
     let pid: i32 = read_prepare_stdout(&node).trim().parse().unwrap();
     assert!(!is_alive(pid), "prepare has exited");
     node.send_desired(vec![desired_entry(1, single_task(), DesiredPhase::Run)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "ran\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "ran\n");
 }
 
 #[tokio::test]
@@ -96,7 +97,7 @@ async fn a_failed_prepare_logs_its_output_and_exit_code() {
     let yaml = "command: echo ran\nprepare: 'echo no such package >&2; exit 3'";
     assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
     assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert_eq!(prepare_log, "no such package\nthe prepare command failed: Exited(3)\n");
 }
 
@@ -105,7 +106,7 @@ async fn a_prepare_that_cannot_start_logs_the_reason() {
     let mut node = TestNode::start().await;
     let yaml = "command: echo ran\nprepare: [no-such-program]";
     assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         prepare_log.starts_with("the prepare command did not start: No such file"),
         "{prepare_log}"
@@ -118,10 +119,10 @@ async fn a_prepare_that_times_out_is_killed_with_its_children() {
     let yaml = "command: echo ran\nprepare: 'setsid sleep 1000 & echo $!; sleep 1000'\n\
                 prepare_timeout: 1s";
     assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert_eq!(prepare_log, "the prepare command took longer than its prepare_timeout of 1s\n");
     let orphan_pid =
-        node.read_log(0, WriterId::Prepare, StreamKind::Stdout).trim().parse().unwrap();
+        node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout).trim().parse().unwrap();
     assert!(!is_alive(orphan_pid), "process {orphan_pid} was left behind");
 }
 
@@ -131,7 +132,7 @@ async fn orphans_of_prepare_are_killed_before_the_first_rank() {
     let yaml = "command: 'kill -0 $(cat $YARD_JOB_TEMP/pid) 2>/dev/null; echo $?'\n\
                 prepare: 'setsid sleep 1000 & echo $! >$YARD_JOB_TEMP/pid'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "1\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "1\n");
 }
 
 #[tokio::test]
@@ -158,10 +159,10 @@ async fn the_log_export_directory_is_created_before_prepare() {
          logs: {{dir: {export_dir}}}"
     );
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    assert_eq!(node.read_log(0, WriterId::Prepare, StreamKind::Stdout), "./attempt-1\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout), "./attempt-1\n");
     let yaml = format!("{yaml}\narray: 4-5");
     assert_eq!(node.run_to_exit(2, &yaml).await, ExitCause::Exited(0));
-    let prepare_stdout = node.read_log(0, WriterId::Prepare, StreamKind::Stdout);
+    let prepare_stdout = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout);
     assert!(prepare_stdout.ends_with("./task-0\n./task-0/attempt-1\n"), "{prepare_stdout}");
 }
 
@@ -175,7 +176,7 @@ async fn a_failure_to_create_the_log_export_directory_logs_the_path_and_node() {
     let log_dir_failed = ExitCause::PrepareFailed(PrepareStep::LogDir);
     assert_eq!(node.run_to_exit(1, &yaml).await, log_dir_failed);
     assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     let expected_message = format!(
         "logs.dir: cannot create {export_dir}/{JOB_ID}/attempt-1 on node n1: Not a directory\n"
     );
@@ -204,7 +205,7 @@ async fn the_job_user_creates_the_log_export_directory_as_root() {
     }
     let metadata = export_dir.path().join(format!("{JOB_ID}/attempt-1")).metadata().unwrap();
     assert_eq!((metadata.uid(), metadata.gid()), (nobody.uid.as_raw(), nobody.gid.as_raw()));
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.contains("on node n1: Permission denied\n"), "{prepare_log}");
 }
 
@@ -227,7 +228,7 @@ async fn a_readiness_timeout_logs_the_slow_step() {
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.starts_with("begun\nprepare: not ready after "), "{prepare_log}");
 }
 
@@ -240,7 +241,7 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     let job_assignment =
         assignment_from_yaml("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
     agent.send_desired(
-        &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     let job_dir = data_dir.path().join(format!("jobs/{JOB_ID}"));
@@ -249,10 +250,10 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(&desired_set(2, Vec::new()), &[]);
+    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
     agent.wait_until(&mut ReportLog::default(), |reports| reports.is_reaped(assignment_id(1)));
-    let support = require_cgroups(data_dir.path(), &[]);
-    let cgroup_roots = support.v2_root.iter().chain(support.v1_roots.iter().map(|(_, path)| path));
+    let cgroups = require_cgroups(data_dir.path(), &[]);
+    let cgroup_roots = cgroups.v2_root.iter().chain(cgroups.v1_roots.iter().map(|(_, path)| path));
     let mut removed_paths: Vec<_> =
         cgroup_roots.map(|cgroup_root| cgroup_root.join("1-0")).collect();
     removed_paths.extend([job_dir, shim_directory(data_dir.path(), 1)]);

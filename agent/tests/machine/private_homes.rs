@@ -1,7 +1,8 @@
 //! Working directories below home directories that only their owners can access.
 
 use crate::machine::harness::{
-    DataDirectory, TEST_EXECUTABLE, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    DataDirectory, FIRST_TASK, TEST_EXECUTABLE, TestNode, assignment_from_yaml, assignment_id,
+    desired_entry,
 };
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -38,7 +39,7 @@ async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
         options.yard_executable = restricted_program
     })
     .await;
-    // Task 0 runs repeatedly: after the first time, the user already owns its log files.
+    // Task 0 runs repeatedly, to cover log files that the user already owns.
     for (allocation, task, submit_dir_name, expected_cause) in [
         (1, 0, "work", ExitCause::Exited(0)),
         (2, 0, "work", ExitCause::Exited(0)),
@@ -62,7 +63,10 @@ async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
         );
     }
     let expected_pwd = format!("{}\n", home.join("work").display());
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), expected_pwd.repeat(2));
+    assert_eq!(
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout),
+        expected_pwd.repeat(2)
+    );
     for task in [0, 1] {
         let prepare_log = node.read_log(task, WriterId::Prepare, StreamKind::Stderr);
         assert!(

@@ -1,7 +1,8 @@
 //! A rank's execution context: its environment variables, user, limits and open files.
 
 use crate::machine::harness::{
-    TestNode, assignment_from_yaml, assignment_id, desired_entry, parse_variables, single_task,
+    FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry, parse_variables,
+    single_task,
 };
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -32,7 +33,7 @@ async fn a_rank_has_its_job_variables_and_none_of_the_agent() {
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
-    let env = parse_variables(&node.read_log(0, WriterId::Rank(1), StreamKind::Stdout));
+    let env = parse_variables(&node.read_log(FIRST_TASK, WriterId::Rank(1), StreamKind::Stdout));
     for (name, value) in [
         ("YARD_JOB_ID", "812"),
         ("YARD_JOB_NAME", "digits"),
@@ -74,12 +75,15 @@ async fn a_virtual_environment_comes_first_on_the_path_or_causes_a_warning() {
     let venv_path = venv_dir.path().display().to_string();
     let yaml = format!("command: [train]\nenv: {{ VIRTUAL_ENV: {venv_path} }}");
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), format!("{venv_path}\n"));
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stderr), "");
+    assert_eq!(
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout),
+        format!("{venv_path}\n")
+    );
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr), "");
     // The warning is repeated at the end, since a failure report shows only the last lines.
     let yaml = "command: seq 1000 >&2; exit 3\nenv: { VIRTUAL_ENV: /nowhere/venv }";
     assert_eq!(node.run_to_exit(2, yaml).await, ExitCause::Exited(3));
-    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
+    let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     let warning = "yard: the virtual environment /nowhere/venv was active";
     let first_line = stderr.lines().next().unwrap();
     let last_line = stderr.lines().last().unwrap();
@@ -112,7 +116,8 @@ async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     for (position, expected) in [(0, "5 5\n"), (1, "10 10\n")] {
-        // Log files are named by position, as in all messages between coordinator and agent.
+        // Logs use a task's position in the array, as do all messages between coordinator and
+        // agent.
         assert_eq!(node.read_log(position, WriterId::Rank(0), StreamKind::Stdout), expected);
     }
 }
@@ -123,7 +128,7 @@ async fn a_rank_inherits_no_file_and_no_blocked_signal() {
     let yaml = "command: ls /proc/self/fd | wc -l; grep -E 'Sig(Blk|Ign)' /proc/self/status; \
                 umask; ulimit -c";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+    let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     let words: Vec<&str> = stdout.split_whitespace().collect();
     // The rank has stdin, stdout and stderr, and `ls` also opens the directory that it lists.
     let [fd_count, signal_masks @ .., umask, core_limit] = words.as_slice() else {
@@ -156,7 +161,7 @@ async fn assert_job_runs_as_its_owner() {
     job_assignment.login = Some("nobody".into());
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+    let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let uid = nobody.uid;
     let gid = nobody.gid;
@@ -190,7 +195,7 @@ async fn an_uncompiled_job_file_from_an_older_coordinator_runs() {
     node.send_desired_uncompiled(entries_for(1), vec![(assignment_id(1), job_assignment.clone())])
         .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "0\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
     // A job file with a field from a newer version fails without blaming the job.
     job_assignment.job_file_json =
         job_assignment.job_file_json.replacen('{', "{\"of_later\": 1,", 1);
@@ -198,6 +203,6 @@ async fn an_uncompiled_job_file_from_an_older_coordinator_runs() {
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
     assert_eq!(node.report_log.exit_causes(assignment_id(2)), [cause]);
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.contains("upgrade the agent on this node"), "{prepare_log}");
 }

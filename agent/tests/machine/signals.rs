@@ -1,7 +1,8 @@
 //! Which processes receive the stop signal: the main processes, or all.
 
 use crate::machine::harness::{
-    ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log, single_task,
+    FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log,
+    single_task,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -48,7 +49,7 @@ async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String
     node.start_job(1, yaml).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let data_dir = node.data_dir.path().to_path_buf();
-    let read_stdout = || read_log(&data_dir, 0, WriterId::Rank(0), StreamKind::Stdout);
+    let read_stdout = || read_log(&data_dir, FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     eventually("all workers have started", || {
         read_stdout().lines().filter(|line| *line == "on").count() == worker_count
     });

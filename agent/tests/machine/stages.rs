@@ -2,8 +2,8 @@
 //! afterwards.
 
 use crate::machine::harness::{
-    DataDirectory, TestNode, WAIT_TIMEOUT, assignment_from_yaml, assignment_id, desired_entry,
-    eventually, shim_directory, single_task,
+    DataDirectory, FIRST_TASK, TestNode, WAIT_TIMEOUT, assignment_from_yaml, assignment_id,
+    desired_entry, eventually, shim_directory, single_task,
 };
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
@@ -20,7 +20,7 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 const STAGED_JOB_YAML: &str = "command: 'echo here'\noutputs: [model]";
 /// How long the driver allows for saving outputs.
 const SAVE_TIMEOUT_MS: u64 = 600_000;
-/// The shorter time that it allows once the assignment is stopped.
+/// The shorter time for saving outputs once the assignment is stopped.
 const SAVE_TIMEOUT_AFTER_STOP_MS: u64 = 120_000;
 
 /// Starts a node whose staging service is the test. Returns it with the receiver of the driver's
@@ -113,7 +113,7 @@ async fn a_staging_failure_is_reported() {
         node.report_log.exit_causes(assignment_id(1)),
         [ExitCause::PrepareFailed(PrepareStep::Mount)]
     );
-    assert_eq!(node.read_log(0, WriterId::Prepare, StreamKind::Stderr), "no such share\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr), "no such share\n");
     assert_eq!(
         next_request(&mut requests).await,
         StageRequest::Release(assignment_id(1)),
@@ -150,7 +150,7 @@ async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
         .unwrap();
     new_node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(
-        new_node.read_log(0, WriterId::Prepare, StreamKind::Stderr),
+        new_node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr),
         "outputs: model: no room\n"
     );
     new_node.driver.shutdown().await.unwrap();
@@ -207,7 +207,7 @@ async fn a_readiness_timeout_logs_the_slow_stage() {
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
+    let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         prepare_log.starts_with("code: not ready after ")
             && prepare_log.contains("prepare_timeout"),

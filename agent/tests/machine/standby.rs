@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use yard_agent::limits::standby_shim_count;
 use yard_agent_base::cgroup::CgroupLimits;
 use yard_common::ExitCause;
+use yard_common::id::Generation;
 use yard_core::agent::DesiredPhase;
 
 /// The pids of a process's children.
@@ -47,10 +48,10 @@ fn run_job(
     data_dir: &Path,
     allocation: u64,
 ) -> i32 {
-    let gate = data_dir.join(format!("gate-{allocation}"));
-    let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate.display());
+    let gate_file = data_dir.join(format!("gate-{allocation}"));
+    let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate_file.display());
     let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
-    let generation = allocation;
+    let generation = Generation(allocation);
     agent.send_desired(
         &desired_set(generation, vec![entry]),
         &[(assignment_id(allocation), assignment_from_yaml(&yaml))],
@@ -61,7 +62,7 @@ fn run_job(
     let shim_pid = child_pids(agent.pid())
         .into_iter()
         .find(|pid| cwd_of(*pid).is_ok_and(|cwd| cwd == shim_dir));
-    std::fs::write(gate, "").unwrap();
+    std::fs::write(gate_file, "").unwrap();
     agent.wait_until(reports, |reports| reports.is_reaped(assignment_id(allocation)));
     assert_eq!(reports.exit_causes(assignment_id(allocation)), [ExitCause::Exited(0)]);
     shim_pid.expect("the shim is a child of the agent")
@@ -123,8 +124,8 @@ fn standby_shims_exit_with_their_agent_as_root() {
 
 /// The cgroups of assignments, whose names begin with a digit.
 fn job_cgroups(data_dir: &Path) -> Vec<PathBuf> {
-    let support = detect_cgroups(data_dir);
-    let cgroup_roots = support.v2_root.iter().chain(support.v1_roots.iter().map(|(_, path)| path));
+    let cgroups = detect_cgroups(data_dir);
+    let cgroup_roots = cgroups.v2_root.iter().chain(cgroups.v1_roots.iter().map(|(_, path)| path));
     let entries = cgroup_roots
         .flat_map(|path| std::fs::read_dir(path).unwrap().flatten().map(|entry| entry.path()));
     let is_job_cgroup =
@@ -138,30 +139,30 @@ fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
     let mut reports = ReportLog::default();
-    let support = require_cgroups(data_dir.path(), &[]);
+    let cgroups = require_cgroups(data_dir.path(), &[]);
     run_job(&mut agent, &mut reports, data_dir.path(), 1);
-    agent.send_desired(&desired_set(2, Vec::new()), &[]);
+    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     // The cgroups of a job that an earlier agent started are removed too.
-    let gate = data_dir.path().join("gate");
-    let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate.display());
+    let gate_file = data_dir.path().join("gate");
+    let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate_file.display());
     let entry = desired_entry(3, single_task(), DesiredPhase::Run);
     agent.send_desired(
-        &desired_set(3, vec![entry]),
+        &desired_set(Generation(3), vec![entry]),
         &[(assignment_id(3), assignment_from_yaml(&yaml))],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(3)) == 1);
-    let hierarchy_count = usize::from(support.v2_root.is_some()) + support.v1_roots.len();
+    let hierarchy_count = usize::from(cgroups.v2_root.is_some()) + cgroups.v1_roots.len();
     assert_eq!(job_cgroups(data_dir.path()).len(), hierarchy_count);
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
-    std::fs::write(gate, "").unwrap();
+    std::fs::write(gate_file, "").unwrap();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(3)));
-    agent.send_desired(&desired_set(4, Vec::new()), &[]);
+    agent.send_desired(&desired_set(Generation(4), Vec::new()), &[]);
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     agent.shutdown();
-    // So is a cgroup that a dead agent left behind.
-    let leftover_cgroup = support.create_cgroup("9-0", &CgroupLimits::default()).unwrap();
+    // A cgroup that a dead agent left behind is removed too.
+    let leftover_cgroup = cgroups.create_cgroup("9-0", &CgroupLimits::default()).unwrap();
     assert_eq!(job_cgroups(data_dir.path()).len(), hierarchy_count);
     let agent = AgentProcess::start(data_dir.path());
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());

@@ -1,7 +1,7 @@
 //! The ranks' stdout and stderr, including when programs reopen them by path.
 
 use crate::machine::harness::{
-    JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
@@ -31,8 +31,8 @@ async fn reopened_streams_append_for_any_user_as_root() {
         node.start_assignment(allocation, job_assignment).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         for writer in [WriterId::Prepare, WriterId::Rank(0)] {
-            let stdout = node.read_log(0, writer, StreamKind::Stdout);
-            let stderr = node.read_log(0, writer, StreamKind::Stderr);
+            let stdout = node.read_log(FIRST_TASK, writer, StreamKind::Stdout);
+            let stderr = node.read_log(FIRST_TASK, writer, StreamKind::Stderr);
             assert_eq!(
                 (stdout.as_str(), stderr.as_str()),
                 ("a\nb\nc\ne\nf\n", "c\nd\n"),
@@ -49,7 +49,8 @@ async fn logs_are_complete_when_the_job_exits() {
     let yaml = "ranks_per_node: 3\ncommand: seq 1 300000";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
     let expected: String = (1..=300_000).map(|number| format!("{number}\n")).collect();
-    let log_dir = Paths::new(node.data_dir.path()).attempt_logs(JOB_ID, 0, AttemptNumber(1));
+    let log_dir =
+        Paths::new(node.data_dir.path()).attempt_logs(JOB_ID, FIRST_TASK, AttemptNumber(1));
     for rank in 0..3 {
         let actual = std::fs::read_to_string(log_dir.join(format!("{rank}.out"))).unwrap();
         assert!(actual == expected, "{} bytes of {}", actual.len(), expected.len());

@@ -1,13 +1,14 @@
 //! How ranks are stopped: the stop signal, the grace period, the kill and the lease deadline.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, assignment_from_yaml,
-    assignment_id, desired_entry, desired_set, eventually, is_alive, lease_valid_for, single_task,
+    AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TestNode,
+    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
+    lease_valid_for, single_task,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
-use yard_common::id::Sequence;
+use yard_common::id::{Generation, Sequence};
 use yard_core::agent::{DesiredAssignment, DesiredPhase, DesiredSet, LeaseDeadlines};
 
 fn cancel_phase(grace_ms: u64) -> DesiredPhase {
@@ -24,17 +25,18 @@ async fn a_rank_that_exits_cleanly_on_the_stop_signal_is_reported_as_cancelled()
     .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     eventually("the trap is set", || {
-        node.read_log(0, WriterId::Rank(0), StreamKind::Stdout) == "on\n"
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout) == "on\n"
     });
     node.send_desired(vec![desired_entry(1, single_task(), cancel_phase(ONE_HOUR_MS))], Vec::new())
         .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let process_status = Some(ExitCause::Exited(0));
+    let blamed_rank = None;
     assert_eq!(
         node.report_log.exits(assignment_id(1)),
-        [(ExitCause::Cancelled, process_status, None)]
+        [(ExitCause::Cancelled, process_status, blamed_rank)]
     );
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "on\nsaved\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "on\nsaved\n");
 }
 
 #[tokio::test]
@@ -47,7 +49,7 @@ async fn a_rank_that_ignores_the_stop_signal_is_killed_with_its_children() {
     )
     .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
-    let read_stdout = || node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+    let read_stdout = || node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the daemon runs", || read_stdout().ends_with('\n'));
     let daemon_pid = read_stdout().trim().parse().unwrap();
     node.send_desired(vec![desired_entry(1, single_task(), cancel_phase(100))], Vec::new()).await;
@@ -80,10 +82,11 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
     let desired: DesiredSet =
-        desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
-    // The first lease is as from a single coordinator, whose fence time is long. The second is as
-    // from several coordinators, and moves the kill deadline closer.
-    agent.grant_lease_with_fence_time(2_000, ONE_HOUR_MS);
+        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+    // The first lease has a long fence time, as with a single coordinator. The second has a short
+    // one, as with several coordinators, and so moves the kill deadline closer.
+    let lease_ms = 2_000;
+    agent.grant_lease_with_fence_time(lease_ms, ONE_HOUR_MS);
     agent.send_desired(
         &desired,
         &[(assignment_id(1), assignment_from_yaml("command: echo $$; exec sleep 1000"))],
@@ -98,12 +101,17 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
         desired_entry(2, single_task(), DesiredPhase::Run),
     ];
     agent.send_desired(
-        &desired_set(2, entries),
+        &desired_set(Generation(2), entries),
         &[(assignment_id(2), assignment_from_yaml("command: 'true'"))],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(2)) == 1);
     let read_stdout = || {
-        crate::machine::harness::read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout)
+        crate::machine::harness::read_log(
+            data_dir.path(),
+            FIRST_TASK,
+            WriterId::Rank(0),
+            StreamKind::Stdout,
+        )
     };
     eventually("the rank runs", || read_stdout().ends_with('\n'));
     let pid = read_stdout().trim().parse().unwrap();
@@ -131,7 +139,7 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
     .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     eventually("the trap is set", || {
-        node.read_log(0, WriterId::Rank(0), StreamKind::Stdout) == "on\n"
+        node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout) == "on\n"
     });
     // The lease expires now, and its kill deadline is within the job's grace period, so the stop
     // signal is due immediately.
@@ -151,7 +159,7 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
         node.report_log.exit_causes(assignment_id(1)),
         [ExitCause::Lost(LostReason::LeaseExpired)]
     );
-    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "on\nsaved\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "on\nsaved\n");
 }
 
 #[tokio::test]
@@ -161,7 +169,8 @@ async fn nothing_starts_without_the_lease() {
     let options = crate::machine::harness::driver_options(data_dir.path(), "n1", cgroups);
     let driver = yard_agent::driver::Driver::start(options).await.unwrap();
     let mut report_rx = driver.report_connected(Sequence(0)).await.unwrap();
-    let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+    let desired =
+        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
     driver
         .apply_desired_set(
             desired,
@@ -171,12 +180,12 @@ async fn nothing_starts_without_the_lease() {
         .unwrap();
     let record_path = crate::machine::harness::shim_directory(data_dir.path(), 1).join("record");
     let is_prepared = || {
-        let history = yard_agent_shim::shim::record::RecordedState::read(&record_path);
-        history.is_ok_and(|history| history.is_prepared)
+        let shim_record = yard_agent_shim::shim::record::RecordedState::read(&record_path);
+        shim_record.is_ok_and(|shim_record| shim_record.is_prepared)
     };
     eventually("the shim is prepared", is_prepared);
-    let history = yard_agent_shim::shim::record::RecordedState::read(&record_path).unwrap();
-    assert!(!history.has_received_start && history.starting_count == 0, "{history:?}");
+    let shim_record = yard_agent_shim::shim::record::RecordedState::read(&record_path).unwrap();
+    assert!(!shim_record.has_received_start && shim_record.starting_count == 0, "{shim_record:?}");
     driver.apply_lease(crate::machine::harness::lease_valid_for(ONE_HOUR_MS)).await.unwrap();
     let mut reports = ReportLog::default();
     while !reports.is_reaped(assignment_id(1)) {
@@ -218,8 +227,8 @@ async fn an_extended_time_limit_applies_to_a_running_task() {
             ..desired_entry(1, single_task(), DesiredPhase::Run)
         }]
     };
-    // The job outlasts the time for which the node waits for a coordinator after the time limit, so
-    // it would be stopped without the extension.
+    // After the time limit, the node briefly waits for a coordinator to act. The job runs longer
+    // than that wait, so it would be stopped without the extension.
     let details = vec![(assignment_id(1), assignment_from_yaml("command: sleep 3; exit 7"))];
     node.send_desired(entries_with_limit(1), details).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;

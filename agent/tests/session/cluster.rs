@@ -192,8 +192,8 @@ impl FakeCluster {
         }
     }
 
-    /// Makes a data call through a coordinator. Returns the agent's messages, of which the first is
-    /// the call's ticket.
+    /// Makes a data call (a request for logs, files or an exec session) through a coordinator.
+    /// Returns the agent's messages, of which the first is the call's ticket.
     pub(crate) async fn request_data(
         &mut self,
         coordinator_id: u64,
@@ -234,15 +234,16 @@ impl FakeCluster {
     pub(crate) async fn collect_data_responses(&mut self) -> Vec<AgentData> {
         let mut responses = Vec::new();
         loop {
-            use yard_proto::internal::agent_data::What;
-            let data = self
+            use yard_proto::internal::agent_data::What as DataResponse;
+            let response = self
                 .wait_for_event(|event| match event {
-                    Event::Data(data) => Some(*data),
+                    Event::Data(response) => Some(*response),
                     _ => None,
                 })
                 .await;
-            let is_last = matches!(data.what, Some(What::End(_) | What::Error(_)));
-            responses.push(data);
+            let is_last =
+                matches!(response.what, Some(DataResponse::End(_) | DataResponse::Error(_)));
+            responses.push(response);
             if is_last {
                 return responses;
             }

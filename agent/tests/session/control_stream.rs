@@ -98,19 +98,22 @@ async fn unacknowledged_reports_are_resent_in_order() {
     start_job(&cluster, leader_id, "exit 0").await;
     let is_reaped = |report: &Report| report.kind == ReportKind::Reaped;
     let should_acknowledge = false;
-    let unacknowledged = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
+    let unacknowledged_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
     cluster.drop_stream(leader_id).await;
     let (_, hello) = cluster.wait_for_hello().await;
-    assert_eq!(hello.sent, 0);
+    assert_eq!(hello.sent, 0, "the new stream has had no batch yet");
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(2));
     let should_acknowledge = true;
-    let resent = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
-    let (first_batch_number, _) = resent[0];
+    let resent_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
+    let (first_batch_number, _) = resent_reports[0];
     assert_eq!(first_batch_number, 1, "batches count from 1 on each stream");
     let without_batch_numbers = |reports: Vec<(u64, Report)>| -> Vec<_> {
         reports.into_iter().map(|(_, report)| report).collect()
     };
-    assert_eq!(without_batch_numbers(unacknowledged), without_batch_numbers(resent));
+    assert_eq!(
+        without_batch_numbers(unacknowledged_reports),
+        without_batch_numbers(resent_reports)
+    );
     // Acknowledged reports are not resent: the next stream has only those of the next assignment.
     let desired = desired_set(Generation(3), &[OTHER_ALLOCATION]);
     cluster
@@ -143,15 +146,15 @@ async fn an_invalid_message_closes_the_stream_and_the_job_keeps_running() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
-    let gate = data_dir.path().join("gate");
-    let command = format!("until test -e {}; do sleep 0.1; done; exit 5", gate.display());
+    let gate_file = data_dir.path().join("gate");
+    let command = format!("until test -e {}; do sleep 0.1; done; exit 5", gate_file.display());
     start_job(&cluster, leader_id, &command).await;
     cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
     // This desired set lets more tasks start than its assignment has.
-    let mut out_of_range = desired_set(Generation(3), &[ALLOCATION]);
-    out_of_range.assignments[0].startable_tasks = 9;
-    let out_of_range = minicbor::to_vec(&out_of_range).unwrap();
-    let invalid_payloads = [b"\xff\xfe\xfd".to_vec(), vec![0x9f; 100_000], out_of_range];
+    let mut out_of_range_set = desired_set(Generation(3), &[ALLOCATION]);
+    out_of_range_set.assignments[0].startable_tasks = 9;
+    let out_of_range_set = minicbor::to_vec(&out_of_range_set).unwrap();
+    let invalid_payloads = [b"\xff\xfe\xfd".to_vec(), vec![0x9f; 100_000], out_of_range_set];
     for payload in invalid_payloads {
         let payload = payload.into();
         cluster
@@ -166,7 +169,7 @@ async fn an_invalid_message_closes_the_stream_and_the_job_keeps_running() {
     control_tx.send(Ok(internal::CoordinatorMessage { what: None })).await.unwrap();
     cluster.wait_for_event(match_stream_closed).await;
     cluster.wait_for_hello().await;
-    std::fs::write(&gate, "").unwrap();
+    std::fs::write(&gate_file, "").unwrap();
     let reports =
         cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
     let exit_cause_of = |report: &Report| match &report.kind {
@@ -194,7 +197,7 @@ async fn the_agent_follows_redirects_to_the_leader() {
         Goodbye { leader: Some(new_leader), reason: "stepping down".into(), removed: false };
     cluster.send(3, ToAgent::Goodbye(goodbye)).await;
     assert_eq!(cluster.wait_for_connection().await, 2);
-    // The agent leaves an unresponsive leader for the next coordinator.
+    // The agent disconnects from an unresponsive leader, and tries the next coordinator.
     cluster.behaviors[&2].lock().unwrap().ignores_pings = true;
     assert_eq!(cluster.wait_for_connection().await, 3);
     agent.stop().await.unwrap();
@@ -229,7 +232,7 @@ async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
             assert_eq!(
                 cluster.wait_for_connection().await,
                 1,
-                "the agent tries it, and disconnects"
+                "the agent tries the old coordinator, and disconnects"
             );
         }
         set_leader_and_incarnation(&cluster, 2, None, incarnation);

@@ -10,7 +10,7 @@ use crate::session::node::{
 use yard_agent::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_common::id::Generation;
 use yard_core::agent::ReportKind;
-use yard_proto::internal::agent_data::What;
+use yard_proto::internal::agent_data::What as DataResponse;
 use yard_proto::internal::member_data::What as DataRequest;
 use yard_proto::internal::{
     AgentData, DataErrorKind, ExecWant, FileListWant, FileWant, GangNode, LogEnd, LogSource,
@@ -31,17 +31,17 @@ fn follow_stdout_request() -> DataRequest {
 
 /// The text and the end marker of a log stream. Its chunks must be contiguous from `start_offset`.
 fn assemble_log(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) {
-    assert_eq!(responses[0].what, Some(What::Ticket(b"ticket".as_slice().into())));
+    assert_eq!(responses[0].what, Some(DataResponse::Ticket(b"ticket".as_slice().into())));
     let mut bytes = Vec::new();
     let mut end = None;
     for response in &responses[1..] {
         match response.what.clone().unwrap() {
-            What::Log(chunk) => {
+            DataResponse::Log(chunk) => {
                 assert_eq!(chunk.offset, start_offset + bytes.len() as u64);
                 bytes.extend_from_slice(&chunk.data);
             }
-            What::LogEnd(log_end) => end = Some(log_end),
-            What::End(_) => {}
+            DataResponse::LogEnd(log_end) => end = Some(log_end),
+            DataResponse::End(_) => {}
             other => panic!("{other:?}"),
         }
     }
@@ -50,7 +50,7 @@ fn assemble_log(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) 
 
 fn final_error_kind(responses: &[AgentData]) -> DataErrorKind {
     match responses.last().unwrap().what.clone().unwrap() {
-        What::Error(error) => error.kind(),
+        DataResponse::Error(error) => error.kind(),
         other => panic!("{other:?}"),
     }
 }
@@ -65,10 +65,10 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     let command = "for i in 1 2 3; do echo line $i; sleep 0.05; done";
     start_job(&cluster, leader_id, command).await;
     let responses = cluster.request_data(leader_id, follow_stdout_request()).await;
-    let (log, end) = assemble_log(&responses, 0);
+    let (log, log_end) = assemble_log(&responses, 0);
     assert_eq!(log, "line 1\nline 2\nline 3\n");
     let line_len = "line 1\n".len() as u64;
-    assert!(end.complete && end.offset == 3 * line_len, "{end:?}");
+    assert!(log_end.complete && log_end.offset == 3 * line_len, "{log_end:?}");
     // After the assignment is released, its logs are still readable from any offset.
     release_job(&cluster, leader_id).await;
     let shim_dir = data_dir.path().join("shims/57-0");
@@ -77,9 +77,9 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     }
     let responses =
         cluster.request_data(leader_id, DataRequest::Log(stdout_request(line_len))).await;
-    let (log, end) = assemble_log(&responses, line_len);
+    let (log, log_end) = assemble_log(&responses, line_len);
     assert_eq!(log, "line 2\nline 3\n");
-    assert!(end.complete, "{end:?}");
+    assert!(log_end.complete, "{log_end:?}");
     let last_line_request = LogWant { tail_lines: 1, ..stdout_request(0) };
     let responses = cluster.request_data(leader_id, DataRequest::Log(last_line_request)).await;
     let (log, _) = assemble_log(&responses, 2 * line_len);
@@ -101,10 +101,10 @@ async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     let gate_dir = tempfile::tempdir().unwrap();
-    let gate = gate_dir.path().join("gate");
+    let gate_file = gate_dir.path().join("gate");
     let command = format!(
         "echo old; echo begun; while [ ! -e {} ]; do sleep 0.1; done; printf '1\\n2\\n3\\n' >&2",
-        gate.display()
+        gate_file.display()
     );
     start_job(&cluster, leader_id, &command).await;
     let mut request = LogWant { follow: true, tail_lines: 1, ..stdout_request(0) };
@@ -112,14 +112,14 @@ async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
     request.sources[0].stream = LogStream::Unspecified.into();
     cluster.start_data_call(leader_id, DataRequest::Log(request)).await;
     let match_log_chunk = |event| match event {
-        Event::Data(data) => matches!(data.what, Some(What::Log(_))).then_some(()),
+        Event::Data(data) => matches!(data.what, Some(DataResponse::Log(_))).then_some(()),
         _ => None,
     };
     cluster.wait_for_event(match_log_chunk).await;
-    std::fs::write(gate, "").unwrap();
+    std::fs::write(gate_file, "").unwrap();
     let mut stderr = Vec::new();
     for data in cluster.collect_data_responses().await {
-        if let Some(What::Log(log)) = data.what
+        if let Some(DataResponse::Log(log)) = data.what
             && log.stream() == LogStream::Stderr
         {
             stderr.extend_from_slice(&log.data);
@@ -178,7 +178,7 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
     let leader_id = cluster.wait_for_connection().await;
     start_job(&cluster, leader_id, "echo quick; echo bad >&2").await;
     cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
-    // Release the assignment before its logs were read.
+    // Release the assignment before the agent has replicated its logs.
     release_job(&cluster, leader_id).await;
     // Expect stdout and stderr on each of two coordinators.
     let mut replicas = Vec::new();
@@ -213,6 +213,18 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
     agent.stop().await.unwrap();
 }
 
+/// A request for `len` bytes of a file of the job, from `offset`. A `len` of 0 reads to the end.
+fn read_request(path: &str, file_root: i32, offset: u64, len: u64) -> DataRequest {
+    DataRequest::File(FileWant {
+        assignment: assignment_ref(ALLOCATION),
+        root: file_root,
+        path: path.into(),
+        offset,
+        len,
+        ..FileWant::default()
+    })
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_are_read_and_no_path_escapes_their_root_as_root() {
     let data_dir = DataDirectory::new();
@@ -220,11 +232,11 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
-    let gate = data_dir.path().join("gate");
+    let gate_file = data_dir.path().join("gate");
     let command = format!(
         "echo said; printf abcdef > f; ln -s ../../../identity/identity.pem key; mkdir d; \
          touch ready; until test -e {}; do sleep 0.1; done",
-        gate.display()
+        gate_file.display()
     );
     start_job(&cluster, leader_id, &command).await;
     cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
@@ -244,23 +256,18 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
     };
     let responses = cluster.request_data(leader_id, list_request("")).await;
     // The first response is the ticket.
-    let Some(What::Files(listing)) = responses[1].what.clone() else { panic!("{responses:?}") };
+    let Some(DataResponse::Files(listing)) = responses[1].what.clone() else {
+        panic!("{responses:?}")
+    };
     let names: Vec<&str> = listing.entries.iter().map(|entry| &*entry.name).collect();
     assert_eq!(names, ["d", "f", "key", "ready", "tmp"]);
-    let read_request = |path: &str, file_root: i32, offset: u64, len: u64| {
-        let assignment = assignment_ref(ALLOCATION);
-        DataRequest::File(FileWant {
-            assignment,
-            root: file_root,
-            path: path.into(),
-            offset,
-            len,
-            ..FileWant::default()
-        })
-    };
-    let responses = cluster.request_data(leader_id, read_request("f", temp_root, 2, 3)).await;
-    let Some(What::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
+    let offset = 2;
+    let len = 3;
+    let responses =
+        cluster.request_data(leader_id, read_request("f", temp_root, offset, len)).await;
+    let Some(DataResponse::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
     assert_eq!((file.offset, &file.data[..], file.size_bytes), (2, &b"cde"[..], 6));
+    let read_whole_file = |path: &str, file_root: i32| read_request(path, file_root, 0, 0);
     for (path, file_root, expected_kind) in [
         ("key", temp_root, DataErrorKind::NotAllowed),
         ("../../../identity/identity.pem", temp_root, DataErrorKind::NotAllowed),
@@ -269,10 +276,10 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
         ("none", temp_root, DataErrorKind::NotFound),
         ("f", FileRoot::Unspecified.into(), DataErrorKind::NotAllowed),
     ] {
-        let responses = cluster.request_data(leader_id, read_request(path, file_root, 0, 0)).await;
+        let responses = cluster.request_data(leader_id, read_whole_file(path, file_root)).await;
         assert_eq!(final_error_kind(&responses), expected_kind, "{path}");
     }
-    std::fs::write(&gate, "").unwrap();
+    std::fs::write(&gate_file, "").unwrap();
     cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
     // A log file is readable even if the job's user owns it: MPI ranks create their own log files,
     // although root owns the directory.
@@ -281,8 +288,8 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
     let nobody_uid = 65_534;
     std::os::unix::fs::chown(&stdout_path, Some(nobody_uid), None).unwrap();
     let responses =
-        cluster.request_data(leader_id, read_request("0.out", FileRoot::Logs.into(), 0, 0)).await;
-    let Some(What::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
+        cluster.request_data(leader_id, read_whole_file("0.out", FileRoot::Logs.into())).await;
+    let Some(DataResponse::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
     assert_eq!(file.data, "said\n");
     agent.stop().await.unwrap();
 }
@@ -320,13 +327,15 @@ async fn the_data_call_limit_applies_per_user() {
     for _ in 0..DATA_CALLS_USER_MAX {
         cluster.start_data_call(leader_id, follow_stdout_request()).await;
         // Wait for this call to connect, or it would receive the next call's request.
-        let is_ticket = |data: &AgentData| matches!(data.what, Some(What::Ticket(_)));
+        let is_ticket = |data: &AgentData| matches!(data.what, Some(DataResponse::Ticket(_)));
         let match_ticket =
             |event| matches!(event, Event::Data(data) if is_ticket(&data)).then_some(());
         cluster.wait_for_event(match_ticket).await;
     }
     let responses = cluster.request_data(leader_id, follow_stdout_request()).await;
-    let Some(What::Error(error)) = &responses.last().unwrap().what else { panic!("{responses:?}") };
+    let Some(DataResponse::Error(error)) = &responses.last().unwrap().what else {
+        panic!("{responses:?}")
+    };
     assert_eq!(error.kind(), DataErrorKind::Busy, "the error is retryable");
     assert!(error.message.contains(&DATA_CALLS_USER_MAX.to_string()), "{}", error.message);
     let list_request = FileListWant {
@@ -339,7 +348,7 @@ async fn the_data_call_limit_applies_per_user() {
     let responses = cluster.collect_data_responses().await;
     // Other errors are acceptable, since the job's directory may not exist yet.
     let is_busy_error = |response: &AgentData| match &response.what {
-        Some(What::Error(error)) => error.kind() == DataErrorKind::Busy,
+        Some(DataResponse::Error(error)) => error.kind() == DataErrorKind::Busy,
         _ => false,
     };
     assert!(!responses.iter().any(is_busy_error), "{responses:?}");

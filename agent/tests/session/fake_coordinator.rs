@@ -104,7 +104,7 @@ pub(crate) struct Behavior {
     pub(crate) ignores_renewals: bool,
     /// Pings are not answered.
     pub(crate) ignores_pings: bool,
-    /// The reply to a return from maintenance is delayed until the agent requests its next window.
+    /// Whether replies to maintenance requests are delayed; see `delay_maintenance_reply`.
     pub(crate) delays_maintenance_reply: bool,
     /// The leader to redirect agents to; `None` if this coordinator leads.
     pub(crate) leader_id: Option<u64>,
@@ -172,9 +172,9 @@ impl FakeCoordinator {
         })
     }
 
-    /// Delays the reply to a maintenance request, so that replies arrive in an unfavorable order.
-    /// The reply to a return waits for the agent's next request. The reply to that request waits
-    /// long enough for the agent to receive the earlier reply first.
+    /// Delays the reply to a maintenance request, to provoke a race. The reply to a return from
+    /// maintenance waits until the agent requests its next window. The reply to that request then
+    /// waits long enough for the agent to receive the earlier reply first.
     async fn delay_maintenance_reply(&self, call: MaintenanceCall) {
         let poll_interval = std::time::Duration::from_millis(20);
         let is_return = call.window_ms == 0;
@@ -237,7 +237,7 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<Streaming<RelayPiece>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
-        Err(Status::unimplemented("a member of before"))
+        Err(Status::unimplemented("an older coordinator"))
     }
 
     type ReachStream = ResponseStream<RelayPiece>;
@@ -246,7 +246,7 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<Streaming<RelayPiece>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
-        Err(Status::unimplemented("a member of before"))
+        Err(Status::unimplemented("an older coordinator"))
     }
 
     type ReadInputStream = ResponseStream<yard_proto::v1::ReadFileResponse>;
@@ -278,14 +278,14 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<FetchTreeRequest>,
     ) -> Result<Response<Self::FetchTreeStream>, Status> {
-        Err(Status::unimplemented("a member of before"))
+        Err(Status::unimplemented("an older coordinator"))
     }
 
     async fn put_output(
         &self,
         _: Request<Streaming<PutOutputRequest>>,
     ) -> Result<Response<PutOutputResponse>, Status> {
-        Err(Status::unimplemented("a member of before"))
+        Err(Status::unimplemented("an older coordinator"))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
@@ -303,8 +303,9 @@ impl AgentService for FakeCoordinator {
                 return Err(Status::unavailable("the answer got lost"));
             }
         }
-        let member_count = self.shared.lock().unwrap().members_in_join_reply;
+        let coordinator_count = self.shared.lock().unwrap().members_in_join_reply;
         let cluster_id = self.shared.lock().unwrap().authority.trust().cluster();
+        let membership_log_index = 1;
         Ok(Response::new(JoinResponse {
             certificate: Some(self.issue_certificate(&request.csr_der, node_id)?),
             node_id,
@@ -312,7 +313,7 @@ impl AgentService for FakeCoordinator {
             generation: 1,
             cluster_id: convert::cluster_id_bytes(cluster_id),
             incarnation: 1,
-            members: Some(self.members(member_count, 1)),
+            members: Some(self.members(coordinator_count, membership_log_index)),
             lease_ms: LEASE_MS,
             is_managed: false,
         }))
@@ -329,8 +330,8 @@ impl AgentService for FakeCoordinator {
         if self.behavior.lock().unwrap().ignores_renewals {
             return std::future::pending().await;
         }
-        let members = self.shared.lock().unwrap().members.clone();
-        let voters = members.iter().map(|(id, _)| MemberId(*id));
+        let coordinators = self.shared.lock().unwrap().members.clone();
+        let voters = coordinators.iter().map(|(id, _)| MemberId(*id));
         let ack = RenewalAck {
             member: MemberId(self.id),
             node: renewal.node,
@@ -364,9 +365,9 @@ impl AgentService for FakeCoordinator {
         let (control_tx, control_rx) = mpsc::channel(64);
         let leader_id = self.behavior.lock().unwrap().leader_id;
         if let Some(leader_id) = leader_id {
-            let members = self.shared.lock().unwrap().members.clone();
+            let coordinators = self.shared.lock().unwrap().members.clone();
             let (member_id, address) =
-                members.into_iter().find(|(id, _)| *id == leader_id).unwrap();
+                coordinators.into_iter().find(|(id, _)| *id == leader_id).unwrap();
             let leader = Some(MemberAddress { member_id, address });
             let goodbye = Goodbye { leader, reason: "another one leads".into(), removed: false };
             control_tx.send(Ok(coordinator_message(ToAgent::Goodbye(goodbye)))).await.unwrap();
@@ -376,11 +377,12 @@ impl AgentService for FakeCoordinator {
             let behavior = self.behavior.lock().unwrap();
             (behavior.reported_sequence, behavior.incarnation)
         };
+        let membership_log_index = 2;
         let welcome = Welcome {
             feature_level: 0,
             term: 1,
             member_id: self.id,
-            members: Some(self.members(usize::MAX, 2)),
+            members: Some(self.members(usize::MAX, membership_log_index)),
             lease_ms: LEASE_MS,
             reported_sequence,
             incarnation,

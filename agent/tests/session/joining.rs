@@ -29,8 +29,8 @@ async fn a_valid_token_creates_a_node() {
     let mut cluster = FakeCluster::start(1).await;
     let token = cluster.create_join_token();
     let options = join_options(&data_dir, token.clone(), vec![cluster.address(1)]);
-    let joined = join(options.clone()).await.unwrap();
-    assert_eq!((joined.node, &*joined.name), (NodeId(FIRST_NODE_ID), "n1"));
+    let joined_node = join(options.clone()).await.unwrap();
+    assert_eq!((joined_node.node, &*joined_node.name), (NodeId(FIRST_NODE_ID), "n1"));
     let identity_dir = data_dir.path().join("identity");
     let identity = Identity::load(&identity_dir).unwrap();
     assert_eq!(identity.peer().principal, Principal::Node(NodeId(FIRST_NODE_ID)));
@@ -40,7 +40,7 @@ async fn a_valid_token_creates_a_node() {
     assert!(!identity_dir.join("join").exists());
     // Joining again with the same token sends no request.
     assert_eq!(drain_join_requests(&mut cluster).len(), 1);
-    assert_eq!(join(options).await.unwrap(), joined);
+    assert_eq!(join(options).await.unwrap(), joined_node);
     assert!(drain_join_requests(&mut cluster).is_empty());
 }
 
@@ -59,9 +59,9 @@ async fn a_retry_repeats_the_same_join_request() {
     cluster.shared.lock().unwrap().join_replies_to_drop = 1;
     options.retry_timeout = Duration::from_secs(30);
     options.node_name = "other".into();
-    let joined = join(options).await.unwrap();
-    assert_eq!((joined.node, &*joined.name), (NodeId(FIRST_NODE_ID), "n1"));
-    let request_keys: Vec<_> = drain_join_requests(&mut cluster)
+    let joined_node = join(options).await.unwrap();
+    assert_eq!((joined_node.node, &*joined_node.name), (NodeId(FIRST_NODE_ID), "n1"));
+    let request_ids_and_keys: Vec<_> = drain_join_requests(&mut cluster)
         .into_iter()
         .map(|event| match event {
             Event::Join { request_id, key_sha256 } => (request_id, key_sha256),
@@ -69,30 +69,32 @@ async fn a_retry_repeats_the_same_join_request() {
         })
         .collect();
     assert!(
-        request_keys.len() == 3 && request_keys.iter().all(|key| *key == request_keys[0]),
-        "{request_keys:?}"
+        request_ids_and_keys.len() == 3
+            && request_ids_and_keys.iter().all(|id_and_key| *id_and_key == request_ids_and_keys[0]),
+        "{request_ids_and_keys:?}"
     );
 }
 
 #[tokio::test]
 async fn a_used_token_is_refused_and_leaves_no_node() {
-    let first_root = DataDirectory::new();
-    let second_root = DataDirectory::new();
+    let first_data_dir = DataDirectory::new();
+    let second_data_dir = DataDirectory::new();
     let cluster = FakeCluster::start(1).await;
     let token = cluster.create_join_token();
     let addresses = vec![cluster.address(1)];
-    join(join_options(&first_root, token.clone(), addresses.clone())).await.unwrap();
+    join(join_options(&first_data_dir, token.clone(), addresses.clone())).await.unwrap();
     let error =
-        join(join_options(&second_root, token.clone(), addresses.clone())).await.unwrap_err();
+        join(join_options(&second_data_dir, token.clone(), addresses.clone())).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "the cluster refused the join request: the token is not valid (Y2012)"
     );
     // The first directory already belongs to a node, so even a new token is refused.
-    let error =
-        join(join_options(&first_root, cluster.create_join_token(), addresses)).await.unwrap_err();
+    let error = join(join_options(&first_data_dir, cluster.create_join_token(), addresses))
+        .await
+        .unwrap_err();
     assert!(matches!(error, JoinError::AlreadyJoined { .. }), "{error}");
-    let error = Service::start(agent_options(&second_root)).await.unwrap_err();
+    let error = Service::start(agent_options(&second_data_dir)).await.unwrap_err();
     assert!(matches!(error, ServiceError::NotJoined(_)), "{error}");
     let error_text = format!("{error:?}{error}");
     assert!(!error_text.contains(&token.secret.reveal()[..8]));
@@ -153,10 +155,10 @@ async fn an_agent_that_lost_its_report_history_restarts_with_a_new_boot_id() {
     let agent_task = tokio::spawn(yard_agent::service::run(agent_options(&data_dir)));
     let boot_id_of = |hello: Hello| Inventory::from_payload(&hello.inventory).unwrap().boot_id;
     let (_, first_hello) = cluster.wait_for_hello().await;
-    let (leader_id, hello) = cluster.wait_for_hello().await;
+    let (leader_id, second_hello) = cluster.wait_for_hello().await;
     assert_ne!(
         boot_id_of(first_hello),
-        boot_id_of(hello),
+        boot_id_of(second_hello),
         "a new boot id makes the cluster end its old attempts"
     );
     // The agent numbers its reports after the last one that the cluster received.

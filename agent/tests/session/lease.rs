@@ -52,12 +52,12 @@ async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
     cluster.behaviors[&2].lock().unwrap().ignores_renewals = true;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
-    let mut reached_ids = BTreeSet::new();
-    while reached_ids.len() < 3 {
+    let mut reached_coordinator_ids = BTreeSet::new();
+    while reached_coordinator_ids.len() < 3 {
         let (coordinator_id, renewal) = cluster.wait_for_event(extract_renewal).await;
         assert_eq!((renewal.node, renewal.lease), (NodeId(FIRST_NODE_ID), LeaseId(1)));
         assert_eq!(renewal.lease_ms, LEASE_MS);
-        reached_ids.insert(coordinator_id);
+        reached_coordinator_ids.insert(coordinator_id);
     }
     // While coordinator 2 is stuck, the other two keep receiving renewals.
     let mut last_sent_at_ms = [0; 2];
@@ -185,8 +185,8 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
-    let gate = data_dir.path().join("gate");
-    let command = format!("until test -e {}; do sleep 0.1; done; exit 3", gate.display());
+    let gate_file = data_dir.path().join("gate");
+    let command = format!("until test -e {}; do sleep 0.1; done; exit 3", gate_file.display());
     start_job(&cluster, leader_id, &command).await;
     let start_reports = cluster
         .acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_)))
@@ -198,10 +198,10 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     let remaining_ms = lease.maintenance_until_ms - yard_agent_sys::boot_ms();
     assert!((60_000..120_000).contains(&remaining_ms), "{lease:?}");
     // The job exits meanwhile, and the next agent reports its status.
-    std::fs::write(&gate, "").unwrap();
+    std::fs::write(&gate_file, "").unwrap();
     let agent = Service::start(agent_options(&data_dir)).await.unwrap();
     let (_, hello) = cluster.wait_for_hello().await;
-    assert_eq!(hello.sent, 0);
+    assert_eq!(hello.sent, 0, "the new stream has had no batch yet");
     let exit_reports =
         cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Reaped)).await;
     let exits = exit_reports.iter().find_map(|report| match &report.kind {
@@ -209,7 +209,8 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
         _ => None,
     });
     assert_eq!(exits.unwrap()[0].cause, yard_common::ExitCause::Exited(3));
-    // Ranks rely on the granted window, so the agent keeps it, and only reports that it is back.
+    // Ranks rely on the granted window, so the agent keeps it, and only reports that it has
+    // returned.
     assert_eq!(wait_for_maintenance_call(&cluster, 1).await, KEEP_WINDOW);
     release_job(&cluster, leader_id).await;
     // The window is kept even without a job: shims that start from now on also read its deadline

@@ -16,7 +16,7 @@ use yard_common::spec::JobSpec;
 use yard_core::agent::ReportKind;
 
 /// The fields of `/proc/PID/status` of the log exporter, which is this process's child with the
-/// argument `deliver`.
+/// subcommand `deliver`.
 fn exporter_status() -> Option<BTreeMap<String, String>> {
     let own_pid = std::process::id().to_string();
     let read_file =

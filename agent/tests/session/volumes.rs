@@ -60,11 +60,11 @@ async fn run_job(
     cluster: &mut FakeCluster,
     leader_id: u64,
     generation: Generation,
-    job: Detail,
+    detail: Detail,
 ) -> (ExitCause, String, String) {
-    let allocation = job.allocation_id;
+    let allocation = detail.allocation_id;
     let desired = desired_set(generation, &[allocation]);
-    cluster.send(leader_id, desired_message(&desired, vec![job])).await;
+    cluster.send(leader_id, desired_message(&desired, vec![detail])).await;
     let is_of_job = |report: &Report| report.assignment == assignment_id(allocation);
     let is_last = |report: &Report| is_of_job(report) && report.kind == ReportKind::Reaped;
     let reports = cluster.acknowledge_reports_until(is_last).await;
@@ -119,14 +119,10 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
                 grep \" $PWD/\" /proc/self/mountinfo | cut -d\" \" -f6'\n\
                 mounts: [{name: data, sub: sets/a, path: in, read_only: true}, \
                          {name: fast, path: fast}]";
-    let (cause, stdout, prepare_log) = run_job(
-        &data_dir,
-        &mut cluster,
-        leader_id,
-        Generation(2),
-        job_detail(57, yaml, &find_volume),
-    )
-    .await;
+    let allocation = 57;
+    let detail = job_detail(allocation, yaml, &find_volume);
+    let (cause, stdout, prepare_log) =
+        run_job(&data_dir, &mut cluster, leader_id, Generation(2), detail).await;
     assert_eq!((cause, &*prepare_log), (ExitCause::Exited(0), ""));
     let (messages, mount_flags) = stdout.split_at(stdout.find("full\n").unwrap() + "full\n".len());
     assert_eq!(messages, "1\nread-only\nfull\n");
@@ -136,14 +132,10 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
     // The mount point is accessible regardless of the job's umask.
     let yaml = "umask: \"0077\"\ncommand: 'cat $YARD_JOB_MOUNT_ROOT/in/one'\n\
                 mounts: [{name: data, sub: sets/a, path: in}]";
-    let (cause, stdout, _) = run_job(
-        &data_dir,
-        &mut cluster,
-        leader_id,
-        Generation(3),
-        job_detail(56, yaml, &find_volume),
-    )
-    .await;
+    let allocation = 56;
+    let detail = job_detail(allocation, yaml, &find_volume);
+    let (cause, stdout, _) =
+        run_job(&data_dir, &mut cluster, leader_id, Generation(3), detail).await;
     assert_eq!((cause, &*stdout), (ExitCause::Exited(0), "1\n"));
     // Mounts do not bypass the user's permissions, and `sub` cannot escape its volume.
     for (allocation, mount, expected_reason) in [
@@ -153,10 +145,10 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
         (61, "{name: data, path: /yard-test/none}", "this node has no such directory"),
     ] {
         let yaml = format!("command: 'true'\nmounts: [{mount}]");
-        let job = job_detail(allocation, &yaml, &find_volume);
+        let detail = job_detail(allocation, &yaml, &find_volume);
         let generation = Generation(allocation);
         let (cause, _, prepare_log) =
-            run_job(&data_dir, &mut cluster, leader_id, generation, job).await;
+            run_job(&data_dir, &mut cluster, leader_id, generation, detail).await;
         assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup), "{prepare_log}");
         assert!(
             prepare_log.starts_with("mounts: ") && prepare_log.contains(expected_reason),

@@ -1,8 +1,8 @@
 //! The executable that tests run as the shim, as the replacement for `ssh`, and as a killable
 //! agent.
 //!
-//! As `host agent DATA_DIR CGROUP`, it reads one command per line from standard input (`desired`,
-//! `lease` or `acknowledged`), and prints each report as a line of hex-encoded CBOR.
+//! With the arguments `agent DATA_DIR CGROUP`, it reads one command per line from standard input
+//! (`desired`, `lease` or `acknowledged`), and prints each report as a line of hex-encoded CBOR.
 #![forbid(unsafe_code)]
 
 use std::io::{BufRead, Write};
@@ -30,18 +30,18 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let Ok(runtime) = runtime else { return ExitCode::FAILURE };
-    let handle = match runtime.block_on(Driver::start(driver_options(data_dir, cgroup_name))) {
-        Ok(handle) => handle,
+    let driver = match runtime.block_on(Driver::start(driver_options(data_dir, cgroup_name))) {
+        Ok(driver) => driver,
         Err(error) => {
             eprintln!("the agent does not start: {error}");
             return ExitCode::FAILURE;
         }
     };
-    let Ok(mut reports) = runtime.block_on(handle.report_connected(Sequence(0))) else {
+    let Ok(mut report_rx) = runtime.block_on(driver.report_connected(Sequence(0))) else {
         return ExitCode::FAILURE;
     };
     let report_printer = runtime.spawn(async move {
-        while let Some(report) = reports.recv().await {
+        while let Some(report) = report_rx.recv().await {
             let bytes = minicbor::to_vec(&report).unwrap_or_default();
             let mut stdout = std::io::stdout().lock();
             let _ = writeln!(stdout, "{}", encode_hex(&bytes));
@@ -58,7 +58,7 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
                 let (Some(desired), Some(details)) = (desired, details) else {
                     return ExitCode::FAILURE;
                 };
-                runtime.block_on(handle.apply_desired_set(desired, details)).is_ok()
+                runtime.block_on(driver.apply_desired_set(desired, details)).is_ok()
             }
             ["lease", expires_in_ms, fenced_in_ms] => {
                 let to_deadline =
@@ -73,11 +73,11 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
                     maintenance_until_ms: 0,
                     grace_ms_max: 0,
                 };
-                runtime.block_on(handle.apply_lease(lease)).is_ok()
+                runtime.block_on(driver.apply_lease(lease)).is_ok()
             }
             ["acknowledged", last_sequence] => {
                 let last_sequence = Sequence(last_sequence.parse().unwrap_or(0));
-                runtime.block_on(handle.report_acknowledged(last_sequence)).is_ok()
+                runtime.block_on(driver.report_acknowledged(last_sequence)).is_ok()
             }
             _ => false,
         };
@@ -85,7 +85,7 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    let has_stopped_cleanly = runtime.block_on(handle.shutdown()).is_ok();
+    let has_stopped_cleanly = runtime.block_on(driver.shutdown()).is_ok();
     let _ = runtime.block_on(report_printer);
     if has_stopped_cleanly { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -71,14 +71,14 @@ fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::
         let mut headers = head_lines.iter().filter_map(|line| line.split_once(": "));
         headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
     };
-    let mut body =
+    let mut request_body =
         vec![0; find_header("Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0)];
-    reader.read_exact(&mut body)?;
+    reader.read_exact(&mut request_body)?;
     let mut request_line_parts = head_lines.first().map_or("", String::as_str).split([' ', '?']);
     let method = request_line_parts.next().unwrap_or("");
     let path = request_line_parts.next().unwrap_or("");
     let mut state = state.lock().expect("the lock is not poisoned");
-    state.requests.push(format!("{method} {path} {}", String::from_utf8_lossy(&body)));
+    state.requests.push(format!("{method} {path} {}", String::from_utf8_lossy(&request_body)));
     let (is_allowed, refusal_status) = match path.split('/').nth(1) {
         Some("metadata") => (
             find_header("Metadata") == Some("true") && head_lines[0].contains("?api-version="),
@@ -94,19 +94,20 @@ fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::
             401,
         ),
     };
-    let (status, text) = match state.items.get(path).cloned() {
+    let (status, response_body) = match state.items.get(path).cloned() {
         _ if !is_allowed => (refusal_status, String::new()),
-        Some(text) if text == NEVER_RESPOND => {
+        Some(response_body) if response_body == NEVER_RESPOND => {
             state.unanswered_streams.push(stream);
             return Ok(());
         }
-        Some(text) => (200, text),
+        Some(response_body) => (200, response_body),
         None => (404, String::new()),
     };
     drop(state);
-    let content_length = text.len();
+    let content_length = response_body.len();
     let response = format!(
-        "HTTP/1.1 {status} -\r\nDate: {SERVER_DATE}\r\nContent-Length: {content_length}\r\n\r\n{text}"
+        "HTTP/1.1 {status} -\r\nDate: {SERVER_DATE}\r\nContent-Length: {content_length}\r\n\r\n\
+         {response_body}"
     );
     stream.write_all(response.as_bytes())
 }
