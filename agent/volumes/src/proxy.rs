@@ -40,8 +40,8 @@ impl Proxy {
             section.report_conflict("proxy", "***", "this is not an HTTP or HTTPS URL", fix);
         }
         section.describe("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
-        let bypass = section.optional("no_proxy", "hosts such as \"minio,.example.org\"");
-        Proxy { https: url.clone(), http: url, bypass }
+        let bypass_hosts = section.optional("no_proxy", "hosts such as \"minio,.example.org\"");
+        Proxy { https: url.clone(), http: url, bypass: bypass_hosts }
     }
 
     /// Fills in the missing settings from the environment, which `read_variable` reads.

@@ -10,7 +10,8 @@ use yard_core::launch::MountSpec;
 pub enum VolumeSource {
     /// A directory of the node.
     Local(String),
-    /// A volume that this request mounts. The caller must fill in the request's `consumer`.
+    /// A volume that must be mounted first, with this request. The caller must fill in the
+    /// request's `consumer`.
     NeedsMount(HelperRequest),
 }
 

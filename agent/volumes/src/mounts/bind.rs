@@ -133,8 +133,8 @@ impl BindList {
     fn mount_in_job_namespace(&self) -> Result<(), MountFailure> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(|errno| format!("cannot set the user's groups: {errno}"))?;
-        let result =
-            JobMounts::take_inherited().and_then(|mounts| mounts.run_inside(|| self.mount_all()));
+        let result = JobMounts::take_inherited()
+            .and_then(|job_namespace| job_namespace.run_inside(|| self.mount_all()));
         result.map_err(|error| format!("mounts: cannot enter the job's namespace: {error}"))?
     }
 
@@ -213,9 +213,9 @@ impl BindList {
         mount(NONE, &*proc_fd_path(&target), NONE, flags, NONE).map_err(to_failure)
     }
 
-    /// Fails if the job's user cannot enter a required volume; for other volumes, prints a note. A
-    /// directory that can be entered but not listed is usable, as is common for the parent of home
-    /// directories.
+    /// Fails if the job's user cannot enter a required volume; for an optional volume, only prints
+    /// a note. A directory that can be entered but not listed is usable, as is common for the
+    /// parent of home directories.
     fn check_access(&self, bind: &Bind, source: &OwnedFd) -> Result<(), MountFailure> {
         let _identity_guard = FsIdentityGuard::switch_to(self.owner);
         let is_denied = |flags: OFlag| {

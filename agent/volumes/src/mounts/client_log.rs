@@ -27,7 +27,8 @@ const CAUSE_UPLOAD_RETRYING: &str =
 const CAUSE_FILE_TOO_LARGE: &str =
     "a file has more than 10,000 parts: raise the volume's option part_size";
 
-/// Each entry has a client's program, a substring of a line in its log, and the cause to report.
+/// Each entry has the name of a mount client, a substring of a line in its log, and the cause to
+/// report.
 const ERROR_PATTERNS: &[(&str, &str, &str)] = &[
     ("gcsfuse", "FlushFile: ", "a file could not be uploaded"),
     ("rclone", RCLONE_UPLOAD_FAILED_PATTERN, CAUSE_UPLOAD_RETRYING),

@@ -15,7 +15,7 @@ pub(super) const CLIENT_RECORD_FILE: &str = "running";
 /// How a volume's client was started. Mounts made by agents before 0.5 have no record.
 #[derive(Clone, Encode, Decode)]
 pub(super) struct ClientRecord {
-    /// The request, with the credentials that the client has now.
+    /// The mount request, with the client's current credentials.
     #[n(0)]
     pub(super) request: MountRequest,
     /// The client's program; empty for a custom volume.

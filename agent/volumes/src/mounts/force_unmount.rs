@@ -61,9 +61,9 @@ pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> R
     Ok(())
 }
 
-/// Repeatedly makes the pending I/O of a job's killed processes fail, until they have exited: a
-/// killed process continues by flushing its next file, and blocks again. This must happen first,
-/// since it is impossible once the mount is detached.
+/// Repeatedly makes the pending I/O of a job's killed processes fail, until they have exited: after
+/// each failure, a killed process flushes its next file, and blocks again. This must happen before
+/// the mount is detached, since it is impossible afterwards.
 fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
     let deadline = Instant::now() + UNBLOCK_TIMEOUT;
     // If this does not succeed, the caller detaches the mount anyway.

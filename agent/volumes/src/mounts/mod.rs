@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! /run/yard/<agent>/volumes/   a tmpfs, so that credentials never reach a disk
-//!   <key>/at                   the mount point
+//!   <key>/at                   the mount point; see `mount_key` for the key
 //!         uses/57-0            one file per consumer, which holds the volume's path in that job
 //!         what                 the volume's spec, without its credentials
 //!         said                 the log of its client
@@ -291,17 +291,17 @@ mod tests;
 pub const CLIENT_CGROUP: &str = "volumes";
 
 /// The name of a volume's directory: a hash of everything that jobs must have in common to share a
-/// mount. `exclusive_to` has the uid and gid if the mount is limited to one user, and the consumer
-/// if it is limited to one consumer.
+/// mount. `exclusive_to` is a pair: the uid and gid if the mount is limited to one user, and the
+/// consumer if it is limited to one consumer.
 pub fn mount_key(
     spec: &MountSpec,
     credentials: Option<&str>,
     exclusive_to: (Option<(u32, u32)>, Option<String>),
 ) -> String {
     let MountSpec { kind, source, options, secret, read_only, reachability_capability, .. } = spec;
-    // The name of `reachability_capability` depends on the workspace of the secret, so hashing it
-    // separates workspaces. Two workspaces must not share a mount even if their secrets are equal
-    // now: one of them may rotate its secret.
+    // `reachability_capability` is a name that depends on the workspace of the secret, so hashing
+    // it separates workspaces. Two workspaces must not share a mount even if their secrets are
+    // equal now: one of them may rotate its secret.
     let settings = (
         kind,
         source,

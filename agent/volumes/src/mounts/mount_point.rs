@@ -1,9 +1,9 @@
 //! Finds the directory on which a job's volume is mounted, and creates it if that is allowed.
 //!
 //! **Invariant:** the path is traversed as the job's user, without following symlinks. Root creates
-//! a directory only in the job's scratch directory, directly in `/mnt` and `/data`, and further
-//! below these two where only root can write. So a job can neither probe nor change the directories
-//! of other users.
+//! a directory only in three places: in the job's scratch directory, directly in `/mnt` or `/data`,
+//! and in a deeper directory of those two that only root can write to. So a job can neither probe
+//! nor change the directories of other users.
 
 use super::bind::{DIRECTORY_OPEN_FLAGS, MountFailure, open_trusted_dir};
 use nix::errno::Errno;

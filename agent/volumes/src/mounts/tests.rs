@@ -78,7 +78,7 @@ impl Drop for Sshd {
     }
 }
 
-/// A fake node: the volumes of one test, in a temporary directory.
+/// The volumes of one test, in a temporary directory.
 struct Node {
     directory: tempfile::TempDir,
 }
@@ -143,8 +143,9 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
         mount("a", consumer, share.path(), &host_key).unwrap();
     }
     fs::write(node.mount_point("a").join("made"), "x").unwrap();
-    node.execute("a", "", Operation::Probe).unwrap();
-    node.execute("a", "", Operation::Flush).unwrap();
+    let no_consumer = "";
+    node.execute("a", no_consumer, Operation::Probe).unwrap();
+    node.execute("a", no_consumer, Operation::Flush).unwrap();
     assert_eq!(fs::read_to_string(share.path().join("made")).unwrap(), "x");
     assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), NOBODY_ID);
     let entry = mount_table::find(&node.mount_point("a")).unwrap().unwrap();

@@ -23,7 +23,7 @@ pub struct PendingUploads {
 #[derive(Debug)]
 struct DirtyFile {
     state_path: PathBuf,
-    /// The modification time in the state file. Null matches any modification time.
+    /// The modification time in the state file. JSON `null` matches any modification time.
     modified_at: Value,
 }
 
@@ -42,29 +42,29 @@ impl PendingUploads {
         let Ok(bind_list) = minicbor::decode::<BindList>(&bytes) else {
             return PendingUploads::default();
         };
-        let mut dirty_by_mount = Vec::new();
+        let mut dirty_files = Vec::new();
         for bind in bind_list.mounts.iter().filter(|bind| !bind.is_read_only) {
             let BindSource::Volume(directory) = &bind.source else { continue };
             let target = Path::new(&bind_list.scratch_dir).join(&bind.target);
             let states_dir = kind::upload_states_dir(Path::new(directory));
-            dirty_by_mount.extend(
+            dirty_files.extend(
                 find_dirty_files(&states_dir).into_iter().map(|file| (target.clone(), file)),
             );
         }
         let open_paths =
-            if dirty_by_mount.is_empty() { Vec::new() } else { list_open_files(&list_job_pids()) };
-        PendingUploads::select(dirty_by_mount, &open_paths, checkpoint)
+            if dirty_files.is_empty() { Vec::new() } else { list_open_files(&list_job_pids()) };
+        PendingUploads::select(dirty_files, &open_paths, checkpoint)
     }
 
-    /// Selects the files to wait for. `dirty_by_mount` pairs each file with its volume's path in
-    /// the job, and `open_paths` are the files that the job has open.
+    /// Selects the files to wait for. In `dirty_files`, each file is paired with the path at which
+    /// the job sees its volume. `open_paths` are the files that the job has open.
     fn select(
-        dirty_by_mount: Vec<(PathBuf, DirtyFile)>,
+        dirty_files: Vec<(PathBuf, DirtyFile)>,
         open_paths: &[PathBuf],
         checkpoint: Option<&Path>,
     ) -> PendingUploads {
         let mut uploads = PendingUploads::default();
-        for (target, DirtyFile { state_path, modified_at }) in dirty_by_mount {
+        for (target, DirtyFile { state_path, modified_at }) in dirty_files {
             // Skip Trainyard's own files, such as the record of the previous checkpoint report.
             if state_path
                 .file_name()
@@ -91,9 +91,9 @@ impl PendingUploads {
         uploads
     }
 
-    /// Forgets the files that need no more waiting, and returns whether none remains. A file that
-    /// the job has deleted or rewritten meanwhile is not waited for: a file that changes every
-    /// second is never uploaded.
+    /// Removes the files that are no longer pending, and returns whether none remains. A file that
+    /// the job has deleted or rewritten meanwhile does not count as pending, since a file that
+    /// changes every second would never be uploaded.
     pub fn poll_done(&mut self) -> bool {
         while let Some(DirtyFile { state_path, modified_at }) = self.files.last() {
             let is_unchanged = |current_modified_at: Value| {
@@ -180,10 +180,10 @@ mod tests {
             .unwrap();
         };
         let find_uploads = |open_path: &str| {
-            let dirty_by_mount =
+            let dirty_files =
                 find_dirty_files(states_dir.path()).into_iter().map(|file| ("/data".into(), file));
             PendingUploads::select(
-                dirty_by_mount.collect(),
+                dirty_files.collect(),
                 &[open_path.into()],
                 Some(Path::new("/data/ck")),
             )

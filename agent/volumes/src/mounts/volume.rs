@@ -26,7 +26,7 @@ use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::{cgroup, process};
 use yard_core::launch::MountSpec;
 
-/// The limit on mounts stacked on one mount point, which dead clients may leave behind.
+/// The limit on mounts stacked on one mount point. Dead clients may leave such stacks behind.
 const STACKED_MOUNTS_MAX: usize = 8;
 /// The name of the mount point in a volume's directory.
 pub(super) const MOUNT_POINT_DIR: &str = "at";
@@ -328,8 +328,8 @@ impl<'a> VolumeDirectory<'a> {
     /// Starts the client, and waits until the volume is mounted. Returns the client's process id.
     fn start_client(self, client: &PreparedClient) -> Result<u32, MountFailure> {
         let log_path = self.file_path(CLIENT_LOG_FILE);
-        // Append to the log: the other consumers of a mount whose client died keep their offsets in
-        // it.
+        // Append to the log: if this client replaces a dead one, the offsets that other consumers
+        // have recorded must stay valid.
         let start_offset = fs::metadata(&log_path).map_or(0, |metadata| metadata.len());
         let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&log_path);
         let log = log.map_err(io_error_formatter("open", &log_path))?;
@@ -531,9 +531,9 @@ impl<'a> VolumeDirectory<'a> {
         lock_file(&path).map_err(io_error_formatter("lock", &path))
     }
 
-    /// Takes the volume's lock; returns `None` if its holder hangs. A forced unmount tries this
-    /// first, since without the lock it might remove a mount that another helper has just decided
-    /// to use.
+    /// Takes the volume's lock; returns `None` if it is not free within [`FORCED_LOCK_TIMEOUT`].
+    /// Even a forced unmount tries to take it, since without the lock it might remove a mount that
+    /// another helper has just decided to use.
     fn lock_with_timeout(self) -> Option<File> {
         let path = self.directory.join("lock");
         let deadline = Instant::now() + FORCED_LOCK_TIMEOUT;

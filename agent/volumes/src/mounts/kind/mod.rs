@@ -59,8 +59,8 @@ pub struct VolumeKind {
     /// Whether the mount presents all files as owned by one user. If so, each Unix user gets a
     /// separate mount.
     pub is_per_user: bool,
-    /// The clients, in order of preference. Empty for the kinds that need no client, and are
-    /// mounted separately for each job.
+    /// The clients, in order of preference. Empty for `local` and `tmpfs`, which need no client and
+    /// are mounted separately for each job.
     clients: &'static [MountClient],
 }
 
@@ -72,8 +72,8 @@ struct MountClient {
     package: &'static str,
     /// Programs or files of which the client needs at least one, if any are listed.
     needs_one_of: &'static [&'static str],
-    /// Whether the client supports all writes that its kind promises. If not, it is used only for
-    /// read-only mounts.
+    /// Whether the client supports all write operations that are documented for its kind. If not,
+    /// it is used only for read-only mounts.
     supports_writes: bool,
     /// Whether the program stays in the foreground while its volume is mounted.
     stays_in_foreground: bool,
@@ -100,8 +100,8 @@ enum Blame {
 pub(super) struct Invocation {
     /// Overrides the client's program.
     program: Option<String>,
-    /// The arguments of a run that checks the server, and must succeed before the mount: some
-    /// clients mount even a missing bucket.
+    /// The arguments with which the client checks the server. That check must succeed before the
+    /// mount, since some clients mount even a missing bucket.
     check_args: Option<Vec<String>>,
     pub(super) args: Vec<String>,
     /// Environment variables in addition to `PATH` and `LANG`.
@@ -144,7 +144,7 @@ impl VolumeKind {
     }
 
     /// Returns the path of an installed client that supports writes. The path is empty if the kind
-    /// has no fixed client. The error lists the packages to install.
+    /// needs no client, or is `custom`. The error lists the packages to install.
     pub fn find_client_path(&self) -> Result<String, String> {
         if self.clients.is_empty() {
             return Ok(String::new());
@@ -309,13 +309,14 @@ fn explain_output(program: &str, known_errors: &[KnownError], output: &str) -> M
     // Some clients already prefix their lines with their name.
     let prefix_with_program =
         |line: &str| format!("{program}: {}", line.trim_start_matches(&format!("{program}: ")));
-    let first_match = known_errors.iter().find_map(|(pattern, blame, advice)| {
+    let first_match = known_errors.iter().find_map(|(pattern, blame, explanation)| {
         let line = output.lines().find(|line| line.contains(*pattern))?;
-        Some((line, blame, advice))
+        Some((line, blame, explanation))
     });
     match first_match {
-        Some((line, blame, advice)) => {
-            let reason = format!("{advice} ({})", prefix_with_program(&quote_last_lines(line)));
+        Some((line, blame, explanation)) => {
+            let reason =
+                format!("{explanation} ({})", prefix_with_program(&quote_last_lines(line)));
             MountFailure { reason, is_job_fault: *blame == Blame::Volume }
         }
         None => prefix_with_program(&quote_last_lines(output)).into(),

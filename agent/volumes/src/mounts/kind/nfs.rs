@@ -15,8 +15,8 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: invocation,
-        // None of these errors blames the volume, since a server that is still starting causes
-        // several of them too.
+        // None of these errors blames the volume, since several of them also occur while a server
+        // is still starting.
         known_errors: &[
             (
                 "access denied",

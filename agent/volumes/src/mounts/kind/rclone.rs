@@ -58,8 +58,7 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
     ("Error 401", Blame::Volume, "the server rejected the credentials in the secret"),
 ];
 
-/// rclone as the client of one kind of volume, which supplies the function that builds the
-/// invocation.
+/// Describes rclone as a mount client. Each kind of volume passes its own `build_invocation`.
 pub(super) const fn client(
     build_invocation: fn(&MountRequest, VolumeDirectory<'_>) -> Result<Invocation, MountFailure>,
 ) -> MountClient {
@@ -176,9 +175,9 @@ pub(super) fn is_throttled(output: &str) -> bool {
     THROTTLE_PATTERNS.iter().any(|pattern| output.contains(pattern))
 }
 
-/// Probes the server of a running client with one request. A lookup in the mount would either list
-/// the whole root directory, or be answered from the cache. The error is a phrase from
-/// [`describe_check_failure`].
+/// Probes the server of a running client with one request. The probe bypasses the mount, where a
+/// lookup would either list the whole root directory, or be answered from the cache. The error is a
+/// phrase from [`describe_check_failure`].
 pub(in crate::mounts) fn probe_server(record: &ClientRecord) -> Result<(), String> {
     let Some(args) = &record.check_args else { return Ok(()) };
     match run_server_check(PROGRAM, args, &record.variables) {
@@ -190,12 +189,13 @@ pub(in crate::mounts) fn probe_server(record: &ClientRecord) -> Result<(), Strin
 /// Clears rclone's directory cache when another job begins to use a read-only mount, so that this
 /// job sees the files that earlier jobs wrote. Does nothing if the volume sets `cache_time`.
 pub(in crate::mounts) fn clear_directory_cache(volume: VolumeDirectory<'_>) {
-    let Some(ClientRecord { request, program: client, pid, .. }) = volume.client_record() else {
+    let Some(ClientRecord { request, program, pid, .. }) = volume.client_record() else {
         return;
     };
-    if client != PROGRAM || !request.spec.read_only || cache_time_option_s(&request).is_some() {
+    if program != PROGRAM || !request.spec.read_only || cache_time_option_s(&request).is_some() {
         return;
     }
+    // A `SIGHUP` would kill an rclone that has not installed its handler yet.
     let started_at =
         fs::metadata(volume.file_path(CLIENT_RECORD_FILE)).and_then(|metadata| metadata.modified());
     let is_starting = started_at

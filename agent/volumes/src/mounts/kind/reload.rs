@@ -45,11 +45,11 @@ pub(in crate::mounts) fn find_reload_method(
             apply: |_, request, volume| ssh::write_identity(request, volume).map(drop),
             effect_message: "the mount uses the new key when it reconnects",
         },
-        // A custom volume, whose record has no client name.
+        // A custom volume, whose record has an empty `program`.
         (_, "") => ReloadMethod {
             apply: |_, request, volume| custom::write_secret(request, volume).map(drop),
-            effect_message: "the mount program's secret file has the new value; the mount uses it only if \
-                     the program reads the file again",
+            effect_message: "the mount program's secret file has the new value; the mount uses it \
+                             only if the program reads the file again",
         },
         _ => return None,
     })

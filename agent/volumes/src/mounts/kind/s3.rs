@@ -73,9 +73,9 @@ const S3FS_CACHE_TIME_S: u32 = 10;
 const KEY_FILE: &str = "key";
 /// The environment variable that holds the path of [`KEY_FILE`].
 const KEY_FILE_VARIABLE: &str = "VOLUME_KEY_FILE";
-/// The `credential_process` of rclone's AWS SDK. It prints a JSON object whose key expires after 5
-/// seconds, so the SDK runs it again and finds a new key quickly. The key file has the rest of that
-/// object.
+/// The `credential_process` of rclone's AWS SDK. It prints credentials as a JSON object, with an
+/// expiry in 5 seconds, so the SDK runs it again and finds a new key quickly. The script prints the
+/// start of that object, and [`KEY_FILE`] has the rest.
 const KEY_SCRIPT: &str = r#"printf '{"Version": 1, "Expiration": "%s", ' \
     "$(date -u -d '+5 seconds' +%Y-%m-%dT%H:%M:%SZ)"
 cat "$VOLUME_KEY_FILE"

@@ -5,7 +5,7 @@ use super::*;
 use proptest::prelude::*;
 use yard_common::spec::volume;
 
-/// A credential that must appear only in files.
+/// A secret that must appear only in files, never in arguments or environment variables.
 const CANARY_SECRET: &str = "AKIACANARY:c4n4ry/of+kinds=";
 
 /// The kind, source and options of a volume.
@@ -117,10 +117,8 @@ fn volume_yaml(kind: &str, source: &str, options: &[(String, String)]) -> String
     let quoted = |text: &str| format!("{text:?}").replace("\\u{", "\\U{");
     let options = options.iter().map(|(name, value)| format!("{name}: {}", quoted(value)));
     let options = options.collect::<Vec<_>>().join(", ");
-    let secret_name =
-        if ["nfs", "beegfs", "glusterfs", "lustre"].contains(&kind) { "" } else { "key" };
-    let secret_field =
-        if secret_name.is_empty() { String::new() } else { format!(", secret: {secret_name}") };
+    let has_secret = !["nfs", "beegfs", "glusterfs", "lustre"].contains(&kind);
+    let secret_field = if has_secret { ", secret: key" } else { "" };
     format!("{{kind: {kind}, source: {}, options: {{{options}}}{secret_field}}}", quoted(source))
 }
 
@@ -367,9 +365,9 @@ fn only_clients_that_read_their_key_again_are_reloaded() {
                 let prepared_client =
                     PreparedClient { client, invocation: Invocation::default(), limitation: None };
                 let unused_pid = 0;
-                let reload =
+                let reload_method =
                     find_reload_method(&prepared_client.to_record(&request, unused_pid), new_key);
-                clients.extend(reload.map(|_| format!("{kind}/{}", client.program)));
+                clients.extend(reload_method.map(|_| format!("{kind}/{}", client.program)));
             }
         }
         clients.join(" ")
