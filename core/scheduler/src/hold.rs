@@ -13,9 +13,10 @@ pub struct Hold {
     pub kind: HoldKind,
     /// The held resources on each node.
     pub assignments: Vec<HeldAssignment>,
-    /// The task's expected start in `cluster_ms`; `None`: unknown, so the hold applies from now.
+    /// The task's expected start, in cluster time. `None` if it is unknown; the hold then applies
+    /// from now.
     pub starts_at_ms: Option<u64>,
-    /// The task's expected end in `cluster_ms`; `u64::MAX`: unknown.
+    /// The task's expected end, in cluster time; `u64::MAX` if it is unknown.
     pub ends_at_ms: u64,
     /// How many placements of the plan were decided before this hold.
     pub placements_before: usize,
@@ -26,12 +27,12 @@ pub struct Hold {
 pub enum HoldKind {
     /// These are the nodes on which a waiting task will fit first.
     Waiting,
-    /// Further nodes for a task that waits for attempts without a time limit, or whose queue does
-    /// not backfill.
+    /// The hold adds further nodes to a `Waiting` hold. It is made for a task that waits for
+    /// attempts without a time limit, or whose queue does not backfill.
     Extension,
-    /// The surviving nodes of this task, which is being repaired.
+    /// These are the surviving nodes of the given task, which is being repaired.
     Survivors(TaskIndex),
-    /// The nodes that will replace the lost nodes of this task, which is being repaired.
+    /// These nodes will replace the lost nodes of the given task, which is being repaired.
     Replacements(TaskIndex),
     /// Attempts on these nodes are being preempted for the job.
     Preemption,

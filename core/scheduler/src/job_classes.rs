@@ -15,8 +15,8 @@ use yard_common::state::TaskState;
 use yard_core::sharing::PreemptionProfile;
 use yard_core::state::{Job, QuotaSubjects, State, Timer};
 
-/// Identifies a lane: the jobs that fair share and guarantees treat alike, so that their order
-/// among each other is fixed.
+/// Identifies a lane: a set of jobs that fair share and guarantees treat alike, so that their
+/// relative order is fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LaneKey {
     pub(crate) queue: QueueId,
@@ -63,6 +63,7 @@ impl ClassKey {
             shape: job.request_shape,
             lane: LaneKey { queue, workspace, owner: job.owner, uses_gpus },
             alternatives_key: if needs_own_class {
+                // Inverting the job id keeps the value away from 0, which means "no alternatives".
                 !job_id.0
             } else {
                 compiled.alternatives_hash()
@@ -117,17 +118,18 @@ pub(crate) struct Family {
 }
 
 impl Family {
-    /// The first job of each class with a duration from `from` on, shortest first.
+    /// The first job of each class whose duration is within the lower bound `min_duration`,
+    /// shortest first.
     pub(crate) fn heads_by_duration(
         &self,
-        from: Bound<JobDuration>,
+        min_duration: Bound<JobDuration>,
     ) -> impl Iterator<Item = (JobId, JobDuration)> {
-        let classes = self.classes.range((from, Bound::Unbounded));
+        let classes = self.classes.range((min_duration, Bound::Unbounded));
         classes.filter_map(|(duration, jobs)| Some((*jobs.first()?, *duration)))
     }
 }
 
-/// The class that has a family's first job.
+/// The class that contains a family's first job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FamilyHead {
     pub(crate) class: ClassKey,
@@ -159,15 +161,15 @@ impl JobClasses {
         }
         let mut classes = JobClasses::default();
         for (key, jobs) in jobs_by_class {
-            classes.change_class(key, |class| *class = jobs.into_iter().collect());
+            classes.change_class(key, |class_jobs| *class_jobs = jobs.into_iter().collect());
         }
         classes
     }
 
     /// The job that follows `job_id` in its class.
     pub(crate) fn next_job(&self, key: &ClassKey, job_id: JobId) -> Option<JobId> {
-        let class = self.family(key)?.classes.get(&key.duration)?;
-        class.range(JobId(job_id.0 + 1)..).next().copied()
+        let class_jobs = self.family(key)?.classes.get(&key.duration)?;
+        class_jobs.range(JobId(job_id.0 + 1)..).next().copied()
     }
 
     pub(crate) fn is_head(&self, key: &ClassKey, job_id: JobId) -> bool {
@@ -192,26 +194,26 @@ impl JobClasses {
             return;
         }
         if let Some(key) = old_key {
-            self.change_class(key, |class| _ = class.remove(&job_id));
+            self.change_class(key, |class_jobs| _ = class_jobs.remove(&job_id));
         }
         if let Some(key) = new_key {
-            self.change_class(key, |class| _ = class.insert(job_id));
+            self.change_class(key, |class_jobs| _ = class_jobs.insert(job_id));
         }
     }
 
     /// Applies `change` to the jobs of a class, and updates the heads of its family and its lane.
     fn change_class(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<JobId>)) {
         let Family { classes, heads } = self.families.entry(key.family_key()).or_default();
-        let lane = self.lanes.entry(key.lane).or_default();
+        let lane_heads = self.lanes.entry(key.lane).or_default();
         if let Some((first_job, _)) = heads.first_key_value() {
-            lane.remove(&key.lane_position(*first_job));
+            lane_heads.remove(&key.lane_position(*first_job));
         }
-        let class = classes.entry(key.duration).or_default();
-        if let Some(head) = class.first() {
+        let class_jobs = classes.entry(key.duration).or_default();
+        if let Some(head) = class_jobs.first() {
             heads.remove(head);
         }
-        change(class);
-        match class.first() {
+        change(class_jobs);
+        match class_jobs.first() {
             Some(head) => _ = heads.insert(*head, key.duration),
             None => _ = classes.remove(&key.duration),
         }
@@ -220,11 +222,11 @@ impl JobClasses {
                 class: ClassKey { duration, ..key },
                 has_more_classes: heads.len() > 1,
             };
-            lane.insert(key.lane_position(first_job), head);
+            lane_heads.insert(key.lane_position(first_job), head);
         } else {
             self.families.remove(&key.family_key());
         }
-        if lane.is_empty() {
+        if lane_heads.is_empty() {
             self.lanes.remove(&key.lane);
         }
     }

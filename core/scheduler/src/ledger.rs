@@ -33,13 +33,14 @@ pub(crate) struct NodeEntry {
     /// For each time at which a hold starts, earliest first: the resources that are available to an
     /// attempt which runs past that time.
     available_past_holds: Vec<(u64, FreeResources)>,
-    /// The key among the open nodes: the resources available to an attempt without a time limit.
+    /// The node's key in [`NodeKind::open_nodes`]: the resources that are available to an attempt
+    /// without a time limit, which must avoid all holds.
     unheld_key: FreeKey,
     /// The key that corresponds to `free_resources`.
     free_key: FreeKey,
 }
 
-/// One assignment of a hold, with the hold's period in `cluster_ms`.
+/// One assignment of a hold, with the hold's period in cluster time.
 #[derive(Clone, Copy)]
 struct NodeHold {
     hold_id: HoldId,
@@ -53,7 +54,8 @@ pub(crate) struct Ledger<'a> {
     view: &'a State,
     cache: &'a Cache,
     now_ms: u64,
-    /// A copy of the cache's node kinds, whose open nodes follow this round's placements and holds.
+    /// A copy of the cache's node kinds. Their open nodes, those that accept tasks now, are updated
+    /// with this round's placements and holds.
     pub(crate) kinds: Vec<NodeKind>,
     /// All holds, indexed by [`HoldId`]. A hold that was rolled back has no assignments.
     pub(crate) holds: Vec<Hold>,
@@ -123,19 +125,19 @@ impl<'a> Ledger<'a> {
         ))
     }
 
-    /// The resources available to an attempt that runs from now until `ends_at_ms`; `None` if the
-    /// ledger has no entry for the node, so that the view applies.
+    /// The resources available to an attempt that runs from now until `ends_at_ms`. `None` if the
+    /// ledger has no entry for the node, whose free resources are then those in the view.
     pub(crate) fn available_until(
         &self,
         node_id: NodeId,
         ends_at_ms: u64,
     ) -> Option<&FreeResources> {
         let entry = self.get(node_id)?;
-        let last_overlapped = entry
+        let last_overlapping_hold = entry
             .available_past_holds
             .iter()
             .rfind(|(hold_starts_at_ms, _)| *hold_starts_at_ms < ends_at_ms);
-        Some(last_overlapped.map_or(&entry.free_resources, |(_, available)| available))
+        Some(last_overlapping_hold.map_or(&entry.free_resources, |(_, available)| available))
     }
 
     /// The nodes of a kind whose gap lasts until `ends_at_ms` or longer.
@@ -150,7 +152,7 @@ impl<'a> Ledger<'a> {
             .map(|(.., free_key)| *free_key)
     }
 
-    /// Whether [`Ledger::nodes_with_gap`] lists a node.
+    /// Whether a node has a gap that lasts until `ends_at_ms` or longer.
     pub(crate) fn has_gap(&self, node_id: NodeId, ends_at_ms: u64) -> bool {
         self.get(node_id)
             .and_then(|entry| self.gap_ends_at_ms(entry))
@@ -181,13 +183,14 @@ impl<'a> Ledger<'a> {
             self.get(node_id).map_or(&[][..], |entry| &entry.placement_releases).iter().peekable();
         let mut moment = Moment::NOW;
         while !minimum_free.is_met_by(&free_key) {
-            let is_earliest = |release: &&Release| {
+            let precedes_next_placement_release = |release: &&Release| {
                 placement_releases
                     .peek()
                     .is_none_or(|placed_release| release.moment <= placed_release.moment)
             };
-            let Some(next_release) =
-                running_releases.next_if(is_earliest).or_else(|| placement_releases.next())
+            let Some(next_release) = running_releases
+                .next_if(precedes_next_placement_release)
+                .or_else(|| placement_releases.next())
             else {
                 break;
             };
@@ -198,7 +201,8 @@ impl<'a> Ledger<'a> {
         moment
     }
 
-    /// The moments at which [`Ledger::available_from`] grows, in order.
+    /// The moments at which the resources that [`Ledger::available_from`] returns can increase, in
+    /// order.
     pub(crate) fn release_moments(&self, node_id: NodeId) -> Vec<Moment> {
         let holds = self.get(node_id).into_iter().flat_map(|entry| &entry.holds);
         let hold_ends =
@@ -255,7 +259,7 @@ impl<'a> Ledger<'a> {
         available
     }
 
-    /// Records a gang that starts now, and counts as `allocation_count` allocations on each of its
+    /// Records a gang that starts now and counts as `allocation_count` allocations on each of its
     /// nodes.
     pub(crate) fn add_placement(
         &mut self,
@@ -280,7 +284,7 @@ impl<'a> Ledger<'a> {
                     .expect("the gang was checked");
                 let index =
                     entry.placement_releases.partition_point(|other| other.moment <= moment);
-                // Groups of one gang may share a node.
+                // Groups of one gang may share a node, but the gang counts only once there.
                 if entry.placement_releases[..index]
                     .last()
                     .is_none_or(|last| last.allocation != allocation)
@@ -383,7 +387,8 @@ impl<'a> Ledger<'a> {
         index
     }
 
-    /// Computes [`NodeEntry::available_past_holds`].
+    /// Computes [`NodeEntry::available_past_holds`]. Each item is capped by the previous one, since
+    /// an attempt needs its resources from now on.
     fn compute_available_past_holds(
         &self,
         node_id: NodeId,

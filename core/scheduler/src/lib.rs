@@ -89,11 +89,11 @@ mod tests;
 pub struct SchedulerInputs {
     /// The maximum chain length, 1 to `CHAIN_TASKS_MAX`; 1 disables chains.
     pub chain_len_max: u32,
-    /// How victims are chosen.
+    /// How the attempts to preempt are chosen.
     pub victim_choice: VictimChoice,
     /// Where the previous round stopped, if its budget ran out.
     pub cursor: Cursor,
-    /// Which nodes have cached data that jobs would otherwise copy there.
+    /// Which nodes have cached data that would otherwise be copied to them for a job.
     pub locality: Locality,
 }
 
@@ -149,7 +149,7 @@ pub struct RoundResult {
     pub withheld: WithheldResources,
     /// The cursor for the next round.
     pub cursor: Cursor,
-    /// When aging or a minimum run time may next change the plan, in `cluster_ms`.
+    /// When aging or a minimum run time may next change the plan, in cluster time.
     pub wake_at_ms: Option<u64>,
 }
 

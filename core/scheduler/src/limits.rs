@@ -4,19 +4,21 @@ pub(crate) use yard_common::limits::*;
 
 // --- Holds and preemption --------------------------------------------------------------------
 
-/// Each time that the first job in line has waited this long, its hold extends to one more node, if
-/// attempts without a time limit block the job.
+/// If attempts without a time limit block the first waiting job, its hold extends to one more node
+/// each time this interval passes.
 pub(crate) const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// The maximum number of nodes that such an extension adds.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
-/// How many of the best-fitting nodes a task compares, to choose the one where it leaves the fewest
-/// GPUs without CPUs or memory.
+/// How many of the best-fitting nodes are compared for a task, to choose the one where it strands
+/// the fewest GPUs, that is, leaves them without CPUs or memory.
 pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
-/// How many nodes a preempting task compares in addition to the number that it needs.
+/// How many nodes the search for preemption victims samples in addition to the number that the task
+/// needs.
 pub(crate) const VICTIM_SAMPLE_EXTRA_NODES: usize = 64;
 /// How many nodes all searches for victims may examine in one round. Later tasks only get holds.
 pub(crate) const VICTIM_NODES_MAX: usize = 50_000;
-/// The work that a restart is assumed to cost a victim, in addition to its unsaved work.
+/// The time that a preempted attempt is assumed to lose to its restart, in addition to its unsaved
+/// work.
 pub(crate) const RESTART_COST_MS: u64 = 60_000;
 
 // --- Locality --------------------------------------------------------------------------------
@@ -28,5 +30,7 @@ pub(crate) const LOCALITY_LARGE_BYTES: u64 = 16 << 30;
 /// item, different jobs examine different nodes.
 pub(crate) const LOCALITY_CANDIDATES_MAX: usize = 64;
 
-/// If reservations block a task, this many of their end times are tried as its start.
+// --- Reservations ----------------------------------------------------------------------------
+
+/// If reservations block a task, up to this many of their end times are tried as its start time.
 pub(crate) const RESERVATION_ENDS_MAX: usize = 8;

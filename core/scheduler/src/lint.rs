@@ -50,7 +50,8 @@ pub enum ViolationKind {
     InvalidTask(TaskIndex),
     /// A chain is empty or too long, belongs to a gang, or contains a retried task.
     InvalidChain,
-    /// More tasks of the array would run than it allows. This many ran before the plan.
+    /// The plan exceeds an array's limit of concurrent tasks. The value is the number of tasks that
+    /// were running before the plan.
     ThrottleExceeded(u32),
     /// A quota is exceeded.
     QuotaExceeded(QuotaExcess),
@@ -61,12 +62,12 @@ pub enum ViolationKind {
     SpansDomains,
     /// A node cannot take its assignment.
     Unfit(NodeId, Unfit),
-    /// The job takes resources on this node that this job ahead holds.
+    /// On the given node, the job takes resources that the given earlier job holds.
     OvertakesHold(NodeId, JobId),
-    /// The job holds this many assignments: none although it should get a hold, or more than it
-    /// needs.
+    /// The job's hold has the wrong number of assignments, which is the value: none although the
+    /// job should get a hold, or more than it needs.
     WrongHoldSize(usize),
-    /// The job uses a quota that blocks this job ahead.
+    /// The job uses the given quota, for which the given earlier job is waiting.
     TakesClaimedQuota(QuotaKey, JobId),
     /// The job holds nodes, but later jobs use the quota that it needs to start there.
     LosesQuota(QuotaExcess),
@@ -93,20 +94,22 @@ pub fn lint(
     result: &RoundResult,
 ) -> Vec<Violation> {
     let placements = &result.plan.placements;
-    let switched_view = result
+    let view_with_new_shapes = result
         .plan
         .policy_decisions
         .as_ref()
         .map(|decisions| view.with_alternatives(&decisions.alternatives));
-    let view = switched_view.as_ref().unwrap_or(view);
+    let view = view_with_new_shapes.as_ref().unwrap_or(view);
     let mut linter = Linter::new(view, now_ms, inputs, result);
-    if let Some(first_excess) = placements.get(PLAN_PLACEMENTS_MAX) {
-        linter.report(first_excess.job, ViolationKind::TooManyPlacements(placements.len()));
+    if let Some(first_excess_placement) = placements.get(PLAN_PLACEMENTS_MAX) {
+        linter
+            .report(first_excess_placement.job, ViolationKind::TooManyPlacements(placements.len()));
     }
-    let order = linter.pending_jobs_in_order();
-    linter.positions = order.iter().enumerate().map(|(position, job)| (*job, position)).collect();
-    if !linter.has_fixed_order(&order) {
-        linter.check_in_plan_order(result, &order);
+    let ordered_jobs = linter.pending_jobs_in_order();
+    linter.positions =
+        ordered_jobs.iter().enumerate().map(|(position, job)| (*job, position)).collect();
+    if !linter.has_fixed_order(&ordered_jobs) {
+        linter.check_in_plan_order(result, &ordered_jobs);
         return linter.violations;
     }
     let repair_count =
@@ -115,7 +118,7 @@ pub fn lint(
     linter.check_repairs(repair_placements, result.is_complete);
     linter.placements = placements;
     linter.activate_holds(|hold| matches!(hold.kind, HoldKind::Replacements(_)));
-    let position_of = |job: JobId| order.iter().position(|other| *other == job);
+    let position_of = |job: JobId| ordered_jobs.iter().position(|other| *other == job);
     for pair in placements.windows(2) {
         if position_of(pair[0].job) > position_of(pair[1].job) {
             linter.report(pair[1].job, ViolationKind::OutOfOrder);
@@ -124,12 +127,12 @@ pub fn lint(
     for placement in placements.iter().filter(|placement| position_of(placement.job).is_none()) {
         linter.report(placement.job, ViolationKind::NotPending);
     }
-    // If the round was cut short, the last job that it placed and those behind may wait for that
+    // If the round was cut short, the last job that it placed and all later jobs may wait for that
     // reason alone, so they are not checked.
     let last_placed_position = placements.last().and_then(|placement| position_of(placement.job));
     let considered_count =
-        if result.is_complete { order.len() } else { last_placed_position.unwrap_or(0) };
-    for (position, job_id) in order.iter().enumerate() {
+        if result.is_complete { ordered_jobs.len() } else { last_placed_position.unwrap_or(0) };
+    for (position, job_id) in ordered_jobs.iter().enumerate() {
         let job = &view.jobs[*job_id];
         // The job's repairs were checked above.
         let is_queued =
@@ -165,7 +168,7 @@ fn gang_tasks_in_backoff(job: &Job) -> u32 {
     if job.compiled.is_multi_node() { job.tasks.counts().in_state(TaskState::Backoff) } else { 0 }
 }
 
-/// The cluster's state after the placements that were checked so far.
+/// Checks one plan, and tracks the cluster's state after the placements that were checked so far.
 struct Linter<'a> {
     view: &'a State,
     now_ms: u64,
@@ -196,7 +199,7 @@ struct NodeUsage {
 /// A waiting job that holds nodes.
 struct JobWithHold {
     job: JobId,
-    /// The quota that a task would use, for each domain in which quotas let it start.
+    /// The quota that a task would use, for each placement domain in which quotas let it start.
     quota_needed: Vec<QuotaUsage>,
 }
 
@@ -243,7 +246,8 @@ impl<'a> Linter<'a> {
         jobs.into_iter().map(|(_, _, id)| id).collect()
     }
 
-    /// Whether an array may start no further task after `gang_count` placements in this plan.
+    /// Whether an array has reached its limit of concurrent tasks after `gang_count` placements in
+    /// this plan.
     fn is_throttled(&self, job: &Job, gang_count: usize) -> bool {
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         running_max.is_some_and(|running_max| {
@@ -301,8 +305,8 @@ impl<'a> Linter<'a> {
             self.report(job_id, ViolationKind::ThrottleExceeded(job.allocation_count));
         }
         self.check_tasks(job, placement, taken_tasks);
-        let repair = self.repair_of(placement).map(|(task, _)| task);
-        if repair.is_none() && self.view.preemptions_for(job_id).next().is_none() {
+        let repaired_task = self.repair_of(placement).map(|(task, _)| task);
+        if repaired_task.is_none() && self.view.preemptions_for(job_id).next().is_none() {
             self.check_locality(job, placement);
             self.check_capacity_order(job, placement);
         }
@@ -394,10 +398,10 @@ impl<'a> Linter<'a> {
         taken_tasks: &mut BTreeSet<TaskIndex>,
     ) {
         let tasks: Vec<_> = placement.tasks.iter().flat_map(|range| range.indices()).collect();
-        let status = |task: &TaskIndex| job.tasks.get(*task);
+        let status_of = |task: &TaskIndex| job.tasks.get(*task);
         let is_chain = tasks.len() > 1;
         let is_first_try =
-            |task| status(task).is_some_and(|status| status.tries == RetryCounts::default());
+            |task| status_of(task).is_some_and(|status| status.tries == RetryCounts::default());
         if tasks.is_empty()
             || tasks.len() > chain_len_max(self.view, job, self.inputs) as usize
             || is_chain && !(job.compiled.can_chain() && tasks.iter().all(is_first_try))
@@ -405,7 +409,8 @@ impl<'a> Linter<'a> {
             self.report(placement.job, ViolationKind::InvalidChain);
         }
         for task in tasks {
-            let is_queued = status(&task).is_some_and(|status| status.phase == TaskPhase::Queued);
+            let is_queued =
+                status_of(&task).is_some_and(|status| status.phase == TaskPhase::Queued);
             if !taken_tasks.insert(task) || !is_queued {
                 self.report(placement.job, ViolationKind::InvalidTask(task));
             }
@@ -448,8 +453,8 @@ impl<'a> Linter<'a> {
         let pools: BTreeSet<_> = assignments().map(|(node, _)| node.pool).collect();
         let model_of = |(node, gpus): (&'a Node, GpuGrant)| fit::model_of(node, &gpus);
         let models: BTreeSet<_> = assignments().filter_map(model_of).collect();
-        let within = shape.selector.required_topology_level.as_deref();
-        let domain_of = |(node, _)| within.and_then(|level| fit::label_of(node, level));
+        let required_level = shape.selector.required_topology_level.as_deref();
+        let domain_of = |(node, _)| required_level.and_then(|level| fit::label_of(node, level));
         let domains: BTreeSet<_> = assignments().map(domain_of).collect();
         let zones: BTreeSet<_> = assignments().map(|(node, _)| zone_of(view, node)).collect();
         let spans_zones =

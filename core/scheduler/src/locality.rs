@@ -2,10 +2,10 @@
 //! outweighs best fit.
 //!
 //! The best-fitting node is found first, as for any other job. A node that saves more copying
-//! replaces it, with two exceptions, since gangs wait hours for such nodes: the job must not occupy
-//! an idle node, and a job without GPUs must not move to a GPU node. A copy that takes minutes
-//! overrides both exceptions, but an idle node is used only if another stays equally free. So
-//! locality never makes a job wait, and costs only a few lookups.
+//! replaces it, with two exceptions: the job must not occupy an idle node, and a job without GPUs
+//! must not move to a GPU node. The reason is that gangs wait hours for such nodes. A copy that
+//! takes minutes overrides both exceptions, but an idle node is used only if another equally free
+//! node remains. So locality never makes a job wait, and costs only a few lookups.
 
 use crate::limits::{LOCALITY_CANDIDATES_MAX, LOCALITY_LARGE_BYTES};
 use crate::node_index::FreeKey;
@@ -42,9 +42,9 @@ impl LocalitySavings {
 
     /// The bytes that need not be copied to a node.
     fn saved_bytes_on(&self, node_id: NodeId, locality: &Locality) -> u64 {
-        let cached =
+        let items_on_node =
             self.cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
-        cached.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
+        items_on_node.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
     }
 }
 
@@ -81,13 +81,13 @@ impl Round<'_> {
         }
         self.spend_budget(examined_count);
         nodes.retain(|node_id| self.fits_any_group(*node_id, request, &options.allowed));
-        let ranked = nodes.into_iter().filter_map(|node_id| {
+        let ranked_nodes = nodes.into_iter().filter_map(|node_id| {
             let (_, free_key) = self.ledger.kind_and_free_key(node_id)?;
             Some((Reverse(savings.saved_bytes_on(node_id, locality)), free_key))
         });
-        let mut ranked: Vec<_> = ranked.collect();
-        ranked.sort_unstable();
-        savings.nodes = ranked
+        let mut ranked_nodes: Vec<_> = ranked_nodes.collect();
+        ranked_nodes.sort_unstable();
+        savings.nodes = ranked_nodes
             .iter()
             .map(|(Reverse(bytes), free_key)| NodeSaving {
                 node: free_key.node,
@@ -165,11 +165,12 @@ impl Round<'_> {
         if !wastes_gpus && !wastes_idle_node {
             return true;
         }
-        let equally_free =
+        let equally_free_nodes =
             || kinds[kind_index].open_nodes.range(FreeKey { node: NodeId(0), ..free_key }..);
-        // An equally free node must remain in addition to this one and those of the gang.
+        // At least one equally free node must remain after this one and the gang's other nodes are
+        // taken.
         saved_bytes >= LOCALITY_LARGE_BYTES
-            && (!wastes_idle_node || equally_free().nth(gang_size + 1).is_some())
+            && (!wastes_idle_node || equally_free_nodes().nth(gang_size + 1).is_some())
     }
 
     /// Whether some assignment of a job fits on a node now, given the holds of jobs ahead.

@@ -16,6 +16,7 @@ impl Round<'_> {
     /// precedence.
     pub(crate) fn add_nodes_to_running_attempts(&mut self) {
         let view = self.view;
+        // Expandable allocations are those that have spares or can grow.
         let requests = view.flexible.iter().filter_map(|(allocation_id, ())| {
             let allocation = &view.allocations[*allocation_id];
             let node_count = view.extra_nodes_wanted(allocation, self.now_ms) as usize;
@@ -25,13 +26,13 @@ impl Round<'_> {
         let mut requests: Vec<_> = requests.collect();
         requests.sort_unstable();
         requests.truncate(PLAN_PLACEMENTS_MAX);
-        requests.into_iter().for_each(|(_, allocation_id, node_count)| {
-            self.add_nodes_to_attempt(allocation_id, node_count)
-        });
+        for (_, allocation_id, node_count) in requests {
+            self.add_nodes_to_attempt(allocation_id, node_count);
+        }
     }
 
-    /// Whether an option has the pool, zone and GPUs of a running attempt. A node that could not
-    /// start together with the attempt's nodes would restart the gang repeatedly and in vain. For
+    /// Whether a pool option has the pool, zone and GPUs of a running attempt. A node that could
+    /// not start together with the attempt's nodes would only make the gang restart repeatedly. For
     /// example, exclusive nodes without GPUs cannot be combined with nodes that have some.
     pub(crate) fn option_matches_attempt(
         &self,
@@ -99,10 +100,11 @@ impl Round<'_> {
         let mut options = request.pool_options(view, &self.ledger.kinds, &QuotaTable::default());
         options.allowed.retain(|option| self.option_matches_attempt(allocation, option));
         let Some(mut gang) = self.choose_gang(&request, &mut options) else { return };
-        if gang
+        let can_all_join = gang
             .assignments
             .iter()
-            .all(|assignment| view.can_join_gang(allocation, assignment.node, &assignment.gpus))
+            .all(|assignment| view.can_join_gang(allocation, assignment.node, &assignment.gpus));
+        if can_all_join
             && self.quota_used_or_claimed.can_add(&request.quota_subjects, &gang.quota_usage)
         {
             self.allocate(&request, &options.allowed[gang.option_index].demands, &gang);

@@ -51,7 +51,7 @@ impl FreeKey {
 pub(crate) struct NodeKind {
     pub(crate) pool: PoolId,
     pub(crate) zone: Zone,
-    /// When the nodes' drain begins, in `cluster_ms`.
+    /// When the nodes' drain begins, in cluster time.
     pub(crate) drain_at_ms: Option<u64>,
     /// The periods in which the nodes are reserved.
     pub(crate) reservation_windows: Vec<ReservationWindow>,
@@ -59,8 +59,7 @@ pub(crate) struct NodeKind {
     pub(crate) gpus: Vec<GpuDevice>,
     /// `gpus`, run-length encoded: each sequence of equal devices, with its length.
     pub(crate) gpu_counts: Vec<(GpuDevice, usize)>,
-    /// The schedulable nodes: those in `open_nodes`, and those that are unavailable for minutes at
-    /// most.
+    /// The **schedulable** nodes: those that accept tasks now, or are expected to within minutes.
     pub(crate) schedulable_nodes: OrderedMap<NodeId, ()>,
     /// The **open** nodes: those that accept tasks now. Sorted by their free resources, less holds.
     pub(crate) open_nodes: OrderedMap<FreeKey, ()>,
@@ -200,8 +199,8 @@ impl NodeIndex {
             schedulable_nodes: OrderedMap::default(),
             open_nodes: OrderedMap::default(),
         };
-        // A kind without nodes has no effect. Its index is reused, so that kinds do not pile up
-        // over years of planned drains.
+        // A kind without nodes is unused. Its index is reused, so that kinds do not pile up over
+        // years of planned drains.
         match kinds.iter().position(|kind| kind.schedulable_nodes.is_empty()) {
             Some(index) => {
                 kinds[index] = kind;

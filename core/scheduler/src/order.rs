@@ -28,10 +28,10 @@ pub(crate) struct Precedence {
     job: JobId,
 }
 
-/// The ranks among the jobs of queues with equal priority, highest first.
+/// The precedence levels among the jobs of queues with equal priority, highest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
-    /// Jobs that aging has promoted, for one task each.
+    /// Jobs that have waited so long that aging has promoted them, for one task each.
     Promoted,
     /// Jobs of workspaces that use less than their guarantee.
     Guaranteed,
@@ -72,7 +72,7 @@ pub(crate) struct Turn {
 struct Lane<'a> {
     key: LaneKey,
     uses_fair_share: bool,
-    /// The first family that has had no turn.
+    /// The first family that has had no turn, by the position and the class of its first job.
     next_family: Option<(&'a LanePosition, &'a FamilyHead)>,
     /// The families after `next_family`.
     later_families: btree_map::Iter<'a, LanePosition, FamilyHead>,
@@ -98,12 +98,12 @@ impl Lane<'_> {
     }
 }
 
-/// The classes of a family that have had no turn.
+/// The job classes of a family that have had no turn. See `job_classes` for these terms.
 #[derive(Clone, Copy)]
 struct FamilyRemainder {
     /// The class that precedes the remaining ones.
     previous_class: ClassKey,
-    /// The first jobs of the remaining classes all come after this job.
+    /// The first jobs of the remaining classes all have a higher id than this job.
     after_job: JobId,
     /// Classes of this duration or longer get no turn.
     skipped_from: Option<JobDuration>,
@@ -121,8 +121,8 @@ pub(crate) struct TurnOrder<'a> {
     view: &'a State,
     classes: &'a JobClasses,
     lanes: Vec<Lane<'a>>,
-    /// Lane indexes by precedence. An entry may be outdated, but a lane's true precedence can only
-    /// be later.
+    /// Lane indexes by precedence. An entry may be outdated, but only in one direction: placements
+    /// can move a lane back, never forward.
     ranking: BinaryHeap<Reverse<(Precedence, usize)>>,
     /// The index of the last turn's lane, which is not in the ranking; `None` after a promoted or
     /// deferred turn.
@@ -131,13 +131,13 @@ pub(crate) struct TurnOrder<'a> {
     extra_turns: BTreeMap<Precedence, (ClassKey, Option<FamilyRemainder>)>,
     /// The remaining classes of the last turn's family.
     remainder: Option<FamilyRemainder>,
-    /// The users whose promotion is used up.
+    /// The users who have had their one promotion of this round.
     used_promotions: BTreeSet<AccountKey>,
     /// The fair-share usage of workspaces and users, including this round's placements.
     fair_share_usage: BTreeMap<AccountKey, u64>,
     /// The usage of workspaces that have a guarantee, including this round's placements.
     guarantee_usage: BTreeMap<QuotaKey, QuotaUsage>,
-    /// When aging next promotes a job, in `cluster_ms`.
+    /// When aging next promotes a job, in cluster time.
     pub(crate) next_promotion_at_ms: Option<u64>,
 }
 
@@ -202,8 +202,9 @@ impl<'a> TurnOrder<'a> {
         order
     }
 
-    /// Aging: queues a promoted turn for each class head of a lane that has waited a whole period
-    /// since its submission and its user's last promotion. The oldest of them goes first.
+    /// Implements aging: queues a promoted turn for the first job of each class in a lane, if that
+    /// job has waited a whole aging period since both its submission and its user's last promotion.
+    /// The oldest of these jobs goes first.
     fn queue_promotions(
         &mut self,
         lane: &LaneKey,
@@ -278,13 +279,17 @@ impl<'a> TurnOrder<'a> {
         Some(())
     }
 
-    /// Queues a deferred turn for the shortest remaining class of a family, from the duration
-    /// `from` on. Returns `None` if there is no such class.
-    fn defer_family(&mut self, remainder: FamilyRemainder, from: Bound<JobDuration>) -> Option<()> {
+    /// Queues a deferred turn for the shortest remaining class of a family whose duration is within
+    /// the lower bound `min_duration`. Returns `None` if there is no such class.
+    fn defer_family(
+        &mut self,
+        remainder: FamilyRemainder,
+        min_duration: Bound<JobDuration>,
+    ) -> Option<()> {
         let (job_id, duration) = self
             .classes
             .family(&remainder.previous_class)?
-            .heads_by_duration(from)
+            .heads_by_duration(min_duration)
             .find(|head| remainder.includes(*head))?;
         let class = ClassKey { duration, ..remainder.previous_class };
         self.push_extra_turn(
@@ -308,6 +313,7 @@ impl<'a> TurnOrder<'a> {
         let (&(priority, job_id), _) = self.lanes[lane_index].first()?;
         let Lane { key, uses_fair_share, .. } = self.lanes[lane_index];
         let entitlement = self.view.sharing.entitlement(key.workspace);
+        // The tier is `Guaranteed` if the guarantee covers even the smallest further usage.
         let amounts = Amounts { cpu_milli: 1, ..Amounts::ZERO };
         let smallest_usage = QuotaUsage { amounts, gpu_parts: 1, ..QuotaUsage::default() };
         let usage = self.guarantee_usage.get(&QuotaKey::Workspace(key.workspace));
@@ -354,10 +360,11 @@ impl<'a> TurnOrder<'a> {
                 return Some(Turn { job, class, tier, is_for_one_gang });
             }
             let Reverse((precedence, lane_index)) = self.ranking.pop()?;
-            if let Some(updated) =
-                self.lane_precedence(lane_index).filter(|current| *current != precedence)
+            if let Some(updated_precedence) = self
+                .lane_precedence(lane_index)
+                .filter(|current_precedence| *current_precedence != precedence)
             {
-                self.ranking.push(Reverse((updated, lane_index)));
+                self.ranking.push(Reverse((updated_precedence, lane_index)));
                 continue;
             }
             self.current_lane = Some(lane_index);
@@ -375,7 +382,7 @@ impl<'a> TurnOrder<'a> {
         }
     }
 
-    /// Gives the job of the last turn another one.
+    /// Gives the job of the last turn another turn.
     pub(crate) fn repeat_turn(&mut self, turn: Turn) {
         match (self.current_lane, turn.tier) {
             (Some(lane_index), _) => {

@@ -31,16 +31,18 @@ pub(crate) struct PlacementRequest<'a> {
     /// The task shape of the whole gang.
     pub(crate) full_shape: &'a TaskShape,
     pub(crate) capacity_order: CapacityOrder,
-    /// Pools of the queue; empty: any.
+    /// The pools that the job's queue allows; empty if it allows all.
     pub(crate) queue_pools: &'a [PoolId],
     /// When an attempt that starts now would reach its time limit; `None`: no limit.
     pub(crate) time_limit_at_ms: Option<u64>,
     /// When that attempt would have released its resources; `u64::MAX`: unknown.
     pub(crate) release_at_ms: u64,
     pub(crate) now_ms: u64,
-    /// See [`State::clearance_ms`].
+    /// How long a node must stay free of other workspaces' reservations; see
+    /// [`State::clearance_ms`].
     pub(crate) clearance_ms: u64,
-    /// The request's task count in quotas: 0 for additional nodes of a running attempt.
+    /// How many tasks the request counts as in quotas: 1, or 0 for additional nodes of a running
+    /// attempt.
     pub(crate) quota_task_count: u64,
     /// Nodes that a group cannot get because it already has them, each with the group's index.
     pub(crate) excluded_nodes: BTreeSet<(NodeId, u8)>,
@@ -72,7 +74,7 @@ pub(crate) struct PlacementRequest<'a> {
 #[derive(Clone)]
 pub(crate) struct PoolOption<'a> {
     pub(crate) pool: PoolId,
-    /// None: all zones together.
+    /// `None`: all zones together.
     pub(crate) zone: Option<Zone>,
     /// `None` for a gang without GPUs.
     pub(crate) gpu_model: Option<String>,
@@ -175,12 +177,8 @@ impl<'a> PlacementRequest<'a> {
         let lacking_nodes = view.nodes_lacking_paths(job);
         let node_names =
             lacking_nodes.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
-        let missed_path = !view.managed_pools.is_empty() && has_missed_path(job);
-        PlacementRequest {
-            nodes_lacking_paths: node_names.collect(),
-            has_missed_path: missed_path,
-            ..self
-        }
+        let has_missed_path = !view.managed_pools.is_empty() && has_missed_path(job);
+        PlacementRequest { nodes_lacking_paths: node_names.collect(), has_missed_path, ..self }
     }
 
     /// Whether the node selector and the job's exclusions allow a node of a permitted pool.
@@ -203,8 +201,9 @@ impl<'a> PlacementRequest<'a> {
         self.preferred_nodes.iter().any(|(preferred_id, _)| *preferred_id == node_id)
     }
 
-    /// The node's topology domain: its value of the `within` label, which must be the same for all
-    /// nodes of the gang. `None` if the job has no such label.
+    /// The node's topology domain: its value for the label of the job's required topology level
+    /// (`within` in a job file), which all nodes of the gang must share. `None` if the job requires
+    /// no level.
     pub(crate) fn domain_of<'n>(&self, node: &'n Node) -> Option<&'n str> {
         self.shape
             .selector
@@ -289,9 +288,10 @@ impl<'a> PlacementRequest<'a> {
             .filter(|resources| resources.gpus > 0)
             .map(|resources| &*resources.gpu_model);
         let models: BTreeSet<&str> = present_models.chain(orderable_models).collect();
-        // An exclusive job that requests no GPUs tries nodes without GPUs first.
-        // A repair keeps the nodes of its groups without GPUs even while no node has a healthy GPU.
-        // A managed pool needs an option even then, so that the forecast explains what it lacks.
+        // `None` comes first for an exclusive job that requests no GPUs, so that it prefers nodes
+        // without GPUs. It is also the only option if no GPU model is available, in two cases: a
+        // repair must keep the nodes of its groups without GPUs, and a managed pool needs an option
+        // so that the forecast can explain what the pool lacks.
         let needs_option = self.is_repair || !self.view.managed_pools.is_empty();
         let no_model =
             (model_lists.is_empty() || needs_option && models.is_empty()).then_some(None);
@@ -305,7 +305,7 @@ impl<'a> PlacementRequest<'a> {
         kinds: &[NodeKind],
         quotas: &QuotaTable,
     ) -> PoolOptions<'a> {
-        let mut result = PoolOptions { allowed: Vec::new(), over_quota: None };
+        let mut options = PoolOptions { allowed: Vec::new(), over_quota: None };
         let mut options_without_model = Vec::new();
         for pool in self.allowed_pools(view) {
             if view.exhausted_budget(pool, Some(self.quota_subjects.workspace)).is_some() {
@@ -339,24 +339,24 @@ impl<'a> PlacementRequest<'a> {
                     }
                 }
                 Some(excess) => {
-                    result.over_quota.get_or_insert(OverQuota { excess, requested: min_usage });
+                    options.over_quota.get_or_insert(OverQuota { excess, requested: min_usage });
                 }
             }
         }
         if options_without_model.is_empty() {
-            return result;
+            return options;
         }
         for model in self.allowed_gpu_models(kinds) {
             let with_model =
                 |option: &PoolOption<'a>| PoolOption { gpu_model: model.clone(), ..option.clone() };
-            result.allowed.extend(options_without_model.iter().map(with_model));
+            options.allowed.extend(options_without_model.iter().map(with_model));
         }
         if !view.managed_pools.is_empty() {
-            result
+            options
                 .allowed
                 .sort_by_key(|option| capacity_rank(view, self.capacity_order, option.pool));
         }
-        result
+        options
     }
 }
 

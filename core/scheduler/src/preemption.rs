@@ -15,15 +15,15 @@ use yard_core::mutant;
 use yard_core::sharing::{Preemption, PreemptionProfile};
 use yard_core::state::{QuotaKey, QuotaUsage, State};
 
-/// The denominator for the fraction of a machine that one task needs. Every number up to 16 divides
-/// it.
+/// The denominator for the fraction of a machine that one task needs. It is divisible by every
+/// number up to 16, so that common fractions are exact.
 const MACHINE_PARTS: usize = 720_720;
 
 /// The running attempts of preemptible jobs. Part of the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
-    /// The attempts of each profile, as (time since which the work is unsaved, allocation, start
-    /// time).
+    /// The attempts with each preemption profile, as `(unsaved_since_ms, allocation,
+    /// started_at_ms)`.
     running: BTreeMap<PreemptionProfile, BTreeSet<(u64, AllocationId, u64)>>,
     /// The attempts that are being stopped, whether preemptible or not.
     stopping: BTreeSet<AllocationId>,
@@ -65,13 +65,13 @@ impl VictimIndex {
     }
 }
 
-/// The properties that entitle a task to preempt.
+/// The properties of a task that decide which attempts it may preempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PreemptionRights {
     profile: PreemptionProfile,
     /// Whether the task fits within its workspace's guaranteed quota.
     is_guaranteed: bool,
-    /// Whether attempts of the task's own workspace are exempt.
+    /// Whether attempts of the task's own workspace must not be preempted.
     exempts_own_workspace: bool,
 }
 
@@ -253,10 +253,11 @@ impl Round<'_> {
         victim_sets.min_by_key(|victim_set| victim_set.loss)
     }
 
-    /// Whether a preemption could start an endless cycle. That needs three jobs: this job replaces
-    /// guaranteed work of its own workspace and then exceeds the guarantee; a waiting job of
-    /// another workspace may therefore preempt it; and the first victim then reclaims the guarantee
-    /// from that job.
+    /// Whether a preemption could start an endless cycle of three jobs:
+    ///
+    /// 1. This job replaces guaranteed work of its own workspace, which then exceeds its guarantee.
+    /// 2. A waiting job of another workspace may therefore preempt this job.
+    /// 3. The first victim reclaims the guarantee by preempting that other job.
     fn could_cycle(
         &self,
         job_id: JobId,
@@ -299,22 +300,22 @@ impl Round<'_> {
             })
     }
 
-    /// Returns for how many of `task_count` tasks the managed pools are about to provide machines,
-    /// and sets those machines aside so that later tasks do not count on them.
+    /// Returns how many of `task_count` tasks will get machines that the managed pools are about to
+    /// provide, and sets those machines aside so that later tasks do not count on them.
     pub(crate) fn claim_future_machines(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
         task_count: u32,
     ) -> u32 {
-        let mut unserved_tasks = task_count as usize;
+        let mut unserved_task_count = task_count as usize;
         let hardest_group = request.hardest_group();
         for option in options {
-            if unserved_tasks == 0 || !self.could_start_after_growth(request, option) {
+            if unserved_task_count == 0 || !self.could_start_after_growth(request, option) {
                 continue;
             }
             let candidates = self.candidate_nodes(request, option, hardest_group);
-            let free_nodes = candidates
+            let free_node_count = candidates
                 .filter(|node_id| self.fits_now(request, option, hardest_group, *node_id))
                 .count();
             let tasks_per_machine = self
@@ -326,21 +327,21 @@ impl Round<'_> {
                         .count_slots_for_group(option, hardest_group)
                         .max(1) as usize
                 });
-            let missing_nodes =
-                (request.shape.nodes_min() as usize).saturating_sub(free_nodes).max(1);
+            let missing_node_count =
+                (request.shape.nodes_min() as usize).saturating_sub(free_node_count).max(1);
             let future_parts = self.future_machine_count(option.pool) * MACHINE_PARTS;
             let awaited_parts =
                 self.preemptions.awaited_machine_parts.entry(option.pool).or_default();
             let unclaimed_parts = future_parts.saturating_sub(*awaited_parts);
-            if unclaimed_parts.div_ceil(MACHINE_PARTS) < missing_nodes {
+            if unclaimed_parts.div_ceil(MACHINE_PARTS) < missing_node_count {
                 continue;
             }
-            let parts_per_task = missing_nodes * (MACHINE_PARTS / tasks_per_machine).max(1);
-            let served_tasks = unserved_tasks.min(unclaimed_parts / parts_per_task);
-            *awaited_parts += served_tasks * parts_per_task;
-            unserved_tasks -= served_tasks;
+            let parts_per_task = missing_node_count * (MACHINE_PARTS / tasks_per_machine).max(1);
+            let served_task_count = unserved_task_count.min(unclaimed_parts / parts_per_task);
+            *awaited_parts += served_task_count * parts_per_task;
+            unserved_task_count -= served_task_count;
         }
-        task_count - unserved_tasks as u32
+        task_count - unserved_task_count as u32
     }
 
     /// The rights of a task that would add `requested` to its workspace's usage.
@@ -349,13 +350,13 @@ impl Round<'_> {
         profile: PreemptionProfile,
         requested: &QuotaUsage,
     ) -> PreemptionRights {
-        let total = self
+        let total_usage = self
             .quota_projected
             .get(QuotaKey::Workspace(profile.workspace))
             .plus_resources(requested);
         let entitlement = self.view.sharing.entitlement(profile.workspace);
-        let is_guaranteed =
-            entitlement.covers(&total, profile.uses_gpus) && !mutant!("guarantee_not_reclaimed");
+        let is_guaranteed = entitlement.covers(&total_usage, profile.uses_gpus)
+            && !mutant!("guarantee_not_reclaimed");
         PreemptionRights { profile, is_guaranteed, exempts_own_workspace: false }
     }
 
@@ -373,8 +374,8 @@ impl Round<'_> {
             return false;
         }
         let rights = self.preemption_rights(profile, min_usage);
-        if let Some(cached) = self.preemptions.has_victims_by_rights.get(&rights) {
-            return *cached;
+        if let Some(cached_answer) = self.preemptions.has_victims_by_rights.get(&rights) {
+            return *cached_answer;
         }
         let has_any = self
             .preemptible_attempts_by_profile(rights)
@@ -382,21 +383,30 @@ impl Round<'_> {
         *self.preemptions.has_victims_by_rights.entry(rights).or_insert(has_any)
     }
 
-    /// Whether `rights` allow preempting an attempt with the profile `victim`. `already_preempted`
-    /// is the usage that the victim's workspace already loses to this task.
+    /// Whether `rights` allow preempting an attempt with the profile `victim_profile`.
+    /// `already_preempted` is the usage that the victim's workspace already loses to this task.
     pub(crate) fn may_preempt(
         &self,
         rights: PreemptionRights,
-        victim: PreemptionProfile,
+        victim_profile: PreemptionProfile,
         already_preempted: &QuotaUsage,
     ) -> bool {
-        let stopping_usage =
-            self.preemptions.stopping_usage.get(&victim.workspace).copied().unwrap_or_default();
-        let workspace_usage = self.view.holdings.get(QuotaKey::Workspace(victim.workspace));
+        let stopping_usage = self
+            .preemptions
+            .stopping_usage
+            .get(&victim_profile.workspace)
+            .copied()
+            .unwrap_or_default();
+        let workspace_usage = self.view.holdings.get(QuotaKey::Workspace(victim_profile.workspace));
         let workspace_usage =
             workspace_usage.minus_resources(&stopping_usage).minus_resources(already_preempted);
-        !(rights.exempts_own_workspace && victim.workspace == rights.profile.workspace)
-            && self.view.may_preempt(rights.profile, rights.is_guaranteed, victim, &workspace_usage)
+        !(rights.exempts_own_workspace && victim_profile.workspace == rights.profile.workspace)
+            && self.view.may_preempt(
+                rights.profile,
+                rights.is_guaranteed,
+                victim_profile,
+                &workspace_usage,
+            )
     }
 
     /// The attempts that a task may preempt now, the most recent checkpoint first. For a task with
@@ -405,9 +415,12 @@ impl Round<'_> {
         &self,
         rights: PreemptionRights,
     ) -> impl Iterator<Item = AllocationId> {
+        // Merge the sorted lists of all profiles with a heap that holds the next attempt of each.
         let (is_useful_by_list, mut lists): (Vec<_>, Vec<_>) = self
             .preemptible_attempts_by_profile(rights)
-            .map(|(victim, list)| (victim.uses_gpus || !rights.profile.uses_gpus, list))
+            .map(|(victim_profile, list)| {
+                (victim_profile.uses_gpus || !rights.profile.uses_gpus, list)
+            })
             .unzip();
         let list_count = lists.len();
         let mut next_of_list = move |list_index: usize| {
@@ -428,10 +441,11 @@ impl Round<'_> {
         rights: PreemptionRights,
     ) -> impl Iterator<Item = (PreemptionProfile, impl Iterator<Item = (u64, AllocationId)>)> {
         let by_profile = self.cache.victim_index.running.iter();
-        let by_profile = by_profile
-            .filter(move |(victim, _)| self.may_preempt(rights, **victim, &QuotaUsage::default()));
-        by_profile.map(move |(victim, attempts)| {
-            let min_run_ms = self.view.queues[victim.queue].settings.policy().min_run_ms;
+        let by_profile = by_profile.filter(move |(victim_profile, _)| {
+            self.may_preempt(rights, **victim_profile, &QuotaUsage::default())
+        });
+        by_profile.map(move |(victim_profile, attempts)| {
+            let min_run_ms = self.view.queues[victim_profile.queue].settings.policy().min_run_ms;
             let next_preemptible_at_ms = &self.preemptions.next_preemptible_at_ms;
             let preemptible = attempts.iter().rev().filter(move |(.., started_at_ms)| {
                 let protected_until_ms = Some(started_at_ms.saturating_add(min_run_ms))
@@ -441,7 +455,7 @@ impl Round<'_> {
                 protected_until_ms.is_none() || mutant!("min_run_ignored")
             });
             (
-                *victim,
+                *victim_profile,
                 preemptible
                     .map(|&(unsaved_since_ms, allocation_id, _)| (unsaved_since_ms, allocation_id)),
             )

@@ -22,7 +22,7 @@ impl Round<'_> {
         })
     }
 
-    /// Adds a waiting task's usage to the projected quota, and claims it from all quotas that apply
+    /// Adds a waiting task's usage to the projected usage, and claims it from all quotas that apply
     /// to the task.
     pub(crate) fn claim_task_quota(
         &mut self,
@@ -52,9 +52,9 @@ impl Round<'_> {
         }
     }
 
-    /// Handles a job that quotas block, and returns why: a quota is exceeded, or claimed by a job
-    /// ahead. The first blocked job claims the quota as it is freed, unless that job could never
-    /// start anyway.
+    /// Handles a job that quotas block, and returns why: a quota is exceeded, or an earlier job has
+    /// claimed it. The first blocked job claims the quota, and so gets it as it is freed, unless
+    /// that job could never start anyway.
     pub(crate) fn wait_for_quota(
         &mut self,
         job_id: JobId,
@@ -77,8 +77,8 @@ impl Round<'_> {
         reason
     }
 
-    /// For a job whose turn is skipped because it can hold no nodes: if a quota blocks the job as
-    /// well, claims that quota as for any other job.
+    /// Handles a job whose turn is skipped because it can get no hold: if a quota also blocks the
+    /// job, claims that quota as a regular turn would.
     pub(crate) fn claim_quota_for_skipped_job(&mut self, job_id: JobId, class: &ClassKey) {
         if !self.has_unclaimed_quota(&class.quota_subjects()) {
             return;

@@ -20,7 +20,8 @@ use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
-/// The group index to report for spares, where the caller ignores group indexes.
+/// A placeholder for the group index of spares in `Repair::surviving_nodes`, for callers that
+/// ignore group indexes.
 const IGNORED_GROUP: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
@@ -35,7 +36,7 @@ pub(crate) struct RepairShortage {
     full_survivors: Vec<(NodeId, u8)>,
     /// How many of `usable_survivors` are free only once the last attempt's processes have exited.
     pub(crate) reaping_count: u32,
-    /// The pool, zone and GPU model of the surviving nodes; `None` if the repair holds nothing.
+    /// The pool, zone and GPU model of the surviving nodes; `None` if the repair has no hold.
     pub(crate) survivor_location: Option<SurvivorLocation>,
 }
 
@@ -47,13 +48,13 @@ impl RepairShortage {
 
     /// The number of nodes that each group lacks.
     pub(crate) fn missing_counts(&self) -> impl Iterator<Item = u32> {
-        (0u8..).zip(&self.needed_counts).map(|(index, needed)| {
+        (0u8..).zip(&self.needed_counts).map(|(index, needed_count)| {
             let survivor_count = self
                 .usable_survivors
                 .iter()
                 .filter(|(_, group_index)| *group_index == index)
                 .count();
-            needed.saturating_sub(u32::try_from(survivor_count).unwrap_or(u32::MAX))
+            needed_count.saturating_sub(u32::try_from(survivor_count).unwrap_or(u32::MAX))
         })
     }
 }
@@ -193,9 +194,9 @@ impl Round<'_> {
                 self.hold_survivors(task, &shortage, &request, &options.allowed);
                 self.claim_task_quota(task.job, &request.quota_subjects, &option.min_usage);
                 let zone = option.zone.clone();
-                let model = option.gpu_model.clone();
+                let gpu_model = option.gpu_model.clone();
                 shortage.survivor_location =
-                    Some(SurvivorLocation { pool: option.pool, zone, gpu_model: model });
+                    Some(SurvivorLocation { pool: option.pool, zone, gpu_model });
             }
             (None, Some(over_quota)) => {
                 shortage.reason = self.wait_for_quota(task.job, &request, &over_quota);
@@ -221,7 +222,8 @@ impl Round<'_> {
 
     /// Whether a repair still waits for the last attempt's processes to exit on its nodes.
     fn awaits_reaping(&self, repair: &Repair, shortage: &RepairShortage) -> bool {
-        // If two gangs ran on one node, the later repair waits with the earlier one.
+        // If two gangs shared a node, the earlier repair now holds it, so the later repair sees it
+        // as full and must wait for the reaping too.
         let is_full_and_held = |node_id: NodeId| {
             self.ledger.is_held(node_id)
                 && shortage.full_survivors.iter().any(|(full_id, _)| *full_id == node_id)
@@ -240,14 +242,14 @@ impl Round<'_> {
         group_index: usize,
         target_size: usize,
     ) -> bool {
-        let future_machines = if self.could_start_after_growth(request, option) {
+        let future_machine_count = if self.could_start_after_growth(request, option) {
             self.future_machine_count(option.pool)
         } else {
             0
         };
         let capable_count =
             self.capable_nodes(request, option, group_index).take(target_size).count();
-        capable_count + future_machines >= target_size
+        capable_count + future_machine_count >= target_size
     }
 
     /// Returns a repair's shortage, and the task shape that the repair needs now.
@@ -261,7 +263,7 @@ impl Round<'_> {
         let kinds = &self.ledger.kinds;
         let resizable_group = job.compiled.sizing().group_index;
         let options = request.pool_options(view, kinds, &QuotaTable::default()).allowed;
-        let mut survivors = Vec::new();
+        let mut usable_survivors = Vec::new();
         let mut full_survivors = Vec::new();
         let mut reaping_count = 0;
         for (node_id, group_index) in repair.surviving_nodes(resizable_group) {
@@ -275,25 +277,29 @@ impl Round<'_> {
                     .any(|(assignment_id, _)| assignment_id.allocation == repair.allocation);
             reaping_count += u32::from(is_reaping);
             if fits_now || is_reaping {
-                survivors.push((node_id, group_index));
+                usable_survivors.push((node_id, group_index));
             } else {
                 full_survivors.push((node_id, group_index));
             }
         }
-        let survivor_count =
-            survivors.iter().filter(|(_, group_index)| *group_index == resizable_group).count();
+        let survivor_count = usable_survivors
+            .iter()
+            .filter(|(_, group_index)| *group_index == resizable_group)
+            .count();
         let survivor_count = u32::try_from(survivor_count).unwrap_or(u32::MAX);
         let resizable_index = usize::from(resizable_group);
         let mut shape = request.shape.clone();
         let nodes_min = *job.compiled.running_node_range(resizable_index).start();
         let group = &mut shape.groups[resizable_index];
         group.nodes_max = repair.target_size.max(survivor_count).min(group.nodes_max);
-        // Nodes that are still reaping the last attempt do not shrink the gang.
-        let has_replacement = |option: &PoolOption<'_>| {
+        // The gang keeps its size until `may_shrink_at_ms`, unless no option could restore it.
+        // Nodes that are still reaping the last attempt count as survivors, and so do not shrink
+        // the gang.
+        let could_restore_size = |option: &PoolOption<'_>| {
             self.could_reach_size(request, option, resizable_index, repair.target_size as usize)
         };
         let may_shrink =
-            self.now_ms >= repair.may_shrink_at_ms || !options.iter().any(has_replacement);
+            self.now_ms >= repair.may_shrink_at_ms || !options.iter().any(could_restore_size);
         group.nodes_min = if may_shrink {
             survivor_count.clamp(nodes_min, repair.target_size)
         } else {
@@ -310,7 +316,7 @@ impl Round<'_> {
         let shortage = RepairShortage {
             reason: WaitReason::NoFreeResources,
             needed_counts,
-            usable_survivors: survivors,
+            usable_survivors,
             full_survivors,
             reaping_count,
             survivor_location: None,
@@ -341,7 +347,7 @@ impl Round<'_> {
     ) -> Option<(Gang, Vec<Demand<'r>>)> {
         let nodes_max: usize =
             request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
-        let mut choose = |round: &mut Self, request: &PlacementRequest<'_>| {
+        let mut choose_with_demands = |round: &mut Self, request: &PlacementRequest<'_>| {
             let gang = round.choose_gang(request, options);
             gang.map(|gang| {
                 let demands = options.allowed[gang.option_index].demands.clone();
@@ -351,14 +357,13 @@ impl Round<'_> {
         let gang_size = |choice: &Option<(Gang, _)>| {
             choice.as_ref().map_or(0, |(gang, _)| gang.assignments.len())
         };
-        let mut best = choose(self, request);
+        let mut best = choose_with_demands(self, request);
+        // If the gang is not full, try again without avoiding any node.
         if gang_size(&best) < nodes_max && !std::mem::take(&mut request.avoided_nodes).is_empty() {
-            let with_avoided_nodes = choose(self, request);
-            best = if gang_size(&with_avoided_nodes) > gang_size(&best) {
-                with_avoided_nodes
-            } else {
-                best
-            };
+            let with_avoided_nodes = choose_with_demands(self, request);
+            if gang_size(&with_avoided_nodes) > gang_size(&best) {
+                best = with_avoided_nodes;
+            }
         }
         if best.is_some() || self.view.repairs.len() == 1 {
             return best;
@@ -368,7 +373,7 @@ impl Round<'_> {
         let all_options = request
             .pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
             .allowed;
-        let mut other_nodes = Vec::new();
+        let mut unclaimed_nodes = Vec::new();
         for (group_index, group) in (0u8..).zip(&request.shape.groups) {
             for option in &all_options {
                 let free_nodes =
@@ -376,14 +381,14 @@ impl Round<'_> {
                         !request.avoids_node(*node_id)
                             && self.fits_now(request, option, group_index.into(), *node_id)
                     });
-                other_nodes.extend(
+                unclaimed_nodes.extend(
                     free_nodes.take(group.nodes_max as usize).map(|node_id| (node_id, group_index)),
                 );
             }
         }
-        request.preferred_nodes.extend(other_nodes);
+        request.preferred_nodes.extend(unclaimed_nodes);
         request.repair_survivors = None;
-        choose(self, request)
+        choose_with_demands(self, request)
     }
 
     /// Holds a repair's resources on its surviving nodes. Their remaining resources stay available.
@@ -412,8 +417,8 @@ impl Round<'_> {
         }
     }
 
-    /// For a repair that waits, holds resources on the nodes that will replace its lost nodes, as
-    /// for the first task in line.
+    /// For a repair that waits, holds resources on the nodes that will replace its lost nodes:
+    /// those on which the missing assignments fit first.
     pub(crate) fn hold_replacements(&mut self, task: TaskId) {
         let Some(shortage @ RepairShortage { survivor_location: Some(location), .. }) =
             self.repair_shortages.get(&task)
@@ -470,7 +475,7 @@ fn assignments_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<AssignmentChoi
             group_assignments.iter().filter(is_new).copied().collect();
         new_assignments.sort_by_key(|assignment| !repair.spares.contains(&assignment.node));
         let mut new_assignments = new_assignments.into_iter();
-        let by_node: BTreeMap<_, _> = group_assignments
+        let assignments_by_node: BTreeMap<_, _> = group_assignments
             .iter()
             .map(|assignment| (Some(assignment.node), *assignment))
             .collect();
@@ -479,8 +484,9 @@ fn assignments_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<AssignmentChoi
             .iter()
             .filter(|(group_index, _)| *group_index == group_assignments[0].group_index)
         {
-            assignments
-                .extend(by_node.get(previous_node).copied().or_else(|| new_assignments.next()));
+            assignments.extend(
+                assignments_by_node.get(previous_node).copied().or_else(|| new_assignments.next()),
+            );
         }
         assignments.extend(new_assignments);
     }

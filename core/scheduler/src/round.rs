@@ -27,7 +27,7 @@ pub(crate) enum WaitReason {
     Throttle,
     /// The task would exceed a quota in every pool.
     QuotaExceeded(QuotaExcess),
-    /// The remainder of a quota is claimed by this job ahead.
+    /// The given earlier job has claimed the remainder of a quota.
     QuotaClaimedBy(JobId),
     /// The task does not fit now. Later jobs of its class still get their turns.
     NoFreeResources,
@@ -49,9 +49,11 @@ pub(crate) struct JobProgress {
     pub(crate) new_shape_index: Option<u8>,
 }
 
+/// A gang that the round has placed, and whose tasks are selected at the end of the round.
 pub(crate) struct PlacedGang {
     /// The placement's index in the plan.
     pub(crate) placement_index: usize,
+    /// Whether the gang may run a chain of tasks instead of a single task.
     pub(crate) may_chain: bool,
 }
 
@@ -104,8 +106,8 @@ pub(crate) struct Round<'a> {
     remaining_budget: Cell<u64>,
     /// The classes whose turn changed nothing.
     classes_without_decision: Vec<ClassKey>,
-    /// The duration of a job that neither fit nor got a hold. Longer jobs with the same key cannot
-    /// get either.
+    /// For each eligibility key, the duration of a job that neither fit nor got a hold. A job with
+    /// the same key and at least that duration cannot fit or get a hold either.
     blocked_durations: BTreeMap<EligibilityKey, JobDuration>,
 }
 
@@ -211,14 +213,14 @@ impl<'a> Round<'a> {
         let class = &turn.class;
         let queue = turn.class.lane.queue;
         let policy = self.view.queues[queue].settings.policy();
-        let is_depth_reached = || {
+        let is_backfill_depth_reached = || {
             self.hold_counts_by_queue
                 .get(&queue)
                 .is_some_and(|hold_count| *hold_count >= policy.backfill_depth)
         };
         if policy.backfill == Backfill::ShortestFirst
             && turn.tier == Tier::Normal
-            && is_depth_reached()
+            && is_backfill_depth_reached()
         {
             self.turn_order.defer(turn);
             return true;
@@ -287,8 +289,11 @@ impl<'a> Round<'a> {
         class: &ClassKey,
         nodes_lacking_paths: Vec<NodeId>,
     ) -> Option<JobDuration> {
-        let blocked = self.blocked_durations.get(&self.eligibility_key(class, nodes_lacking_paths));
-        blocked.copied().filter(|blocked| class.duration.is_at_least(*blocked))
+        let blocked_duration =
+            self.blocked_durations.get(&self.eligibility_key(class, nodes_lacking_paths));
+        blocked_duration
+            .copied()
+            .filter(|blocked_duration| class.duration.is_at_least(*blocked_duration))
     }
 
     /// Records that a job neither fit nor got a hold, so that the round skips similar jobs that are
@@ -303,12 +308,13 @@ impl<'a> Round<'a> {
         self.remaining_budget.set(self.remaining_budget.get().saturating_sub(units));
     }
 
-    /// Whether the plan is full, or the budget is used up. In the latter case the round must have
-    /// advanced, or the next round would stop at the same point.
+    /// Whether the plan is full, or the budget is used up. A used-up budget counts only once the
+    /// round has made progress; otherwise the next round would stop at the same point.
     pub(crate) fn must_stop(&self) -> bool {
-        let has_advanced = !self.placements.is_empty() || !self.classes_without_decision.is_empty();
+        let has_made_progress =
+            !self.placements.is_empty() || !self.classes_without_decision.is_empty();
         self.placements.len() >= PLAN_PLACEMENTS_MAX
-            || self.remaining_budget.get() == 0 && has_advanced
+            || self.remaining_budget.get() == 0 && has_made_progress
     }
 
     /// The options that the remaining quotas allow a task.
@@ -316,7 +322,7 @@ impl<'a> Round<'a> {
         request.pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
     }
 
-    /// Subtracts a gang from the free resources, and adds it to quotas and accounts.
+    /// Subtracts a gang from the free resources, and adds it to quotas and fair-share accounts.
     pub(crate) fn allocate(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -357,8 +363,10 @@ impl<'a> Round<'a> {
         };
         let mut cursor = Cursor::default();
         if !is_complete && self.remaining_budget.get() == 0 {
-            let skipped_earlier = self.inputs.cursor.skipped_classes.iter();
-            cursor.skipped_classes.extend(skipped_earlier.chain(&self.classes_without_decision));
+            let previously_skipped_classes = self.inputs.cursor.skipped_classes.iter();
+            cursor
+                .skipped_classes
+                .extend(previously_skipped_classes.chain(&self.classes_without_decision));
         }
         self.ledger.holds.retain(|hold| !hold.assignments.is_empty());
         let withheld =

@@ -38,6 +38,7 @@ impl Round<'_> {
         {
             1
         } else {
+            // A slot is a place where one task of the job runs, or could run, at a time.
             let slot_count = job
                 .allocation_count
                 .saturating_add(gang_count)
@@ -54,8 +55,9 @@ impl Round<'_> {
     }
 
     /// Whether a job may run a chain on a node. A chain outlasts one task's time limit, so it must
-    /// not run into a hold, a drain or a reservation. A chain would also only delay tasks on a node
-    /// where the job has just failed, or where tasks must save their outputs.
+    /// not run into a hold, a drain or a reservation. Chains are also not used where they would
+    /// only delay tasks: on a node where the job has just failed, or in a pool with writable
+    /// volumes, where tasks must save their outputs.
     pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
         let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
         let kind = &self.ledger.kinds[kind_index];

@@ -21,9 +21,9 @@ use yard_core::state::{Job, JobBlockers, Node, State, TaskPhase, TaskStatus, Tas
 use yard_core::table::{OrderedMap, Shared};
 
 fn node_kind(gpu_count: usize, open_nodes: impl IntoIterator<Item = FreeKey>) -> NodeKind {
-    let mut open = OrderedMap::default();
+    let mut open_node_map = OrderedMap::default();
     for free_key in open_nodes {
-        open.insert(free_key, ());
+        open_node_map.insert(free_key, ());
     }
     NodeKind {
         gpu_counts: Vec::new(),
@@ -33,7 +33,7 @@ fn node_kind(gpu_count: usize, open_nodes: impl IntoIterator<Item = FreeKey>) ->
         reservation_windows: Vec::new(),
         gpus: vec![device("h100"); gpu_count],
         schedulable_nodes: OrderedMap::default(),
-        open_nodes: open,
+        open_nodes: open_node_map,
     }
 }
 
@@ -199,13 +199,15 @@ fn job_with_tasks(tasks: Tasks) -> Job {
 #[test]
 fn retried_tasks_are_not_chained() {
     let mut tasks = Tasks::new(TaskRange::between(0, 12), TaskPhase::Queued);
-    let first_try = *tasks.get(0).unwrap();
+    let first_try_status = *tasks.get(0).unwrap();
     let one_retry = RetryCounts { user: 1, ..RetryCounts::default() };
-    tasks.set(TaskRange::between(4, 6), TaskStatus { tries: one_retry, ..first_try });
-    let running = TaskStatus { phase: TaskPhase::Preparing(AllocationId(1)), ..first_try };
-    tasks.set(TaskRange::between(8, 9), running);
+    tasks.set(TaskRange::between(4, 6), TaskStatus { tries: one_retry, ..first_try_status });
+    let preparing_status =
+        TaskStatus { phase: TaskPhase::Preparing(AllocationId(1)), ..first_try_status };
+    tasks.set(TaskRange::between(8, 9), preparing_status);
     let job = job_with_tasks(tasks);
-    let chains = build_chains(&job, [3, 3, 3, 3, 3, 3, 3]);
+    let chain_lens = [3; 7];
+    let chains = build_chains(&job, chain_lens);
     let chain_texts: Vec<String> = chains
         .iter()
         .map(|chain| chain.iter().map(TaskRange::to_string).collect::<Vec<_>>().join(","))
@@ -239,7 +241,8 @@ proptest! {
         let now_ms = 0;
         node_index.update(&view, node_id, now_ms);
         let indexed = node_index.get(node_id).unwrap();
-        let from_record = NodeAvailability { node: &node, available: None }.count_slots(&demand, None);
+        let availability = NodeAvailability { node: &node, available: None };
+        let from_record = availability.count_slots(&demand, None);
         let gpu_parts = 0;
         prop_assert_eq!(count_slots_in(&indexed.free_amounts, gpu_parts, &demand), from_record);
     }

@@ -28,11 +28,12 @@ const SMALLEST_GPU_PARTS: u64 = 625;
 /// The lowest CPU threshold: an eighth of a CPU.
 const SMALLEST_CPU_MILLI: u64 = 125;
 
-/// An expected time. Unknown times are ordered oldest attempt first, so that starting a job never
-/// makes its node seem to be free sooner, and holds do not move.
+/// An expected time, which may be unknown. Unknown times sort after known ones, and among
+/// themselves by the age of their attempts, oldest first. So starting a job never makes its node
+/// seem to be free sooner, and holds do not move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment {
-    /// In `cluster_ms`, or [`UNKNOWN_TIME_MS`].
+    /// In cluster time, or [`UNKNOWN_TIME_MS`].
     pub(crate) at_ms: u64,
     /// Orders unknown times; 0 for a known time.
     tie_breaker: u64,
@@ -72,7 +73,7 @@ pub(crate) struct Release {
     pub(crate) gpus: GpuGrant,
 }
 
-/// When an attempt is expected to have released its resources, in `cluster_ms`.
+/// When an attempt is expected to have released its resources, in cluster time.
 pub(crate) fn expected_release_at_ms(job: &Job, allocation: &Allocation) -> u64 {
     let compiled = &job.compiled;
     match (allocation.stop_cause, allocation.checkpoint_wait()) {
@@ -152,6 +153,7 @@ impl Timeline {
                 1..THRESHOLDS_PER_RESOURCE => {
                     free_key.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1)
                 }
+                // The node is empty only after its last release.
                 THRESHOLDS_PER_RESOURCE => false,
                 _ => {
                     free_key.gpu_parts
@@ -172,13 +174,13 @@ impl Timeline {
 /// The index of the highest threshold that a node must reach for a demand to fit.
 fn threshold_index_of(demand: &Demand<'_>) -> usize {
     // `multiple` is the demand, in units of the resource's lowest threshold.
-    let step_of = |multiple: u64| {
+    let doubling_index_of = |multiple: u64| {
         multiple.checked_ilog2().map(|log| (log as usize + 1).min(THRESHOLDS_PER_RESOURCE - 1))
     };
-    match step_of(demand.gpus.parts() / SMALLEST_GPU_PARTS) {
+    match doubling_index_of(demand.gpus.parts() / SMALLEST_GPU_PARTS) {
         _ if demand.is_exclusive => THRESHOLDS_PER_RESOURCE,
-        Some(step) => THRESHOLDS_PER_RESOURCE + step,
-        None => step_of(demand.amounts.cpu_milli / SMALLEST_CPU_MILLI).unwrap_or(0),
+        Some(doubling_index) => THRESHOLDS_PER_RESOURCE + doubling_index,
+        None => doubling_index_of(demand.amounts.cpu_milli / SMALLEST_CPU_MILLI).unwrap_or(0),
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct Domain {
     /// The label's value.
     pub(crate) name: Box<str>,
     pub(crate) nodes: BTreeSet<NodeId>,
-    /// The [`kind_bit`] of every node that has ever been in the domain.
+    /// The union of the [`kind_bit`]s of all nodes that have ever been in the domain.
     pub(crate) kind_mask: u64,
     /// The total free GPU parts of the nodes.
     pub(crate) free_gpu_parts: u64,
@@ -28,7 +28,8 @@ pub(crate) struct Domain {
     pub(crate) free_cpu_milli: u64,
 }
 
-/// A kind's bit in a mask of kinds. Kinds share bits, so the mask may have false positives.
+/// The bit of a node kind (see `node_index`) in a mask of kinds. Kinds share bits, so the mask may
+/// have false positives.
 pub(crate) fn kind_bit(kind_index: usize) -> u64 {
     1 << (kind_index % 64)
 }
@@ -62,10 +63,12 @@ impl Topology {
         old_entry: Option<IndexedNode>,
         new_entry: Option<IndexedNode>,
     ) {
-        for (index, entry) in
-            self.domain_indexes_of(node_id).into_iter().filter_map(|index| index.zip(old_entry))
+        for (domain_index, entry) in self
+            .domain_indexes_of(node_id)
+            .into_iter()
+            .filter_map(|domain_index| domain_index.zip(old_entry))
         {
-            let domain = &mut self.domains[index];
+            let domain = &mut self.domains[domain_index];
             domain.nodes.remove(&node_id);
             domain.free_gpu_parts -= entry.free_key.gpu_parts;
             domain.free_cpu_milli = domain.free_cpu_milli.wrapping_sub(entry.free_key.cpu_milli);
@@ -74,18 +77,18 @@ impl Topology {
         for (level_index, label) in view.sharing.settings.topology_labels.iter().enumerate() {
             let Some(entry) = new_entry else { break };
             let Some(name) = fit::label_of(&view.nodes[node_id], label) else { continue };
-            let index =
+            let domain_index =
                 self.indexes_by_name[level_index].get(name).copied().unwrap_or(self.domains.len());
-            if index == self.domains.len() {
-                self.indexes_by_name[level_index].insert(name.into(), index);
+            if domain_index == self.domains.len() {
+                self.indexes_by_name[level_index].insert(name.into(), domain_index);
                 self.domains.push(Domain { level_index, name: name.into(), ..Domain::default() });
             }
-            let domain = &mut self.domains[index];
+            let domain = &mut self.domains[domain_index];
             domain.nodes.insert(node_id);
             domain.kind_mask |= kind_bit(entry.kind_index);
             domain.free_gpu_parts += entry.free_key.gpu_parts;
             domain.free_cpu_milli = domain.free_cpu_milli.wrapping_add(entry.free_key.cpu_milli);
-            new_indexes[level_index] = Some(index);
+            new_indexes[level_index] = Some(domain_index);
         }
         if new_indexes != self.domain_indexes_of(node_id) {
             self.indexes_by_node.set(node_id, Some(new_indexes));

@@ -21,7 +21,7 @@ use yard_core::{feature, mutant};
 pub(crate) enum TurnEnd {
     /// No queued task is left.
     Done,
-    /// The job may have more to start after other turns, or in the next round.
+    /// The job may have more tasks to start, after other turns or in the next round.
     Yielded,
     /// The job's remaining tasks have to wait.
     Waiting(WaitReason),
@@ -60,6 +60,8 @@ impl<'a> Round<'a> {
             .with_paths_and_failures(view, self.now_ms, job);
         request.avoided_nodes.extend(&self.cache.at_risk_nodes);
         let mut options = self.pool_options(&request);
+        // The node on which the job keeps failing is allowed again if the job cannot start without
+        // it.
         if request.failing_node_name.is_some()
             && !options.allowed.iter().any(|option| self.could_start_when_empty(&request, option))
         {
@@ -156,8 +158,9 @@ impl<'a> Round<'a> {
             (HoldOutcome::NeverFits, Some(over_quota)) => {
                 return self.wait_for_quota(job_id, request, &over_quota);
             }
-            // Skip similar jobs, unless they might fit: they could use this job's failing node, or
-            // their alternative shapes could have more pools under other quotas.
+            // Skip similar jobs, unless they might fit: they could use the node on which this job
+            // keeps failing, or they have alternative shapes, which quotas may allow in other
+            // pools.
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
                 if request.failing_node_name.is_none()
                     && (class.alternatives_key == 0
@@ -205,8 +208,8 @@ impl<'a> Round<'a> {
         if !job.compiled.is_multi_node() || job.tasks.counts().in_state(TaskState::Backoff) == 0 {
             return 0;
         }
-        let soon_until_ms = self.now_ms.saturating_add(RETRY_CLAIM_MS);
-        let is_due_soon = |phase| matches!(phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms <= soon_until_ms);
+        let due_by_ms = self.now_ms.saturating_add(RETRY_CLAIM_MS);
+        let is_due_soon = |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= due_by_ms);
         let ranges = job.tasks.iter().filter(|(_, status)| is_due_soon(status.phase));
         ranges.map(|(range, _)| range.len).sum()
     }

@@ -50,9 +50,11 @@ const BUILT_IN_CAPABILITIES: &[&str] = &[
 pub(crate) struct SuitableShape<'a> {
     pub(crate) name: &'a str,
     pub(crate) resources: &'a MachineResources,
-    /// Whether the job fits only by a narrow estimate, so that one machine must be measured first.
+    /// Whether the shape's resources are only estimated and the job barely fits them, so that one
+    /// machine must be measured first.
     pub(crate) needs_measurement: bool,
-    /// The capacity type, if this entry stands for the pool's fallback.
+    /// The pool's fallback capacity type if the shape is to be bought as that; `None` for the
+    /// pool's primary capacity type.
     pub(crate) fallback_capacity_type: Option<Capacity>,
 }
 
@@ -123,19 +125,19 @@ pub(crate) fn assess_shapes<'a>(
             &Requirements::from_task_shapes([task_shape]),
         );
         let mismatch = find_mismatch(view, name, task_shape, &node, is_measured);
-        // Also check the newest real machine: it may have been ordered for this job, and not fit
-        // it.
-        let newest = newest_node(view, pool, managed, name);
+        // Also check the newest real machine, which may have been ordered for this job and then
+        // turned out to be unsuitable.
+        let newest_real_node = newest_node(view, pool, managed, name);
         let newest_mismatch = || {
             let is_measured = true;
-            let mismatch = find_mismatch(view, name, task_shape, newest?, is_measured);
+            let mismatch = find_mismatch(view, name, task_shape, newest_real_node?, is_measured);
             mismatch.filter(|mismatch| affects_new_machines(mismatch.failed_check))
         };
         match mismatch.or_else(newest_mismatch) {
             Some(mismatch) => Err(WaitCause::Unfit(mismatch)),
             None => {
-                let is_known = is_measured || newest.is_some();
-                let needs_measurement = !is_known && might_not_fit(task_shape, resources);
+                let has_real_resources = is_measured || newest_real_node.is_some();
+                let needs_measurement = !has_real_resources && might_not_fit(task_shape, resources);
                 Ok(SuitableShape {
                     name,
                     resources,
@@ -213,7 +215,7 @@ pub(crate) fn budget_waits(view: &State, request: &PlacementRequest<'_>) -> Vec<
     request.allowed_pools(view).into_iter().filter_map(budget_wait_in).collect()
 }
 
-/// The cause for a pool whose provider service has no active instance.
+/// Returns [`WaitCause::NoProvider`] if the pool's provider service has no active instance.
 pub(crate) fn missing_provider(view: &State, managed: &ManagedPool) -> Option<WaitCause> {
     let provider = managed.settings.provider;
     let is_active =
@@ -260,8 +262,10 @@ impl Requirements {
         for task_shape in task_shapes {
             requirements.labels.extend(task_shape.selector.labels.iter().cloned());
             // Any value will do, as long as all nodes of the gang have it.
-            let within = task_shape.selector.required_topology_level.as_deref();
-            requirements.labels.extend(within.map(|key| (key.to_string(), UNKNOWN_LABEL.into())));
+            let topology_level = task_shape.selector.required_topology_level.as_deref();
+            requirements
+                .labels
+                .extend(topology_level.map(|key| (key.to_string(), UNKNOWN_LABEL.into())));
             requirements
                 .capabilities
                 .extend(task_shape.selector.required_capabilities.iter().flatten().cloned());
@@ -364,8 +368,9 @@ fn newest_node<'a>(
     view.nodes.get(ready_machines.filter_map(|(_, machine)| machine.node).last()?)
 }
 
-/// Whether the next machine of the same shape and image would fail this check too. A node that is
-/// excluded by name, or has lost a GPU, is no evidence about others.
+/// Whether the next machine of the same shape and image would fail this check too: the node lacks a
+/// label, a capability or a path, or has too few CPUs, or too little memory or disk, even when
+/// empty. A node that is excluded by name, or has lost a GPU, is no evidence about others.
 fn affects_new_machines(failed_check: Unfit) -> bool {
     matches!(failed_check, Unfit::Label | Unfit::Incapable | Unfit::Lacks)
         || (Unfit::CpusEver..=Unfit::DiskEver).contains(&failed_check)
@@ -389,8 +394,8 @@ fn find_mismatch(
     let selector = &task_shape.selector;
     let missing_requirement = if failed_check == Unfit::Label {
         let label = selector.labels.iter().find(|label| !inventory.labels.contains(label));
-        let within = || selector.required_topology_level.as_deref().map(Box::from);
-        label.map(|(key, value)| format!("{key}={value}").into()).or_else(within)
+        let topology_level = || selector.required_topology_level.as_deref().map(Box::from);
+        label.map(|(key, value)| format!("{key}={value}").into()).or_else(topology_level)
     } else {
         let mut required_capabilities = selector.required_capabilities.iter().flatten();
         required_capabilities
@@ -421,14 +426,15 @@ fn might_not_fit(task_shape: &TaskShape, estimate: &MachineResources) -> bool {
             || group.disk.0 > estimate.amounts.disk_bytes / 2
             || group.gpus.memory_min.0 > estimate.gpu_memory.0 / 4 * 3
     };
-    let is_certain = |name: &str| {
+    let is_always_available = |name: &str| {
         BUILT_IN_CAPABILITIES.contains(&name) || capability::is_volume_reachability(name)
     };
     let mut required_capabilities = task_shape.selector.required_capabilities.iter().flatten();
     task_shape.groups.iter().any(is_tight)
         || task_shape.selector.labels.iter().any(|label| !estimate.labels.contains(label))
         || task_shape.selector.required_topology_level.is_some()
-        || estimate.capabilities.is_none() && required_capabilities.any(|name| !is_certain(name))
+        || estimate.capabilities.is_none()
+            && required_capabilities.any(|name| !is_always_available(name))
 }
 
 /// The number of items, saturating at `u32::MAX`.

@@ -18,7 +18,8 @@ use yard_core::job::TaskShape;
 use yard_core::provision::{MachinePhase, Offering};
 use yard_core::state::{QuotaTable, QuotaUsage, TaskPhase};
 
-/// A round that may use latent nodes.
+/// A scheduling round that may also use latent nodes, which stand for machines that may come (see
+/// `world`).
 pub(super) struct Forecaster<'a> {
     pub(super) round: Round<'a>,
     pub(super) world: &'a ForecastWorld,
@@ -42,8 +43,9 @@ pub(super) struct Forecaster<'a> {
 
 impl<'a> Forecaster<'a> {
     pub(super) fn new(mut round: Round<'a>, world: &'a ForecastWorld) -> Forecaster<'a> {
-        let existing_nodes = world.latent_nodes.values().flatten().map(|latent| latent.node);
-        for node_id in existing_nodes.chain(world.stock.values().flatten().copied()) {
+        let nodes_of_existing_machines =
+            world.latent_nodes.values().flatten().map(|latent| latent.node);
+        for node_id in nodes_of_existing_machines.chain(world.stock.values().flatten().copied()) {
             round.withdraw_node(node_id);
         }
         Forecaster {
@@ -80,13 +82,13 @@ impl<'a> Forecaster<'a> {
             }
             self.record_waits(turn.job);
         }
-        // Flexible attempts are those that have spares or can grow.
-        let mut flexible_attempts: Vec<_> =
+        // Expandable allocations are those that have spares or can grow.
+        let mut expandable_allocations: Vec<_> =
             view.flexible.iter().map(|(allocation_id, ())| *allocation_id).collect();
-        flexible_attempts.sort_by_key(|allocation_id| {
+        expandable_allocations.sort_by_key(|allocation_id| {
             Precedence::without_policies(view, view.allocations[*allocation_id].job)
         });
-        for allocation_id in flexible_attempts {
+        for allocation_id in expandable_allocations {
             self.replace_spares(allocation_id)?;
         }
         let reserved_nodes = view
@@ -112,7 +114,7 @@ impl<'a> Forecaster<'a> {
         let shape = self.round.next_task_shape(job_id);
         let view = self.round.view;
         let job = &self.round.view.jobs[job_id];
-        // Nodes that the job only avoids count as usable, so a failing job causes no orders.
+        // Avoided nodes count as usable here, so that a failing job causes no orders.
         let request = PlacementRequest::for_shape(view, job, &shape, self.round.now_ms)
             .with_required_paths(view, job);
         let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
@@ -164,7 +166,8 @@ impl<'a> Forecaster<'a> {
                 .extend(nodes.filter(|node_id| self.starting_nodes.contains_key(node_id)));
         }
         // Drop the options that `choose_gang` would drop once the machines exist, so that the task
-        // claims the same quota as in a real round.
+        // claims the same quota as in a real round. The highest index is removed first, which keeps
+        // the other indexes valid.
         let over_quota_options = std::mem::take(&mut self.over_quota_options);
         for (option_index, over_quota) in
             over_quota_options.into_iter().rev().filter(|_| gang.is_none())
@@ -225,8 +228,8 @@ impl<'a> Forecaster<'a> {
         task_count
     }
 
-    /// Stops further orders in the pools whose maximum blocks a gang. The gang would hold a machine
-    /// that was ordered for a later job, and that machine would stay idle.
+    /// Stops further orders in the pools whose maximum blocks a gang. Otherwise the gang would get
+    /// a hold on a machine that was ordered for a later job, and that machine would stay idle.
     fn block_orders_behind(&mut self, job_id: JobId) {
         let holds = self.round.ledger.holds.iter().filter(|hold| hold.job == job_id);
         let pools: BTreeSet<PoolId> = holds
@@ -241,16 +244,16 @@ impl<'a> Forecaster<'a> {
     }
 
     /// Places the nodes that a repair lacks in the pool and zone of its surviving nodes, or else a
-    /// whole new gang. Returns whether the repair has all of its nodes then.
+    /// whole new gang. Returns whether the repair now has all of its nodes.
     fn replace_lost_nodes(&mut self, task: TaskId) -> Result<bool, StockExhausted> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
         let job = &view.jobs[task.job];
-        let due_until_ms = now_ms + RETRY_CLAIM_MS;
-        let is_due = job.tasks.get(task.index).is_some_and(|status| {
-!matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > due_until_ms)
+        let due_soon_until_ms = now_ms + RETRY_CLAIM_MS;
+        let is_due_soon = job.tasks.get(task.index).is_some_and(|status| {
+!matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > due_soon_until_ms)
 });
-        let shortage = self.round.repair_shortages.get(&task).filter(|_| is_due).cloned();
+        let shortage = self.round.repair_shortages.get(&task).filter(|_| is_due_soon).cloned();
         let Some(shortage) = shortage else { return Ok(false) };
         let Some(survivor_location) = &shortage.survivor_location else { return Ok(false) };
         let missing_shape = with_node_counts(&job.compiled.shape, shortage.missing_counts());
@@ -260,7 +263,7 @@ impl<'a> Forecaster<'a> {
         let whole_shape =
             with_node_counts(&job.compiled.shape, shortage.needed_counts.iter().copied());
         // The repair's turn has already checked and claimed its quota, so ignore quotas here.
-        let quotas = self.swap_quotas(Default::default());
+        let saved_quotas = self.swap_quotas(Default::default());
         let request_for = |shape| {
             let base_request = PlacementRequest::new(view, job, now_ms);
             PlacementRequest {
@@ -278,7 +281,7 @@ impl<'a> Forecaster<'a> {
             is_placed =
                 self.place_task(task.job, &request_for(&whole_shape), &mut options)?.is_some();
         }
-        self.swap_quotas(quotas);
+        self.swap_quotas(saved_quotas);
         Ok(is_placed)
     }
 

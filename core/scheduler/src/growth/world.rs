@@ -52,8 +52,9 @@ pub(super) struct StockExhausted {
 
 impl ForecastWorld {
     pub(super) fn new(view: &State, now_ms: u64, classes: &JobClasses) -> ForecastWorld {
-        let flexible_jobs = view.flexible.iter().map(|(id, ())| view.allocations[*id].job);
-        let jobs = classes.heads().chain(flexible_jobs);
+        // Expandable allocations are those that have spares or can grow.
+        let expandable_jobs = view.flexible.iter().map(|(id, ())| view.allocations[*id].job);
+        let jobs = classes.heads().chain(expandable_jobs);
         let mut world = ForecastWorld {
             state: view.clone(),
             latent_nodes: BTreeMap::new(),
@@ -115,7 +116,8 @@ impl ForecastWorld {
         self.stock.insert(key, stock);
     }
 
-    /// Gives a machine its latent node, if it accepts no jobs now and soon could.
+    /// Creates the latent node of a machine that accepts no jobs now but soon could; otherwise
+    /// returns `None`.
     fn add_machine(
         &mut self,
         view: &State,
@@ -124,7 +126,7 @@ impl ForecastWorld {
         machine_id: MachineId,
         machine: &Machine,
     ) -> Option<LatentNode> {
-        let starting = |node| LatentNode {
+        let starting_latent_node = |node| LatentNode {
             node,
             machine: machine_id,
             gang_job: machine.gang_job,
@@ -135,7 +137,7 @@ impl ForecastWorld {
                 self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape);
             let expected = expected.filter(|_| machine.counts_toward_min())?;
             let node_id = self.add_latent_node(Node { machine: Some(machine_id), ..expected });
-            return Some(starting(node_id));
+            return Some(starting_latent_node(node_id));
         };
         if !machine.counts_toward_min() {
             let can_undrain = machine.phase == MachinePhase::Draining
@@ -146,7 +148,7 @@ impl ForecastWorld {
             node.is_cordoned |= !can_undrain;
             return node
                 .accepts_work(now_ms)
-                .then(|| LatentNode { is_draining: true, ..starting(node_id) });
+                .then(|| LatentNode { is_draining: true, ..starting_latent_node(node_id) });
         }
         if !is_starting(managed, machine, node, now_ms) {
             return None;
@@ -155,18 +157,22 @@ impl ForecastWorld {
         // expected ones.
         let expected =
             self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape)?;
-        let copy = &mut self.state.nodes[node_id];
+        let forecast_node = &mut self.state.nodes[node_id];
         if node.allocations.is_empty() && node.spare_of.is_none() {
             let name = node.name.clone();
             let drain = node.drain.clone();
             let notice = node.notice.clone();
-            *copy = Node { name, drain, notice, machine: Some(machine_id), ..expected };
+            *forecast_node = Node { name, drain, notice, machine: Some(machine_id), ..expected };
         } else {
-            copy.inventory.make_mut().capabilities.clone_from(&expected.inventory.capabilities);
-            copy.state = NodeState::Up;
-            copy.is_setup_due = false;
+            forecast_node
+                .inventory
+                .make_mut()
+                .capabilities
+                .clone_from(&expected.inventory.capabilities);
+            forecast_node.state = NodeState::Up;
+            forecast_node.is_setup_due = false;
         }
-        copy.accepts_work(now_ms).then(|| starting(node_id))
+        forecast_node.accepts_work(now_ms).then(|| starting_latent_node(node_id))
     }
 
     /// The node that a new machine of a shape is expected to become; `None` if the shape's
@@ -188,21 +194,21 @@ impl ForecastWorld {
     }
 }
 
-/// Treats a briefly unreachable node as up, and the processes of finished attempts as reaped. Both
-/// take less time than a boot.
+/// Treats a briefly unreachable node as up, and the processes of finished attempts as reaped, since
+/// both happen faster than a new machine boots. Leftovers that are in doubt keep their resources.
 fn assume_recovered(node: &mut Node) {
     node.state = NodeState::Up;
     node.maintenance_until_ms = 0;
     let leftovers = std::mem::take(&mut node.leftovers);
-    let mut in_doubt = OrderedMap::default();
+    let mut leftovers_in_doubt = OrderedMap::default();
     for (id, leftover) in leftovers.iter() {
         if leftover.is_in_doubt {
-            in_doubt.insert(*id, leftover.clone());
+            leftovers_in_doubt.insert(*id, leftover.clone());
         } else {
             node.release(&leftover.amounts, &leftover.gpus);
         }
     }
-    node.leftovers = in_doubt;
+    node.leftovers = leftovers_in_doubt;
 }
 
 /// Whether a machine that has joined is still starting, rebooting or running its pool's setup.
@@ -216,7 +222,7 @@ fn is_starting(managed: &ManagedPool, machine: &Machine, node: &Node, now_ms: u6
     machine.ready_at_ms.is_none() || is_in_setup || is_rebooting && !node.accepts_work(now_ms)
 }
 
-/// The record of the machines of an offering that are not ordered yet.
+/// The machine record that stands for all of an offering's machines that are not ordered yet.
 fn placeholder_machine(
     pool: PoolId,
     managed: &ManagedPool,

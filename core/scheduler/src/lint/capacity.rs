@@ -1,5 +1,6 @@
-//! Checks that a task follows its queue's capacity order. Only single-node tasks without a quota
-//! are checked, since a quota may allow one pool and not another.
+//! Checks that a task follows its queue's capacity order: the order in which it uses pools of
+//! reserved, dedicated and spot machines. Only single-node tasks without a quota are checked, since
+//! a quota may allow one pool and not another.
 
 use super::{Linter, ViolationKind};
 use crate::placement_request::{FIRST_GROUP, capacity_rank};
@@ -13,20 +14,20 @@ impl Linter<'_> {
         let shape = self.shape(job);
         let quota_keys = State::quota_subjects(job).keys();
         let has_quota = quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some());
-        let is_checked = shape.is_single_node() && job.failures.is_none() && !has_quota;
+        let should_check = shape.is_single_node() && job.failures.is_none() && !has_quota;
         let chosen_node =
             placement.assignments.first().and_then(|assignment| view.nodes.get(assignment.node));
         let Some(chosen_node) =
-            chosen_node.filter(|_| is_checked && !view.managed_pools.is_empty())
+            chosen_node.filter(|_| should_check && !view.managed_pools.is_empty())
         else {
             return;
         };
         let order = view.queues[job.queue].settings.capacity_order.unwrap_or_default();
-        let rank = |pool| capacity_rank(view, order, pool);
+        let rank_of = |pool| capacity_rank(view, order, pool);
         let lacking_nodes = view.nodes_lacking_paths(job);
-        let mut earlier_domains = self.placement_domains(shape);
-        earlier_domains.retain(|domain| rank(domain.pool) < rank(chosen_node.pool));
-        let skipped_node = earlier_domains.iter().find_map(|domain| {
+        let mut preferred_domains = self.placement_domains(shape);
+        preferred_domains.retain(|domain| rank_of(domain.pool) < rank_of(chosen_node.pool));
+        let skipped_node = preferred_domains.iter().find_map(|domain| {
             let demand = self.demand(shape, FIRST_GROUP, domain.pool);
             view.nodes.iter().find(|(node_id, node)| {
                 self.could_fit(job, &demand, domain, node)

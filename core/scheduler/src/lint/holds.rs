@@ -1,4 +1,5 @@
-//! Checks that placements respect earlier holds, and use the resources that those leave free.
+//! Checks that placements respect earlier holds, and that no job waits although it fits the
+//! resources that the holds leave free.
 
 use super::{Linter, ViolationKind};
 use crate::placement_request::FIRST_GROUP;
@@ -35,8 +36,8 @@ impl Linter<'_> {
                 .all(|job_id| has_one_shape(&view.jobs[*job_id]) || is_repair_only(*job_id))
     }
 
-    /// Checks a plan whose order of jobs depends on policies, in the plan's own order. The
-    /// simulator checks that order.
+    /// Checks a plan whose order of jobs depends on policies, taking the placements in the plan's
+    /// own order. That order is not checked here; the simulator checks it.
     pub(super) fn check_in_plan_order(&mut self, result: &RoundResult, pending_jobs: &[JobId]) {
         let view = self.view;
         let placements = &result.plan.placements;
@@ -70,14 +71,14 @@ impl Linter<'_> {
         let shape = self.shape(job);
         let quota_keys = State::quota_subjects(job).keys();
         let placed_gang_count = 0;
-        let is_checked = shape.groups.len() == 1
+        let should_check = shape.groups.len() == 1
             && job.tasks.counts().in_state(TaskState::Queued) > 0
             && job.failures.is_none()
             && view.nodes_lacking_paths(job).is_empty()
             && view.repairs_of(job_id).next().is_none()
             && !self.is_throttled(job, placed_gang_count)
             && quota_keys.iter().all(|(_, scope, _)| self.quotas.quota(*scope).is_none());
-        for domain in self.placement_domains(shape).iter().filter(|_| is_checked) {
+        for domain in self.placement_domains(shape).iter().filter(|_| should_check) {
             let demand = self.demand(shape, FIRST_GROUP, domain.pool);
             let free_nodes = view.nodes.iter().filter(|(node_id, node)| {
                 self.could_fit(job, &demand, domain, node)
@@ -89,9 +90,9 @@ impl Linter<'_> {
         }
     }
 
-    /// Applies the plan's holds that match `is_due` to all later placements.
-    pub(super) fn activate_holds(&mut self, is_due: impl Fn(&Hold) -> bool) {
-        self.active_holds.extend(self.withheld.holds.iter().filter(|hold| is_due(hold)));
+    /// Applies the plan's holds that match `should_activate` to all later placements.
+    pub(super) fn activate_holds(&mut self, should_activate: impl Fn(&Hold) -> bool) {
+        self.active_holds.extend(self.withheld.holds.iter().filter(|hold| should_activate(hold)));
     }
 
     /// The first job with an active hold on a node.
@@ -111,36 +112,36 @@ impl Linter<'_> {
     /// now, and at the start of each hold that begins while the attempt may run.
     pub(super) fn unheld_resources(&self, job: &Job, node_id: NodeId) -> FreeResources {
         let node = &self.view.nodes[node_id];
-        let super::NodeUsage { free: mut minimum, placement_releases: placed, .. } =
+        let super::NodeUsage { free: mut minimum_free, placement_releases, .. } =
             self.node_usage(node_id, node);
         let node_holds = || {
             self.active_holds.iter().filter(|hold| hold.nodes().any(|held_id| held_id == node_id))
         };
         let start_of = |hold: &&Hold| hold.starts_at_ms.unwrap_or(self.now_ms);
         for at_ms in node_holds().map(start_of).filter(|at_ms| *at_ms < self.release_at_ms(job)) {
-            let mut free_then = FreeResources::when_empty(node);
-            for release in releases_of(self.view, node_id).iter().chain(&placed) {
+            let mut free_at_hold_start = FreeResources::when_empty(node);
+            for release in releases_of(self.view, node_id).iter().chain(&placement_releases) {
                 if at_ms == self.now_ms || release.moment.at_ms > at_ms {
-                    free_then.subtract(&release.amounts, &release.gpus);
+                    free_at_hold_start.subtract(&release.amounts, &release.gpus);
                 }
             }
-            let active_holds =
+            let overlapping_holds =
                 node_holds().filter(|hold| (start_of(hold)..hold.ends_at_ms).contains(&at_ms));
-            for assignment in active_holds
+            for assignment in overlapping_holds
                 .flat_map(|hold| &hold.assignments)
                 .filter(|assignment| assignment.node == node_id)
             {
-                free_then.subtract(&assignment.amounts, &assignment.gpus);
+                free_at_hold_start.subtract(&assignment.amounts, &assignment.gpus);
             }
-            let parts = minimum
+            let gpu_parts = minimum_free
                 .gpu_parts
                 .iter()
-                .zip(&free_then.gpu_parts)
-                .map(|(earlier, then)| *earlier.min(then))
+                .zip(&free_at_hold_start.gpu_parts)
+                .map(|(minimum_parts, free_parts)| *minimum_parts.min(free_parts))
                 .collect();
-            let amounts = Amounts::min(&minimum.amounts, &free_then.amounts);
-            minimum = FreeResources { amounts, gpu_parts: parts, is_idle: false };
+            let amounts = Amounts::min(&minimum_free.amounts, &free_at_hold_start.amounts);
+            minimum_free = FreeResources { amounts, gpu_parts, is_idle: false };
         }
-        minimum
+        minimum_free
     }
 }

@@ -28,31 +28,28 @@ impl Linter<'_> {
         }
         let mut cached_items: Vec<(LocalityKey, u64)> = Vec::new();
         for key in job.compiled.locality_keys() {
-            let cached_on: Vec<_> = locality.nodes_with(key, NodeId(0)).collect();
-            if cached_on.len() > LOCALITY_CANDIDATES_MAX {
+            let nodes_with_item: Vec<_> = locality.nodes_with(key, NodeId(0)).collect();
+            if nodes_with_item.len() > LOCALITY_CANDIDATES_MAX {
                 // The scheduler examines only a sample of these nodes.
                 return;
             }
-            cached_items.push((key, cached_on.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)));
+            cached_items
+                .push((key, nodes_with_item.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)));
         }
-        let saved_bytes = |node_id: NodeId| -> u64 {
-            let cached_here =
+        let saved_bytes_on = |node_id: NodeId| -> u64 {
+            let items_on_node =
                 cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
-            cached_here.map(|(_, bytes)| bytes).sum()
+            items_on_node.map(|(_, bytes)| bytes).sum()
         };
         let demand = self.demand(shape, FIRST_GROUP, chosen_node.pool);
-        let model = fit::model_of(chosen_node, &assignment.gpus);
+        let gpu_model = fit::model_of(chosen_node, &assignment.gpus);
         let topology_domain = shape
             .selector
             .required_topology_level
             .as_ref()
             .and_then(|level| fit::label_of(chosen_node, level));
-        let domain = PlacementDomain {
-            pool: chosen_node.pool,
-            zone: None,
-            gpu_model: model,
-            topology_domain,
-        };
+        let domain =
+            PlacementDomain { pool: chosen_node.pool, zone: None, gpu_model, topology_domain };
         let avoided_nodes: Vec<NodeId> = job
             .failures
             .iter()
@@ -66,7 +63,7 @@ impl Linter<'_> {
             is_cpu_only && view.nodes[node_id].grantable_devices().count() > 0
         };
         let is_better = |node_id: &NodeId| {
-            saved_bytes(*node_id) > saved_bytes(assignment.node)
+            saved_bytes_on(*node_id) > saved_bytes_on(assignment.node)
                 && !self.node_usage(*node_id, &view.nodes[*node_id]).free.is_idle
                 && !wastes_gpus(*node_id)
                 && !avoided_nodes.contains(node_id)

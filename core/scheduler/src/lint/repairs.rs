@@ -11,7 +11,8 @@ use yard_core::command::{NodeAddition, Placement};
 use yard_core::fit::{self, Unfit};
 use yard_core::state::{Job, QuotaUsage, Repair, State, TaskPhase};
 
-/// The group index in a gang with one group. The nodes of other repairs are not checked.
+/// The group index in a gang with one group. The nodes of repairs with several groups are not
+/// checked.
 const ONLY_GROUP: u8 = 0;
 
 impl<'a> Linter<'a> {
@@ -27,19 +28,21 @@ impl<'a> Linter<'a> {
         let mut repairs: Vec<_> = view.repairs.iter().collect();
         repairs.retain(|(task, _)| view.queues[view.jobs[task.job].queue].settings.starts_tasks);
         repairs.sort_by_key(|(task, _)| repair_precedence(view, **task));
-        let mut unchecked = placements;
+        let mut unchecked_placements = placements;
         for (task, repair) in repairs {
             let job = &view.jobs[task.job];
-            let checked = &placements[..placements.len() - unchecked.len()];
-            let earlier_gang_count = checked.iter().filter(|other| other.job == task.job).count();
+            let checked_placements = &placements[..placements.len() - unchecked_placements.len()];
+            let earlier_gang_count =
+                checked_placements.iter().filter(|other| other.job == task.job).count();
             let is_for_task = |placement: &Placement| {
-                self.repair_of(placement).is_some_and(|(repaired, _)| repaired == *task)
+                self.repair_of(placement).is_some_and(|(repaired_task, _)| repaired_task == *task)
             };
-            match unchecked.split_first().filter(|(next, _)| is_for_task(next)) {
-                Some((placement, later)) => {
+            match unchecked_placements.split_first().filter(|(placement, _)| is_for_task(placement))
+            {
+                Some((placement, later_placements)) => {
                     self.check_keeps_survivors(job, repair, placement);
                     self.check_placement(job, placement, earlier_gang_count, &mut BTreeSet::new());
-                    unchecked = later;
+                    unchecked_placements = later_placements;
                 }
                 None if is_complete && !self.is_throttled(job, earlier_gang_count) => {
                     self.check_waiting_repair(*task, job, repair);
@@ -48,7 +51,7 @@ impl<'a> Linter<'a> {
             }
             self.activate_holds(|hold| holds_survivors_of(hold, *task));
         }
-        for placement in unchecked {
+        for placement in unchecked_placements {
             self.report(placement.job, ViolationKind::OutOfOrder);
         }
     }
@@ -70,7 +73,8 @@ impl<'a> Linter<'a> {
         (!domains.is_empty()).then_some(fits_now)
     }
 
-    /// Checks that a gang of one group takes no new node in place of an equivalent surviving one.
+    /// Checks that a repaired gang with one group does not grow, and takes no new node in place of
+    /// an equivalent surviving one.
     fn check_keeps_survivors(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
         let shape = self.shape(job);
         let view = self.view;

@@ -24,7 +24,7 @@ pub(super) struct PlacementDomain<'a> {
     /// `None`: all zones together.
     pub(super) zone: Option<Zone>,
     pub(super) gpu_model: Option<&'a str>,
-    /// The value of the job's `within` label; `None` without such a label.
+    /// The value of the label of the job's required topology level; `None` if it requires none.
     pub(super) topology_domain: Option<&'a str>,
 }
 
@@ -132,11 +132,14 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks that no later job uses the task or GPU quota that is this job's only obstacle.
+    /// If a quota on tasks or GPUs is this job's only obstacle, checks that no later job uses that
+    /// quota.
     fn check_quota_claim(&mut self, job_id: JobId, job: &Job) {
         let shape = self.shape(job);
         let subjects = State::quota_subjects(job);
         let [group] = &shape.groups[..] else { return };
+        // For each usable domain: the key and the excess of the quota that blocks the job there, or
+        // `None` if no quota does.
         let mut blocking_quotas = Vec::new();
         for domain in self.placement_domains(shape) {
             let demands = [self.demand(shape, FIRST_GROUP, domain.pool)];
@@ -286,9 +289,9 @@ impl<'a> Linter<'a> {
                 free_parts.filter(|free_parts| *free_parts == GPU_PARTS).count()
                     >= usize::from(count)
             }
-            GpuCount::Part(requested_parts) => {
-                free_parts.max().is_some_and(|most_parts| most_parts >= requested_parts)
-            }
+            GpuCount::Part(requested_parts) => free_parts
+                .max()
+                .is_some_and(|largest_free_parts| largest_free_parts >= requested_parts),
         };
         self.check_accepts_allocation(node_id, node, job).is_ok()
             && self.view.blocking_reservation(job, node_id, self.now_ms).is_none()

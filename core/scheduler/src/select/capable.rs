@@ -20,8 +20,8 @@ impl Round<'_> {
         self.capable_domains(request, option).next().is_some()
     }
 
-    /// The topology domains of an option in which a task could start if all other jobs finished.
-    /// Without a `within` label, the only domain is `None`.
+    /// The topology domains of an option in which a task could start if all other jobs finished. If
+    /// the job requires no topology level, the only domain is `None`.
     pub(crate) fn capable_domains<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
@@ -137,7 +137,8 @@ impl Round<'_> {
         self.smallest_gang_on(request, option, &nodes).is_some()
     }
 
-    /// The first of `nodes` that suffice for the smallest gang, if they were all empty.
+    /// The nodes that the smallest gang would use, taken in order from `nodes`, if these were all
+    /// empty; `None` if it would not fit.
     fn smallest_gang_on(
         &self,
         request: &PlacementRequest<'_>,
@@ -153,13 +154,13 @@ impl Round<'_> {
                 .collect();
             let mut group_nodes = BTreeSet::new();
             // Try unused nodes first: an assignment there takes nothing from other groups.
-            for is_used in [false, true] {
+            for should_reuse_nodes in [false, true] {
                 for node_id in nodes.iter().filter(|node_id| capable_nodes.contains(node_id)) {
                     if group_nodes.len() == nodes_min {
                         break;
                     }
                     if group_nodes.contains(node_id)
-                        || remaining_by_node.contains_key(node_id) != is_used
+                        || remaining_by_node.contains_key(node_id) != should_reuse_nodes
                     {
                         continue;
                     }

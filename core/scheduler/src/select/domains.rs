@@ -54,7 +54,7 @@ impl<'a> Round<'a> {
         let kind_mask = self
             .suitable_kinds(request, option, hardest_group)
             .fold(0, |mask, kind_index| mask | kind_bit(kind_index));
-        let ranked =
+        let ranked_domains =
             self.cache.topology.domains.iter().enumerate().filter_map(|(domain_index, domain)| {
                 let (placed_gpu_parts, placed_cpu_milli) =
                     self.ledger.placed_by_domain[domain_index];
@@ -75,7 +75,7 @@ impl<'a> Round<'a> {
                 }))
             });
         DomainQueue {
-            ranked: ranked.collect(),
+            ranked: ranked_domains.collect(),
             minimum_free,
             node_count,
             has_several_groups: option.demands.len() > 1,
@@ -84,8 +84,8 @@ impl<'a> Round<'a> {
 }
 
 impl<'a> DomainQueue<'a> {
-    /// The next domain, with its nodes in an order that spans few **subdomains**: domains of the
-    /// next smaller level. `None` if no domain improves on `current_nodes`, which were chosen
+    /// The next domain, with its nodes ordered so that a gang spans few **subdomains**: domains of
+    /// the next smaller level. `None` if no domain improves on `current_nodes`, which were chosen
     /// without regard to topology.
     pub(super) fn next_domain(
         &mut self,
@@ -94,8 +94,8 @@ impl<'a> DomainQueue<'a> {
     ) -> Option<(&'a Domain, DomainNodes)> {
         let topology = &round.cache.topology;
         loop {
-            let Reverse(ranked) = self.ranked.pop()?;
-            let domain = &topology.domains[ranked.domain_index];
+            let Reverse(ranked_domain) = self.ranked.pop()?;
+            let domain = &topology.domains[ranked_domain.domain_index];
             let is_smallest_level = || {
                 topology
                     .domains
@@ -131,6 +131,7 @@ impl<'a> DomainQueue<'a> {
             if fitting_counts.values().sum::<usize>() < self.node_count {
                 continue;
             }
+            // The subdomain with the most fitting nodes gets rank 0, and its nodes are tried first.
             let mut subdomains: Vec<_> = fitting_counts.into_iter().collect();
             subdomains.sort_by_key(|(subdomain, fitting_count)| {
                 (Reverse(*fitting_count), subdomain.map(|index| &topology.domains[index].name))

@@ -29,7 +29,8 @@ impl<'a> Round<'a> {
         option: &PoolOption<'_>,
     ) -> Option<EarliestFit> {
         let mut fit = self.earliest_fit_from(job_id, request, option, Moment::NOW)?;
-        // A node that is free early may be reserved by the time that the gang's last node is free.
+        // A node that becomes free early may be reserved by the time the gang's last node is free.
+        // In that case, search again from that time.
         for _ in 0..RESERVATION_ENDS_MAX {
             let is_unreserved =
                 |node_id| self.first_unreserved_moment(request, node_id, fit.moment) == fit.moment;
@@ -83,9 +84,9 @@ impl<'a> Round<'a> {
                 if request.shape.groups[group_index].nodes_min == 0 {
                     return true;
                 }
-                let is_allowed = |candidate| {
-                    chosen_domain.map_or(!rejected_domains.contains(&candidate), |chosen| {
-                        chosen == candidate
+                let is_allowed = |candidate_domain| {
+                    chosen_domain.map_or(!rejected_domains.contains(&candidate_domain), |domain| {
+                        domain == candidate_domain
                     })
                 };
                 let Some(group_fit) =
@@ -132,30 +133,29 @@ impl<'a> Round<'a> {
         let view = self.view;
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
         let domain_of = |node_id: NodeId| request.domain_of(&view.nodes[node_id]);
-        let mut by_domain: BTreeMap<Option<&str>, Vec<(Moment, NodeId)>> = BTreeMap::new();
+        let mut nodes_by_domain: BTreeMap<Option<&str>, Vec<(Moment, NodeId)>> = BTreeMap::new();
         let candidates = self.nodes_by_fit_time_from(request, option, group_index, not_before);
         let mut candidates = candidates.filter(|(_, node_id)| is_allowed(domain_of(*node_id)));
         let (moment, last_node) = candidates.find(|(moment, node_id)| {
-            let nodes = by_domain.entry(domain_of(*node_id)).or_default();
+            let nodes = nodes_by_domain.entry(domain_of(*node_id)).or_default();
             nodes.push((*moment, *node_id));
             nodes.len() == nodes_min
         })?;
-        let mut nodes = by_domain.remove(&domain_of(last_node))?;
+        let mut nodes = nodes_by_domain.remove(&domain_of(last_node))?;
         let has_known_start = self.is_known_future(moment);
         if has_known_start {
             // Prefer nodes that are free just in time, so that other jobs can use the earlier ones.
             let early_count = nodes.partition_point(|(free_at, _)| *free_at < moment);
-            let just_in_time = candidates.take_while(|(free_at, _)| *free_at == moment);
+            let just_in_time_nodes = candidates.take_while(|(free_at, _)| *free_at == moment);
             nodes.extend(
-                just_in_time
+                just_in_time_nodes
                     .filter(|(_, node_id)| domain_of(*node_id) == domain_of(last_node))
                     .take(early_count),
             );
         }
         let assignments = nodes[nodes.len() - nodes_min..].iter().map(|(node_free_at, node_id)| {
-            let available = self
-                .ledger
-                .available_from(*node_id, if has_known_start { moment } else { *node_free_at });
+            let held_from = if has_known_start { moment } else { *node_free_at };
+            let available = self.ledger.available_from(*node_id, held_from);
             self.choose_held_assignment(option, group_index, *node_id, &available, has_known_start)
         });
         Some(EarliestFit { moment, assignments: assignments.collect::<Option<_>>()? })
@@ -180,7 +180,8 @@ impl<'a> Round<'a> {
         not_before: Moment,
     ) -> impl Iterator<Item = (Moment, NodeId)> {
         let demand = &option.demands[group_index];
-        // For each kind: its nodes, sorted by a lower bound of their moment.
+        // For each kind: its nodes, sorted by a lower bound of the moment from which the assignment
+        // fits.
         let bounds_of = |kind_index| {
             (kind_index, self.cache.timelines.soonest_nodes(kind_index, demand).peekable())
         };
@@ -202,7 +203,8 @@ impl<'a> Round<'a> {
                     let (kind_index, bounds) = &mut bounds_by_kind[index];
                     bounds.next();
                     self.spend_budget(1);
-                    // A forecast withdraws the nodes of machines that it has not ordered.
+                    // Skip nodes that a forecast has withdrawn because it has not ordered their
+                    // machines.
                     if self.ledger.kinds[*kind_index].schedulable_nodes.contains(&node_id) {
                         let bound =
                             bound.max(self.ledger.moment_of_reaching(node_id, minimum_free));
@@ -269,7 +271,7 @@ impl<'a> Round<'a> {
 
     /// Chooses a held assignment out of `available`. A hold with a known start prefers the GPUs
     /// that are busy now, and leaves the free ones to other jobs. Any other hold may start at any
-    /// time, and prefers the free ones.
+    /// time, and so prefers the free ones.
     pub(crate) fn choose_held_assignment(
         &self,
         option: &PoolOption<'_>,

@@ -21,13 +21,13 @@ use yard_core::state::{Node, QuotaUsage};
 pub(crate) struct Gang {
     /// The index of the gang's option in the list of options.
     pub(crate) option_index: usize,
-    /// Group by group; within a group in rank order.
+    /// Sorted by group, and within a group by rank.
     pub(crate) assignments: Vec<AssignmentChoice>,
     /// The gang's quota usage.
     pub(crate) quota_usage: QuotaUsage,
 }
 
-/// A gang that is being put together.
+/// A draft of a gang, to which nodes are still being added.
 struct PartialGang {
     /// The nodes and GPUs of each group, in the order in which they were found.
     nodes_by_group: Vec<Vec<(NodeId, GpuGrant)>>,
@@ -104,7 +104,8 @@ impl<'a> Round<'a> {
         let mut option_index = 0;
         let mut best = None::<(usize, PartialGang)>;
         while let Some(option) = options.allowed.get(option_index) {
-            // Another GPU model of the same pool is tried only to strand fewer GPUs.
+            // Once a gang fits, further options are tried only if they are other GPU models of the
+            // same pool, and might strand fewer GPUs.
             if best.as_ref().is_some_and(|(best_index, best_draft)| {
                 !packing::strands_less(0, best_draft.stranded_gpu_parts)
                     || !request.accepts_any_model()
@@ -152,7 +153,7 @@ impl<'a> Round<'a> {
         if request.locality_savings.is_empty() {
             return self.choose_compact_gang(best_fit_search);
         }
-        let by_locality =
+        let locality_gang =
             self.choose_compact_gang(NodeSearch { prefers_locality: true, ..best_fit_search });
         let is_within_quota = |draft: &PartialGang| {
             self.quota_used_or_claimed
@@ -160,16 +161,18 @@ impl<'a> Round<'a> {
                 .is_none()
         };
         let nodes_max: u32 = request.shape.groups.iter().map(|group| group.nodes_max).sum();
-        let size = |draft: &Option<PartialGang>| draft.as_ref().map_or(0, PartialGang::node_count);
-        let by_locality = by_locality.filter(is_within_quota);
-        if size(&by_locality) >= nodes_max as usize {
-            return by_locality;
+        let node_count_of =
+            |draft: &Option<PartialGang>| draft.as_ref().map_or(0, PartialGang::node_count);
+        let locality_gang = locality_gang.filter(is_within_quota);
+        if node_count_of(&locality_gang) >= nodes_max as usize {
+            return locality_gang;
         }
-        let by_best_fit = self.choose_compact_gang(best_fit_search);
-        if by_locality.is_some() && size(&by_locality) >= size(&by_best_fit) {
-            by_locality
+        let best_fit_gang = self.choose_compact_gang(best_fit_search);
+        if locality_gang.is_some() && node_count_of(&locality_gang) >= node_count_of(&best_fit_gang)
+        {
+            locality_gang
         } else {
-            by_best_fit
+            best_fit_gang
         }
     }
 
@@ -191,9 +194,12 @@ impl<'a> Round<'a> {
             .preferred_topology_level
             .as_deref()
             .filter(|label| levels.iter().all(|level| **level != **label));
-        let compact = preferred_label.and_then(|label| self.choose_in_one_domain(search, label));
-        if let Some(compact) = compact.filter(|compact| self.may_replace(request, &gang, compact)) {
-            return Some(compact);
+        let compact_gang =
+            preferred_label.and_then(|label| self.choose_in_one_domain(search, label));
+        if let Some(compact_gang) =
+            compact_gang.filter(|compact_gang| self.may_replace(request, &gang, compact_gang))
+        {
+            return Some(compact_gang);
         }
         let hardest_group_size = gang.nodes_by_group[request.hardest_group()].len();
         let mut domains = self.rank_domains(request, search.option, hardest_group_size);
@@ -201,12 +207,12 @@ impl<'a> Round<'a> {
         while let Some((domain, nodes)) = domains.next_domain(self, &node_ids) {
             let required_domain =
                 Some(RequiredDomain { label: &levels[domain.level_index], value: &domain.name });
-            let compact =
+            let compact_gang =
                 self.draft_gang(NodeSearch { required_domain, only_nodes: Some(&nodes), ..search });
-            if let Some(compact) =
-                compact.filter(|compact| self.may_replace(request, &gang, compact))
+            if let Some(compact_gang) =
+                compact_gang.filter(|compact_gang| self.may_replace(request, &gang, compact_gang))
             {
-                gang = compact;
+                gang = compact_gang;
                 break;
             }
         }
@@ -214,7 +220,8 @@ impl<'a> Round<'a> {
     }
 
     /// Whether `new_gang` loses nothing compared with `old_gang`: it is as large, uses as many
-    /// preferred and reserved nodes, is in one `within` domain, and fits the quotas.
+    /// preferred and reserved nodes, is in one domain of the required topology level, and fits the
+    /// quotas.
     fn may_replace(
         &self,
         request: &PlacementRequest<'_>,
@@ -268,18 +275,18 @@ impl<'a> Round<'a> {
             }
         }
         self.spend_budget(examined_count);
-        let large_enough =
+        let large_enough_domains =
             fitting_counts.into_iter().filter(|(_, count)| *count >= group.nodes_min);
-        let mut values: Vec<_> = large_enough.collect();
+        let mut label_values: Vec<_> = large_enough_domains.collect();
         let preferred_count = |value: &str| {
             let preferred =
                 request.preferred_nodes.iter().map(|(node_id, _)| &view.nodes[*node_id]);
             preferred.filter(|node| fit::label_of(node, label) == Some(value)).count()
         };
-        values.sort_by_cached_key(|(value, count)| {
+        label_values.sort_by_cached_key(|(value, count)| {
             (Reverse(*count.min(&group.nodes_max)), Reverse(preferred_count(value)), *count, *value)
         });
-        for (value, _) in values {
+        for (value, _) in label_values {
             let required_domain = Some(RequiredDomain { label, value });
             if let Some(draft) = self.draft_gang(NodeSearch { required_domain, ..search }) {
                 return Some(draft);
@@ -325,7 +332,8 @@ impl<'a> Round<'a> {
         let mut chosen_nodes: BTreeSet<NodeId> =
             draft.nodes_by_group[group_index].iter().map(|(id, _)| *id).collect();
         let mut candidates = self.search_order(search, group_index);
-        // The best fit, if a node with better locality was taken in its place.
+        // The best-fitting node of the previous iteration, if a node with better locality was taken
+        // in its place.
         let mut skipped_best_fit = None;
         while draft.nodes_by_group[group_index].len() < target_size as usize
             && draft.node_count() < GANG_NODES_MAX as usize
@@ -337,11 +345,11 @@ impl<'a> Round<'a> {
                     self.grant_for_group(id, draft, search, group_index)
                 }
             };
-            let examined = candidates.by_ref().inspect(|_| examined_count += 1);
-            let fits = examined.filter_map(|node| {
+            let examined_nodes = candidates.by_ref().inspect(|_| examined_count += 1);
+            let node_fits = examined_nodes.filter_map(|node| {
                 Some(NodeFit { node, gpus: grant_on(node)?, stranded_gpu_parts: 0 })
             });
-            let find_best_fit = || self.least_stranding_fit(request, demand, fits);
+            let find_best_fit = || self.least_stranding_fit(request, demand, node_fits);
             let Some(best_fit) = skipped_best_fit.take().or_else(find_best_fit) else { break };
             let grant_on_candidate =
                 |id| grant_on(id).filter(|_| self.is_candidate(id, request, option, group_index));
@@ -356,10 +364,10 @@ impl<'a> Round<'a> {
                 None
             };
             skipped_best_fit = better_locality.is_some().then_some(best_fit);
-            let (id, grant) = better_locality.unwrap_or((best_fit.node, best_fit.gpus));
+            let (node_id, grant) = better_locality.unwrap_or((best_fit.node, best_fit.gpus));
             draft.stranded_gpu_parts =
                 if prefers_locality { 0 } else { best_fit.stranded_gpu_parts };
-            let node = &self.view.nodes[id];
+            let node = &self.view.nodes[node_id];
             let mut usage = draft.quota_usage;
             let sum = usage.amounts.checked_add(&demand.amounts_on(node));
             usage.amounts = sum.expect("what fits the nodes can be added up");
@@ -375,15 +383,15 @@ impl<'a> Round<'a> {
             }
             if has_several_groups {
                 let mut remaining = self
-                    .availability(request, id, node, draft.remaining_by_node.get(&id))
+                    .availability(request, node_id, node, draft.remaining_by_node.get(&node_id))
                     .to_resources();
                 remaining.try_subtract(demand, node, &grant).expect("the offer was checked");
-                draft.remaining_by_node.insert(id, remaining);
+                draft.remaining_by_node.insert(node_id, remaining);
             }
             draft.quota_usage = usage;
-            draft.nodes_by_group[group_index].push((id, grant));
+            draft.nodes_by_group[group_index].push((node_id, grant));
             if prefers_locality || !request.preferred_nodes.is_empty() {
-                chosen_nodes.insert(id);
+                chosen_nodes.insert(node_id);
             }
         }
         drop(candidates);
@@ -399,15 +407,16 @@ impl<'a> Round<'a> {
     ) -> impl Iterator<Item = NodeId> {
         let NodeSearch { request, option, .. } = search;
         let is_candidate = move |id: &NodeId| self.is_candidate(*id, request, option, group_index);
-        let preferred = request
+        let preferred_nodes = request
             .preferred_nodes
             .iter()
             .filter(move |(_, index)| usize::from(*index) == group_index);
-        let preferred = preferred.map(|(id, _)| *id).filter(is_candidate);
-        let listed = search.only_nodes.into_iter().flat_map(DomainNodes::iter).filter(is_candidate);
+        let preferred_nodes = preferred_nodes.map(|(id, _)| *id).filter(is_candidate);
+        let listed_nodes =
+            search.only_nodes.into_iter().flat_map(DomainNodes::iter).filter(is_candidate);
         let by_best_fit =
             search.only_nodes.is_none().then(|| self.candidate_nodes(request, option, group_index));
-        preferred.chain(listed).chain(by_best_fit.into_iter().flatten())
+        preferred_nodes.chain(listed_nodes).chain(by_best_fit.into_iter().flatten())
     }
 
     /// The GPUs that a node would grant to an assignment of a group, in addition to the gang's
@@ -435,9 +444,9 @@ impl<'a> Round<'a> {
             .choose_gpus_for_group(option, group_index)
     }
 
-    /// The open nodes on which an assignment of a group may fit. Nodes that are reserved for the
-    /// job come first, then those with a gap before a hold, which longer jobs cannot use, and then
-    /// the others by best fit.
+    /// The open nodes (those that accept tasks now) on which an assignment of a group may fit.
+    /// Nodes that are reserved for the job come first. Next are nodes that are free only until a
+    /// hold starts, since longer jobs cannot use them. The others follow by best fit.
     pub(crate) fn candidate_nodes<'r>(
         &'r self,
         request: &PlacementRequest<'_>,
@@ -451,18 +460,21 @@ impl<'a> Round<'a> {
         let (reserved_kinds, other_kinds): (Vec<usize>, Vec<usize>) = self
             .suitable_kinds(request, option, group_index)
             .partition(|kind_index| request.is_reserved_for_job(&ledger.kinds[*kind_index]));
-        let gaps = reserved_kinds
+        let nodes_with_gap = reserved_kinds
             .iter()
             .chain(&other_kinds)
             .flat_map(|kind_index| ledger.nodes_with_gap(*kind_index, release_at_ms));
-        let mut gaps: BinaryHeap<_> =
-            gaps.filter(|free_key| minimum_free.is_met_by(free_key)).map(Reverse).collect();
-        let gaps = std::iter::from_fn(move || gaps.pop().map(|Reverse(free_key)| free_key.node));
+        let mut nodes_with_gap: BinaryHeap<_> = nodes_with_gap
+            .filter(|free_key| minimum_free.is_met_by(free_key))
+            .map(Reverse)
+            .collect();
+        let nodes_with_gap =
+            std::iter::from_fn(move || nodes_with_gap.pop().map(|Reverse(free_key)| free_key.node));
         let open_nodes_of = |kind_indexes| {
             Candidates::new(&ledger.kinds, kind_indexes, minimum_free)
                 .filter(move |node_id| !ledger.has_gap(*node_id, release_at_ms))
         };
-        open_nodes_of(reserved_kinds).chain(gaps).chain(open_nodes_of(other_kinds))
+        open_nodes_of(reserved_kinds).chain(nodes_with_gap).chain(open_nodes_of(other_kinds))
     }
 
     /// Whether a node is open, and of a kind that suits a group.

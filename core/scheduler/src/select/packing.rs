@@ -31,14 +31,14 @@ pub(super) fn strands_less(stranded_parts: u64, other_parts: u64) -> bool {
 }
 
 impl Round<'_> {
-    /// Chooses among `fits`, which come best fit first. A single-node task compares the first few,
-    /// and takes the one that strands the fewest GPUs. A gang, an exclusive task, and a task with
-    /// preferred or reserved nodes take the first.
+    /// Chooses among `node_fits`, which are sorted by best fit. A single-node task compares the
+    /// first few, and takes the one that strands the fewest GPUs. A gang, an exclusive task, and a
+    /// task with preferred or reserved nodes take the first.
     pub(super) fn least_stranding_fit(
         &self,
         request: &PlacementRequest<'_>,
         demand: &Demand<'_>,
-        mut fits: impl Iterator<Item = NodeFit>,
+        mut node_fits: impl Iterator<Item = NodeFit>,
     ) -> Option<NodeFit> {
         let has_reserved_nodes =
             || self.ledger.kinds.iter().any(|kind| request.is_reserved_for_job(kind));
@@ -47,23 +47,21 @@ impl Round<'_> {
             || !request.preferred_nodes.is_empty()
             || has_reserved_nodes()
         {
-            return fits.next();
+            return node_fits.next();
         }
         let with_stranded_parts = |fit: NodeFit| NodeFit {
             stranded_gpu_parts: self.newly_stranded_parts(fit.node, demand).unwrap_or(0),
             ..fit
         };
-        let mut fits = fits.take(PACKING_CANDIDATES_MAX).map(with_stranded_parts);
-        let mut best = fits.next()?;
-        // Stop early once the best fit strands nothing.
+        let mut node_fits = node_fits.take(PACKING_CANDIDATES_MAX).map(with_stranded_parts);
+        let mut best = node_fits.next()?;
+        // Stop early once the best candidate so far strands nothing.
         while strands_less(0, best.stranded_gpu_parts)
-            && let Some(next_fit) = fits.next()
+            && let Some(next_fit) = node_fits.next()
         {
-            best = if strands_less(next_fit.stranded_gpu_parts, best.stranded_gpu_parts) {
-                next_fit
-            } else {
-                best
-            };
+            if strands_less(next_fit.stranded_gpu_parts, best.stranded_gpu_parts) {
+                best = next_fit;
+            }
         }
         Some(best)
     }
@@ -78,23 +76,26 @@ impl Round<'_> {
         let node = &self.view.nodes[node_id];
         let total_gpu_parts =
             self.ledger.kinds[kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
-        let proportional_gpu_parts =
-            |unused: u64, total: u64| unused.saturating_mul(total_gpu_parts) / total.max(1);
-        let stranded_parts = |gpu_parts: u64, unused: Amounts| {
-            let by_cpus =
-                proportional_gpu_parts(unused.cpu_milli, node.inventory.amounts.cpu_milli);
-            let by_memory =
-                proportional_gpu_parts(unused.memory_bytes, node.inventory.amounts.memory_bytes);
-            gpu_parts.saturating_sub(by_cpus.min(by_memory))
+        let proportional_gpu_parts = |free_amount: u64, total_amount: u64| {
+            free_amount.saturating_mul(total_gpu_parts) / total_amount.max(1)
         };
-        let unused = self
+        let stranded_parts = |gpu_parts: u64, free_amounts: Amounts| {
+            let usable_by_cpus =
+                proportional_gpu_parts(free_amounts.cpu_milli, node.inventory.amounts.cpu_milli);
+            let usable_by_memory = proportional_gpu_parts(
+                free_amounts.memory_bytes,
+                node.inventory.amounts.memory_bytes,
+            );
+            gpu_parts.saturating_sub(usable_by_cpus.min(usable_by_memory))
+        };
+        let free_amounts = self
             .ledger
             .get(node_id)
             .map_or_else(|| node.free_amounts(), |entry| entry.free_resources.amounts);
         let stranded_after = stranded_parts(
             free_key.gpu_parts - demand.gpus.parts(),
-            unused.checked_sub(&demand.amounts)?,
+            free_amounts.checked_sub(&demand.amounts)?,
         );
-        stranded_after.checked_sub(stranded_parts(free_key.gpu_parts, unused))
+        stranded_after.checked_sub(stranded_parts(free_key.gpu_parts, free_amounts))
     }
 }

@@ -46,10 +46,10 @@ struct WorkspaceVictims {
 }
 
 impl WorkspaceVictims {
-    /// The total usage of the victims and `next_victim`, less the smallest of them. If
-    /// `next_victim` has GPUs, only victims with GPUs count as smaller. The workspace must still
-    /// exceed its guarantee after losing this much; otherwise its smallest victim would reclaim the
-    /// guarantee.
+    /// The total usage of the victims and `next_victim`, less the usage of the smallest of them. If
+    /// `next_victim` has GPUs, victims without GPUs do not count as the smallest. The workspace
+    /// must still exceed its guarantee after losing this much; otherwise its smallest victim could
+    /// reclaim the guarantee by preempting in turn.
     fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
         let mut smaller_victims = self.usage_by_size.range(
@@ -71,9 +71,10 @@ struct VictimSearch<'t> {
     victims: BTreeSet<AllocationId>,
     /// The current victims, by workspace.
     by_workspace: BTreeMap<WorkspaceId, WorkspaceVictims>,
-    /// The value of the job's `within` label; `None` without such a label.
+    /// The value of the label of the job's required topology level; `None` if it requires none.
     domain: Option<&'t str>,
-    /// For each group, the nodes of `domain` on which it would fit without the current victims.
+    /// For each group, the nodes of `domain` on which it would fit once the current victims have
+    /// stopped.
     fitting_nodes: Vec<BTreeSet<NodeId>>,
 }
 
@@ -113,10 +114,10 @@ impl<'t> VictimSearch<'t> {
     fn sample_node_costs(&mut self) -> BTreeMap<Option<&'t str>, Vec<NodeCost>> {
         let VictimSearch { round, request, option, rights, .. } = *self;
         let view = round.view;
-        let mut by_domain = BTreeMap::<_, Vec<NodeCost>>::new();
+        let mut costs_by_domain = BTreeMap::<_, Vec<NodeCost>>::new();
         for group_index in 0..option.demands.len() {
             let nodes_needed = self.nodes_needed(group_index);
-            let victims =
+            let possible_victims =
                 round.preemptions.victims.iter().copied().chain(round.preemptible_attempts(rights));
             let nodes = round.candidate_nodes(request, option, group_index);
             let nodes =
@@ -125,9 +126,9 @@ impl<'t> VictimSearch<'t> {
             let mut counts_by_domain = BTreeMap::new();
             let mut sample_size = 0;
             let mut has_enough_in_domain = false;
-            for node_id in nodes
-                .chain(victims.flat_map(|allocation_id| view.allocations[allocation_id].nodes()))
-            {
+            for node_id in nodes.chain(
+                possible_victims.flat_map(|allocation_id| view.allocations[allocation_id].nodes()),
+            ) {
                 let examined_count = &round.preemptions.examined_node_count;
                 if has_enough_in_domain && sample_size >= nodes_needed + VICTIM_SAMPLE_EXTRA_NODES
                     || examined_count.get() >= VICTIM_NODES_MAX
@@ -143,7 +144,7 @@ impl<'t> VictimSearch<'t> {
                     continue;
                 };
                 let domain = request.domain_of(&view.nodes[node_id]);
-                by_domain.entry(domain).or_default().push(NodeCost {
+                costs_by_domain.entry(domain).or_default().push(NodeCost {
                     loss,
                     node: node_id,
                     group_index,
@@ -154,7 +155,7 @@ impl<'t> VictimSearch<'t> {
                 has_enough_in_domain |= *domain_count >= nodes_needed;
             }
         }
-        by_domain
+        costs_by_domain
     }
 
     /// Takes victims on the cheapest nodes until the gang fits, and then drops the unnecessary
@@ -177,8 +178,9 @@ impl<'t> VictimSearch<'t> {
         }
         // Groups that have chosen the same nodes may not fit on them together. Then take more
         // victims, a whole node at a time.
-        let mut extra_nodes =
-            node_costs.iter().take(if self.fitting_nodes.len() > 1 { node_costs.len() } else { 0 });
+        let has_several_groups = self.fitting_nodes.len() > 1;
+        let extra_node_count = if has_several_groups { node_costs.len() } else { 0 };
+        let mut extra_nodes = node_costs.iter().take(extra_node_count);
         while self.fit_gang().is_none() {
             for allocation_id in self.attempts_on(extra_nodes.next()?.node) {
                 if self.may_add_victim(allocation_id) {
@@ -187,9 +189,10 @@ impl<'t> VictimSearch<'t> {
                 }
             }
         }
-        let mut by_loss: Vec<AllocationId> = self.victims.iter().copied().collect();
-        by_loss.sort_by_cached_key(|allocation_id| Reverse(self.loss(*allocation_id)));
-        for allocation_id in by_loss.into_iter().filter(|_| !mutant!("victims_not_spared")) {
+        let mut victims_by_loss: Vec<AllocationId> = self.victims.iter().copied().collect();
+        victims_by_loss.sort_by_cached_key(|allocation_id| Reverse(self.loss(*allocation_id)));
+        for allocation_id in victims_by_loss.into_iter().filter(|_| !mutant!("victims_not_spared"))
+        {
             self.remove_victim(allocation_id);
             self.update_fitting_nodes(view.allocations[allocation_id].nodes());
             if self.fit_gang().is_none() {
@@ -202,8 +205,8 @@ impl<'t> VictimSearch<'t> {
         Some(VictimSet { victims: self.victims.into_iter().collect(), assignments, loss })
     }
 
-    /// The additional victims with which an assignment fits on a node, and this node's part of
-    /// their loss. Leaves the current victims unchanged.
+    /// The additional victims that would let an assignment fit on a node, and the part of their
+    /// loss that is attributed to this node. Leaves the current victims unchanged.
     fn cheapest_victims_on(
         &mut self,
         node_id: NodeId,
@@ -236,8 +239,9 @@ impl<'t> VictimSearch<'t> {
             .min()
     }
 
-    /// Takes `candidates` in order until the assignment fits, and drops the unnecessary ones.
-    /// Returns the loss and the ids of those that remain, and leaves the current victims unchanged.
+    /// Makes victims of `candidates`, in order, until the assignment fits, and then drops the
+    /// unnecessary ones. Returns the loss and the ids of those that remain, and leaves the current
+    /// victims unchanged.
     fn try_victims_on(
         &mut self,
         node_id: NodeId,
@@ -377,7 +381,7 @@ impl<'t> VictimSearch<'t> {
         }
     }
 
-    /// The assignments of the smallest gang, if it fits without the current victims.
+    /// The assignments of the smallest gang, if it fits once the current victims have stopped.
     fn fit_gang(&self) -> Option<Vec<HeldAssignment>> {
         if (0..self.fitting_nodes.len()).any(|group_index| {
             self.fitting_nodes[group_index].len() < self.nodes_needed(group_index)

@@ -13,11 +13,11 @@ fn the_next_round_continues_where_the_budget_ran_out() {
         script.run(&format!("submit huge cpus={cpus}"));
     }
     script.run("submit small");
-    let mut first_placed_jobs = (0..20).map(|_| {
+    let mut first_placed_job_by_round = (0..20).map(|_| {
         let result = script.plan_within(WorkBudget(5));
         script.inputs.cursor = result.cursor;
         result.plan.placements.first().map(|placement| placement.job)
     });
-    assert_eq!(first_placed_jobs.next(), Some(None));
-    assert_eq!(first_placed_jobs.flatten().next(), Some(JobId(50)));
+    assert_eq!(first_placed_job_by_round.next(), Some(None));
+    assert_eq!(first_placed_job_by_round.flatten().next(), Some(JobId(50)));
 }

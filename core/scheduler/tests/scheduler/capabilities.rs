@@ -30,7 +30,8 @@ fn report_launch(cluster: &mut Lab, node: NodeId, unavailable_reason: Option<&st
     cluster.ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
 }
 
-/// The incapable nodes in a job's explanation: reason, nodes, and whether these are all nodes.
+/// The incapable nodes in a job's explanation, grouped by reason, as `(reason, nodes,
+/// is_everywhere)`.
 fn incapable_nodes(cluster: &Lab, job: JobId) -> Vec<(MissingCapabilityReason, Vec<NodeId>, bool)> {
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();

@@ -17,8 +17,8 @@ fn explain_dependent_task(
 ) -> Explanation {
     let mut cluster = Lab::new();
     let dependency = cluster.submit(array(2));
-    let after = Dependencies { per_index: vec![dependency], ..Dependencies::default() };
-    let mut compiled = CompiledJob { dependencies: after, ..array(2) };
+    let dependencies = Dependencies { per_index: vec![dependency], ..Dependencies::default() };
+    let mut compiled = CompiledJob { dependencies, ..array(2) };
     change(&mut compiled);
     let job = cluster.submit(compiled);
     setup(&mut cluster, job);

@@ -283,16 +283,16 @@ fn an_existing_program_that_never_starts_fails_the_job() {
     let mut cluster = Lab::new();
     let nodes = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
     let job = cluster.submit(job_in_directory("/share"));
-    let mut attempts = 0;
+    let mut attempt_count = 0;
     while task_state(&cluster, job) != "Failed" {
         let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
         cluster.run_to_end(node, allocation, NO_PROGRAM);
-        attempts += 1;
+        attempt_count += 1;
         for id in nodes {
             report_path_checks(&mut cluster, id, &[]);
         }
     }
-    assert_eq!(attempts, RELOCATIONS_MAX + 1);
+    assert_eq!(attempt_count, RELOCATIONS_MAX + 1);
 }
 
 #[test]
@@ -331,10 +331,10 @@ fn a_node_accepts_jobs_once_it_has_the_required_paths_of_its_pool() {
     let [node_a, node_b] = ["a", "b"].map(|name| cluster.join(name, 1, &[]));
     let pool = cluster.pool;
     let require_paths = |paths: &[&str]| {
-        let needs = Some(paths.iter().map(|path| (*path).to_string()).collect());
+        let required_mounts = Some(paths.iter().map(|path| (*path).to_string()).collect());
         Command::Config(ConfigCommand::SetPool(
             pool,
-            PoolConfig { required_mounts: needs, ..PoolConfig::default() },
+            PoolConfig { required_mounts, ..PoolConfig::default() },
         ))
     };
     let rejection = cluster.refused(cluster.user(), require_paths(&["share"]));

@@ -309,14 +309,15 @@ fn a_brief_file_share_outage_cordons_no_node() {
     jobs.iter()
         .enumerate()
         .for_each(|(index, job)| run_on(&mut cluster, index, *job, EXIT_FAILURE));
-    // No job has succeeded on the last node yet when its jobs succeed elsewhere.
+    // The jobs of the last node run first, so they succeed elsewhere before any job has succeeded
+    // on that node.
     for index in [3, 7, 0, 4, 1, 5, 2, 6] {
         run_on(&mut cluster, index + 1, jobs[index], ExitCause::Exited(0));
     }
     assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].cordoned));
 }
 
-/// Loses a node while it runs a job, and brings it back.
+/// Marks a node `Lost` while it runs a job, and then lets it reconnect.
 fn lose_and_recover_node(cluster: &mut Lab, node: NodeId) {
     let job = cluster.submit(single());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);

@@ -31,7 +31,7 @@ const SETUP_COMMANDS: [&str; 6] = [
 /// Adds enough nodes for gangs, in the histories that test repairs and retries.
 const JOIN_GANG_NODES: &str = "join f0 f1 f2 f3 f4 cpus=4 rack=r0 gpus=h100:4";
 
-// Some of the step kinds that `command_for` interprets.
+// The first kind of some of the ranges of step kinds that `command_for` interprets.
 const SUBMIT: u8 = 0;
 const COMMIT: u8 = 16;
 const FINISH_TASK: u8 = 24;
@@ -51,7 +51,8 @@ struct Step {
 impl Step {
     /// Turns this step into a submission of the given kind that asks for several nodes.
     fn into_multi_node_submission(mut self, kind: u8) -> Step {
-        // `submit_command` reads the node count from this choice modulo 7; 3 to 6 are gangs.
+        // `submit_command` reads the node count from this choice modulo 7, where 3 to 6 select
+        // gangs. The first term is a multiple of 7, so it only varies the other options.
         let size_choice = &mut self.choices[0];
         *size_choice = *size_choice / 8 / 7 * 7 + 3 + *size_choice % 4;
         Step { kind, ..self }
@@ -294,8 +295,8 @@ proptest! {
             let workspace = ["default", "team"][usize::from(workspace_choice / 64 % 2)];
             let fields = format!("preemptible workspace={workspace} priority=");
             script.run(&line.replacen("priority=", &fields, 1));
-            let committed = script.run("commit");
-            prop_assert!(!committed.contains("refused"), "{}", script.history.join("\n"));
+            let commit_output = script.run("commit");
+            prop_assert!(!commit_output.contains("refused"), "{}", script.history.join("\n"));
             }
     }
 }
@@ -380,7 +381,7 @@ impl ReasonOracle<'_> {
         let TaskId { job: job_id, index: task } = self.explained_task;
         let job = &self.state.jobs[job_id];
         let phase = job.tasks.get(task).expect("the task exists").phase;
-        let reason_without_resources = if job.blockers.hold_reason.is_some() {
+        let non_resource_reason = if job.blockers.hold_reason.is_some() {
             Some(PendingReason::Held)
         } else if let TaskPhase::Backoff(_) = phase {
             Some(PendingReason::Backoff)
@@ -404,8 +405,8 @@ impl ReasonOracle<'_> {
             });
             is_throttled.then_some(PendingReason::ArrayThrottle)
         };
-        if let Some(reason_without_resources) = reason_without_resources {
-            return reason == reason_without_resources;
+        if let Some(non_resource_reason) = non_resource_reason {
+            return reason == non_resource_reason;
         }
         // The round itself may use up a quota, so unused quota before the round proves nothing.
         match reason {
@@ -468,9 +469,9 @@ impl ReasonOracle<'_> {
             let placed_count: u32 =
                 job_placements.flat_map(|placement| &placement.tasks).map(|range| range.len).sum();
             let counts = job.tasks.counts();
-            let is_retried =
+            let has_gang_in_backoff =
                 job.compiled.is_multi_node() && counts.in_state(TaskState::Backoff) > 0;
-            counts.in_state(TaskState::Queued) > placed_count || is_retried
+            counts.in_state(TaskState::Queued) > placed_count || has_gang_in_backoff
         };
         let jobs = self.state.jobs.iter();
         jobs.filter(|(other_id, job)| {

@@ -8,7 +8,8 @@ use yard_scheduler::{
     Constraint, Explanation, GroupNodeCounts, Outlook, RepairStatus, SuggestedChange,
 };
 
-/// One line for the outlook, and one for each constraint and change.
+/// One line for the outlook (whether the task starts or waits), and one for each constraint and
+/// each suggested change.
 pub(crate) fn render(explanation: &Explanation) -> String {
     let mut lines = vec![match explanation.outlook {
         Outlook::NotPending => format!("{} is {}", explanation.task, explanation.state),
@@ -144,7 +145,9 @@ fn format_node_ids(nodes: &[NodeId]) -> String {
 
 fn format_change(change: &SuggestedChange) -> String {
     match change {
-        SuggestedChange::FewerNodes(nodes) => format!("with {}", format_node_count(*nodes)),
+        SuggestedChange::FewerNodes(node_count) => {
+            format!("with {}", format_node_count(*node_count))
+        }
         SuggestedChange::FewerGpus(gpus) => format!("with {gpus} GPUs a node"),
         SuggestedChange::RaiseQuota { resource, limit } => {
             format!("with a limit on {resource} of {}", format_quantity(resource, *limit))
@@ -203,12 +206,16 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
         GpuCount::Part(parts) => format!(", {} GPU", format_gpu_parts(parts.into())),
         GpuCount::Mig(profile, count) => format!(", {count} of {profile}"),
     };
-    let unfit: Vec<_> = group
+    let unfit_texts: Vec<_> = group
         .unfit_counts
         .iter()
-        .map(|(failed_check, nodes)| format!("{nodes} {failed_check:?}"))
+        .map(|(failed_check, node_count)| format!("{node_count} {failed_check:?}"))
         .collect();
-    let unfit = if unfit.is_empty() { String::new() } else { format!(" ({})", unfit.join(", ")) };
+    let unfit = if unfit_texts.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", unfit_texts.join(", "))
+    };
     let no_gpus_note = if group.lacks_gpus() { "; no node has a GPU" } else { "" };
     let free_gpus = match group.gpus {
         GpuCount::None => String::new(),
@@ -217,11 +224,11 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
         }
     };
     let in_one_domain =
-        group.nodes_free_in_one_domain.map(|nodes| format!(", {nodes} of them together"));
+        group.nodes_free_in_one_domain.map(|node_count| format!(", {node_count} of them together"));
     let in_one_domain = in_one_domain.unwrap_or_default();
     let most_free = group.most_free.as_ref();
     let most_free = most_free
-        .map(|most_free| format!("; at most {}{free_gpus} free on one", format_amounts(most_free)));
+        .map(|amounts| format!("; at most {}{free_gpus} free on one", format_amounts(amounts)));
     let name = &group.name;
     let request = format!(
         "{} with {}{requested_gpus}",

@@ -10,9 +10,9 @@ use yard_core::sharing::{Backfill, Entitlement, NewReservation, QueuePolicy, Sha
 
 impl Script {
     pub(super) fn set_queue_policy(&mut self, name: &str, args: &Args<'_>) {
-        let modes = [("shortest", Backfill::ShortestFirst), ("strict", Backfill::Off)];
+        let backfill_modes = [("shortest", Backfill::ShortestFirst), ("strict", Backfill::Off)];
         let policy = Some(QueuePolicy {
-            backfill: modes
+            backfill: backfill_modes
                 .iter()
                 .find(|(word, _)| args.has_word(word))
                 .map_or(Backfill::Easy, |(_, mode)| *mode),

@@ -51,7 +51,7 @@ pub(crate) fn format_plan(state: &State, result: &RoundResult) -> String {
         .plan
         .placements
         .iter()
-        .map(|placed| format!("{}\n", format_placement(state, placed)));
+        .map(|placement| format!("{}\n", format_placement(state, placement)));
     placements.chain(format_other_decisions(state, result)).collect()
 }
 
@@ -98,30 +98,37 @@ pub(crate) fn format_committed_plan(
     if result.plan.is_empty() {
         return "nothing\n".into();
     }
-    let pairs = result.plan.placements.iter().zip(replies);
-    let line = |(placed, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
-        Ok(id) => {
-            format!("#{id}: {}{}\n", format_placement(state, placed), format_spares(state, *id))
-        }
-        Err(rejection) => format!("refused ({rejection}): {}\n", format_placement(state, placed)),
-    };
-    pairs.map(line).chain(format_other_decisions(state, result)).collect()
+    let placements_with_replies = result.plan.placements.iter().zip(replies);
+    let format_line =
+        |(placement, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
+            Ok(id) => {
+                format!(
+                    "#{id}: {}{}\n",
+                    format_placement(state, placement),
+                    format_spares(state, *id)
+                )
+            }
+            Err(rejection) => {
+                format!("refused ({rejection}): {}\n", format_placement(state, placement))
+            }
+        };
+    placements_with_replies.map(format_line).chain(format_other_decisions(state, result)).collect()
 }
 
 /// Every job with the states of its tasks.
 pub(crate) fn format_jobs(state: &State) -> String {
-    let line = |(id, job): (_, &yard_core::state::Job)| {
+    let format_line = |(id, job): (_, &yard_core::state::Job)| {
         let task_states =
             job.tasks.iter().map(|(range, status)| format!("{range}:{}", status.phase.state()));
         let task_states: Vec<_> = task_states.collect();
         format!("{id} {} {} {}\n", job.compiled.name, job.state, task_states.join(" "))
     };
-    state.jobs.iter().map(line).collect()
+    state.jobs.iter().map(format_line).collect()
 }
 
 /// Every node with its free resources.
 pub(crate) fn format_nodes(state: &State) -> String {
-    let line = |(_, node): (_, &yard_core::state::Node)| {
+    let format_line = |(_, node): (_, &yard_core::state::Node)| {
         let free_parts: Vec<_> = (0..node.inventory.devices.len())
             .map(|device_index| node.free_parts(device_index).to_string())
             .collect();
@@ -130,14 +137,15 @@ pub(crate) fn format_nodes(state: &State) -> String {
             _ => format!(", gpu parts {}", free_parts.join(" ")),
         };
         let cpus = yard_common::Cpus(node.free_amounts().cpu_milli as u32);
-        let idle = if node.is_idle() { " idle" } else { "" };
-        format!("{} {}{idle}: {cpus} CPUs free{gpus}\n", node.name, node.state)
+        let idle_suffix = if node.is_idle() { " idle" } else { "" };
+        format!("{} {}{idle_suffix}: {cpus} CPUs free{gpus}\n", node.name, node.state)
     };
-    state.nodes.iter().map(line).collect()
+    state.nodes.iter().map(format_line).collect()
 }
 
 /// The events of the last command, except for changes of desired sets.
 pub(crate) fn format_events(events: &[Event]) -> String {
-    let shown = events.iter().filter(|event| !matches!(event, Event::DesiredSetChanged { .. }));
-    shown.map(|event| format!("{event:?}\n")).collect()
+    let shown_events =
+        events.iter().filter(|event| !matches!(event, Event::DesiredSetChanged { .. }));
+    shown_events.map(|event| format!("{event:?}\n")).collect()
 }
