@@ -1,7 +1,7 @@
 //! The state machine of an agent: one input in, a list of actions out.
 //!
-//! An input only updates the agent's state. [`Agent::advance`] then takes whichever step is due for
-//! each assignment in its current state, so the order of the inputs does not matter.
+//! An input only updates the agent's state. [`Agent::advance`] then makes whichever transition is
+//! due for each assignment in its current state, so the order of the inputs does not matter.
 
 use super::desired::{AssignmentId, DesiredPhase};
 use super::interface::{Action, Input, LeaseDeadlines, ShimEvent};
@@ -26,7 +26,7 @@ pub struct Agent {
     /// beyond those in the persistent state. Until then nothing is prepared or started: the
     /// persistent state may be stale, and list work that finished long ago.
     is_confirmed: bool,
-    /// The last report that was sent on this connection.
+    /// The sequence number of the last report that was sent on this connection.
     last_sent: Sequence,
     /// When the last requested timer is due. `None` once it has fired.
     timer_at_ms: Option<u64>,
@@ -102,7 +102,7 @@ impl Agent {
         self.finish_step(effects)
     }
 
-    /// Takes every step that is due and returns the actions, with the disk write first.
+    /// Advances every assignment, and returns the actions of the step, with the disk write first.
     pub(super) fn finish_step(&mut self, mut effects: Effects) -> Vec<Action> {
         let ids: Vec<AssignmentId> = self.persistent.records.keys().copied().collect();
         for id in ids {
@@ -132,7 +132,7 @@ impl Agent {
         actions
     }
 
-    /// Takes the step of one assignment that is due, if any.
+    /// Makes the transition of one assignment that is due, if any.
     fn advance(&mut self, id: AssignmentId, effects: &mut Effects) {
         let may_start = self.may_start();
         let awaits_older_incarnation = self.waits_for_older_incarnation(id);
@@ -145,9 +145,9 @@ impl Agent {
             && record.instruction < ShimInstruction::Start
             && record.assignment.startable_tasks < record.effective_len
         {
-            // Before the start instruction, tasks are recalled without involving the shim. After a
-            // disk rollback, the record may count started tasks that left no trace on the node;
-            // those are not recalled.
+            // Before the start instruction, tasks are recalled (returned to the queue unstarted)
+            // without involving the shim. After a disk rollback, the record may count started tasks
+            // that left no trace on the node; those are not recalled.
             let recall_report =
                 record.recall_from(record.assignment.startable_tasks.max(record.started_count));
             self.queue_reports(id, recall_report, effects);
@@ -373,15 +373,18 @@ impl Agent {
             checkpoints_to_resend
                 .iter()
                 .for_each(|(id, report)| self.report_checkpoint(*id, report, effects));
-            // Flush the confirmation before sending any report created in the meantime.
+            // The acknowledgment confirms the state. Flush it before sending any report that was
+            // created while the state was unconfirmed.
             effects.must_flush = true;
         }
         self.last_sent = self.last_acknowledged();
         if !self.is_confirmed {
             self.is_confirmed = true;
-            let awaiting_shim =
+            let records_awaiting_start =
                 self.persistent.records.values().filter(|record| record.is_awaiting_start());
-            effects.actions.extend(awaiting_shim.map(|record| Action::Prepare(record.id())));
+            effects
+                .actions
+                .extend(records_awaiting_start.map(|record| Action::Prepare(record.id())));
         }
     }
 
@@ -394,7 +397,8 @@ impl Agent {
     }
 
     fn on_acknowledged(&mut self, up_to: Sequence, effects: &mut Effects) {
-        // Before the confirmation, an acknowledgment is meant for an earlier run of the agent.
+        // Until a leader has confirmed the state, an acknowledgment refers to reports of an earlier
+        // agent process, so it is ignored.
         if self.is_confirmed && up_to > self.last_acknowledged() {
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(up_to));
         }
@@ -408,9 +412,9 @@ impl Agent {
         let window_end =
             Sequence(self.last_acknowledged().0.saturating_add(UNACKNOWLEDGED_REPORTS_MAX));
         let last_sent = self.last_sent;
-        let unsent =
+        let unsent_reports =
             self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
-        for report in unsent.take_while(|report| report.sequence <= window_end) {
+        for report in unsent_reports.take_while(|report| report.sequence <= window_end) {
             self.last_sent = report.sequence;
             actions.push(Action::Send(report.clone()));
         }
@@ -435,8 +439,8 @@ impl Agent {
 
 impl Effects {
     /// Whether every change would be made again if a power loss discarded it. This holds for
-    /// acknowledgments, since the reports are then resent, and for ready shims, since nothing has
-    /// started.
+    /// acknowledgments, since the reports are then resent, and for a shim becoming ready, since
+    /// nothing has started yet.
     fn is_recoverable(&self) -> bool {
         let is_change_recoverable = |change: &StateChange| match change {
             StateChange::Acknowledged(_) => true,

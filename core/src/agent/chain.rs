@@ -56,14 +56,14 @@ impl Chain {
 
     /// The links that cover the positions `start..end`, trimmed to that range.
     fn links_in_range(&self, start: u32, end: u32) -> impl Iterator<Item = ChainLink> + '_ {
-        let mut link_position = 0u32;
+        let mut link_start_position = 0u32;
         self.0.iter().filter_map(move |link| {
-            let start_offset = start.saturating_sub(link_position).min(link.tasks.len);
-            let end_offset = end.saturating_sub(link_position).min(link.tasks.len);
-            link_position = link_position.saturating_add(link.tasks.len);
-            let first = link.tasks.first.saturating_add(start_offset);
+            let start_offset = start.saturating_sub(link_start_position).min(link.tasks.len);
+            let end_offset = end.saturating_sub(link_start_position).min(link.tasks.len);
+            link_start_position = link_start_position.saturating_add(link.tasks.len);
+            let first_task = link.tasks.first.saturating_add(start_offset);
             (start_offset < end_offset).then(|| {
-                let tasks = TaskRange { first, len: end_offset - start_offset };
+                let tasks = TaskRange { first: first_task, len: end_offset - start_offset };
                 ChainLink { tasks, attempt: link.attempt }
             })
         })

@@ -49,8 +49,9 @@ impl Agent {
     }
 
     /// The latest checkpoint of each assignment, if its report is in the outbox at or before
-    /// `last_received`. A new control stream acknowledges these reports before its first desired
-    /// set, so the agent cannot know whether they were accepted, and reports them again.
+    /// `last_received`. A new control stream acknowledges these reports before it delivers its
+    /// first desired set, so the agent cannot know whether they were accepted, and reports them
+    /// again.
     pub(super) fn checkpoints_up_to(
         &self,
         last_received: Sequence,
@@ -105,8 +106,9 @@ impl AssignmentRecord {
 impl PersistentState {
     /// The number of an assignment's last checkpoint, once it is published.
     ///
-    /// A rejected report is acknowledged too. But the leader sends the desired set before each
-    /// acknowledgment, so by then the agent knows that the attempt has finished.
+    /// A report that is rejected because its attempt has finished is acknowledged too. But the
+    /// leader sends the desired set before each acknowledgment, so by then the record shows that
+    /// the attempt has finished, and the checkpoint does not count as published.
     #[must_use]
     pub fn published_checkpoint(&self, record: &AssignmentRecord) -> Option<u64> {
         let (number, sequence) = record.last_checkpoint?;

@@ -12,7 +12,8 @@ use yard_common::format_duration;
 use yard_common::id::{AllocationId, Generation, Incarnation, JobId, LeaseId};
 use yard_common::limits::{CHAIN_TASKS_MAX, DURATION_MS_MAX, NODE_ASSIGNMENTS_MAX};
 
-/// The version of a desired set. Apply assigns it, and it only increases, even across restores.
+/// The version of a desired set. `State::apply` assigns it, and it only increases, even across
+/// restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Fence {
     /// The incarnation of the cluster.
@@ -100,7 +101,8 @@ pub struct DesiredAssignment {
     /// The phase that the assignment must reach.
     #[n(4)]
     pub phase: DesiredPhase,
-    /// Selects the deadline for its processes when the node is partitioned.
+    /// Selects the deadline at which the assignment's processes are killed if the node is
+    /// partitioned.
     #[n(5)]
     pub isolation: Isolation,
     /// The time limit of each task. The node enforces it by its own clock, so it also holds during
@@ -116,7 +118,7 @@ pub struct DesiredAssignment {
     /// period starts with the signal.
     #[n(8)]
     pub checkpoint_timeout_ms: Option<u64>,
-    /// What a trial or a batch worker may do next.
+    /// The cluster's permission for a trial or a batch worker to continue.
     #[n(9)]
     pub permit: Option<Box<Permit>>,
 }
@@ -188,7 +190,8 @@ pub enum DesiredSetError {
     },
     /// `startable_tasks` exceeds the length of the chain. The message calls that field `keep`.
     #[error(
-        "keep: {startable_tasks} for assignment {id}; give at most the length of its chain, {chain_len}"
+        "keep: {startable_tasks} for assignment {id}; give at most the length of its chain, \
+         {chain_len}"
     )]
     TooManyStartableTasks {
         /// The assignment.
@@ -290,8 +293,8 @@ mod tests {
     use yard_common::id::{AttemptNumber, TaskRange};
 
     fn desired_set(assignment_count: u64) -> DesiredSet {
-        let assignment = |allocation| DesiredAssignment {
-            id: AssignmentId { allocation: AllocationId(allocation), group: 0 },
+        let assignment = |allocation_number| DesiredAssignment {
+            id: AssignmentId { allocation: AllocationId(allocation_number), group: 0 },
             job: JobId(1),
             chain: Chain::one(0, AttemptNumber(1)),
             startable_tasks: 1,

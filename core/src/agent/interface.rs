@@ -31,10 +31,11 @@ pub enum Input {
     /// New lease deadlines: a majority of the coordinators acknowledged a renewal, or a maintenance
     /// window was committed.
     Lease(LeaseDeadlines),
-    /// A control stream to the leader has opened. The leader has received reports up to this one,
-    /// and later ones are resent. Nothing is prepared or started before the first such input.
+    /// A control stream to the leader has opened. The leader has received reports up to this
+    /// sequence number, and later ones are resent. Nothing is prepared or started before the first
+    /// such input.
     Connected(Sequence),
-    /// The leader has committed every report up to this one.
+    /// The leader has committed every report up to this sequence number.
     Acknowledged(Sequence),
     /// A requested timer has fired.
     Tick,
@@ -67,8 +68,8 @@ pub enum Input {
     Progress(AssignmentId, Progress),
 }
 
-/// The deadlines of the node's lease, by the boot clock. A deadline has passed when `now >=
-/// deadline`.
+/// The deadlines of the node's lease, by the boot clock. A deadline has passed once the clock has
+/// reached it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseDeadlines {
     /// The lease that is being renewed.
@@ -212,15 +213,16 @@ pub enum Action {
     Release(AssignmentId),
     /// Send the report if connected.
     Send(Report),
-    /// Deliver a `Tick` at this time, or immediately if it has passed.
+    /// Deliver a `Tick` at this time on the boot clock, or immediately if it has passed.
     SetTimer(u64),
-    /// The persistent state is stale: the leader has received reports up to this one, which the
-    /// state lacks. The state may list work that finished long ago, and omit work that is running.
+    /// The persistent state is stale: the leader has received reports up to this sequence number,
+    /// which the state lacks. The state may list work that finished long ago, and omit work that is
+    /// running.
     ///
     /// Stop this agent and everything that runs on the node. Report the node to the leader as
     /// rebooted, which ends every attempt on it. Then restart from
-    /// [`PersistentState::new`](super::PersistentState::new), with this report as the last one.
-    /// Always the only action of its list.
+    /// [`PersistentState::new`](super::PersistentState::new), with this sequence number as
+    /// `last_sequence`. Always the only action of its list.
     ResetState(Sequence),
 }
 

@@ -14,11 +14,11 @@ pub fn coordinators_by_log_replica_preference(
     members: impl IntoIterator<Item = MemberId>,
 ) -> Vec<MemberId> {
     let score = |member: MemberId| split_mix_64(split_mix_64(job.0) ^ member.0);
-    let mut scored: Vec<(u64, MemberId)> =
+    let mut scored_members: Vec<(u64, MemberId)> =
         members.into_iter().map(|member| (score(member), member)).collect();
-    scored.sort_unstable_by_key(|scored_member| std::cmp::Reverse(*scored_member));
-    scored.dedup();
-    scored.into_iter().map(|(_, member)| member).collect()
+    scored_members.sort_unstable_by_key(|scored_member| std::cmp::Reverse(*scored_member));
+    scored_members.dedup();
+    scored_members.into_iter().map(|(_, member)| member).collect()
 }
 
 /// Hashes a number with the SplitMix64 mixing function (Steele, Lea, Flood 2014).

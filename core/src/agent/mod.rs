@@ -30,8 +30,9 @@
 //!   prepared until those of all older ones are reaped: the restored cluster may not know them, and
 //!   may allocate their resources again.
 //! - **Stale state.** Only the record on disk distinguishes an unstarted task from a lost one. So
-//!   an agent first asks a leader which reports it has received from the node. If the leader has
-//!   more than the disk, the disk was rolled back, and the agent resets: [`Action::ResetState`].
+//!   an agent first asks the leader which reports the leader has received from the node. If these
+//!   go beyond those on disk, the disk was rolled back, and the agent resets:
+//!   [`Action::ResetState`].
 
 mod automaton;
 mod chain;

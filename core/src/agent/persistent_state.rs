@@ -29,10 +29,10 @@ pub struct PersistentState {
     /// The sequence number of the last report created.
     #[n(5)]
     pub last_sequence: Sequence,
-    /// The last report that was created before the agent started. `None` once a leader has
-    /// confirmed that it has received no later one. Until then this state may be stale, and reports
-    /// created since the start may reuse the sequence numbers of reports that the leader already
-    /// has.
+    /// The sequence number of the last report that was created before the agent started. `None`
+    /// once a leader has confirmed that it has received no later one. Until then this state may be
+    /// stale, and reports created since the start may reuse the sequence numbers of reports that
+    /// the leader already has.
     #[n(6)]
     #[cbor(default)]
     pub last_sequence_before_start: Option<Sequence>,
@@ -63,8 +63,8 @@ pub enum StateChange {
     /// A report was added to the outbox.
     #[n(4)]
     ReportQueued(#[n(0)] Report),
-    /// The leader has received the reports up to this one. This also confirms the state, since the
-    /// leader has no report that the state lacks.
+    /// The leader has received the reports up to this sequence number. This also confirms the
+    /// state, since the leader has no report that the state lacks.
     #[n(5)]
     Acknowledged(#[n(0)] Sequence),
 }
@@ -102,7 +102,7 @@ impl PersistentState {
     /// Whether this state is stale, given the last report that the leader has received. The disk
     /// was then rolled back, or has lost flushed writes.
     pub(super) fn is_stale(&self, last_received: Sequence) -> bool {
-        // The mutant skips this check.
+        // The mutant is a deliberate bug that trusts a stale state.
         last_received > self.last_sequence_before_start.unwrap_or(self.last_sequence)
             && !mutant!("old_memory_trusted")
     }

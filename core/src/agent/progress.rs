@@ -1,7 +1,8 @@
-//! The progress of trials and batch workers, and the cluster's answers (docs/adr/0073).
+//! The progress that trials and batch workers report, and the permits with which the cluster
+//! answers (docs/adr/0073).
 //!
-//! **Invariant:** both directions are cumulative, so a message may be repeated, or replaced by a
-//! later one. A task's last progress is reported before its exit.
+//! **Invariant:** progress and permits are both cumulative, so a message may be repeated, or
+//! replaced by a later one. A task's last progress is reported before its exit.
 
 use super::automaton::{Agent, Effects};
 use super::desired::AssignmentId;

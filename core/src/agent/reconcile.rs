@@ -44,8 +44,9 @@ impl Agent {
             match assignment.phase {
                 DesiredPhase::Prepare | DesiredPhase::Run => {}
                 DesiredPhase::Start => {
-                    // The assignment was ready on this node once and may have started, but its
-                    // record is gone. Treat it as lost, so that it never starts twice.
+                    // The leader sends `Start` only after a `Ready` report, so the assignment once
+                    // had a record on this node and may have started. Treat it as lost, so that it
+                    // never starts twice.
                     record.instruction = ShimInstruction::Start;
                     record.started_count = record.effective_len;
                     record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
@@ -63,8 +64,8 @@ impl Agent {
         }
     }
 
-    /// The assignments with a task that another assignment holds in a higher attempt. A set that
-    /// was created after both attempts lists at most one of them, so this is only a safeguard.
+    /// The assignments with a task that another assignment runs in a higher attempt. A set that was
+    /// created after both attempts lists at most one of them, so this is only a safeguard.
     fn superseded_assignments(&self) -> BTreeSet<AssignmentId> {
         let active_records = self
             .persistent
@@ -82,10 +83,11 @@ impl Agent {
         links.sort_unstable();
         let mut superseded = BTreeSet::new();
         for (index, (job, tasks, attempt, id)) in links.iter().enumerate() {
-            let overlapping = links[index + 1..].iter().take_while(|(next_job, next_tasks, ..)| {
-                next_job == job && next_tasks.first < tasks.end()
-            });
-            for (_, _, other_attempt, other_id) in overlapping {
+            let overlapping_links =
+                links[index + 1..].iter().take_while(|(next_job, next_tasks, ..)| {
+                    next_job == job && next_tasks.first < tasks.end()
+                });
+            for (_, _, other_attempt, other_id) in overlapping_links {
                 match attempt.cmp(other_attempt) {
                     Ordering::Less => superseded.insert(*id),
                     Ordering::Greater => superseded.insert(*other_id),

@@ -35,7 +35,7 @@ pub enum ShimInstruction {
     Start,
 }
 
-/// The termination of an assignment before its chain has finished.
+/// A stop of an assignment before its chain has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ScheduledStop {
     /// The exit cause of the stopped tasks. A later stop does not change it.
@@ -150,7 +150,8 @@ impl AssignmentRecord {
         }
     }
 
-    /// Whether the chain has not finished, a shim was requested for it, and its kill was not.
+    /// Whether the chain is unfinished, the assignment's shim has been requested, and its kill has
+    /// not.
     pub(super) fn has_unkilled_shim(&self) -> bool {
         self.is_live() && self.instruction > ShimInstruction::Nothing && !self.is_kill_requested
     }
@@ -196,19 +197,19 @@ impl AssignmentRecord {
         waits_for_gang.then_some(ReportKind::Ready)
     }
 
-    /// Records that `count` tasks have started in total.
+    /// Records that `started_count` tasks have started in total.
     ///
     /// # Panics
     /// If a task started after its recall, or without the start instruction.
-    pub(super) fn on_started(&mut self, count: u32) -> Option<ReportKind> {
-        if count <= self.started_count {
+    pub(super) fn on_started(&mut self, started_count: u32) -> Option<ReportKind> {
+        if started_count <= self.started_count {
             return None;
         }
         let id = self.id();
         let effective_len = self.effective_len;
         assert!(
-            count <= effective_len,
-            "assignment {id} started {count} tasks, {effective_len} are not recalled"
+            started_count <= effective_len,
+            "assignment {id} started {started_count} tasks, {effective_len} are not recalled"
         );
         assert!(
             self.instruction == ShimInstruction::Start,
@@ -217,8 +218,8 @@ impl AssignmentRecord {
         if self.state != AssignmentState::Running {
             self.transition_to(AssignmentState::Running);
         }
-        let newly_started = self.assignment.chain.slice(self.started_count, count);
-        self.started_count = count;
+        let newly_started = self.assignment.chain.slice(self.started_count, started_count);
+        self.started_count = started_count;
         Some(ReportKind::Started(newly_started))
     }
 
@@ -249,11 +250,18 @@ impl AssignmentRecord {
     ///
     /// # Panics
     /// If the exit of an earlier task is missing.
-    pub(super) fn on_exited(&mut self, first: u32, exits: &[ObservedExit]) -> Option<ReportKind> {
+    pub(super) fn on_exited(
+        &mut self,
+        first_position: u32,
+        exits: &[ObservedExit],
+    ) -> Option<ReportKind> {
         let id = self.id();
-        let known = self.exited_count;
-        assert!(first <= known, "assignment {id} ended at {first}, only {known} are known to have");
-        let new_exits = exits.get((known - first) as usize..).unwrap_or_default();
+        let known_count = self.exited_count;
+        assert!(
+            first_position <= known_count,
+            "assignment {id} ended at {first_position}, only {known_count} are known to have"
+        );
+        let new_exits = exits.get((known_count - first_position) as usize..).unwrap_or_default();
         if new_exits.is_empty() {
             return None;
         }
@@ -311,7 +319,7 @@ impl AssignmentRecord {
         exits
     }
 
-    /// Recalls the tasks from position `len` on, which will never start.
+    /// Recalls the tasks from position `len` on: they will never start on this node.
     ///
     /// # Panics
     /// If one of those has started.

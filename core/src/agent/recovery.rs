@@ -150,7 +150,7 @@ fn repeat_instructions(
         return;
     }
     match (record.instruction, record.stop) {
-        // Without ranks there is no grace period: the kill is already due.
+        // No rank has started, so there is no grace period, and the kill is already due.
         (ShimInstruction::Nothing | ShimInstruction::Prepare, Some(_)) => {}
         (ShimInstruction::Nothing | ShimInstruction::Prepare, None) => {
             if !shim.is_prepared && shim.failure.is_none() {

@@ -107,7 +107,8 @@ impl Report {
         }
     }
 
-    /// The number of task ranges in this report. `REPORT_RANGES_MAX` limits their sum per command.
+    /// The number of task ranges in this report; 1 for a report without any. `REPORT_RANGES_MAX`
+    /// limits their sum per command.
     #[must_use]
     pub fn range_count(&self) -> usize {
         match &self.kind {

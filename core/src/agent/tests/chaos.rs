@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 
-/// One step of a schedule. A `target`, or a lone `u8` without a comment, selects an assignment: see
-/// `pick_assignment`.
+/// One step of a schedule. Each `target` field, and each unnamed `u8` field without a comment,
+/// selects an assignment: see `pick_assignment`.
 #[derive(Clone, Copy, Debug)]
 enum Operation {
     Add {
@@ -200,7 +200,8 @@ fn apply_operation(world: &mut World, operation: Operation) {
     }
 }
 
-/// Checks that without faults, desired assignments finish and all others are removed.
+/// Stops injecting faults, and checks that desired assignments then finish and all others are
+/// removed.
 fn heal_and_check(world: &mut World) {
     world.run_until_stable();
     let desired_ids: Vec<AssignmentId> = world.desired_assignments.keys().copied().collect();

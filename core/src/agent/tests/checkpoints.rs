@@ -95,12 +95,12 @@ fn a_checkpoint_acknowledged_by_a_new_stream_is_reported_again() {
     let mut agent = world.agent.take().expect("the agent is running");
     let actions =
         agent.step(Input::Connected(agent.persistent_state().last_sequence), world.now_ms);
-    let Some(Action::Send(resent)) =
+    let Some(Action::Send(resent_report)) =
         actions.iter().find(|action| matches!(action, Action::Send(_)))
     else {
         panic!("{actions:?}");
     };
-    assert_eq!(resent.kind, ReportKind::Checkpoint(checkpoint_report(1)));
+    assert_eq!(resent_report.kind, ReportKind::Checkpoint(checkpoint_report(1)));
     assert_eq!(
         agent.persistent_state().published_checkpoint(&agent.persistent_state().records[&FIRST_ID]),
         None
@@ -119,10 +119,10 @@ fn a_checkpoint_from_an_agent_outage_is_reported_before_the_exit() {
     let persistent = world.disk.clone();
     let boot = world.disk.boot;
     let (agent, _) = Agent::restore(persistent, boot, vec![shim], None, world.now_ms);
-    let reported: Vec<_> =
+    let report_kinds: Vec<_> =
         agent.persistent_state().outbox.iter().map(|report| &report.kind).collect();
     assert!(
-        matches!(reported[..], [.., ReportKind::Checkpoint(_), ReportKind::Exited(_)]),
-        "{reported:?}"
+        matches!(report_kinds[..], [.., ReportKind::Checkpoint(_), ReportKind::Exited(_)]),
+        "{report_kinds:?}"
     );
 }

@@ -102,7 +102,7 @@ impl FakeNode {
             | Action::Send(_)
             | Action::SetTimer(_)
             | Action::ResetState(_) => {
-                unreachable!("not for the machine: {action:?}")
+                unreachable!("not an action for the node: {action:?}")
             }
         }
     }
