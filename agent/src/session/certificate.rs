@@ -94,7 +94,7 @@ pub(crate) fn build_identity(
 pub(crate) struct CertificateRenewer {
     pub(crate) shared: Arc<Shared>,
     pub(crate) identity: Identity,
-    /// Incremented with each new certificate.
+    /// Incremented with each new certificate, so that open connections are re-established with it.
     pub(crate) certificate_generation: watch::Sender<u64>,
 }
 
@@ -112,11 +112,11 @@ impl CertificateRenewer {
 
     async fn renew_forever(&mut self) -> FatalError {
         let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
-        let mut jitter = rand::random();
+        let mut renewal_jitter = rand::random();
         loop {
             let now_wall_ms = wall_ms();
-            if !self.identity.peer().should_request_renewal(now_wall_ms, jitter) {
-                let renew_at_wall_ms = self.identity.peer().renew_at_wall_ms(jitter);
+            if !self.identity.peer().should_request_renewal(now_wall_ms, renewal_jitter) {
+                let renew_at_wall_ms = self.identity.peer().renew_at_wall_ms(renewal_jitter);
                 let due_in_ms = renew_at_wall_ms.saturating_sub(now_wall_ms);
                 sleep(Duration::from_millis(due_in_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
                 continue;
@@ -126,12 +126,12 @@ impl CertificateRenewer {
                     if let Err(fatal) = self.install_identity(identity).await {
                         return fatal;
                     }
-                    jitter = rand::random();
-                    if !self.identity.peer().should_request_renewal(wall_ms(), jitter) {
+                    renewal_jitter = rand::random();
+                    if !self.identity.peer().should_request_renewal(wall_ms(), renewal_jitter) {
                         backoff.reset();
                     } else {
-                        // The new certificate is already due, so a clock is wrong. Back off, since
-                        // the next one would be due immediately too.
+                        // The new certificate is already due for renewal, so a clock is wrong. Back
+                        // off, since the next one would be due immediately too.
                         sleep(backoff.next_delay(rand::random())).await;
                     }
                 }

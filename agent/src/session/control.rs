@@ -19,8 +19,9 @@ const RETRY_DELAY_MS_MAX: u64 = 1_000;
 /// A stream that lasted this long resets the backoff. A leader that accepts streams and drops them
 /// immediately must not be called twenty times a second.
 const STABLE_STREAM_DURATION: Duration = Duration::from_secs(5);
-/// How many leader hints are followed in a row while no leader accepts a stream. Two coordinators
-/// may name each other as the leader.
+/// How many leader hints are followed in a row while no leader accepts a stream. A hint is the
+/// leader address that another coordinator reports. The limit breaks the loop when two coordinators
+/// name each other.
 const LEADER_HINTS_MAX: u32 = 3;
 
 /// Chooses the coordinator to try next.
@@ -33,14 +34,15 @@ struct LeaderCandidates {
     /// The coordinator that can relay a stream to the current candidate, if one is known.
     relay_address: Option<String>,
     hints_followed: u32,
-    /// Consecutive tries of reachable addresses that no coordinator answered.
+    /// Consecutive tries of addresses that are considered reachable, without an answer from any
+    /// coordinator.
     unanswered_tries: usize,
     /// Counts the tries of unreachable addresses, so that each address gets its turn.
     unreachable_tries: usize,
 }
 
-/// Addresses that do not answer lease renewals. They are usually skipped, since trying each would
-/// cost a second and a half.
+/// Addresses that do not answer lease renewals. They are usually skipped, since each try would take
+/// a second and a half to time out.
 type UnreachableAddresses = BTreeSet<String>;
 
 impl LeaderCandidates {
@@ -63,15 +65,16 @@ impl LeaderCandidates {
             addresses_in_turn().find(|(_, address)| !unreachable.contains(*address));
         if first_reachable.is_some() {
             // Occasionally try an unreachable address too. A restored coordinator has a new id, so
-            // it answers no renewals at its old address. Without these tries, the configured
-            // address of a removed coordinator could hide it forever.
-            let skipped: Vec<&String> =
+            // its address answers no renewals and counts as unreachable. Without these tries, the
+            // agent could keep calling the configured address of a removed coordinator, and never
+            // find the restored one.
+            let skipped_addresses: Vec<&String> =
                 addresses.iter().filter(|address| unreachable.contains(*address)).collect();
-            if self.unanswered_tries >= addresses.len() && !skipped.is_empty() {
+            if self.unanswered_tries >= addresses.len() && !skipped_addresses.is_empty() {
                 self.unanswered_tries = 0;
                 self.unreachable_tries = self.unreachable_tries.wrapping_add(1);
                 return Some(Route::direct(
-                    skipped[self.unreachable_tries % skipped.len()].clone(),
+                    skipped_addresses[self.unreachable_tries % skipped_addresses.len()].clone(),
                 ));
             }
             self.unanswered_tries = self.unanswered_tries.saturating_add(1);
@@ -103,7 +106,8 @@ impl LeaderCandidates {
         true
     }
 
-    /// Handles a route that did not respond. Returns whether a relay to its address is known.
+    /// Makes the relayed route to the same address the next candidate, after `route` did not
+    /// respond. Returns `false` if no relay is known.
     fn fall_back_to_relay(&mut self, route: Route) -> bool {
         let relay_address = self.relay_address.take();
         self.leader_hint =
@@ -156,7 +160,8 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
 
 /// The agent's end of control streams.
 pub(crate) trait StreamHandler {
-    /// Serves one stream until it closes. Sets `welcomed_at` when a leader accepts the stream.
+    /// Serves one stream until it closes. Sets `welcomed_at` when a leader accepts the stream with
+    /// its `Welcome` message.
     async fn serve(&mut self, route: &Route, welcomed_at: &mut Option<Instant>) -> StreamError;
 }
 
@@ -213,20 +218,17 @@ pub(crate) async fn maintain_stream(
                     "the coordinator closed the control stream"
                 );
                 let rosters = &cluster.rosters;
-                let leader =
-                    goodbye.leader.map(|leader| rosters.effective_address(&leader.address));
-                if let Some(leader) = &leader {
-                    pacing
-                        .resume_and_wait(leader, 2 * cluster.connections.heartbeat_interval())
-                        .await;
-                }
-                let unreachable = pacing.unreachable.borrow().clone();
-                if leader.is_some_and(|leader| candidates.follow_hint(leader, route, &unreachable))
-                {
-                    if welcomed_at.is_some() {
-                        sleep(cluster.connections.random_stagger_delay()).await;
+                if let Some(leader) = goodbye.leader {
+                    let leader_address = rosters.effective_address(&leader.address);
+                    let wait_timeout = 2 * cluster.connections.heartbeat_interval();
+                    pacing.resume_and_wait(&leader_address, wait_timeout).await;
+                    let unreachable = pacing.unreachable.borrow().clone();
+                    if candidates.follow_hint(leader_address, route, &unreachable) {
+                        if welcomed_at.is_some() {
+                            sleep(cluster.connections.random_stagger_delay()).await;
+                        }
+                        continue;
                     }
-                    continue;
                 }
             }
             StreamError::CertificateChanged => continue,
@@ -284,8 +286,8 @@ mod tests {
         addresses.iter().copied().map(String::from).collect()
     }
 
-    fn relayed_route(address: &str, through: &str) -> Route {
-        Route { address: address.into(), relay_address: Some(through.into()) }
+    fn relayed_route(address: &str, relay_address: &str) -> Route {
+        Route { address: address.into(), relay_address: Some(relay_address.into()) }
     }
 
     #[test]

@@ -173,20 +173,20 @@ fn parse_gang_nodes(detail: &Detail) -> Result<Vec<GangNode>> {
 
 fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<GrantedGpu>> {
     check_limit("gpu_uuids", uuids.len(), NODE_DEVICES_MAX)?;
-    let mut granted = Vec::with_capacity(uuids.len());
+    let mut granted_gpus = Vec::with_capacity(uuids.len());
     for uuid in uuids {
         let position = inventory.devices.iter().position(|device| device.uuid == uuid);
         let Some(index) = position.and_then(|position| u32::try_from(position).ok()) else {
             return Err(DetailError::UnknownGpu(uuid.chars().take(LABEL_BYTES_MAX).collect()));
         };
-        granted.push(GrantedGpu { uuid, index });
+        granted_gpus.push(GrantedGpu { uuid, index });
     }
-    granted.sort_by_key(|gpu| gpu.index);
-    Ok(granted)
+    granted_gpus.sort_by_key(|gpu| gpu.index);
+    Ok(granted_gpus)
 }
 
-/// The exit cause of the tasks' previous attempts, if it is the same for all: ranks receive only
-/// one cause.
+/// The exit cause of the tasks' previous attempts, if it is the same for all tasks. An assignment
+/// can pass only one cause to its ranks.
 fn common_last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
     let parse_cause =
         |task: &DetailTask| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
@@ -201,15 +201,14 @@ fn common_last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
 /// The task ranges whose user-visible index differs from their position in the array. The
 /// difference is constant within a range.
 fn display_index_runs(tasks: &[DetailTask]) -> Result<Vec<TaskIndexRun>> {
-    let mut renumbered = Vec::new();
+    let mut runs = Vec::new();
     for task in tasks {
         let range = parse_task_range(task)?;
         if task.shown_first != range.first {
-            renumbered
-                .push(TaskIndexRun { positions: range, first_display_index: task.shown_first });
+            runs.push(TaskIndexRun { positions: range, first_display_index: task.shown_first });
         }
     }
-    Ok(renumbered)
+    Ok(runs)
 }
 
 fn parse_task_range(task: &DetailTask) -> Result<TaskRange> {
@@ -296,15 +295,15 @@ mod tests {
         let detail = sample_detail();
         let inventory = sample_inventory();
         assert_eq!(assignment_id(&detail).unwrap().to_string(), "57/1");
-        let parsed = to_assignment(detail, &inventory).unwrap();
-        assert_eq!((parsed.first_rank(), parsed.world_size()), (2, 5));
-        let gpus: Vec<_> = parsed.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
+        let assignment = to_assignment(detail, &inventory).unwrap();
+        assert_eq!((assignment.first_rank(), assignment.world_size()), (2, 5));
+        let gpus: Vec<_> = assignment.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
         assert_eq!(gpus, [(1, "g1"), (2, "g2")]);
-        assert_eq!((parsed.login, parsed.experiment), (None, None));
-        assert_eq!(parsed.time_limit_ms, Some(7_000));
-        assert_eq!(parsed.last_exit_cause, Some(ExitCause::NodeLost));
-        let params: Vec<_> = parsed.params.iter().map(|param| param.task).collect();
-        assert_eq!(params, [3, 5]);
+        assert_eq!((assignment.login, assignment.experiment), (None, None));
+        assert_eq!(assignment.time_limit_ms, Some(7_000));
+        assert_eq!(assignment.last_exit_cause, Some(ExitCause::NodeLost));
+        let tasks_with_params: Vec<_> = assignment.params.iter().map(|param| param.task).collect();
+        assert_eq!(tasks_with_params, [3, 5]);
     }
 
     #[test]
@@ -319,7 +318,7 @@ mod tests {
 
     #[test]
     fn tasks_of_an_array_with_gaps_keep_their_index() {
-        // `array: 0-3,8-9,12` from position 3 on.
+        // The tasks of `array: 0-3,8-9,12`, starting at position 3.
         let mut detail = sample_detail();
         let task = |first, len, first_display_index| DetailTask {
             tasks: Some(v1::TaskRange { first, len }),
@@ -327,11 +326,11 @@ mod tests {
             ..Default::default()
         };
         detail.tasks = vec![task(3, 1, 3), task(4, 2, 8), task(6, 1, 12)];
-        let parsed = to_assignment(detail, &sample_inventory()).unwrap();
-        let display_indexes: Vec<u32> = (3..7).map(|task| parsed.display_index(task)).collect();
+        let assignment = to_assignment(detail, &sample_inventory()).unwrap();
+        let display_indexes: Vec<u32> = (3..7).map(|task| assignment.display_index(task)).collect();
         assert_eq!(display_indexes, [3, 8, 9, 12]);
         assert_eq!(
-            parsed.display_indexes.len(),
+            assignment.display_indexes.len(),
             2,
             "indexes that equal their position are not stored"
         );

@@ -36,8 +36,8 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         let mut cleanup = last_cleanup.take();
         let check_disk = move || {
             let shortage_message = reclaim_space(&paths, &mut cleanup);
-            // Reserve space even on a nearly full disk, where it is needed most. A failure is
-            // retried at the next check.
+            // Refill the agent's reserved space even on a nearly full disk, where it is needed
+            // most. A failure is retried at the next check.
             let _ = reserved_space::refill_spares(&agent_dir);
             (shortage_message, cleanup)
         };
@@ -55,7 +55,7 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
     }
 }
 
-/// A removal of old logs.
+/// The last removal of old logs.
 struct Cleanup {
     finished_at: Instant,
     /// Advice for users on how to free more space.
@@ -99,11 +99,11 @@ fn cleanup_advice(jobs: &[(JobId, u64)]) -> String {
         return String::new();
     }
     let total_bytes = jobs.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
-    let mib = total_bytes.div_ceil(1 << 20);
+    let total_mib = total_bytes.div_ceil(1 << 20);
     let largest_jobs: Vec<String> = jobs.iter().take(3).map(|(job, _)| job.to_string()).collect();
     let largest_jobs = largest_jobs.join(" ");
     format!(
-        "; outputs of finished jobs take {mib} MiB: download the largest, then yard rm \
+        "; outputs of finished jobs take {total_mib} MiB: download the largest, then yard rm \
          {largest_jobs}"
     )
 }
@@ -152,11 +152,11 @@ mod tests {
         let log_dir = paths.attempt_logs(JobId(8), 0, AttemptNumber(1));
         std::fs::create_dir_all(&log_dir).unwrap();
         std::fs::write(log_dir.join("0.out"), vec![b'x'; 8 << 20]).unwrap();
-        write_mib("others", 23);
+        write_mib("other-data", 23);
         assert_eq!(shortage(temp.path()), Some(Shortage::Bytes));
         assert_eq!(reclaim_space(&paths, &mut None), None, "the cleanup frees enough space");
         assert!(!log_dir.exists());
-        write_mib("more", 8);
+        write_mib("more-data", 8);
         let message = reclaim_space(&paths, &mut None).unwrap();
         assert!(message.starts_with("less than 5 % of the bytes of "), "{message}");
     }
@@ -218,14 +218,14 @@ mod tests {
         let value = "x".repeat(SETUP_VARIABLE_BYTES_MAX - 9);
         let variables =
             (0..SETUP_VARIABLES_MAX).map(|index| (variable_name(index), value.clone())).collect();
-        let command = "x".repeat(SETUP_BYTES_MAX);
+        let script = "x".repeat(SETUP_BYTES_MAX);
         let mut setup_file = SetupFile::default();
-        setup_file.desired.setup = Some(Setup { script: command, variables, timeout_ms: 1 });
-        for run_count in 1..20 {
-            setup_file.last_run_number = run_count;
+        setup_file.desired.setup = Some(Setup { script, variables, timeout_ms: 1 });
+        for run_number in 1..20 {
+            setup_file.last_run_number = run_number;
             setup_file.save(&node_files).unwrap();
             assert_eq!(SetupFile::load(&node_files).unwrap(), setup_file);
-            node_files.save_requested_check(run_count).unwrap();
+            node_files.save_requested_check(run_number).unwrap();
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Monitors the node's health: publishes its inventory and conditions, stops jobs on failing GPUs,
 //! and runs preflight checks.
 //!
-//! **Invariants:** the published inventory changes only when its content does. No GPU probe or
-//! health check delays the handling of the next Xid error.
+//! **Invariants:** the inventory is published only when its content changes. No GPU probe or health
+//! check delays the handling of the next Xid error.
 
 use super::AssignmentDelays;
 use super::inventory_report::{merge_devices, scan_node};
@@ -57,7 +57,8 @@ pub(crate) struct HealthMonitor {
     pub(crate) probe: GpuProbe,
     pub(crate) xid_events: XidStream,
     pub(crate) condition_tracker: ConditionTracker,
-    /// The driver's requests for checks before a job and after a failure.
+    /// Requests from the agent's driver (`crate::driver`) for checks before a job and after a
+    /// failure.
     pub(crate) check_requests: mpsc::Receiver<HealthCheckRequest>,
     /// Whether GPUs are probed before each job.
     pub(crate) should_probe_before_jobs: bool,
@@ -79,7 +80,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) path_results: watch::Receiver<Vec<PathResult>>,
     /// The volumes of jobs, and whether they respond.
     pub(crate) volumes: watch::Receiver<Vec<VolumeStatus>>,
-    /// The directories that this node exports to other nodes.
+    /// The directories that this node exports to other nodes as a file server.
     pub(crate) served_directories: watch::Receiver<Vec<v1::ServedDirectory>>,
     /// The check results for the images of the node's pool.
     pub(crate) pool_images: watch::Receiver<Vec<v1::PoolImageCheck>>,
@@ -104,8 +105,8 @@ pub(crate) enum CheckResult {
     AfterFailure(AssignmentId, Result<(), String>),
     /// A retry of the custom health check.
     Retry(Result<(), String>),
-    /// A self-check that the leader requested: its number, the GPU probe, and the outcome of the
-    /// custom health check.
+    /// A self-check that the leader requested: its number, the result of the GPU probe, and the
+    /// outcome of the custom health check.
     Requested(u32, Arc<ProbeResult>, Result<(), String>),
     /// The GPUs were probed after the setup succeeded with this status.
     ProbedAfterSetup(SetupStatus),
@@ -115,7 +116,7 @@ impl HealthMonitor {
     /// Monitors the node until `stop` is cancelled.
     ///
     /// # Errors
-    /// If the driver has exited.
+    /// If the agent's driver has exited.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), FatalError> {
         let mut rescans = interval(RESCAN_INTERVAL);
         rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -129,7 +130,9 @@ impl HealthMonitor {
                 xid = self.xid_events.next() => self.on_xid(&xid).await,
                 Some(check) = self.check_requests.recv() => {
                     match check {
-                        HealthCheckRequest::Preflight(request) => self.start_preflight_check(request),
+                        HealthCheckRequest::Preflight(request) => {
+                            self.start_preflight_check(request);
+                        }
                         HealthCheckRequest::AfterFailure(id) => self.start_check_after_failure(id),
                     }
                     continue;
@@ -210,7 +213,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Accepts a new status of the setup, or first probes the GPUs if it is a new success.
+    /// Takes over a new status of the setup for publication. A new success is taken over only after
+    /// the GPUs have been probed.
     fn on_setup_changed(&mut self) {
         let status = self.setup_status.borrow_and_update().clone();
         let is_done = status.report.is_some_and(|report| report.stage == SetupStage::Done);
@@ -218,9 +222,9 @@ impl HealthMonitor {
             self.published_setup_status = status;
             return;
         }
-        let mut probe_watcher = self.probe.client();
+        let mut probe_client = self.probe.client();
         self.running_checks.spawn(async move {
-            probe_watcher.fresh_round().await;
+            probe_client.fresh_round().await;
             CheckResult::ProbedAfterSetup(status)
         });
     }
@@ -231,10 +235,10 @@ impl HealthMonitor {
         if check_number <= self.inventory.borrow().completed_health_check {
             return;
         }
-        let mut probe_watcher = self.probe.client();
+        let mut probe_client = self.probe.client();
         let custom_check = self.custom_check.clone();
         self.running_checks.spawn(async move {
-            let probe_result = probe_watcher.fresh_round().await;
+            let probe_result = probe_client.fresh_round().await;
             let timeout_error =
                 || Err("the custom health check timed out waiting for another run".to_string());
             let outcome = tokio::time::timeout(REQUESTED_CHECK_TIMEOUT, custom_check.run()).await;
@@ -248,7 +252,7 @@ impl HealthMonitor {
 
     fn start_preflight_check(&mut self, request: PreflightRequest) {
         let should_probe_gpus = self.should_probe_before_jobs;
-        let mut probe_watcher = self.probe.client();
+        let mut probe_client = self.probe.client();
         let custom_check = self.custom_check.clone();
         let fault = self.known_gpu_fault(&request);
         self.running_checks.spawn(async move {
@@ -257,7 +261,7 @@ impl HealthMonitor {
                     preflight::run_checks(
                         should_probe_gpus,
                         &custom_check,
-                        &mut probe_watcher,
+                        &mut probe_client,
                         &request,
                     )
                     .await
@@ -272,17 +276,18 @@ impl HealthMonitor {
     /// published like that of any other probe.
     fn start_check_after_failure(&mut self, id: AssignmentId) {
         let should_probe_gpus = self.should_probe_before_jobs;
-        let mut probe_watcher = self.probe.client();
+        let mut probe_client = self.probe.client();
         let custom_check = self.custom_check.clone();
         self.running_checks.spawn(async move {
             if should_probe_gpus {
-                probe_watcher.fresh_round().await;
+                probe_client.fresh_round().await;
             }
             CheckResult::AfterFailure(id, custom_check.run_uncached().await)
         });
     }
 
-    /// The fault of a GPU that was granted to a job before the leader learned of the fault.
+    /// Describes the known fault of a GPU in the request, if there is one. The leader may have
+    /// granted the GPU before it learned of the fault.
     fn known_gpu_fault(&self, request: &PreflightRequest) -> Option<String> {
         let inventory = self.inventory.borrow();
         let faults = inventory
@@ -370,8 +375,11 @@ impl HealthMonitor {
     /// Handles an Xid error from the GPU driver.
     async fn on_xid(&mut self, xid: &Xid) -> Result<(), DriverError> {
         let probe_result = self.probe.latest_result();
-        let mig_uuids =
-            probe_result.scan.details.iter().filter(|detail| detail.parent_uuid == xid.gpu_uuid);
+        let mig_uuids = probe_result
+            .scan
+            .details
+            .iter()
+            .filter(|gpu_detail| gpu_detail.parent_uuid == xid.gpu_uuid);
         let mig_uuids: Vec<&str> = mig_uuids.map(|detail| detail.uuid.as_str()).collect();
         let devices = self.inventory.borrow().devices.clone();
         let is_affected = |device: &GpuDevice| {
@@ -407,8 +415,7 @@ impl HealthMonitor {
     }
 
     fn publish_node_details(&self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
-        let AssignmentDelays { stuck_processes: stuck, slow_prepare_steps: preparing } =
-            self.delays.borrow().clone();
+        let AssignmentDelays { stuck_processes, slow_prepare_steps } = self.delays.borrow().clone();
         let export_problems = self.export_problems.borrow().clone();
         let cleanup_condition = self
             .driver
@@ -423,8 +430,8 @@ impl HealthMonitor {
         let conditions =
             conditions.chain(file_server::health_conditions(&served_directories)).collect();
         let details = v1::NodeFacts {
-            stuck,
-            preparing,
+            stuck: stuck_processes,
+            preparing: slow_prepare_steps,
             late: export_problems,
             conditions,
             mounts: volumes.iter().map(|volume| volume.details.clone()).collect(),
@@ -443,7 +450,7 @@ impl HealthMonitor {
     }
 
     fn publish_inventory(&mut self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
-        let previous = self.inventory.borrow().clone();
+        let previous_inventory = self.inventory.borrow().clone();
         let mut health_problems = self.health_problems.borrow().clone();
         add_setup_status(
             &mut self.base_inventory,
@@ -457,20 +464,24 @@ impl HealthMonitor {
             volumes,
         );
         let base_inventory = Inventory { capabilities, ..self.base_inventory.clone() };
-        let current = evaluate_health(
+        let new_inventory = evaluate_health(
             &mut self.condition_tracker,
-            &previous,
+            &previous_inventory,
             base_inventory,
             probe_result,
             &health_problems,
         );
-        self.probe
-            .set_nvml_unloading(has_idle_gpu_awaiting_reset(&current, &probe_result.scan.readings));
-        if current == previous {
+        self.probe.set_nvml_unloading(has_idle_gpu_awaiting_reset(
+            &new_inventory,
+            &probe_result.scan.readings,
+        ));
+        if new_inventory == previous_inventory {
             return;
         }
-        for cleared in
-            previous.conditions.iter().filter(|condition| !current.conditions.contains(condition))
+        for cleared in previous_inventory
+            .conditions
+            .iter()
+            .filter(|condition| !new_inventory.conditions.contains(condition))
         {
             tracing::info!(
                 kind = %cleared.kind,
@@ -479,8 +490,10 @@ impl HealthMonitor {
                 "health condition cleared"
             );
         }
-        for raised in
-            current.conditions.iter().filter(|condition| !previous.conditions.contains(condition))
+        for raised in new_inventory
+            .conditions
+            .iter()
+            .filter(|condition| !previous_inventory.conditions.contains(condition))
         {
             tracing::warn!(
                 kind = %raised.kind,
@@ -490,10 +503,10 @@ impl HealthMonitor {
             );
         }
         // Saved so that device positions and GPU faults survive a restart of the agent.
-        if let Err(error) = self.node_files.save_inventory(&current) {
+        if let Err(error) = self.node_files.save_inventory(&new_inventory) {
             tracing::warn!(%error, "cannot save the inventory");
         }
-        self.inventory.send_replace(current);
+        self.inventory.send_replace(new_inventory);
     }
 }
 
@@ -524,7 +537,8 @@ pub(crate) fn add_setup_status(
         .extend(status.unavailable_reason.clone().map(|reason| (ConditionKind::Setup, reason)));
 }
 
-/// Raises a health problem with its reason, or clears it if `reason` is `None`.
+/// Raises a health problem with its reason, or clears it if `reason` is `None`. A new reason for a
+/// raised problem is stored, but does not wake the receivers.
 pub(crate) fn set_health_problem(
     health_problems: &watch::Sender<HealthProblems>,
     kind: ConditionKind,
@@ -546,7 +560,7 @@ pub(crate) fn evaluate_health(
 ) -> Inventory {
     let mut probed_inventory =
         Inventory { devices: probe_result.scan.devices.clone(), ..base_inventory };
-    // A label from the configuration takes precedence.
+    // Add the `nvlink` label, unless the configuration has set one.
     if let Some(domain) = &probe_result.scan.nvlink_domain
         && let Err(index) =
             probed_inventory.labels.binary_search_by(|(key, _)| key.as_str().cmp("nvlink"))
@@ -563,7 +577,8 @@ pub(crate) fn evaluate_health(
     };
     let mut node_problems: Vec<_> =
         health_problems.iter().map(|(kind, reason)| (*kind, reason.clone())).collect();
-    // A GPU that was never listed cannot be reported as missing, so report a driver problem.
+    // A GPU that the GPU driver never listed cannot be reported as missing, so report a problem of
+    // the GPU driver instead.
     if let Some(reason) = probe_result
         .scan
         .unusable_reason
@@ -583,7 +598,8 @@ pub(crate) fn evaluate_health(
     };
     let assessment = tracker.record_poll(&observation);
     for (position, device) in (0..).zip(&mut inventory.devices) {
-        // MIG instances of an unknown profile are unusable, whatever the conditions are.
+        // The probe marks MIG instances of an unknown profile as unhealthy. They stay unusable,
+        // whatever the conditions are.
         let probed_device =
             probe_result.scan.devices.iter().find(|probed| probed.uuid == device.uuid);
         let is_usable = probed_device.map_or(device.healthy, |probed| probed.healthy);

@@ -18,11 +18,11 @@ use yard_core::command::Inventory;
 pub(crate) fn start_gpu_probe(
     options: &inventory::Options,
     health_options: &health::Options,
-    own_processes: JobProcessMatcher,
+    job_process_matcher: JobProcessMatcher,
 ) -> std::io::Result<GpuProbe> {
     match options.fake_gpu_count {
         Some(count) => Ok(GpuProbe::fake(gpu::fake_devices(count, &options.node_name))),
-        None => GpuProbe::start(health_options, own_processes),
+        None => GpuProbe::start(health_options, job_process_matcher),
     }
 }
 
@@ -50,8 +50,8 @@ pub(crate) fn merge_devices(
     Inventory { devices, ..scanned }
 }
 
-/// Scans everything but the GPUs, on a blocking thread. `gpu_numa_nodes` lists the NUMA nodes that
-/// consist of GPU memory.
+/// Scans everything but the GPUs, on a blocking thread. `devices` become the GPUs of the resulting
+/// inventory. `gpu_numa_nodes` lists the NUMA nodes that consist of GPU memory.
 ///
 /// # Errors
 /// If the node's hardware cannot be read.
@@ -75,7 +75,7 @@ mod tests {
     use yard_common::id::BootId;
     use yard_common::{Amounts, Bytes};
 
-    fn inventory_with_gpus(boot: u128, uuids: &[&str]) -> Inventory {
+    fn inventory_with_gpus(boot_number: u128, uuids: &[&str]) -> Inventory {
         let device = |uuid: &&str| GpuDevice {
             uuid: (*uuid).to_string(),
             model: "t4".into(),
@@ -84,7 +84,7 @@ mod tests {
             healthy: true,
         };
         Inventory {
-            boot_id: BootId::from_u128(boot),
+            boot_id: BootId::from_u128(boot_number),
             amounts: Amounts::ZERO,
             devices: uuids.iter().map(device).collect(),
             labels: Vec::new(),
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn devices_keep_their_positions_until_the_next_boot() {
         let previous = inventory_with_gpus(1, &["a", "b", "c"]);
-        for (boot, scanned_uuids, detection, expected) in [
+        for (boot_number, scanned_uuids, detection, expected) in [
             (1, &["c", "b", "a"][..], GpuDetection::Nvml, "a b c"),
             (1, &["c", "a"], GpuDetection::Nvml, "a b! c"),
             (1, &["x", "c", "a", "b"], GpuDetection::Nvml, "a b c x"),
@@ -122,7 +122,7 @@ mod tests {
         ] {
             let merged = merge_devices(
                 Some(&previous),
-                inventory_with_gpus(boot, scanned_uuids),
+                inventory_with_gpus(boot_number, scanned_uuids),
                 &detection,
             );
             assert_eq!(describe_devices(&merged), expected);

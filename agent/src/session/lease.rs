@@ -30,7 +30,7 @@ use yard_core::lease::{
 };
 use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 
-/// How long a kill may take to reach the last process, as in `LeaseTimes::DEFAULT`.
+/// How long it may take to kill all processes of a job, as in `LeaseTimes::DEFAULT`.
 const KILL_DURATION_MS: u64 = 200;
 /// The delay before a lease duration that a coordinator refused as too long is tried again.
 const TOO_LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -39,7 +39,8 @@ const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The lease times for a duration, or the defaults if the duration is invalid.
 pub(crate) fn lease_times(lease_ms: u64) -> LeaseTimes {
-    // Six renewals per lease, as in `LeaseTimes::DEFAULT`: two may be lost.
+    // Six renewals per lease, as in `LeaseTimes::DEFAULT`, so that the lease survives lost
+    // messages.
     LeaseTimes::new(lease_ms, lease_ms / 6, KILL_DURATION_MS).unwrap_or_else(|error| {
         tracing::warn!(%error, "invalid lease duration; using the default");
         LeaseTimes::DEFAULT
@@ -115,8 +116,8 @@ impl LeaseRenewer {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let renewals = watch::Sender::new(self.holder.create_renewal(boot_ms()));
         let (response_tx, mut response_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-        let mut tasks = TokioTasks::new(stop.child_token());
-        let mut members: BTreeMap<MemberId, RenewalTask> = BTreeMap::new();
+        let mut tokio_tasks = TokioTasks::new(stop.child_token());
+        let mut renewal_tasks: BTreeMap<MemberId, RenewalTask> = BTreeMap::new();
         let mut next_renewal_at = Instant::now();
         let mut roster = self.cluster.rosters.subscribe();
         // Delay the first poll: the coordinators usually answer the first renewal.
@@ -125,26 +126,27 @@ impl LeaseRenewer {
             ..ArbiterPolls::default()
         };
         self.arbiter_terms.mark_changed();
-        self.sync_renewal_tasks(&mut members, &mut tasks, &renewals, &response_tx);
+        self.sync_renewal_tasks(&mut renewal_tasks, &mut tokio_tasks, &renewals, &response_tx);
         loop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = sleep_until(next_renewal_at) => {
-                    self.holder.set_times(self.effective_lease_times(&members), boot_ms());
-                    next_renewal_at = Instant::now() + self.update_heartbeat_interval(&members);
+                    self.holder.set_times(self.effective_lease_times(&renewal_tasks), boot_ms());
+                    next_renewal_at =
+                        Instant::now() + self.update_heartbeat_interval(&renewal_tasks);
                     renewals.send_replace(self.holder.create_renewal(boot_ms()));
                     self.poll_arbiters_if_due(&mut polls);
                 }
                 Some(new_lease) = self.new_leases.recv() => {
-                    self.holder.switch_lease(new_lease, self.effective_lease_times(&members));
+                    self.holder.switch_lease(new_lease, self.effective_lease_times(&renewal_tasks));
                     self.publish_deadlines();
                     if self.holder.lease() == new_lease {
                         next_renewal_at = Instant::now();
                     }
                 }
                 Some(response) = response_rx.recv() => {
-                    let task = members.entry(response.member);
+                    let task = renewal_tasks.entry(response.member);
                     task.and_modify(|task| task.on_response(&response));
                     self.on_response(response);
                 }
@@ -161,9 +163,14 @@ impl LeaseRenewer {
                     if changed.is_err() {
                         break;
                     }
-                    self.sync_renewal_tasks(&mut members, &mut tasks, &renewals, &response_tx);
+                    self.sync_renewal_tasks(
+                        &mut renewal_tasks,
+                        &mut tokio_tasks,
+                        &renewals,
+                        &response_tx,
+                    );
                 }
-                Some(exit) = tasks.next_finished() => {
+                Some(exit) = tokio_tasks.next_finished() => {
                     tracing::debug!(
                         task = exit.name,
                         outcome = ?exit.outcome,
@@ -172,21 +179,15 @@ impl LeaseRenewer {
                 }
             }
         }
-        for unfinished in tasks.stop(STOP_GRACE).await {
-            tracing::warn!(
-                task = unfinished.name,
-                outcome = ?unfinished.outcome,
-                "a lease renewal task did not stop in time"
-            );
-        }
+        stop_renewal_tasks(tokio_tasks).await;
     }
 
     /// The times of the pool's lease, shortened to the longest that all coordinators grant.
-    fn effective_lease_times(&self, members: &BTreeMap<MemberId, RenewalTask>) -> LeaseTimes {
+    fn effective_lease_times(&self, renewal_tasks: &BTreeMap<MemberId, RenewalTask>) -> LeaseTimes {
         let pool_lease_ms =
             Some(*self.cluster.lease_duration_ms.borrow()).filter(|lease_ms| *lease_ms > 0);
         let desired_lease_ms = pool_lease_ms.unwrap_or(self.holder.times().lease_ms());
-        let limits_ms = members
+        let limits_ms = renewal_tasks
             .values()
             .filter_map(|task| task.lease_limit)
             .filter(|limit| limit.expires_at > Instant::now())
@@ -194,11 +195,15 @@ impl LeaseRenewer {
         lease_times(limits_ms.fold(desired_lease_ms, u64::min))
     }
 
-    /// Publishes the heartbeat interval, and returns the time until the next renewal.
-    fn update_heartbeat_interval(&self, members: &BTreeMap<MemberId, RenewalTask>) -> Duration {
+    /// Publishes the heartbeat interval, which also triggers a ping on the control stream. Returns
+    /// the time until the next renewal.
+    fn update_heartbeat_interval(
+        &self,
+        renewal_tasks: &BTreeMap<MemberId, RenewalTask>,
+    ) -> Duration {
         let times = self.holder.times();
         let proposed_interval_ms =
-            members.values().filter_map(|task| task.heartbeat_interval_ms).min().unwrap_or(0);
+            renewal_tasks.values().filter_map(|task| task.heartbeat_interval_ms).min().unwrap_or(0);
         let interval_ms = heartbeat::clamp_interval_ms(proposed_interval_ms, times.lease_ms());
         let previous_interval_ms =
             self.cluster.connections.heartbeat_interval_ms.send_replace(interval_ms);
@@ -211,16 +216,17 @@ impl LeaseRenewer {
         })
     }
 
-    /// Starts and stops renewal tasks so that exactly the coordinators in the roster have one.
+    /// Starts and stops renewal tasks so that exactly the coordinators in the roster (the node's
+    /// list of coordinators) have one.
     fn sync_renewal_tasks(
         &mut self,
-        members: &mut BTreeMap<MemberId, RenewalTask>,
-        tasks: &mut TokioTasks,
+        renewal_tasks: &mut BTreeMap<MemberId, RenewalTask>,
+        tokio_tasks: &mut TokioTasks,
         renewals: &watch::Sender<Renewal>,
         response_tx: &mpsc::Sender<RenewalResponse>,
     ) {
         let roster = self.cluster.connections.roster.borrow().clone();
-        members.retain(|id, task| {
+        renewal_tasks.retain(|id, task| {
             let is_listed = roster
                 .members
                 .iter()
@@ -237,10 +243,10 @@ impl LeaseRenewer {
         let seeds: Vec<String> =
             self.cluster.rosters.seeds().iter().filter(is_unlisted).cloned().collect();
         for (member, address) in roster.members {
-            if members.contains_key(&member) {
+            if renewal_tasks.contains_key(&member) {
                 continue;
             }
-            let stop = tasks.stop_token().child_token();
+            let stop = tokio_tasks.stop_token().child_token();
             let mut renewals = renewals.subscribe();
             // Make the new task send the current renewal.
             renewals.mark_changed();
@@ -248,8 +254,8 @@ impl LeaseRenewer {
                 let member_address = MemberAddress::new(address.clone(), seeds.clone());
                 LeaseConnection::new(self, member, member_address, renewals, response_tx.clone())
             };
-            tasks.spawn("lease renewal", connection.run(stop.clone()));
-            members.insert(
+            tokio_tasks.spawn("lease renewal", connection.run(stop.clone()));
+            renewal_tasks.insert(
                 member,
                 RenewalTask { address, stop, heartbeat_interval_ms: None, lease_limit: None },
             );
@@ -302,8 +308,8 @@ impl LeaseRenewer {
             self.holder.on_poll_won(poll);
             self.publish_deadlines();
         }
-        let was_previous_won = polls.is_last_won.replace(won_poll.is_some());
-        match (was_previous_won, won_poll) {
+        let was_previous_poll_won = polls.is_last_won.replace(won_poll.is_some());
+        match (was_previous_poll_won, won_poll) {
             (None | Some(false), Some(_)) => {
                 tracing::warn!(
                     "most nodes have no lease either: the cluster has no leader, so ranks \
@@ -326,5 +332,15 @@ impl LeaseRenewer {
             *published = deadlines;
             has_changed
         });
+    }
+}
+
+async fn stop_renewal_tasks(tokio_tasks: TokioTasks) {
+    for unfinished in tokio_tasks.stop(STOP_GRACE).await {
+        tracing::warn!(
+            task = unfinished.name,
+            outcome = ?unfinished.outcome,
+            "a lease renewal task did not stop in time"
+        );
     }
 }

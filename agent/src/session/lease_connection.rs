@@ -37,9 +37,9 @@ const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// How long a coordinator must be unreachable before its renewals are relayed, while a majority
 /// responds without it. This leaves it time to restart.
 const RELAY_DELAY_MS: u64 = 20_000;
-/// One renewal goes to a seed address each time that this many consecutive calls have failed.
-/// Trying seeds more often would disturb the other coordinators, since a seed may be another name
-/// for one of them.
+/// One renewal goes to a seed address (see `MemberAddress::seeds`) each time that this many
+/// consecutive calls have failed. Trying seeds more often would disturb the other coordinators,
+/// since a seed may be another name for one of them.
 const FAILURES_PER_SEED_TRY: usize = 4;
 
 /// The addresses at which a coordinator is tried.
@@ -79,7 +79,7 @@ pub(super) struct LeaseConnection {
     leader_relay: watch::Receiver<Option<LeaderRelay>>,
     response_tx: mpsc::Sender<RenewalResponse>,
     fallback: RelayFallback,
-    /// The coordinator that relays the connection of `renewal_call`; `None` if it is direct.
+    /// The coordinator that relays the connection of `renewal_client`; `None` if it is direct.
     relay_address: Option<String>,
     renewal_call: Option<RenewalCall>,
     /// Whether the last renewal was answered; `None` before the first.
@@ -106,8 +106,8 @@ struct RelayFallback {
     /// The address of the coordinator that currently relays renewals.
     relay_address: Option<String>,
     backoff: Backoff,
-    /// The earliest times to try a relay: first for the case that the lease needs this coordinator
-    /// for a majority, then for the case that it does not.
+    /// The earliest times to try a relay: the first applies if the lease needs this coordinator for
+    /// a majority, and the second otherwise.
     earliest_relay_times: Option<(Instant, Instant)>,
 }
 
@@ -118,7 +118,8 @@ impl RelayFallback {
     }
 
     /// Handles an unanswered renewal. `reachable` has the addresses of the other coordinators that
-    /// respond directly, and `member_count` is the number of all coordinators.
+    /// respond directly, and `member_count` is the number of all coordinators. `random` provides
+    /// the jitter and selects the relay.
     fn on_failure(
         &mut self,
         reachable: &[&String],
@@ -135,8 +136,9 @@ impl RelayFallback {
             || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next_delay(random);
         let (relay_at_if_needed, relay_at_if_optional) =
             *self.earliest_relay_times.get_or_insert_with(|| (now, after_relay_delay()));
-        let is_needed = 2 * reachable.len() <= member_count;
-        let relay_at = if is_needed { relay_at_if_needed } else { relay_at_if_optional };
+        let is_needed_for_majority = 2 * reachable.len() <= member_count;
+        let relay_at =
+            if is_needed_for_majority { relay_at_if_needed } else { relay_at_if_optional };
         if now >= relay_at && !reachable.is_empty() {
             // Scale `random` to the range of indexes.
             let index = (u128::from(random) * reachable.len() as u128) >> 64;
@@ -262,8 +264,8 @@ impl LeaseConnection {
             self.relay_address = relay_address;
             self.renewal_call = None;
         }
-        let renewal_call = match self.renewal_call.take() {
-            Some(renewal_call) => renewal_call,
+        let renewal_client = match self.renewal_call.take() {
+            Some(renewal_client) => renewal_client,
             None => RenewalCall::new(self.connect()?),
         };
         let renewal = *self.renewals.borrow_and_update();
@@ -273,10 +275,10 @@ impl LeaseConnection {
             interval_ms: interval.as_millis() as u64,
         };
         let response_timeout = RESPONSE_TIMEOUT_INTERVALS * interval;
-        let should_reconnect = !self.connections.is_large_fleet();
+        let should_reopen_stream = !self.connections.is_large_fleet();
         let result = timeout(
             response_timeout,
-            self.renewal_call.insert(renewal_call).renew(request, should_reconnect),
+            self.renewal_call.insert(renewal_client).renew(request, should_reopen_stream),
         )
         .await;
         let result = result.map_err(|_| RenewError::TimedOut(response_timeout))?;
@@ -326,8 +328,8 @@ impl LeaseConnection {
             Instant::now(),
             rand::random(),
         );
-        let through = Some(self.fallback.relay_address.clone()?);
-        let route = Route { address: self.member_address.address.clone(), relay_address: through };
+        let relay_address = Some(self.fallback.relay_address.clone()?);
+        let route = Route { address: self.member_address.address.clone(), relay_address };
         let tls = self.connections.tls.clone();
         Some(Box::pin(async move { link::wait_for_direct_route(&route, &tls).await }))
     }

@@ -76,9 +76,9 @@ pub(crate) struct Shared {
     pub(crate) agent_executable: PathBuf,
     /// The resource usage of assignments.
     pub(crate) samples: UsageSampler,
-    /// Images of jobs.
+    /// The node's store of container images.
     pub(crate) images: Arc<Images>,
-    /// The node's cache of data for later jobs of an account.
+    /// The node's cache, which keeps an account's packages and inputs for its later jobs.
     pub(crate) cache: Arc<cache::CacheManager>,
     /// Temporary volume mounts for users' file requests.
     pub(crate) temporary_mounts: TemporaryMounts,
@@ -91,7 +91,7 @@ pub(crate) struct Shared {
     pub(crate) node_details: watch::Receiver<v1::NodeFacts>,
     /// The current lease and its deadlines.
     pub(crate) lease: watch::Receiver<LeaseDeadlines>,
-    /// Passes the lease ids that the leader assigns to the lease renewer.
+    /// Sends the lease renewer each new lease id that the leader assigns.
     pub(crate) new_leases: mpsc::Sender<LeaseId>,
     /// This node's promises as an arbiter of other nodes' leases.
     pub(crate) arbiter: Arbiter,
@@ -106,7 +106,7 @@ pub(crate) struct Shared {
     pub(crate) delays: watch::Sender<AssignmentDelays>,
     /// Log exports that are stalled or failing.
     pub(crate) export_problems: watch::Sender<Vec<v1::LateOutput>>,
-    /// The leader's request to copy outputs and logs to the coordinators, and the answer.
+    /// The leader's request to copy outputs and logs to the coordinators, and the node's answer.
     pub(crate) evacuation: output::EvacuationState,
     /// The finished attempts whose logs must be replicated again, because the coordinators have
     /// lost their replicas.

@@ -81,26 +81,26 @@ pub(crate) fn cleanup_failure_condition(failure: &CleanupFailure) -> v1::HealthC
     }
 }
 
-fn build_gpu_details(detail: &GpuDetail, probe_result: &ProbeResult) -> v1::GpuFacts {
-    let reading = probe_result.scan.readings.iter().find(|reading| reading.uuid == detail.uuid);
+fn build_gpu_details(probed_gpu: &GpuDetail, probe_result: &ProbeResult) -> v1::GpuFacts {
+    let reading = probe_result.scan.readings.iter().find(|reading| reading.uuid == probed_gpu.uuid);
     let gpu_details = v1::GpuFacts {
-        uuid: detail.uuid.clone(),
-        name: detail.name.clone(),
-        pci_address: detail.pci_address.clone(),
-        parent_uuid: detail.parent_uuid.clone(),
-        minor: detail.minor,
-        numa_node: detail.numa_node,
-        ecc: detail.is_ecc_enabled,
-        ecc_corrected: detail.corrected_ecc_errors,
-        temperature_c: detail.temperature_c,
-        power_mw: detail.power_mw,
-        power_limit_mw: detail.power_limit_mw,
-        busy_percent: detail.gpu_busy_percent,
-        sm_clock_mhz: detail.sm_clock_mhz,
-        sm_clock_max_mhz: detail.sm_clock_max_mhz,
-        memory_clock_mhz: detail.memory_clock_mhz,
-        throttled_by: detail.throttle_reasons.clone(),
-        peers: detail
+        uuid: probed_gpu.uuid.clone(),
+        name: probed_gpu.name.clone(),
+        pci_address: probed_gpu.pci_address.clone(),
+        parent_uuid: probed_gpu.parent_uuid.clone(),
+        minor: probed_gpu.minor,
+        numa_node: probed_gpu.numa_node,
+        ecc: probed_gpu.is_ecc_enabled,
+        ecc_corrected: probed_gpu.corrected_ecc_errors,
+        temperature_c: probed_gpu.temperature_c,
+        power_mw: probed_gpu.power_mw,
+        power_limit_mw: probed_gpu.power_limit_mw,
+        busy_percent: probed_gpu.gpu_busy_percent,
+        sm_clock_mhz: probed_gpu.sm_clock_mhz,
+        sm_clock_max_mhz: probed_gpu.sm_clock_max_mhz,
+        memory_clock_mhz: probed_gpu.memory_clock_mhz,
+        throttled_by: probed_gpu.throttle_reasons.clone(),
+        peers: probed_gpu
             .connections
             .iter()
             .map(|peer| v1::GpuPeer {

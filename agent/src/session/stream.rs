@@ -1,4 +1,5 @@
-//! One control stream, from the hello until it closes.
+//! One control stream, from the agent's `Hello` until the stream closes. The leader accepts the
+//! stream with a `Welcome`, and a coordinator closes it with a `Goodbye`.
 //!
 //! **Invariants:** report batches are numbered from 1 and sent in order. Desired sets are applied
 //! one at a time, and pings continue while one is written to disk. A message that cannot be decoded
@@ -78,8 +79,8 @@ pub(crate) enum StreamError {
     Closed,
     /// The coordinator belongs to an earlier incarnation: a backup has since been restored.
     #[error(
-        "the coordinator belongs to cluster incarnation {coordinator_incarnation}, but this node follows \
-         incarnation {node_incarnation}: a backup has since been restored"
+        "the coordinator belongs to cluster incarnation {coordinator_incarnation}, but this node \
+         follows incarnation {node_incarnation}: a backup has since been restored"
     )]
     OldIncarnation {
         /// The coordinator's incarnation.
@@ -253,9 +254,11 @@ impl ControlStream<'_> {
     async fn run(
         &mut self,
         inbound: &mut Streaming<CoordinatorMessage>,
-        changes: &mut Subscriptions,
+        subscriptions: &mut Subscriptions,
         welcomed_at: &mut Option<Instant>,
     ) -> Result<std::convert::Infallible, StreamError> {
+        // The lease renewer republishes the interval with each renewal, so this channel ticks once
+        // per heartbeat.
         let mut heartbeats = self.shared.cluster.connections.heartbeat_interval_ms.subscribe();
         let mut last_received_at = Instant::now();
         let mut longest_interval = Duration::ZERO;
@@ -265,7 +268,8 @@ impl ControlStream<'_> {
         let mut direct_route_restored =
             pin!(link::wait_for_direct_route(route, &self.shared.cluster.tls));
         loop {
-            // A shrinking interval must not make the last pong look late.
+            // The timeout uses the longest interval so far: a shrinking interval must not make the
+            // leader's last message look overdue.
             longest_interval =
                 longest_interval.max(self.shared.cluster.connections.heartbeat_interval());
             tokio::select! {
@@ -298,28 +302,31 @@ impl ControlStream<'_> {
                 () = &mut direct_route_restored, if pending_apply.is_none() => {
                     return Err(StreamError::DirectRouteRestored);
                 }
-                changed = either_changed(&mut changes.inventory, &mut changes.evacuation) => {
+                changed = either_changed(
+                    &mut subscriptions.inventory,
+                    &mut subscriptions.evacuation,
+                ) => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let hello = self.hello_message()?;
                     outbound_tx.send(hello).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = changes.node_details.changed(),
+                changed = subscriptions.node_details.changed(),
                     if welcomed_at.is_some() && self.are_node_details_due() =>
                 {
                     self.node_details_sent_at = Some(Instant::now());
                     changed.map_err(|_| StreamError::Closed)?;
-                    let node_details = Some(changes.node_details.borrow_and_update().clone());
+                    let node_details = Some(subscriptions.node_details.borrow_and_update().clone());
                     let content = Outbound::Facts(internal::Facts { facts: node_details });
                     // If the queue is full, drop these details: later ones supersede them.
                     let _ = outbound_tx.try_send(agent_message(content));
                 }
-                changed = changes.cache_contents.changed(), if welcomed_at.is_some() => {
+                changed = subscriptions.cache_contents.changed(), if welcomed_at.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
-                    let payload = changes.cache_contents.borrow_and_update().to_payload()?;
+                    let payload = subscriptions.cache_contents.borrow_and_update().to_payload()?;
                     let message = agent_message(Outbound::Kept(internal::KeptThings { payload }));
                     outbound_tx.send(message).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = changes.certificate_generation.changed() => {
+                changed = subscriptions.certificate_generation.changed() => {
                     changed.map_err(|_| StreamError::Closed)?;
                     return Err(StreamError::CertificateChanged);
                 }
@@ -430,7 +437,7 @@ impl ControlStream<'_> {
             .route
             .relay_address
             .clone()
-            .map(|through| LeaderRelay { leader, relay_address: through });
+            .map(|relay_address| LeaderRelay { leader, relay_address });
         self.shared.leader_relay.send_if_modified(|current| {
             let has_changed = *current != leader_relay;
             *current = leader_relay;
@@ -442,7 +449,8 @@ impl ControlStream<'_> {
         if let Some(members) = &welcome.members {
             self.store_coordinators(members).await?;
         }
-        // Connect once per stream: the driver then resends all unacknowledged reports.
+        // Report the connection to the driver only once per stream: the driver then resends all
+        // unacknowledged reports.
         if self.report_queue.is_none() {
             let acknowledged_sequence = Sequence(welcome.reported_sequence);
             self.report_queue = Some(ReportQueue::new(
@@ -469,7 +477,7 @@ impl ControlStream<'_> {
     /// Publishes the pool's setup, path checks and default image. The message includes the setup
     /// script only if the agent does not have it.
     fn on_setup(&self, message: internal::PoolSetup) -> Result<(), StreamError> {
-        // A coordinator of an earlier version sends no path checks.
+        // `looks` holds the path checks. A coordinator of an earlier version sends none.
         let path_checks = if message.looks.is_empty() {
             Vec::new()
         } else {
@@ -496,8 +504,8 @@ impl ControlStream<'_> {
         Ok(())
     }
 
-    /// Withdraws all exports. Called when the node no longer belongs to the cluster whose nodes it
-    /// serves.
+    /// Withdraws all exports of the file server. Called when the node has been removed from the
+    /// cluster, or its certificate is revoked.
     fn stop_file_server(&self) {
         self.shared.file_server.desired_tx.send_replace(Some(DesiredExports::default()));
     }
@@ -663,19 +671,20 @@ async fn apply_desired(
     let previous_lease = shared.lease.borrow().id;
     let has_new_lease = is_newer && lease > previous_lease;
     if has_new_lease {
-        // Save the lease first, so that after a crash it is known for the set that was applied.
+        // Save the lease first, so that a crash cannot leave an applied set without its lease.
         let node_files = shared.node_files.clone();
         let file = LeaseIdFile { fence, lease, previous_lease };
         let save_result = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
-    let with_first_rank_file =
+    let needing_first_rank_file =
         details.iter().filter(|(_, assignment)| data::needs_first_rank_file(assignment));
-    let first_ranks: Vec<_> = with_first_rank_file
+    let first_ranks: Vec<_> = needing_first_rank_file
         .map(|(id, assignment)| (*id, assignment.job, assignment.first_rank()))
         .collect();
     if is_newer && check_number > *shared.requested_check_number.borrow() {
-        // Save the request first: the leader does not resend a set that the agent has applied.
+        // Save the health check request first: the leader does not resend a set that the agent has
+        // applied.
         let node_files = shared.node_files.clone();
         let save_result =
             tokio::task::spawn_blocking(move || node_files.save_requested_check(check_number))

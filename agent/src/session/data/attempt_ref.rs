@@ -20,7 +20,7 @@ use yard_core::agent::AssignmentId;
 use yard_proto::internal::AssignmentRef;
 use yard_runtime::files;
 
-/// The size limit of a first-rank file, which holds one number.
+/// The size limit of a first-rank file, which holds the number of an assignment's first rank.
 const FIRST_RANK_BYTES_MAX: usize = 32;
 
 /// One attempt of a task, in one assignment of this node.
@@ -42,7 +42,7 @@ pub(super) enum AttemptPhase {
     Unknown,
     /// The attempt has not finished.
     Active,
-    /// The attempt's ranks have exited.
+    /// The attempt's ranks on this node have exited.
     Finished,
 }
 
@@ -135,11 +135,11 @@ impl AttemptRef {
             let has_logs = self.logs_dir().exists();
             return Ok(if has_logs { AttemptPhase::Finished } else { AttemptPhase::Unknown });
         };
-        let has_exited = match status.state {
+        let has_assignment_exited = match status.state {
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => true,
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => false,
         };
-        if has_exited {
+        if has_assignment_exited {
             return Ok(AttemptPhase::Finished);
         }
         if self.chain_position.is_none() {
@@ -147,15 +147,17 @@ impl AttemptRef {
             self.chain_position =
                 super::run_blocking(move || Ok(attempt_ref.find_chain_position())).await?;
         }
-        let has_finished =
+        let has_task_exited =
             self.chain_position.is_some_and(|position| status.exited_count > position);
-        Ok(if has_finished { AttemptPhase::Finished } else { AttemptPhase::Active })
+        Ok(if has_task_exited { AttemptPhase::Finished } else { AttemptPhase::Active })
     }
 
     fn find_chain_position(&self) -> Option<u32> {
         let shim_input = self.read_shim_input()?;
-        let position =
-            shim_input.chain.tasks().position(|entry| entry == (self.task, self.attempt))?;
+        let position = shim_input
+            .chain
+            .tasks()
+            .position(|chained_attempt| chained_attempt == (self.task, self.attempt))?;
         u32::try_from(position).ok()
     }
 

@@ -1,4 +1,4 @@
-//! Requests for checkpoints of running jobs.
+//! Forwards a user's checkpoint request to the shims of running assignments.
 
 use super::attempt_ref::AttemptRef;
 use super::{DataError, ReplySender, ServeError, run_blocking};
@@ -11,8 +11,8 @@ use yard_proto::convert;
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant};
 
-/// Requests a checkpoint from each assignment, and skips those that no longer run. The reply has
-/// the first error; an error does not stop the remaining requests.
+/// Requests a checkpoint from each assignment, and skips those that no longer run. An error does
+/// not stop the remaining requests; the reply reports only the first one.
 pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: CheckpointWant,
@@ -40,13 +40,13 @@ async fn request_checkpoint(
 ) -> Result<u32, String> {
     let attempt_ref = AttemptRef::new(shared, Some(reference)).map_err(|error| error.message)?;
     let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
-    let connect_to_shim =
+    let send_to_shim =
         run_blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
             Ok(stream) => Ok(Some(stream)),
             Err(ExecError::NoShim) => Ok(None),
             Err(error) => Err(error.into()),
         });
-    let Some(stream) = connect_to_shim.await.map_err(|error| error.message)? else { return Ok(0) };
+    let Some(stream) = send_to_shim.await.map_err(|error| error.message)? else { return Ok(0) };
     let reply = async { ExecClient::new(stream)?.receive().await }.await;
     match reply.map_err(|error| DataError::from(error).message)? {
         ExecReply::CheckpointRequested(rank_count) => Ok(rank_count),

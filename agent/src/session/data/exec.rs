@@ -42,7 +42,7 @@ struct AsyncStdio {
     terminal_master: Option<File>,
 }
 
-/// The descriptors of [`AsyncStdio`], before they are registered with the runtime.
+/// The descriptors of [`AsyncStdio`], before they are registered with the Tokio runtime.
 #[derive(Debug)]
 struct StdioFds {
     stdin: OwnedFd,
@@ -109,13 +109,13 @@ async fn relay_stdio(
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
 ) -> Result<i32, ServeError> {
-    let exited = CancellationToken::new();
+    let exit_token = CancellationToken::new();
     let AsyncStdio { stdin, stdout, stderr, terminal_master } = stdio;
     let send_streams = async {
-        let send_stdout = send_output(&stdout, &exited, Output::Stdout, replies);
+        let send_stdout = send_output(&stdout, &exit_token, Output::Stdout, replies);
         let send_stderr = async {
             match &stderr {
-                Some(stderr) => send_output(stderr, &exited, Output::Stderr, replies).await,
+                Some(stderr) => send_output(stderr, &exit_token, Output::Stderr, replies).await,
                 None => Ok(()),
             }
         };
@@ -124,7 +124,7 @@ async fn relay_stdio(
     let wait_for_exit = async {
         loop {
             if let ExecReply::Exited(exit_code) = shim.receive().await? {
-                exited.cancel();
+                exit_token.cancel();
                 return Ok::<i32, ExecError>(exit_code);
             }
         }
@@ -148,14 +148,14 @@ async fn relay_stdio(
 /// not wait for background processes, which may keep the stream open forever.
 async fn send_output(
     stream: &AsyncFd<File>,
-    exited: &CancellationToken,
-    to_output: fn(Bytes) -> Output,
+    exit_token: &CancellationToken,
+    wrap_chunk: fn(Bytes) -> Output,
     replies: &ReplySender,
 ) -> Result<(), Disconnected> {
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
     let mut drain_bytes_remaining = DRAIN_BYTES_MAX;
     loop {
-        let read_result = if exited.is_cancelled() {
+        let read_result = if exit_token.is_cancelled() {
             stream.get_ref().read(&mut buffer)
         } else {
             let mut ready = tokio::select! {
@@ -163,19 +163,20 @@ async fn send_output(
                     Ok(ready) => ready,
                     Err(_) => return Ok(()),
                 },
-                () = exited.cancelled() => continue,
+                () = exit_token.cancelled() => continue,
             };
             match ready.try_io(|stream| stream.get_ref().read(&mut buffer)) {
                 Ok(read_result) => read_result,
-                Err(_) => continue,
+                Err(_would_block) => continue,
             }
         };
         match read_result {
             Ok(0) => return Ok(()),
-            Ok(count) => {
-                send_reply(replies, to_output(Bytes::copy_from_slice(&buffer[..count]))).await?;
-                if exited.is_cancelled() {
-                    drain_bytes_remaining = drain_bytes_remaining.saturating_sub(count);
+            Ok(read_bytes) => {
+                send_reply(replies, wrap_chunk(Bytes::copy_from_slice(&buffer[..read_bytes])))
+                    .await?;
+                if exit_token.is_cancelled() {
+                    drain_bytes_remaining = drain_bytes_remaining.saturating_sub(read_bytes);
                     if drain_bytes_remaining == 0 {
                         return Ok(());
                     }
@@ -190,13 +191,13 @@ async fn send_output(
 
 /// Classifies a message from the client, and applies a terminal resize.
 fn classify_input(message: MemberData, terminal: Option<&File>) -> ClientInput {
-    // A message from a newer version decodes without an input.
+    // An input type that only a newer version knows decodes as `None`.
     let Some(Request::ExecInput(ExecInput { what: Some(input) })) = message.what else {
         return ClientInput::Ignored;
     };
     match input {
         Input::Stdin(bytes) => ClientInput::Bytes(bytes),
-        // A terminal stays open after the end of the input.
+        // Only a pipe is closed at the end of the input; a terminal stays open.
         Input::End(_) if terminal.is_none() => ClientInput::End,
         Input::Size(size) => {
             if let Some(terminal) = terminal {
@@ -209,8 +210,9 @@ fn classify_input(message: MemberData, terminal: Option<&File>) -> ClientInput {
     }
 }
 
-fn grant_reply(bytes: u64) -> Reply {
-    Reply::Exec(ExecOutput { what: Some(Output::Grant(VisitGrant { bytes })) })
+/// The reply that allows the client to send this many more bytes.
+fn grant_reply(granted_bytes: u64) -> Reply {
+    Reply::Exec(ExecOutput { what: Some(Output::Grant(VisitGrant { bytes: granted_bytes })) })
 }
 
 fn to_winsize(size: TerminalSize) -> Winsize {

@@ -71,8 +71,8 @@ pub(super) enum BaseDir {
 pub(super) enum Operation {
     #[n(0)]
     List {
-        #[n(0)]
         /// The directory to list.
+        #[n(0)]
         path: String,
         /// Only names that sort after this one are listed.
         #[n(1)]
@@ -129,7 +129,7 @@ pub(crate) fn main() -> ExitCode {
 enum AccessError {
     /// The request failed, and the agent receives this error.
     Request(DataError),
-    /// The agent has exited, or has abandoned the request.
+    /// The agent has exited or abandoned the request, so its pipes are closed.
     AgentGone,
 }
 
@@ -145,7 +145,7 @@ impl From<io::Error> for AccessError {
     }
 }
 
-/// Reads a length-prefixed message; `None` at the end of the input.
+/// Reads a frame, which is a message with a length prefix; `None` at the end of the input.
 pub(super) fn read_frame(reader: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
     let mut length_prefix = [0; 4];
     let prefix_bytes_read = reader.read(&mut length_prefix)?;
@@ -214,8 +214,8 @@ fn open_base_and_switch_user(
             let metadata = metadata.map_err(|error| DataError::io(error.to_string()))?;
             let uid = metadata.uid();
             let gid = metadata.gid();
-            // Root owns the directory until it is prepared. Only then does it belong to the job's
-            // user.
+            // Root owns the directory until the shim has prepared it. Only then does it belong to
+            // the job's user.
             if identity.as_ref().is_some_and(|(requested_uid, ..)| *requested_uid != uid) {
                 return Err(DataError::busy(
                     "the job's directory is still being prepared; try again later",
@@ -280,6 +280,7 @@ struct UploadWriter {
     root: SafeRoot,
     /// The destination directory, relative to the root.
     path: String,
+    /// Whether the destination is a volume, which may be on a file server.
     is_volume: bool,
     current_upload: Option<PartialFile>,
 }
@@ -301,7 +302,7 @@ impl UploadWriter {
         let mut respond = |response| {
             send_reply(output, Reply::FileWritten(WriteFilesResponse { what: Some(response) }))
         };
-        // An interrupted upload leaves its partial file, so that the next one can resume.
+        // An interrupted upload leaves its partial file, so that a retry can resume from it.
         while let Some(bytes) = read_frame(input)? {
             let message = WriteFilesRequest::decode(&*bytes).map_err(io::Error::other)?;
             match message.what {
@@ -495,7 +496,7 @@ mod tests {
                 Some(Reply::FileWritten(WriteFilesResponse { what: Some(response) })) => {
                     replies.push(response);
                 }
-                other => panic!("{other:?}"),
+                unexpected_reply => panic!("{unexpected_reply:?}"),
             }
         }
         Ok(replies)
@@ -565,7 +566,7 @@ mod tests {
             );
         }
         assert_eq!(
-            run_upload(&base_path, &[begin_message("none/a")]),
+            run_upload(&base_path, &[begin_message("missing/a")]),
             Err(DataErrorKind::NotFound)
         );
         assert_eq!(
@@ -573,11 +574,11 @@ mod tests {
             Err(DataErrorKind::NotAllowed)
         );
         // A symlink at the destination is replaced, not followed.
-        std::fs::write(temp.path().join("kept"), "kept").unwrap();
-        symlink("../kept", base_path.join("link")).unwrap();
+        std::fs::write(temp.path().join("outside"), "unchanged").unwrap();
+        symlink("../outside", base_path.join("link")).unwrap();
         run_upload(&base_path, &[begin_message("link"), data_message("new"), end_message("new")])
             .unwrap();
         assert_eq!(std::fs::read_to_string(base_path.join("link")).unwrap(), "new");
-        assert_eq!(std::fs::read_to_string(temp.path().join("kept")).unwrap(), "kept");
+        assert_eq!(std::fs::read_to_string(temp.path().join("outside")).unwrap(), "unchanged");
     }
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{ServeWant, ServedList};
 
-/// Reports the status of the exports. If the request names a directory, prepares that first.
+/// Reports the status of the exports. If the request names a directory, first prepares that
+/// directory for export.
 pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: ServeWant,
@@ -20,8 +21,9 @@ pub(super) async fn handle_request(
         // not be replaced by an empty directory.
         let is_exported = shared.file_server.serves(&request.directory);
         let prepare_directory = move || {
-            let action = if is_exported { check_prepared } else { prepare_for_export };
-            action(Path::new(&request.directory), &agent_dir).map_err(DataError::not_allowed)
+            let check_or_prepare = if is_exported { check_prepared } else { prepare_for_export };
+            check_or_prepare(Path::new(&request.directory), &agent_dir)
+                .map_err(DataError::not_allowed)
         };
         run_blocking(prepare_directory).await?;
     }

@@ -21,7 +21,7 @@ use tonic::Streaming;
 use yard_agent_base::account::identity_of;
 use yard_agent_base::paths::OUTPUTS_DIR;
 use yard_agent_base::tree::stat_at;
-use yard_agent_volumes::mounts::JOB_MOUNT_ROOT_DIR as MOUNTS;
+use yard_agent_volumes::mounts::JOB_MOUNT_ROOT_DIR;
 use yard_proto::internal::{FileData, FileList, FileListWant, FileWant, FileWriteWant, MemberData};
 use yard_proto::v1::{FileEntry, FileKind, FileRoot};
 use yard_runtime::download::make_target_relative;
@@ -31,8 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A page of a listing ends after this many bytes of link targets, so that it fits in one message.
 const PAGE_LINK_BYTES_MAX: usize = 256 * 1024;
 
-/// Maps a requested root and path to three values: the base directory, the creator of its entries,
-/// and the path relative to the base directory.
+/// Resolves a requested root and path. Returns the base directory, the creator of its entries, and
+/// the path relative to the base directory.
 fn resolve_root(
     attempt_ref: &AttemptRef,
     root: FileRoot,
@@ -40,7 +40,8 @@ fn resolve_root(
 ) -> Result<(PathBuf, Creator, String), DataError> {
     let first_component = Path::new(path).components().find(|part| *part != Component::CurDir);
     match root {
-        // The job controls the entries of `outputs`, so they need the checks of `FileRoot::Output`.
+        // The log directory contains the outputs directory. The job controls the entries there, so
+        // they need the checks of `FileRoot::Output`.
         FileRoot::Logs if first_component.is_some_and(|part| part.as_os_str() == OUTPUTS_DIR) => {
             Err(DataError::not_allowed(
                 "outputs cannot be read through the log directory; use the output's name",
@@ -49,26 +50,22 @@ fn resolve_root(
         FileRoot::Logs => Ok((attempt_ref.logs_dir(), Creator::Agent, path.into())),
         FileRoot::Temp => Ok((attempt_ref.scratch_dir(), Creator::Job, path.into())),
         // Each output is a directory that the job's user owns, inside one that root owns.
-        FileRoot::Output => match path.trim_matches('/').split_once('/') {
-            _ if path.trim_matches('/').is_empty() => {
-                Ok((attempt_ref.outputs_dir(), Creator::Agent, String::new()))
+        FileRoot::Output => {
+            let path = path.trim_matches('/');
+            if path.is_empty() {
+                return Ok((attempt_ref.outputs_dir(), Creator::Agent, String::new()));
             }
-            split => {
-                let (output_name, path_in_output) = split.unwrap_or((path.trim_matches('/'), ""));
-                if matches!(output_name, "." | "..") {
-                    return Err(DataError::not_allowed("the path escapes its directory"));
-                }
-                Ok((
-                    attempt_ref.outputs_dir().join(output_name),
-                    Creator::Job,
-                    path_in_output.into(),
-                ))
+            let (output_name, path_in_output) = path.split_once('/').unwrap_or((path, ""));
+            if matches!(output_name, "." | "..") {
+                return Err(DataError::not_allowed("the path escapes its directory"));
             }
-        },
+            Ok((attempt_ref.outputs_dir().join(output_name), Creator::Job, path_in_output.into()))
+        }
         FileRoot::Code => Err(DataError::not_allowed(
             "the uploaded code cannot be changed; the copy of a running job is in scratch/code",
         )),
-        // The job chooses its working directory. An agent that is root must not open such a path.
+        // An unspecified root means the job's working directory. The job chooses that path, so an
+        // agent that runs as root must not open it.
         FileRoot::Unspecified => Err(DataError::not_allowed(
             "this agent version can read only an attempt's logs, outputs and temporary \
              directory",
@@ -196,8 +193,8 @@ impl FileReader {
         Ok(FileReader { root, path, file, offset })
     }
 
-    /// Returns up to `len` bytes, and the size of the file. No bytes means the current end of the
-    /// file.
+    /// Returns up to `len` bytes, and the size of the file. The bytes are empty at the current end
+    /// of the file.
     pub(super) fn read_chunk(&mut self, len: usize) -> Result<(Vec<u8>, u64), DataError> {
         let read_error =
             |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
@@ -244,7 +241,7 @@ pub(super) async fn handle_read(
     let mut reader = run_blocking(open_reader).await?;
     let end_offset = if len == 0 { u64::MAX } else { offset.saturating_add(len) };
     let mut is_first_reply = true;
-    let mut has_finished = false;
+    let mut has_attempt_finished = false;
     loop {
         let chunk_offset = reader.offset;
         let remaining_bytes = end_offset.saturating_sub(reader.offset);
@@ -267,11 +264,11 @@ pub(super) async fn handle_read(
             continue;
         }
         // The file is read once more after the attempt finishes, so that no data is missed.
-        if !should_follow || has_finished {
+        if !should_follow || has_attempt_finished {
             return Ok(());
         }
-        has_finished = attempt_ref.fetch_phase().await? != AttemptPhase::Active;
-        if !has_finished {
+        has_attempt_finished = attempt_ref.fetch_phase().await? != AttemptPhase::Active;
+        if !has_attempt_finished {
             sleep(POLL_INTERVAL).await;
         }
         let reopen = move || reader.reopen_if_replaced().map(|()| reader);
@@ -305,7 +302,7 @@ pub(super) async fn handle_write(
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
     let first_component = Path::new(&path).components().find(|part| *part != Component::CurDir);
     if request.root() == FileRoot::Temp
-        && first_component.is_some_and(|part| part.as_os_str() == MOUNTS)
+        && first_component.is_some_and(|part| part.as_os_str() == JOB_MOUNT_ROOT_DIR)
     {
         let message = "volumes are mounted there only inside the job: write to mount:NAME/PATH";
         return Err(DataError::not_allowed(message).into());
@@ -379,12 +376,12 @@ mod tests {
         let file = |name: &str| (name.to_string(), FileKind::File);
         let subdirectory = ("c".to_string(), FileKind::Directory);
         let link = ("e".to_string(), FileKind::Link);
-        let with_more = |page| (page, true);
-        let last_page = |page| (page, false);
-        assert_eq!(page_after(""), with_more(vec![file("a"), file("b")]));
-        assert_eq!(page_after("b"), with_more(vec![subdirectory, file("d")]));
-        assert_eq!(page_after("d"), last_page(vec![link]));
-        assert_eq!(page_after("e"), last_page(vec![]));
+        let has_more = true;
+        let has_no_more = false;
+        assert_eq!(page_after(""), (vec![file("a"), file("b")], has_more));
+        assert_eq!(page_after("b"), (vec![subdirectory, file("d")], has_more));
+        assert_eq!(page_after("d"), (vec![link], has_no_more));
+        assert_eq!(page_after("e"), (vec![], has_no_more));
         assert_eq!(list_entries(&open_directory, "", 9).unwrap().entries[0].size_bytes, 2);
     }
 }

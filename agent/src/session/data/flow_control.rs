@@ -16,8 +16,8 @@ use yard_common::limits::EXEC_WINDOW_BYTES;
 use yard_proto::internal::MemberData;
 use yard_proto::internal::agent_data::What as Reply;
 
-/// Consumed bytes are granted again in batches of at least this size. A grant for every few bytes
-/// would cost as much as the data.
+/// Consumed bytes are granted again in batches of at least this size. Otherwise, the grant messages
+/// could cause as much traffic as the data.
 const GRANT_BYTES_MIN: usize = EXEC_WINDOW_BYTES / 4;
 
 /// The destination of the input. Dropping it closes the input.
@@ -49,6 +49,7 @@ struct Window {
 
 impl Window {
     fn new() -> Window {
+        // The whole window starts as consumed, so that the first grant opens it.
         Window { buffered: VecDeque::new(), credit_bytes: 0, consumed_bytes: EXEC_WINDOW_BYTES }
     }
 
@@ -91,6 +92,7 @@ impl Window {
 }
 
 /// Writes the client's input to a sink until the client disconnects or exceeds its window.
+/// `grant_reply` builds the reply that grants a number of bytes.
 pub(super) async fn forward_input(
     sink: Sink,
     inputs: &mut Streaming<MemberData>,
@@ -107,7 +109,7 @@ pub(super) async fn forward_input(
         }
         tokio::select! {
             message = inputs.message() => match message {
-                Ok(Some(data)) => match classify(data) {
+                Ok(Some(client_message)) => match classify(client_message) {
                     ClientInput::Bytes(bytes) => {
                         let is_sink_open = sink.is_some() && !has_input_ended;
                         if let Err(error) = window.receive(&bytes, is_sink_open) {
@@ -131,10 +133,12 @@ pub(super) async fn forward_input(
                     }
                 }
             }
-            permit = replies.reserve(), if window.consumed_bytes >= GRANT_BYTES_MIN => match permit {
-                Ok(permit) => permit.send(grant_reply(window.grant_consumed())),
-                Err(Disconnected) => return ServeError::Disconnected,
-            },
+            permit = replies.reserve(), if window.consumed_bytes >= GRANT_BYTES_MIN => {
+                match permit {
+                    Ok(permit) => permit.send(grant_reply(window.grant_consumed())),
+                    Err(Disconnected) => return ServeError::Disconnected,
+                }
+            }
         }
     }
 }
@@ -155,7 +159,7 @@ async fn write_to_sink(sink: &mut Option<Sink>, bytes: &[u8]) -> io::Result<usiz
             match ready.try_io(|file| file.get_ref().write(bytes)) {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(write_result) => break write_result?,
-                Err(_) => {}
+                Err(_would_block) => {}
             }
         },
     };

@@ -31,7 +31,7 @@ use yard_proto::v1::{ForwardEnd, ForwardInput, ForwardOpened, ForwardOutput, Vis
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check whether a process listens on the port yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of ports that an error message lists.
+/// The maximum number of ports that an error message lists.
 const LISTED_PORTS_MAX: usize = 16;
 
 /// Connects to the port, and relays data until the process closes it or the client disconnects.
@@ -50,7 +50,8 @@ pub(super) async fn handle_request(
             .await?;
     let opened_reply =
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
-    // A probe must not connect: debuggers such as debugpy serve only their first connection.
+    // A probe only checks that the port has a listener. It must not connect: debuggers such as
+    // debugpy serve only their first connection.
     if request.probe {
         return Ok(send_reply(replies, opened_reply).await?);
     }
@@ -83,10 +84,10 @@ async fn wait_for_listener(
     let started_at = Instant::now();
     loop {
         let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
-        let connect_to_shim = run_blocking(move || {
+        let send_to_shim = run_blocking(move || {
             Ok(exec_client::send_request(&shim_dir, &ExecRequest::ListProcesses, &[])?)
         });
-        let mut shim = ExecClient::new(connect_to_shim.await?).map_err(DataError::from)?;
+        let mut shim = ExecClient::new(send_to_shim.await?).map_err(DataError::from)?;
         let ExecReply::ProcessIds(pids) = shim.receive().await.map_err(DataError::from)? else {
             return Err(DataError::from(ExecError::InvalidReply).into());
         };
@@ -141,7 +142,7 @@ async fn send_output(
 
 /// Classifies a message from the client.
 fn classify_input(message: MemberData) -> ClientInput {
-    // A message from a newer version decodes without an input.
+    // An input type that only a newer version knows decodes as `None`.
     let Some(Request::ForwardInput(ForwardInput { what: Some(input) })) = message.what else {
         return ClientInput::Ignored;
     };
@@ -152,6 +153,7 @@ fn classify_input(message: MemberData) -> ClientInput {
     }
 }
 
-fn grant_reply(bytes: u64) -> Reply {
-    Reply::Forward(ForwardOutput { what: Some(Output::Grant(VisitGrant { bytes })) })
+/// The reply that allows the client to send this many more bytes.
+fn grant_reply(granted_bytes: u64) -> Reply {
+    Reply::Forward(ForwardOutput { what: Some(Output::Grant(VisitGrant { bytes: granted_bytes })) })
 }

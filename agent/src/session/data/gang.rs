@@ -1,5 +1,5 @@
-//! A connection between two shims of a gang, which a coordinator relays because the other agent
-//! cannot reach this one.
+//! Serves a connection between two shims of a gang. A coordinator relays it, because the other
+//! node's agent cannot reach this one directly.
 
 use super::{DataError, Disconnected, ReplySender, ServeError};
 use crate::peers;
@@ -26,10 +26,11 @@ pub(super) async fn handle_request(
     let not_running_error = || DataError::not_found("the gang is not running on this node");
     let group = u8::try_from(request.group).map_err(|_| not_running_error())?;
     let assignment_id = AssignmentId { allocation: AllocationId(request.allocation_id), group };
-    let shim = peers::connect_relayed_link(&shared.paths, assignment_id, request.node_rank)
-        .await
-        .ok_or_else(not_running_error)?;
-    let (mut shim_reader, mut shim_writer) = shim.into_split();
+    let shim_connection =
+        peers::connect_relayed_link(&shared.paths, assignment_id, request.node_rank)
+            .await
+            .ok_or_else(not_running_error)?;
+    let (mut shim_reader, mut shim_writer) = shim_connection.into_split();
     let send_reply = |data| replies.send(Reply::GangPiece(data));
     // An empty message confirms that the shim is connected.
     send_reply(Bytes::new()).await?;

@@ -16,10 +16,10 @@ pub(super) async fn handle_request(
     request: ImageWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let to_data_error = |name: &str, failure: ImageFailure| {
+    let to_data_error = |subject: &str, failure: ImageFailure| {
         let ImageFailure { blame, message: reason } = failure;
         let build_error = if blame.is_refusal() { DataError::not_found } else { DataError::io };
-        build_error(format!("{name}: {reason}"))
+        build_error(format!("{subject}: {reason}"))
     };
     let reply = match request.what {
         Some(ImageRequest::List(_)) => {
@@ -33,7 +33,8 @@ pub(super) async fn handle_request(
                 let progress =
                     v1::PullImageResponse { done_bytes, total_bytes, digest: String::new() };
                 // If the queue is full, this update is dropped; a later one supersedes it.
-                let _ = replies.0.try_send(AgentData { what: Some(Reply::ImagePulled(progress)) });
+                let _ =
+                    replies.queue.try_send(AgentData { what: Some(Reply::ImagePulled(progress)) });
             };
             let digest = node_images::pull_shared_image(
                 &shared.images,
@@ -46,11 +47,15 @@ pub(super) async fn handle_request(
             Reply::ImagePulled(v1::PullImageResponse { digest, ..Default::default() })
         }
         Some(ImageRequest::Remove(v1::RemoveImageRequest { reference, .. })) => {
-            let images = shared.images.clone();
+            let image_store = shared.images.clone();
             let cache = shared.cache.clone();
-            let remove_result =
-                images::remove_image(images, cache, shared.node_name.clone(), reference.clone())
-                    .await;
+            let remove_result = images::remove_image(
+                image_store,
+                cache,
+                shared.node_name.clone(),
+                reference.clone(),
+            )
+            .await;
             let freed_bytes =
                 remove_result.map_err(|failure| to_data_error(&reference, failure))?;
             Reply::ImageRemoved(v1::RemoveImageResponse { freed_bytes })
@@ -61,14 +66,13 @@ pub(super) async fn handle_request(
 }
 
 fn image_to_proto(image: ImageInfo) -> v1::NodeImage {
-    let ImageInfo {
-        reference,
-        digest,
-        layer_count: layers,
-        size_bytes,
-        last_used_wall_ms: used_wall_ms,
-        is_in_use: in_use,
-        is_preloaded: preloaded,
-    } = image;
-    v1::NodeImage { reference, digest, layers, size_bytes, used_wall_ms, in_use, preloaded }
+    v1::NodeImage {
+        reference: image.reference,
+        digest: image.digest,
+        layers: image.layer_count,
+        size_bytes: image.size_bytes,
+        used_wall_ms: image.last_used_wall_ms,
+        in_use: image.is_in_use,
+        preloaded: image.is_preloaded,
+    }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use yard_agent_base::logs::{LogPiece, LogStreamReader, StreamKind, StreamTimestamps};
 use yard_common::limits::LOG_READ_BYTES_MAX;
 
-/// How far to search for the end of a line.
+/// How many bytes are searched for the end of a line.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// The read position in one requested stream.
@@ -61,6 +61,7 @@ pub(super) fn read_next_piece(
             unread_streams.push((reader.modified_wall_ms(), index));
         }
     }
+    // The reloaded marks may cover more bytes.
     if let Some(piece) = read_oldest_marked_piece(cursors, should_split_by_time)? {
         return Ok(Some(piece));
     }
@@ -75,7 +76,7 @@ pub(super) fn read_next_piece(
     Ok(None)
 }
 
-/// Reads the oldest piece that has a mark.
+/// Reads the oldest piece that a mark covers.
 fn read_oldest_marked_piece(
     cursors: &mut [LogCursor],
     should_split_by_time: bool,
@@ -95,15 +96,15 @@ fn read_oldest_marked_piece(
     }
     let Some((wall_ms, index)) = oldest else { return Ok(None) };
     let cursor = &mut cursors[index];
-    let mark_end =
+    let mark_end_offset =
         cursor.marks.mark_at(cursor.offset).map_or(cursor.offset, |mark| mark.stream_len);
     let end_offset = match second_oldest {
-        _ if should_split_by_time => mark_end,
+        _ if should_split_by_time => mark_end_offset,
         // Equal timestamps are ordered by index in `cursors`.
         Some((other_wall_ms, other_index)) => {
             let until_wall_ms =
                 if index < other_index { other_wall_ms } else { other_wall_ms.saturating_sub(1) };
-            cursor.marks.end_written_by(cursor.offset, until_wall_ms).max(mark_end)
+            cursor.marks.end_written_by(cursor.offset, until_wall_ms).max(mark_end_offset)
         }
         None => u64::MAX,
     };
@@ -135,7 +136,7 @@ fn read_piece(
             }
             cursor.offset += bytes.len() as u64;
         }
-        LogPiece::Gap { resume_offset: gap_end, .. } => cursor.offset = *gap_end,
+        LogPiece::Gap { resume_offset, .. } => cursor.offset = *resume_offset,
     }
     Ok(Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }))
 }
@@ -169,9 +170,9 @@ mod tests {
             {
                 let path = logs.path(WriterId::Rank(0), kind);
                 std::fs::write(&path, text).unwrap();
-                let mut times = StreamTimestamps::default();
+                let mut timestamps = StreamTimestamps::default();
                 for &(size_bytes, wall_ms) in marks {
-                    times.record(&path, size_bytes, wall_ms).unwrap();
+                    timestamps.record(&path, size_bytes, wall_ms).unwrap();
                 }
             }
             TestStreams { _root: root, logs }
@@ -203,8 +204,8 @@ mod tests {
         );
         let piece = |text: &str, wall_ms| (text.to_string(), Some(wall_ms));
         let pieces = streams.read_all(DO_NOT_SPLIT);
-        // Two epochs form one piece, as no other stream wrote between them. Unmarked bytes are
-        // last.
+        // The first two epoch lines form one piece, as no other stream was written between them.
+        // Unmarked bytes come last.
         let expected =
             [piece("epoch 1\nepoch 2\n", 100), piece("warning\n", 250), piece("epoch 3\n", 300)];
         assert_eq!(pieces[..3], expected);

@@ -1,6 +1,6 @@
-//! Streams the logs of ranks to a reader, from the requested offsets.
+//! Streams the logs of ranks to a client, from the requested offsets.
 //!
-//! **Invariants:** offsets are those of the log files, so that a reader can resume after a
+//! **Invariants:** offsets are those of the log files, so that a client can resume after a
 //! reconnect. Each file is read once more after the ranks are known to have exited, so that no data
 //! is missed.
 
@@ -22,8 +22,8 @@ use yard_proto::v1::LogStream;
 /// The interval between polls of files that do not grow doubles from this value to the maximum.
 const POLL_INTERVAL_MS_MIN: u64 = 20;
 const POLL_INTERVAL_MS_MAX: u64 = 500;
-/// How long to wait for an assignment that this node does not know: its desired set may be in
-/// transit.
+/// How long to wait for an assignment that this node does not know: the desired set that contains
+/// it may be in transit.
 const UNKNOWN_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a request for logs.
@@ -35,13 +35,13 @@ pub(super) async fn handle_request(
     let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     let logs =
         AttemptLogs::new(&shared.paths, attempt_ref.job, attempt_ref.task, attempt_ref.attempt);
-    let sources = parse_sources(&request.sources)?;
+    let cursors = parse_sources(&request.sources)?;
     let start_filter =
         StartFilter { tail_lines: request.tail_lines, since_wall_ms: request.since_wall_ms };
     let follower = LogFollower {
         attempt_ref,
         logs,
-        sources,
+        sources: cursors,
         start_filter,
         should_follow: request.follow,
         should_split_by_time: request.times,
@@ -53,26 +53,26 @@ pub(super) async fn handle_request(
 }
 
 fn parse_sources(requested: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
-    let mut sources = Vec::new();
+    let mut cursors = Vec::new();
     for source in requested {
         let kinds: &[StreamKind] = match source.stream() {
             LogStream::Stdout => &[StreamKind::Stdout],
             LogStream::Stderr => &[StreamKind::Stderr],
             LogStream::Unspecified => &[StreamKind::Stdout, StreamKind::Stderr],
         };
-        sources.extend(
+        cursors.extend(
             kinds.iter().map(|kind| LogCursor::new(source.local_rank, *kind, source.offset)),
         );
-        if sources.len() > LOG_STREAMS_MAX {
+        if cursors.len() > LOG_STREAMS_MAX {
             return Err(DataError::limit_exceeded(format!(
                 "the request has more than {LOG_STREAMS_MAX} streams"
             )));
         }
     }
-    if sources.is_empty() {
+    if cursors.is_empty() {
         return Err(DataError::not_found("the request does not specify a log stream"));
     }
-    Ok(sources)
+    Ok(cursors)
 }
 
 /// The state of one request for logs.
@@ -142,14 +142,14 @@ impl LogFollower {
             }
         }
         self.has_opened_existing_files |= self.is_prepare_log || self.first_rank.is_some();
-        let mut sources = std::mem::take(&mut self.sources);
+        let mut cursors = std::mem::take(&mut self.sources);
         let should_split_by_time = self.should_split_by_time;
         let read_piece = move || {
-            let next_piece = read_next_piece(&mut sources, should_split_by_time)?;
-            Ok((sources, next_piece))
+            let next_piece = read_next_piece(&mut cursors, should_split_by_time)?;
+            Ok((cursors, next_piece))
         };
-        let (sources, next_piece) = run_blocking(read_piece).await?;
-        self.sources = sources;
+        let (cursors, next_piece) = run_blocking(read_piece).await?;
+        self.sources = cursors;
         let Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }) = next_piece
         else {
             return Ok(false);
@@ -161,8 +161,8 @@ impl LogFollower {
                 let written_wall_ms = written_wall_ms.unwrap_or(0);
                 Reply::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
             }
-            LogPiece::Gap { resume_offset: end_offset, reason } => {
-                let len = end_offset.saturating_sub(offset);
+            LogPiece::Gap { resume_offset, reason } => {
+                let len = resume_offset.saturating_sub(offset);
                 let reason = reason.to_string();
                 Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
             }
@@ -190,14 +190,14 @@ impl LogFollower {
     /// Opens the file of a stream, if it exists yet.
     async fn open_source(
         &mut self,
-        source_index: usize,
-        has_finished: bool,
+        cursor_index: usize,
+        has_attempt_finished: bool,
     ) -> Result<(), DataError> {
         if self.first_rank.is_none() {
             let attempt_ref = self.attempt_ref.clone();
             self.first_rank = run_blocking(move || attempt_ref.first_rank()).await?;
         }
-        let LogCursor { local_rank, kind, offset, .. } = self.sources[source_index];
+        let LogCursor { local_rank, kind, offset, .. } = self.sources[cursor_index];
         let logs = self.logs.clone();
         let start_filter = self.start_filter;
         let first_rank = self.first_rank;
@@ -219,19 +219,19 @@ impl LogFollower {
             let fallback = if is_prepare_log {
                 None
             } else {
-                fallback_log(&logs, requested_log.as_ref(), local_rank, kind, has_finished)?
+                fallback_log(&logs, requested_log.as_ref(), local_rank, kind, has_attempt_finished)?
             };
-            // A file may appear late: the stderr file is created on the first write. All of such a
-            // file is new to the reader, so the start filter does not apply.
-            let is_new = has_opened_existing_files && fallback.is_none();
+            // A file may appear after the request started: the stderr file is created on the first
+            // write. All of such a file is new to the client, so the start filter does not apply.
+            let is_new_file = has_opened_existing_files && fallback.is_none();
             let Some(reader) = fallback.or(requested_log) else { return Ok(None) };
-            let start_offset = if is_new { 0 } else { start_filter.start_offset(&reader)? };
+            let start_offset = if is_new_file { 0 } else { start_filter.start_offset(&reader)? };
             let offset = offset.max(start_offset);
             Ok(Some((reader, offset)))
         });
         if let Some((reader, offset)) = open_reader.await? {
-            self.sources[source_index].reader = Some(Arc::new(reader));
-            self.sources[source_index].offset = offset;
+            self.sources[cursor_index].reader = Some(Arc::new(reader));
+            self.sources[cursor_index].offset = offset;
         }
         Ok(())
     }
@@ -249,8 +249,8 @@ fn open_if_exists(
     }
 }
 
-/// The launcher's log or the preparation log, if the node's first rank finished without writing
-/// anything. Such a log explains why the job failed to start.
+/// Opens the launcher's log or the preparation log, if the node's first rank finished without
+/// writing anything. Such a log explains why the job failed to start.
 fn fallback_log(
     logs: &AttemptLogs,
     rank_log: Option<&LogStreamReader>,
@@ -305,8 +305,8 @@ fn stream_to_proto(kind: StreamKind) -> i32 {
     .into()
 }
 
-/// The offset of the last `lines` lines. It is at most `TAIL_BYTES_MAX` before the end, and after
-/// any gap.
+/// The offset at which the last `lines` lines start. It is at most `TAIL_BYTES_MAX` before the end,
+/// and after any gap.
 fn tail_offset(reader: &LogStreamReader, lines: u32) -> Result<u64, DataError> {
     let size = reader.size().map_err(log_error_to_data_error)?;
     let mut min_offset = size.saturating_sub(TAIL_BYTES_MAX);
@@ -350,8 +350,8 @@ fn read_after_last_gap(
             LogPiece::Bytes(chunk) if chunk.is_empty() => return Ok((start, bytes)),
             LogPiece::Bytes(chunk) => bytes.extend_from_slice(&chunk),
             // Restart after the gap. A file that was just truncated yields no bytes.
-            LogPiece::Gap { resume_offset: gap_end, .. } => {
-                start = gap_end.max(offset + 1);
+            LogPiece::Gap { resume_offset, .. } => {
+                start = resume_offset.max(offset + 1);
                 bytes = Vec::new();
             }
         }
@@ -441,9 +441,9 @@ mod tests {
             0,
             "without timestamps nothing is skipped"
         );
-        let mut times = StreamTimestamps::default();
-        times.record(&path, 4, modified_wall_ms - 9_000).unwrap();
-        times.record(&path, 7, modified_wall_ms).unwrap();
+        let mut timestamps = StreamTimestamps::default();
+        timestamps.record(&path, 4, modified_wall_ms - 9_000).unwrap();
+        timestamps.record(&path, 7, modified_wall_ms).unwrap();
         assert_eq!(start_offset(0, modified_wall_ms - 5_000), 4);
         assert_eq!(start_offset(0, modified_wall_ms + 1), 7);
     }

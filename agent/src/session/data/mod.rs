@@ -1,7 +1,8 @@
 //! Serves data requests: logs, files, `exec` and `forward`. The control stream announces a request
 //! with a ticket. The agent connects to the coordinator that holds the request, presents the
-//! ticket, receives the request, and replies. Only small requests share the persistent connection;
-//! each other one has its own, so that bulk data delays nothing else.
+//! ticket, receives the request, and replies. Only small requests share the persistent connection
+//! to that coordinator. Every other request gets its own connection, so that bulk data delays
+//! nothing else.
 
 mod attempt_ref;
 mod checkpoint;
@@ -97,16 +98,18 @@ struct Disconnected;
 
 /// Sends the replies to one request.
 #[derive(Clone, Debug)]
-struct ReplySender(mpsc::Sender<AgentData>);
+struct ReplySender {
+    queue: mpsc::Sender<AgentData>,
+}
 
 impl ReplySender {
     async fn send(&self, reply: Reply) -> Result<(), Disconnected> {
-        self.0.send(AgentData { what: Some(reply) }).await.map_err(|_| Disconnected)
+        self.queue.send(AgentData { what: Some(reply) }).await.map_err(|_| Disconnected)
     }
 
     /// Reserves space for one reply, for a caller that does other work while the queue is full.
     async fn reserve(&self) -> Result<ReplyPermit<'_>, Disconnected> {
-        self.0.reserve().await.map(ReplyPermit).map_err(|_| Disconnected)
+        self.queue.reserve().await.map(ReplyPermit).map_err(|_| Disconnected)
     }
 }
 
@@ -146,7 +149,7 @@ impl From<Disconnected> for ServeError {
 pub(super) struct DataRequests {
     shared: Arc<Shared>,
     request_limits: RequestLimits,
-    /// Limits the requests that are over the limit, while their rejection is being sent.
+    /// Limits how many rejections of excess requests are being sent at the same time.
     rejection_limits: RequestLimits,
     /// Limits `exec` and `forward` sessions, which also count as requests.
     session_limits: RequestLimits,
@@ -212,7 +215,8 @@ fn log_panic(result: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Connects to the coordinator and serves its request, or reports which limit is reached.
+/// Connects to the coordinator and serves its request. If `reached_limit` is set, sends a rejection
+/// instead.
 async fn connect_and_serve(
     shared: &Arc<Shared>,
     call: DataCall,
@@ -221,7 +225,7 @@ async fn connect_and_serve(
 ) -> Result<(), String> {
     let mut client = client_for(shared, &call)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let replies = ReplySender(reply_tx);
+    let replies = ReplySender { queue: reply_tx };
     let timeout_error = |_| "the coordinator does not respond".to_string();
     let disconnect_error = |Disconnected| "the coordinator disconnected".to_string();
     // Queue the ticket first, so that it is sent as the stream opens.
@@ -236,8 +240,8 @@ async fn connect_and_serve(
         return Err("the coordinator sent no request".into());
     };
     // The permit is held until the coordinator has received all replies. A gang connection releases
-    // it early, since the connection lasts as long as its job. The coordinator limits the number of
-    // gang connections.
+    // it immediately, since the connection lasts as long as its job. The coordinator limits the
+    // number of gang connections.
     let _permit = Some(permit).filter(|_| !matches!(request, Request::Gang(_)));
     let node_name = &shared.node_name;
     let handle_request = async {
@@ -273,9 +277,9 @@ async fn connect_and_serve(
     };
     let result = tokio::select! {
         result = handle_request => result,
-        // The coordinator has closed the stream. Only this branch detects that during a session's
-        // setup.
-        () = replies.0.closed() => return Ok(()),
+        // The coordinator has closed the stream. While an `exec` or `forward` session is being set
+        // up, only this branch detects that.
+        () = replies.queue.closed() => return Ok(()),
     };
     let final_reply = match result {
         Ok(()) => Reply::End(DataEnd {}),
@@ -294,7 +298,7 @@ async fn connect_and_serve(
     Ok(())
 }
 
-/// The connection to the coordinator that holds a request.
+/// A client for the coordinator that holds a request.
 fn client_for(shared: &Shared, call: &DataCall) -> Result<link::Client, String> {
     let address = shared.cluster.rosters.effective_address(&call.address);
     let member = MemberId(call.member_id);

@@ -32,7 +32,7 @@ pub(crate) fn list_for_attempt(
 }
 
 /// Lists the warnings for all finished attempts of a job: undeclared files, and outputs that are
-/// empty or have a note.
+/// empty or have a collection error.
 pub(crate) fn list_warnings_for_job(paths: &Paths, job: JobId) -> OutputSizes {
     let retention = Retention::new(paths);
     let mut listing =
@@ -56,7 +56,7 @@ pub(crate) fn list_warnings_for_job(paths: &Paths, job: JobId) -> OutputSizes {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RowFilter {
     All,
-    /// Outputs that are empty or have a note.
+    /// Outputs that are empty or have a collection error.
     WarningsOnly,
 }
 
@@ -72,14 +72,14 @@ fn build_rows(
     let mut names: Vec<_> =
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.sort();
-    let build_row = |name: &str, note: &str| {
-        let DirectorySize { bytes: size_bytes, file_count: files } =
+    let build_row = |name: &str, collection_error: &str| {
+        let DirectorySize { bytes: size_bytes, file_count } =
             directory_size(&outputs_dir.join(name));
         OutputSize {
             name: name.into(),
             size_bytes,
-            files,
-            note: note.into(),
+            files: file_count,
+            note: collection_error.into(),
             task_index: task,
             attempt: attempt.0,
             ..OutputSize::default()
@@ -89,11 +89,9 @@ fn build_rows(
     let undeclared = record.and_then(|record| record.undeclared.as_ref());
     if let Some(undeclared) = undeclared {
         names.retain(|name| *name != undeclared.name);
-        let until_wall_ms = undeclared.expiry_wall_ms;
-        let largest = largest_entries(&outputs_dir.join(&undeclared.name));
         listing.undeclared.push(OutputSize {
-            until_wall_ms,
-            largest,
+            until_wall_ms: undeclared.expiry_wall_ms,
+            largest: largest_entries(&outputs_dir.join(&undeclared.name)),
             ..build_row(&undeclared.name, &undeclared.collection_error)
         });
     }
@@ -116,21 +114,17 @@ fn build_rows(
 /// The largest top-level entries of a directory, each with the size of all files below it.
 fn largest_entries(path: &Path) -> Vec<FileEntry> {
     let mut entries: Vec<FileEntry> = Vec::new();
-    visit_entry_sizes(path, &mut |top_level_name, kind, size_bytes| match (
-        top_level_name,
-        entries.last_mut(),
-    ) {
-        (Some(name), _) => {
+    visit_entry_sizes(path, &mut |top_level_name, kind, size_bytes| {
+        if let Some(name) = top_level_name {
             let kind = match kind {
                 EntryKind::Directory => FileKind::Directory,
                 EntryKind::File => FileKind::File,
             };
             entries.push(FileEntry { name, kind: kind.into(), size_bytes, ..FileEntry::default() });
+        } else if let Some(top_level_entry) = entries.last_mut() {
+            // A nested entry is visited after the top-level entry that contains it.
+            top_level_entry.size_bytes = top_level_entry.size_bytes.saturating_add(size_bytes);
         }
-        (None, Some(top_level_entry)) => {
-            top_level_entry.size_bytes = top_level_entry.size_bytes.saturating_add(size_bytes)
-        }
-        (None, None) => {}
     });
     entries.sort_by(|left, right| {
         (Reverse(left.size_bytes), &left.name).cmp(&(Reverse(right.size_bytes), &right.name))
@@ -151,9 +145,9 @@ mod tests {
             fs::write(temp.path().join(name), vec![0; len]).unwrap();
         }
         assert_eq!(directory_size(temp.path()), DirectorySize { bytes: 5_027, file_count: 3 });
-        fs::create_dir_all(temp.path().join("none/a")).unwrap();
-        assert!(has_no_files(&temp.path().join("none")) && !has_no_files(temp.path()));
-        fs::remove_dir_all(temp.path().join("none")).unwrap();
+        fs::create_dir_all(temp.path().join("empty/a")).unwrap();
+        assert!(has_no_files(&temp.path().join("empty")) && !has_no_files(temp.path()));
+        fs::remove_dir_all(temp.path().join("empty")).unwrap();
         let entries = largest_entries(temp.path());
         let entries: Vec<_> =
             entries.iter().map(|entry| (&*entry.name, entry.kind(), entry.size_bytes)).collect();

@@ -37,8 +37,8 @@ impl Quota {
         reserved_permits: DATA_CALLS_RESERVED / 2,
         light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD / 2,
     };
-    /// For requests over the limit, while their rejection is being sent. Further requests are
-    /// dropped without a reply.
+    /// For sending the rejections of requests that exceed `REQUESTS`. Beyond this quota, requests
+    /// are dropped without a reply.
     pub(super) const REJECTIONS: Quota = Quota {
         total_max: DATA_REFUSALS_MAX,
         per_user_max: DATA_REFUSALS_MAX / 8,

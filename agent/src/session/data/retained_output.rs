@@ -17,7 +17,7 @@ use yard_proto::internal::{OutputRemoveWant, OutputRemoved, OutputSizesWant};
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the assignments have been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time limit for deleting the files. The next start of the agent deletes the rest.
+/// The time limit for deleting the files. The agent deletes the rest at its next start.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Removes a job's logs and outputs. They are moved to the trash before the reply, and deleted in

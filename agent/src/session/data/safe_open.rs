@@ -37,7 +37,7 @@ pub(super) struct SafeRoot {
 
 /// Paths must stay beneath the directory.
 const BENEATH: ResolveFlag = ResolveFlag::RESOLVE_BENEATH.union(ResolveFlag::RESOLVE_NO_MAGICLINKS);
-/// Like `BENEATH`, and also forbids symlinks and mount points.
+/// Like `STAY_BENEATH`, and also forbids symlinks and mount points.
 const STRICT: ResolveFlag =
     BENEATH.union(ResolveFlag::RESOLVE_NO_SYMLINKS).union(ResolveFlag::RESOLVE_NO_XDEV);
 
@@ -49,7 +49,8 @@ impl SafeRoot {
             rustix::io::Errno::NOENT => {
                 DataError::not_found("the attempt has no such directory on this node")
             }
-            // Usually a mount of the job. Opening it could hang on the mounted file system.
+            // Usually the job has mounted something there. Opening it could hang on the mounted
+            // file system.
             rustix::io::Errno::XDEV => DataError::not_allowed("the directory is hidden by a mount"),
             errno => DataError::io(format!("cannot open the directory: {errno}")),
         })?);
@@ -58,7 +59,8 @@ impl SafeRoot {
         Ok(SafeRoot { directory, owner, resolve_flags: STRICT })
     }
 
-    /// Opens a volume, in which symlinks are followed. The process must run as the volume's user.
+    /// Opens a volume. Symlinks that stay inside it are followed. The process must already run as
+    /// the user who accesses the volume.
     pub(super) fn open_volume(path: &Path) -> Result<SafeRoot, DataError> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let open_result = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
@@ -200,16 +202,16 @@ mod tests {
         for name in ["sub/a", "sub", ""] {
             std::os::unix::fs::chown(path.join(name), Some(nobody_id), Some(nobody_id)).unwrap();
         }
-        std::fs::write(path.join("sub/kept"), "of root alone").unwrap();
+        std::fs::write(path.join("sub/private"), "only root may read this").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-        std::fs::set_permissions(path.join("sub/kept"), mode).unwrap();
+        std::fs::set_permissions(path.join("sub/private"), mode).unwrap();
         let root = SafeRoot { owner: Some((nobody_id, nobody_id)), ..root };
         root.open_file("sub/a").unwrap();
-        let error = root.open_file("sub/kept").unwrap_err();
-        assert_eq!(error.message, "the job's user may not read sub/kept");
+        let error = root.open_file("sub/private").unwrap_err();
+        assert_eq!(error.message, "the job's user may not read sub/private");
         // The thread is root again afterwards.
-        assert!(path.join("sub/kept").metadata().is_ok() && geteuid().is_root());
-        std::fs::read(path.join("sub/kept")).unwrap();
+        assert!(path.join("sub/private").metadata().is_ok() && geteuid().is_root());
+        std::fs::read(path.join("sub/private")).unwrap();
     }
 
     /// Some kernels forbid hard links to other users' files. The test creates the links as root, to
@@ -257,7 +259,7 @@ mod tests {
             ("sub", DataErrorKind::NotAllowed),
             ("a\0b", DataErrorKind::NotAllowed),
             (&long_path, DataErrorKind::Limit),
-            ("none", DataErrorKind::NotFound),
+            ("missing", DataErrorKind::NotFound),
             ("sub/a/b", DataErrorKind::NotFound),
         ] {
             assert_eq!(root.open_file(path).unwrap_err().kind, expected_kind, "{path}");

@@ -1,4 +1,4 @@
-//! The latest resource usage samples of assignments.
+//! Serves the latest resource usage samples of assignments.
 
 use super::attempt_ref::AttemptRef;
 use super::{ReplySender, ServeError};

@@ -1,4 +1,4 @@
-//! The log of the pool's setup script.
+//! Serves the log of the pool's setup script.
 
 use super::{DataError, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;

@@ -2,7 +2,8 @@
 //! process that runs as the user, and is killed if it hangs on a file server.
 //!
 //! A volume stays mounted for a while, for the next request. Such a temporary mount is registered
-//! under a name that belongs to no assignment, so the next agent releases it if this one crashes.
+//! under a consumer name that belongs to no assignment, so that the agent releases it at its next
+//! start after a crash.
 
 use super::file_access::{BaseDir, FileRequest, Operation, encode_frame};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
@@ -55,7 +56,7 @@ pub(crate) struct TemporaryMounts {
 /// The temporary mount of one volume.
 #[derive(Clone, Debug)]
 struct TemporaryMount {
-    /// The name under which this use of the mount is registered.
+    /// The name under which the temporary mount is registered as a consumer of the volume.
     registration_name: String,
     /// The number of requests in progress.
     request_count: usize,
@@ -81,7 +82,7 @@ impl TemporaryMounts {
         self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a new request. Returns the name under which the mount is registered.
+    /// Counts a new request. Returns the mount's consumer name.
     fn register_request(&self, directory: &str) -> String {
         let mut mounts = self.lock_mounts();
         let mount = mounts.entry(directory.to_string()).or_insert_with(|| {
@@ -96,7 +97,7 @@ impl TemporaryMounts {
         mount.registration_name.clone()
     }
 
-    /// Removes a mount's entry and returns its registration name, if the mount has been idle for
+    /// Removes a mount's entry and returns its consumer name, if the mount has been idle for
     /// `IDLE_UNMOUNT_DELAY`.
     fn remove_if_expired(&self, directory: &str) -> Option<String> {
         let mut mounts = self.lock_mounts();
@@ -115,13 +116,13 @@ impl Drop for MountGuard {
         }
         let shared = Arc::clone(&self.shared);
         let directory = std::mem::take(&mut self.directory);
-        // If the agent is exiting, the next one releases the mount.
+        // If the agent is exiting, it releases the mount at its next start.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             sleep(IDLE_UNMOUNT_DELAY).await;
-            if let Some(registration_name) = shared.temporary_mounts.remove_if_expired(&directory) {
+            if let Some(consumer_name) = shared.temporary_mounts.remove_if_expired(&directory) {
                 let is_unresponsive = shared.volumes.is_unresponsive(&directory);
-                release(&shared.agent_executable, &directory, &registration_name, is_unresponsive)
+                release(&shared.agent_executable, &directory, &consumer_name, is_unresponsive)
                     .await;
             }
         });
@@ -236,7 +237,8 @@ impl HelperTimer {
 }
 
 /// Runs the helper process, and forwards its replies and the client's input. `flush_dir` is the
-/// directory of a volume that uploads files only after they are closed.
+/// directory of a write-back volume, which uploads files only after they are closed, and so must be
+/// flushed.
 pub(super) async fn run_helper(
     program: &Path,
     request: &FileRequest,
@@ -293,8 +295,8 @@ async fn forward_replies(
         };
         let Some(bytes) = bytes else { return Ok(()) };
         if let Some((_, time_limit)) = timer.get() {
-            // A download or listing restarts its timeout. After a reply to an upload, the process
-            // is idle.
+            // In a download or listing, each reply restarts the timeout. In an upload, a reply
+            // stops it, since the process then waits for input.
             let is_reading = time_limit == RESPONSE_TIMEOUT;
             timer.set(is_reading.then(|| (Instant::now(), RESPONSE_TIMEOUT)));
         }

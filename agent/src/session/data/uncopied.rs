@@ -18,18 +18,18 @@ pub(super) async fn handle_request(
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let shared = Arc::clone(shared);
-    let find_present = move || {
+    let find_present_items = move || {
         let items = (0u32..).zip(&request.items);
         let present_items =
             items.filter(|(_, item)| find_and_requeue(&shared, item, request.copy_again));
         Ok(present_items.map(|(position, _)| position).collect::<Vec<u32>>())
     };
-    let positions = run_blocking(find_present).await?;
+    let positions = run_blocking(find_present_items).await?;
     Ok(replies.send(Reply::Uncopied(UncopiedPresent { positions })).await?)
 }
 
-/// Returns whether an item has files on this node, and then queues it for copying if `should_copy`
-/// is set. Blocks.
+/// Returns whether an item has files on this node. If it has, and `should_copy` is set, also queues
+/// it for copying. Performs blocking I/O.
 fn find_and_requeue(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
     let job = JobId(item.job_id);
     let task = item.task_index;
@@ -37,25 +37,25 @@ fn find_and_requeue(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> 
     let paths = &shared.paths;
     if item.name == EVACUATED_LOGS {
         let streams = AttemptLogs::new(paths, job, task, attempt).streams().unwrap_or_default();
-        let exists = streams
+        let has_files = streams
             .iter()
             .any(|stream| matches!(stream.writer, WriterId::Rank(_)) && stream.size > 0);
-        if exists && should_copy {
+        if has_files && should_copy {
             shared.lost_logs.enqueue(job, task, attempt);
         }
-        return exists;
+        return has_files;
     }
     // A requested name is used as a path only if the attempt's record lists it.
     let Some(record) = OutputRecord::read(&paths.attempt_logs(job, task, attempt)) else {
         return false;
     };
-    let exists = record.output(&item.name).is_some()
+    let has_files = record.output(&item.name).is_some()
         && !has_no_files(&paths.outputs(job, task, attempt).join(&item.name));
-    if exists
+    if has_files
         && should_copy
         && let Err(error) = requeue_output(paths, (job, task, attempt), record, &item.name)
     {
         tracing::warn!(%job, %error, "cannot queue an output for a new copy");
     }
-    exists
+    has_files
 }

@@ -1,4 +1,5 @@
-//! Uploads the metrics that shims leave in the spool, and the agent's own samples (docs/adr/0072).
+//! Uploads the metrics that shims leave in the spool directory, and the agent's own resource usage
+//! samples (docs/adr/0072).
 //!
 //! **Invariant:** a file is deleted only after a coordinator has stored it, or if the coordinators
 //! still refuse it after `REFUSED_AGE_MAX`, which means that its job was removed.
@@ -30,10 +31,10 @@ use yard_proto::internal::{MetricBatch, PutMetricsRequest};
 use yard_runtime::shutdown::CancellationToken;
 
 /// How long files are collected for one upload. The last file of an attempt is uploaded
-/// immediately, since the attempt waits for that.
+/// immediately, since the attempt's completion waits for that upload.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The time between uploads while there is nothing to upload.
+/// The interval between checks of the spool while there is nothing to upload.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a refused file is retried: a coordinator may lag behind the Raft log.
 const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
@@ -46,14 +47,14 @@ pub(crate) struct SampleRound {
 
 /// Creates the spool, and installs the `yard` link and the `yardwork` package with which jobs
 /// report metrics.
-pub(crate) fn set_up_job_metrics(paths: &Paths, program: &Path) -> io::Result<()> {
+pub(crate) fn set_up_job_metrics(paths: &Paths, agent_executable: &Path) -> io::Result<()> {
     for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.bin_dir(), 0o755)] {
         fs::create_dir_all(&directory)?;
         fs::set_permissions(directory, fs::Permissions::from_mode(mode))?;
     }
     let temp_link = paths.bin_dir().join(".yard");
     let _ = fs::remove_file(&temp_link);
-    symlink(program, &temp_link)?;
+    symlink(agent_executable, &temp_link)?;
     fs::rename(temp_link, paths.bin_dir().join("yard"))?;
     yard_agent_base::python_package::install(&paths.bin_dir())
 }
@@ -94,15 +95,16 @@ pub(crate) async fn run(
     stop.run_until_cancelled(upload_loop).await;
 }
 
-/// How long resource samples wait for their upload. A large fleet sends several at a time.
+/// How long resource samples wait for their upload. A large fleet waits longer, and so sends
+/// several rounds in one request.
 pub(crate) fn sample_upload_delay(cluster: &Cluster) -> Duration {
     BATCH_DELAY + 16 * cluster.connections.random_stagger_delay()
 }
 
 fn watch_spool(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
-    let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-    inotify::add_watch(&events, spool, WatchFlags::MOVED_TO)?;
-    yard_agent_sys::register_async(events)
+    let inotify_fd = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
+    inotify::add_watch(&inotify_fd, spool, WatchFlags::MOVED_TO)?;
+    yard_agent_sys::register_async(inotify_fd)
 }
 
 /// Waits for a new file, and returns how long its upload may be delayed. Without inotify, it polls.

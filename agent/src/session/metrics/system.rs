@@ -1,4 +1,5 @@
-//! Turns the agent's samples into the `system/` series, and into idle GPU time.
+//! Turns the agent's resource usage samples into the `system/` metric series, and into idle GPU
+//! time.
 
 use crate::limits::{SYSTEM_POINTS_UNSENT_MAX, SYSTEM_RECORDINGS_MAX};
 use std::collections::BTreeMap;
@@ -39,9 +40,9 @@ struct LastSample {
 }
 
 impl SystemSeries {
-    /// Adds one round of samples. A task is recorded from its second sample on, so short tasks
-    /// cost nothing.
-    pub(crate) fn add_samples(&mut self, samples: &[UsageReport], wall_ms: u64) {
+    /// Adds one round of samples. Recording starts with a task's second sample, so short tasks cost
+    /// nothing.
+    pub(crate) fn add_samples(&mut self, samples: &[UsageReport], sampled_wall_ms: u64) {
         let mut previous_round = std::mem::take(&mut self.last_samples);
         for sample in samples {
             let key = RecordingKey {
@@ -52,12 +53,13 @@ impl SystemSeries {
             };
             let has_capacity = self.unsent_recordings.len() < SYSTEM_RECORDINGS_MAX
                 || self.unsent_recordings.contains_key(&key);
-            let previous = previous_round
-                .remove(&key)
-                .filter(|last_sample| has_capacity && last_sample.sampled_wall_ms < wall_ms);
-            let idle_time_today =
-                previous.and_then(|previous| self.record(key, sample, previous, wall_ms));
-            self.last_samples.insert(key, LastSample { sampled_wall_ms: wall_ms, idle_time_today });
+            let previous_sample = previous_round.remove(&key).filter(|last_sample| {
+                has_capacity && last_sample.sampled_wall_ms < sampled_wall_ms
+            });
+            let idle_time_today = previous_sample.and_then(|previous_sample| {
+                self.record(key, sample, previous_sample, sampled_wall_ms)
+            });
+            self.last_samples.insert(key, LastSample { sampled_wall_ms, idle_time_today });
         }
     }
 
@@ -71,7 +73,8 @@ impl SystemSeries {
     ) -> Option<GpuIdleTime> {
         let RecordingKey { job_id, task, attempt, rank } = key;
         let recording = self.unsent_recordings.entry(key).or_default();
-        // Batches are identified by time, since sequence numbers would restart with the agent.
+        // A batch of the recording is identified by its time range, since sequence numbers would
+        // restart with the agent.
         recording.add_batches(Some(previous.sampled_wall_ms..wall_ms));
         for (name, value) in [
             ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),
@@ -81,10 +84,10 @@ impl SystemSeries {
         ] {
             let Some(value) = value else { continue };
             let series_key = SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank };
-            let seconds = wall_ms / 1_000;
+            let unix_seconds = wall_ms / 1_000;
             recording.series.entry(series_key).or_default().points.push(Point {
-                index: seconds,
-                step: seconds,
+                index: unix_seconds,
+                step: unix_seconds,
                 wall_ms,
                 value,
             });

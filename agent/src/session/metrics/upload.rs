@@ -1,4 +1,4 @@
-//! Sends metrics to all coordinators, so that any of them can answer a reader immediately.
+//! Sends metrics to all coordinators, so that any of them can serve a query immediately.
 
 use crate::cluster::{Cluster, link};
 use futures_util::StreamExt;
@@ -11,7 +11,7 @@ use yard_proto::internal::PutMetricsRequest;
 
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for the other coordinators once the first has responded. A coordinator that
-/// misses an upload copies it from its peers.
+/// misses an upload later copies the data from the others.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Larger uploads have connections of their own, so that they do not delay lease renewals.
 const SMALL_UPLOAD_BYTES_MAX: usize = 16 << 10;
@@ -57,11 +57,16 @@ impl Uploader {
                 Ok(response) => {
                     let refused: BTreeSet<u32> =
                         response.into_inner().refused.into_iter().collect();
-                    outcome = Ok(outcome
-                        .map(|refused_by_others| &refused_by_others & &refused)
-                        .unwrap_or(refused));
+                    outcome = Ok(match outcome {
+                        Ok(refused_by_others) => {
+                            refused_by_others.intersection(&refused).copied().collect()
+                        }
+                        Err(_) => refused,
+                    });
                     deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
-                    self.clients.extend((!is_small).then_some((member, client)));
+                    if !is_small {
+                        self.clients.insert(member, client);
+                    }
                 }
                 Err(status) => outcome = outcome.map_err(|_| link::describe_status(&status)),
             }

@@ -29,9 +29,9 @@ pub(super) struct LogExporter {
     agent_executable: PathBuf,
     progress: ExportProgress,
     workers: BTreeMap<ExportTarget, WorkerSlot>,
-    /// Finished attempts whose export is incomplete.
+    /// The incomplete exports of finished attempts.
     pending_finished: BTreeMap<Attempt, LogExport>,
-    /// Whether attempts were left out of `pending_finished` because it was full.
+    /// Whether attempts were left out of `finished_exports` because it was full.
     has_overflowed: bool,
     /// Attempts whose logs already have a warning about their export.
     warned_attempts: BTreeSet<Attempt>,
@@ -71,7 +71,8 @@ impl LogExporter {
         &self.problems
     }
 
-    /// Resumes exports that an earlier agent left, or that did not fit into `pending_finished`.
+    /// Resumes exports that were interrupted by a restart of the agent, or that did not fit into
+    /// `finished_exports`.
     pub(super) fn resume(&mut self, pending: Vec<(Attempt, LogExport)>) {
         for (attempt, export) in pending {
             self.add_pending_finished(attempt, export);
@@ -99,7 +100,7 @@ impl LogExporter {
     pub(super) fn start_rounds(
         &mut self,
         scanned_items: Vec<ExportItem>,
-        work: &mut JoinSet<WorkResult>,
+        tokio_tasks: &mut JoinSet<WorkResult>,
     ) -> Vec<(Attempt, String)> {
         let now = Instant::now();
         let mut items_by_target: BTreeMap<ExportTarget, Vec<ExportItem>> = BTreeMap::new();
@@ -138,9 +139,9 @@ impl LogExporter {
             }
             if let Some(worker) = slot.worker.take() {
                 slot.round_started_at = now;
-                work.spawn(
-                    async move { WorkResult::Exported(Box::new(worker.run_round(items).await)) },
-                );
+                tokio_tasks.spawn(async move {
+                    WorkResult::Exported(Box::new(worker.run_round(items).await))
+                });
             }
         }
         self.problems.extend(problems.iter().cloned());
@@ -168,12 +169,11 @@ impl LogExporter {
 
     /// Takes back a worker after its round. Returns the new problems to warn about.
     pub(super) fn on_round_finished(&mut self, round: ExportRoundResult) -> Vec<(Attempt, String)> {
-        let ExportRoundResult { worker, error_free: progressed, completed: complete, failed } =
-            round;
-        for attempt in progressed {
+        let ExportRoundResult { worker, error_free, completed, failed } = round;
+        for attempt in error_free {
             self.problems.remove(&attempt);
         }
-        for attempt in complete {
+        for attempt in completed {
             self.pending_finished.remove(&attempt);
             self.warned_attempts.remove(&attempt);
         }
@@ -187,7 +187,7 @@ impl LogExporter {
         self.take_new_warnings(failed)
     }
 
-    /// Forgets the workers that are in a round, after a Tokio task of the log maintenance was
+    /// Forgets the workers that are in a round, since their Tokio task may be the one that was
     /// interrupted. The next scan re-creates them.
     pub(super) fn drop_interrupted_workers(&mut self) {
         self.workers.retain(|_, slot| slot.worker.is_some());
@@ -210,7 +210,7 @@ pub(super) fn find_pending(paths: &Paths) -> Vec<(Attempt, LogExport)> {
         let attempt = Attempt { job, task, attempt };
         Some((attempt, attempt.pending_export(paths)?))
     });
-    // One extra entry signals the overflow.
+    // One extra entry makes `resume` set the overflow flag.
     pending_exports.take(LOG_EXPORT_FINISHED_MAX + 1).collect()
 }
 

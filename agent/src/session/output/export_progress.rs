@@ -27,6 +27,6 @@ impl ExportProgress {
     /// Removes an attempt whose export is complete or abandoned.
     pub(super) fn remove_attempt(&self, attempt: Attempt) {
         let mut offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        offsets.retain(|(owner, ..), _| *owner != attempt);
+        offsets.retain(|(stream_attempt, ..), _| *stream_attempt != attempt);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! **Invariants:** the size of the destination file determines where a piece is written, so an
 //! interrupted writer and its successor write the same bytes. A marker line replaces missing data.
-//! A round may hang as long as the directory does; no other Tokio task waits for it.
+//! A round may hang for as long as the file system does; no other Tokio task waits for it.
 
 use super::export_progress::{ExportProgress, StreamId};
 use super::monitor::Attempt;
@@ -44,7 +44,7 @@ pub(super) struct ExportItem {
     pub(super) is_finished: bool,
 }
 
-/// The worker of one target.
+/// The worker for one export target: a directory and a user.
 pub(super) struct ExportWorker {
     target: ExportTarget,
     /// The path of the agent's own executable.
@@ -119,20 +119,21 @@ impl ExportWorker {
     pub(super) async fn run_round(mut self, items: Vec<ExportItem>) -> ExportRoundResult {
         let deadline = Instant::now() + ROUND_DURATION;
         let mut failed: BTreeMap<Attempt, String> = BTreeMap::new();
-        let mut with_more_data: BTreeSet<Attempt> = items.iter().map(|item| item.attempt).collect();
-        while !with_more_data.is_empty() && Instant::now() < deadline {
+        let mut attempts_with_more_data: BTreeSet<Attempt> =
+            items.iter().map(|item| item.attempt).collect();
+        while !attempts_with_more_data.is_empty() && Instant::now() < deadline {
             for item in &items {
-                if !with_more_data.contains(&item.attempt) {
+                if !attempts_with_more_data.contains(&item.attempt) {
                     continue;
                 }
                 match self.export_pieces(item).await {
                     Ok(has_sent_data) => {
                         if !has_sent_data {
-                            with_more_data.remove(&item.attempt);
+                            attempts_with_more_data.remove(&item.attempt);
                         }
                     }
                     Err(error) => {
-                        with_more_data.remove(&item.attempt);
+                        attempts_with_more_data.remove(&item.attempt);
                         failed.insert(item.attempt, self.describe_error(&error));
                     }
                 }
@@ -141,7 +142,7 @@ impl ExportWorker {
         let mut completed = Vec::new();
         let is_drained = |item: &&ExportItem| {
             item.is_finished
-                && !with_more_data.contains(&item.attempt)
+                && !attempts_with_more_data.contains(&item.attempt)
                 && !failed.contains_key(&item.attempt)
         };
         let drained_items: Vec<&ExportItem> = items.iter().filter(is_drained).collect();
@@ -222,12 +223,11 @@ impl ExportWorker {
         let (new_export_offset, data) = match piece {
             LogPiece::Bytes(data) if data.is_empty() => return Ok(false),
             LogPiece::Bytes(data) => (None, data),
-            LogPiece::Gap { resume_offset: gap_end, reason } => {
-                let marker = gap_marker(gap_end - stream_offset, reason);
-                let target_at = file_offset + marker.len() as u64;
+            LogPiece::Gap { resume_offset, reason } => {
+                let marker = gap_marker(resume_offset - stream_offset, reason);
                 let new_export_offset = ExportOffset {
-                    stream_offset: gap_end,
-                    exported_file_offset: target_at,
+                    stream_offset: resume_offset,
+                    exported_file_offset: file_offset + marker.len() as u64,
                     marker: marker.clone(),
                 };
                 // Record the offset first, so that a restarted agent can account for the marker.
@@ -300,7 +300,7 @@ impl ExportWorker {
                     needs_reopen,
                 });
             }
-            // The file was removed or truncated: export the stream from its start.
+            // Otherwise the file was removed or truncated: export the stream from its start.
         }
         // Append, to preserve existing content of the file.
         let export_offset = ExportOffset {
@@ -332,7 +332,7 @@ impl ExportWorker {
         let directory = attempt.directory(&self.paths);
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let mark_finished = move || {
-            // Until now, the size limit did not remove unexported data.
+            // While the export was pending, the size limit spared unexported data. Enforce it now.
             enforce_attempt_size_limits(&logs, bytes_max);
             LogExport::mark_finished(&directory)
         };
@@ -385,8 +385,8 @@ struct WriterProcess {
 }
 
 impl WriterProcess {
-    async fn start(program: &PathBuf, target: &ExportTarget) -> io::Result<WriterProcess> {
-        let mut command = Command::new(program);
+    async fn start(agent_executable: &PathBuf, target: &ExportTarget) -> io::Result<WriterProcess> {
+        let mut command = Command::new(agent_executable);
         command.arg("deliver").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn()?;
@@ -429,9 +429,7 @@ fn read_next_piece(
         let offset = start_offset.saturating_add(data.len() as u64);
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
             LogPiece::Bytes(bytes) if !bytes.is_empty() => data.extend(bytes),
-            LogPiece::Gap { resume_offset: upto, reason } if data.is_empty() => {
-                return Ok(LogPiece::Gap { resume_offset: upto, reason });
-            }
+            gap @ LogPiece::Gap { .. } if data.is_empty() => return Ok(gap),
             LogPiece::Bytes(_) | LogPiece::Gap { .. } => break,
         }
     }

@@ -2,8 +2,8 @@
 //! coordinators, exports them to users' directories, and removes old ones. Before a machine is
 //! deleted, all logs and outputs are copied to the coordinators.
 //!
-//! Ranks write directly to their log files, and are unaffected by this work. Any of it may be
-//! delayed, and no I/O error in it stops the agent.
+//! Ranks do not wait for this work. Any of it may be delayed, and no I/O error in it stops the
+//! agent.
 
 mod evacuate;
 mod export;
@@ -49,18 +49,18 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 /// # Errors
 /// If the driver has exited.
 pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), FatalError> {
-    let mut work = JoinSet::new();
+    let mut tokio_tasks = JoinSet::new();
     let flush_timeout = async {
         stop.cancelled().await;
         sleep(FLUSH_TIMEOUT).await;
     };
     let result = tokio::select! {
         () = flush_timeout => Ok(()),
-        result = maintain_logs(&shared, &mut work, &stop) => result,
+        result = maintain_logs(&shared, &mut tokio_tasks, &stop) => result,
         never = evacuate::run(&shared) => match never {},
     };
-    work.abort_all();
-    while work.join_next().await.is_some() {}
+    tokio_tasks.abort_all();
+    while tokio_tasks.join_next().await.is_some() {}
     result
 }
 
@@ -68,14 +68,14 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
 enum WorkResult {
     Replicated(LogReplicator),
     Exported(Box<ExportRoundResult>),
-    /// Old logs were removed. Holds the pending exports among the remaining ones.
+    /// Old logs were removed. Holds the pending exports of the logs that remain.
     OldLogsRemoved(Vec<(Attempt, LogExport)>),
     WarningsWritten,
 }
 
 async fn maintain_logs(
     shared: &Arc<Shared>,
-    work: &mut JoinSet<WorkResult>,
+    tokio_tasks: &mut JoinSet<WorkResult>,
     stop: &CancellationToken,
 ) -> Result<(), FatalError> {
     let progress = ExportProgress::default();
@@ -98,8 +98,8 @@ async fn maintain_logs(
                 running_attempts = log_scan.running;
                 let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(finished_attempts.len());
                 finished_attempts.extend(log_scan.finished.into_iter().take(capacity));
-                let problems = exporter.start_rounds(log_scan.pending_exports, work);
-                warn_users(shared, problems, work);
+                let problems = exporter.start_rounds(log_scan.pending_exports, tokio_tasks);
+                warn_users(shared, problems, tokio_tasks);
                 publish_export_problems(shared, &exporter);
                 if !is_removing && exporter.take_rescan_request() {
                     removals.reset_immediately();
@@ -112,18 +112,18 @@ async fn maintain_logs(
                     let running_attempts = running_attempts.clone();
                     let finished_attempts = std::mem::take(&mut finished_attempts);
                     let round = replicator.run_round(running_attempts, finished_attempts);
-                    work.spawn(async move { WorkResult::Replicated(round.await) });
+                    tokio_tasks.spawn(async move { WorkResult::Replicated(round.await) });
                 }
             }
             _ = removals.tick(), if !is_removing => {
                 is_removing = true;
-                spawn_old_log_removal(shared, work);
+                spawn_old_log_removal(shared, tokio_tasks);
             }
-            Some(result) = work.join_next(), if !work.is_empty() => match result {
+            Some(result) = tokio_tasks.join_next(), if !tokio_tasks.is_empty() => match result {
                 Ok(WorkResult::Replicated(idle_replicator)) => replicator = Some(idle_replicator),
                 Ok(WorkResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
-                    warn_users(shared, problems, work);
+                    warn_users(shared, problems, tokio_tasks);
                     publish_export_problems(shared, &exporter);
                 }
                 Ok(WorkResult::OldLogsRemoved(pending)) => {
@@ -143,12 +143,10 @@ async fn maintain_logs(
     // Replicate one last time: a drained node may be removed before its agent starts again.
     let (_monitor, last_scan) = scan_logs(shared, monitor).await?;
     finished_attempts.extend(last_scan.finished);
-    let replicator = match replicator {
-        Some(idle_replicator) => idle_replicator,
-        None => {
-            wait_for_replication_round(work).await.unwrap_or_else(|| LogReplicator::new(shared))
-        }
-    };
+    if replicator.is_none() {
+        replicator = wait_for_replication_round(tokio_tasks).await;
+    }
+    let replicator = replicator.unwrap_or_else(|| LogReplicator::new(shared));
     replicator.run_round(Vec::new(), finished_attempts).await;
     Ok(())
 }
@@ -169,18 +167,21 @@ async fn scan_logs(
 }
 
 /// Waits for the round of replication that is in progress.
-async fn wait_for_replication_round(work: &mut JoinSet<WorkResult>) -> Option<LogReplicator> {
+async fn wait_for_replication_round(
+    tokio_tasks: &mut JoinSet<WorkResult>,
+) -> Option<LogReplicator> {
     loop {
-        if let WorkResult::Replicated(replicator) = work.join_next().await?.ok()? {
+        if let WorkResult::Replicated(replicator) = tokio_tasks.join_next().await?.ok()? {
             return Some(replicator);
         }
     }
 }
 
-/// Spawns a Tokio task that removes old logs, and finds the pending exports among the rest.
-fn spawn_old_log_removal(shared: &Arc<Shared>, work: &mut JoinSet<WorkResult>) {
+/// Spawns a Tokio task that removes old logs, and finds the pending exports of the logs that
+/// remain.
+fn spawn_old_log_removal(shared: &Arc<Shared>, tokio_tasks: &mut JoinSet<WorkResult>) {
     let paths = shared.paths.clone();
-    work.spawn(async move {
+    tokio_tasks.spawn(async move {
         // A failed removal is retried at the next interval.
         let pending_exports = spawn_blocking(move || {
             remove_old_logs(&Retention::new(&paths));
@@ -194,11 +195,11 @@ fn spawn_old_log_removal(shared: &Arc<Shared>, work: &mut JoinSet<WorkResult>) {
 fn warn_users(
     shared: &Arc<Shared>,
     problems: Vec<(Attempt, String)>,
-    work: &mut JoinSet<WorkResult>,
+    tokio_tasks: &mut JoinSet<WorkResult>,
 ) {
     if !problems.is_empty() {
         let paths = shared.paths.clone();
-        work.spawn(async move {
+        tokio_tasks.spawn(async move {
             // Ignore a failure: the warning is only informational.
             let _ = spawn_blocking(move || export::write_warnings(&paths, problems)).await;
             WorkResult::WarningsWritten

@@ -19,7 +19,7 @@ use yard_common::spec::storage::Logs;
 use yard_core::agent::{AssignmentId, Chain};
 use yard_runtime::files;
 
-/// The name by which log filters select this module.
+/// The `tracing` target of this module, by which filters of the agent's own log select it.
 const LOG_TARGET: &str = "yard_agent::session::output::limits";
 
 /// One attempt of a task that has logs on this node.
@@ -36,8 +36,8 @@ impl Attempt {
         paths.attempt_logs(self.job, self.task, self.attempt)
     }
 
-    /// Reads the attempt's pending log export from disk; `None` if it has no export, or that is
-    /// complete.
+    /// Reads the attempt's pending log export from disk; `None` if it has no export, or the export
+    /// is complete.
     pub(super) fn pending_export(self, paths: &Paths) -> Option<LogExport> {
         LogExport::load(&self.directory(paths))
     }
@@ -132,7 +132,8 @@ impl LogMonitor {
         }
         for ReleasedAssignment { id, job, chain } in released {
             let state = self.assignments.remove(&id);
-            // An assignment that was never scanned may have an export.
+            // The settings of an assignment that was never scanned are unknown, so check for an
+            // export.
             let is_exported = state.as_ref().is_none_or(|state| state.is_exported);
             let first_unfinished = state.as_ref().map_or(0, |state| state.finished_tasks);
             let bytes_max = state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.bytes_max);
@@ -159,7 +160,7 @@ impl LogMonitor {
     }
 
     fn mark_finished(&mut self, attempt: Attempt, scan: &mut LogScan) {
-        self.streams.retain(|(owner, ..), _| *owner != attempt);
+        self.streams.retain(|(stream_attempt, ..), _| *stream_attempt != attempt);
         scan.finished.push(attempt);
     }
 
@@ -343,15 +344,16 @@ mod tests {
             io::Write::write_all(&mut file, bytes).unwrap();
         }
 
-        /// Scans when `started` tasks of the chain have started, and `finished` have finished.
-        fn scan(&mut self, started: u32, finished: u32, wall_ms: u64) -> LogScan {
+        /// Scans as if `started_count` tasks of the chain had started, and `exited_count` had
+        /// exited.
+        fn scan(&mut self, started_count: u32, exited_count: u32, wall_ms: u64) -> LogScan {
             let state = AssignmentState::Running;
             let status = AssignmentStatus {
                 id: assignment_id(),
                 job: JOB,
                 state,
-                started_count: started,
-                exited_count: finished,
+                started_count,
+                exited_count,
                 is_shim_connected: true,
                 is_stopping: false,
                 is_stalled: false,
@@ -401,9 +403,9 @@ mod tests {
         node.append_log(0, "0.out", b"de");
         node.scan(1, 0, 3_000);
         let reader = node.logs(0).open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
-        let times = reader.timestamps();
-        assert_eq!(times.mark_at(2).map(|mark| mark.wall_ms), Some(1_000));
-        assert_eq!(times.mark_at(3).map(|mark| mark.wall_ms), Some(3_000));
+        let timestamps = reader.timestamps();
+        assert_eq!(timestamps.mark_at(2).map(|mark| mark.wall_ms), Some(1_000));
+        assert_eq!(timestamps.mark_at(3).map(|mark| mark.wall_ms), Some(3_000));
     }
 
     #[test]

@@ -30,7 +30,8 @@ use yard_runtime::tls::{ClientTls, ExpectedServer};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long replication of a finished attempt is retried.
 const FINAL_RETRY_PERIOD: Duration = Duration::from_secs(60);
-/// The smallest remaining budget for which part of a larger stream is sent.
+/// If the round's remaining budget is smaller than this, a stream is sent only if all its new data
+/// fits.
 const PIECE_BYTES_MIN: u64 = 64 * 1024;
 
 /// A stream of a rank: the attempt, the rank, and stdout or stderr.
@@ -41,7 +42,8 @@ pub(super) struct LogReplicator {
     shared: Arc<Shared>,
     /// The replication state of each coordinator.
     replicas: BTreeMap<MemberId, Replica>,
-    /// Finished attempts that may not be completely replicated, with the deadline for retries.
+    /// The finished attempts that may not be completely replicated, each with the deadline for
+    /// retries.
     pending_finished: BTreeMap<Attempt, Instant>,
     round_count: usize,
 }
@@ -85,7 +87,7 @@ impl LogReplicator {
     /// Sends the new data of each attempt to the coordinators that store its replicas.
     pub(super) async fn run_round(
         mut self,
-        running: Vec<Attempt>,
+        running_attempts: Vec<Attempt>,
         newly_finished: BTreeSet<Attempt>,
     ) -> LogReplicator {
         let now = Instant::now();
@@ -97,43 +99,46 @@ impl LogReplicator {
                 .map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
         );
         // An attempt may be listed twice: two assignments of a gang can share a node.
-        let running: BTreeSet<Attempt> = running.into_iter().collect();
-        let finished = self.pending_finished.keys().filter(|attempt| !running.contains(attempt));
-        let finished: BTreeSet<Attempt> = finished.copied().collect();
+        let running_attempts: BTreeSet<Attempt> = running_attempts.into_iter().collect();
+        let finished_attempts =
+            self.pending_finished.keys().filter(|attempt| !running_attempts.contains(attempt));
+        let finished_attempts: BTreeSet<Attempt> = finished_attempts.copied().collect();
         let active_attempts: BTreeSet<Attempt> =
-            running.into_iter().chain(self.pending_finished.keys().copied()).collect();
+            running_attempts.into_iter().chain(self.pending_finished.keys().copied()).collect();
         let attempts: Vec<Attempt> = active_attempts.iter().copied().collect();
         if attempts.is_empty() {
             return self;
         }
         self.round_count = self.round_count.wrapping_add(1);
-        let transfers = self.build_transfers(&attempts, &finished);
-        let mut missing_replicas: BTreeMap<Attempt, usize> =
+        let transfers = self.build_transfers(&attempts, &finished_attempts);
+        let mut missing_replica_counts: BTreeMap<Attempt, usize> =
             self.pending_finished.keys().map(|attempt| (*attempt, 0)).collect();
         for attempt in transfers.iter().flat_map(|transfer| &transfer.attempts) {
-            missing_replicas.entry(*attempt).and_modify(|count| *count += 1);
+            missing_replica_counts.entry(*attempt).and_modify(|count| *count += 1);
         }
-        let mut work = JoinSet::new();
+        let mut tokio_tasks = JoinSet::new();
         for transfer in transfers {
-            work.spawn(transfer.send(self.shared.paths.clone(), self.shared.cluster.tls.clone()));
+            tokio_tasks
+                .spawn(transfer.send(self.shared.paths.clone(), self.shared.cluster.tls.clone()));
         }
-        while let Some(result) = work.join_next().await {
+        while let Some(result) = tokio_tasks.join_next().await {
             // An interrupted transfer loses its offsets, and restarts in the next round.
             let Ok(transfer) = result else { continue };
             for attempt in &transfer.up_to_date {
-                if let Some(count) = missing_replicas.get_mut(attempt) {
+                if let Some(count) = missing_replica_counts.get_mut(attempt) {
                     *count -= 1;
                 }
             }
             self.replicas.insert(transfer.member, transfer.replica);
         }
         self.pending_finished.retain(|attempt, deadline| {
-            *deadline > now && missing_replicas.get(attempt) != Some(&0)
+            *deadline > now && missing_replica_counts.get(attempt) != Some(&0)
         });
-        let finishing = &self.pending_finished;
+        let retry_deadlines = &self.pending_finished;
         for replica in self.replicas.values_mut() {
             let is_done = |attempt: &Attempt| {
-                missing_replicas.contains_key(attempt) && !finishing.contains_key(attempt)
+                missing_replica_counts.contains_key(attempt)
+                    && !retry_deadlines.contains_key(attempt)
             };
             replica
                 .sent_offsets
@@ -147,7 +152,7 @@ impl LogReplicator {
     fn build_transfers(
         &mut self,
         attempts: &[Attempt],
-        finished: &BTreeSet<Attempt>,
+        finished_attempts: &BTreeSet<Attempt>,
     ) -> Vec<Transfer> {
         let roster = self.shared.cluster.rosters.subscribe().borrow().clone();
         let members: Vec<MemberId> = roster.members.iter().map(|(member, _)| *member).collect();
@@ -165,14 +170,14 @@ impl LogReplicator {
         for (member, address) in roster.members {
             if let Some(attempts) = attempts_by_member.remove(&member) {
                 let replica = self.replicas.remove(&member).unwrap_or_default();
-                let finished = finished.clone();
+                let finished_attempts = finished_attempts.clone();
                 let up_to_date = BTreeSet::new();
                 transfers.push(Transfer {
                     member,
                     address,
                     replica,
                     attempts,
-                    finished_attempts: finished,
+                    finished_attempts,
                     up_to_date,
                 });
             }
@@ -183,13 +188,13 @@ impl LogReplicator {
 
 impl Transfer {
     /// Sends the new data. Holds no reference to `Shared`, since the agent does not wait for this
-    /// Tokio task when it stops.
+    /// Tokio task at shutdown.
     async fn send(mut self, paths: Paths, tls: Arc<ClientTls>) -> Transfer {
         let sent_offsets = std::mem::take(&mut self.replica.sent_offsets);
         let attempts = self.attempts.clone();
-        let finished = std::mem::take(&mut self.finished_attempts);
+        let finished_attempts = std::mem::take(&mut self.finished_attempts);
         let read_logs = move || {
-            let unsent = read_unsent(&paths, &sent_offsets, &attempts, &finished);
+            let unsent = read_unsent(&paths, &sent_offsets, &attempts, &finished_attempts);
             (sent_offsets, unsent)
         };
         let Ok((sent_offsets, unsent)) = spawn_blocking(read_logs).await else { return self };
@@ -223,7 +228,7 @@ impl Transfer {
                 }
             }
         }
-        let unsent_pieces = messages.flatten().map(|copy| stream_and_end(&copy));
+        let unsent_pieces = messages.flatten().map(|piece| stream_and_end(&piece));
         incomplete_attempts.extend(unsent_pieces.map(|((attempt, ..), _)| attempt));
         self.up_to_date = unsent.up_to_date.difference(&incomplete_attempts).copied().collect();
         self
@@ -233,7 +238,7 @@ impl Transfer {
     async fn send_message(
         &mut self,
         tls: &Arc<ClientTls>,
-        copies: Vec<LogCopy>,
+        pieces: Vec<LogCopy>,
     ) -> Result<Vec<u32>, String> {
         let cached = self.replica.client.take().filter(|(address, _)| *address == self.address);
         let mut client = match cached {
@@ -245,7 +250,7 @@ impl Transfer {
             }
         };
         let response =
-            timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies })).await;
+            timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies: pieces })).await;
         let response = response.map_err(|_| "the coordinator does not respond".to_string())?;
         let response = response.map_err(|status| link::describe_status(&status))?;
         self.replica.client = Some((self.address.clone(), client));
@@ -262,17 +267,17 @@ struct UnsentLogs {
 }
 
 impl UnsentLogs {
-    fn push(&mut self, copy: LogCopy) {
+    fn push(&mut self, piece: LogCopy) {
         let fits = self.messages.last().is_some_and(|message| {
-            let bytes: usize = message.iter().map(|copy| copy.data.len()).sum();
+            let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
             message.len() < LOG_REPLICA_PIECES_MAX
-                && bytes + copy.data.len() <= LOG_REPLICA_BYTES_MAX
+                && bytes + piece.data.len() <= LOG_REPLICA_BYTES_MAX
         });
         if !fits {
             self.messages.push(Vec::new());
         }
         if let Some(message) = self.messages.last_mut() {
-            message.push(copy);
+            message.push(piece);
         }
     }
 }
@@ -282,19 +287,19 @@ fn read_unsent(
     paths: &Paths,
     sent_offsets: &BTreeMap<RankStreamId, u64>,
     attempts: &[Attempt],
-    finished: &BTreeSet<Attempt>,
+    finished_attempts: &BTreeSet<Attempt>,
 ) -> UnsentLogs {
     let mut unsent = UnsentLogs::default();
     let mut budget_bytes = LOG_REPLICA_ROUND_BYTES_MAX;
     for attempt in attempts {
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
         let mut is_up_to_date = true;
-        let mut sizes = BTreeMap::new();
+        let mut stream_sizes = BTreeMap::new();
         for stream in logs.streams().unwrap_or_default() {
             let WriterId::Rank(rank) = stream.writer else { continue };
             let stream_id = (*attempt, rank, stream.kind);
             if stream.size > 0 {
-                sizes.insert(stream_id, stream.size);
+                stream_sizes.insert(stream_id, stream.size);
             }
             let sent_offset = sent_offsets.get(&stream_id).copied().unwrap_or(0);
             if stream.size <= sent_offset {
@@ -314,8 +319,8 @@ fn read_unsent(
         if is_up_to_date {
             unsent.up_to_date.insert(*attempt);
         }
-        if is_up_to_date && finished.contains(attempt) {
-            end_markers(&sizes).for_each(|marker| unsent.push(marker));
+        if is_up_to_date && finished_attempts.contains(attempt) {
+            end_markers(&stream_sizes).for_each(|marker| unsent.push(marker));
         }
     }
     unsent
@@ -376,7 +381,9 @@ fn read_range(
                 start += bytes.len() as u64;
                 unsent.push(LogCopy { data: bytes.into(), ..empty_piece(stream_id, offset) });
             }
-            Ok(LogPiece::Gap { resume_offset: gap_end, .. }) if gap_end > start => start = gap_end,
+            Ok(LogPiece::Gap { resume_offset, .. }) if resume_offset > start => {
+                start = resume_offset
+            }
             // The stream was truncated or cannot be read. The next round checks it again.
             Ok(_) | Err(_) => return,
         }
@@ -384,17 +391,17 @@ fn read_range(
 }
 
 /// The stream of a piece, and the offset at which the piece ends.
-fn stream_and_end(copy: &LogCopy) -> (RankStreamId, u64) {
+fn stream_and_end(piece: &LogCopy) -> (RankStreamId, u64) {
     let attempt = Attempt {
-        job: yard_common::id::JobId(copy.job_id),
-        task: copy.task_index,
-        attempt: yard_common::id::AttemptNumber(copy.attempt),
+        job: yard_common::id::JobId(piece.job_id),
+        task: piece.task_index,
+        attempt: yard_common::id::AttemptNumber(piece.attempt),
     };
-    let kind = match copy.stream() {
+    let kind = match piece.stream() {
         LogStream::Stderr => StreamKind::Stderr,
         LogStream::Stdout | LogStream::Unspecified => StreamKind::Stdout,
     };
-    ((attempt, copy.rank, kind), copy.offset + copy.data.len() as u64)
+    ((attempt, piece.rank, kind), piece.offset + piece.data.len() as u64)
 }
 
 #[cfg(test)]
@@ -448,14 +455,14 @@ mod tests {
         let attempts = [attempt(1), attempt(0), attempt(2)];
         let mut sent_offsets = BTreeMap::new();
         let unsent = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
-        let bytes: usize = unsent.messages.iter().flatten().map(|copy| copy.data.len()).sum();
+        let bytes: usize = unsent.messages.iter().flatten().map(|piece| piece.data.len()).sum();
         assert!(
             bytes as u64 <= BUDGET_BYTES && bytes as u64 > BUDGET_BYTES - TAIL_BYTES,
             "{bytes}"
         );
         assert_eq!(unsent.up_to_date, [attempt(1), attempt(2)].into());
         for message in &unsent.messages {
-            let bytes: usize = message.iter().map(|copy| copy.data.len()).sum();
+            let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
             assert!(bytes <= LOG_REPLICA_BYTES_MAX && message.len() <= LOG_REPLICA_PIECES_MAX);
         }
         sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));

@@ -46,10 +46,9 @@ impl AttemptCopies {
         let items = || self.outputs.iter().chain([&self.logs]);
         let mut versions: Vec<&[u8]> = items().map(|item| &item.version[..]).collect();
         versions.sort_unstable();
-        let bytes = items().map(|item| item.size_bytes).fold(0, u64::saturating_add);
-        items()
-            .any(|item| !item.is_empty)
-            .then(|| ContentSummary { size_bytes: bytes, version: digest(&versions) })
+        let size_bytes = items().map(|item| item.size_bytes).fold(0, u64::saturating_add);
+        let has_data = items().any(|item| !item.is_empty);
+        has_data.then(|| ContentSummary { size_bytes, version: digest(&versions) })
     }
 }
 
@@ -87,8 +86,8 @@ pub(super) fn list_names(directory: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Whether an attempt has an output that is too large to be copied automatically after the attempt;
-/// `None` if the attempt may still be running. Those copies have the same limits as code bundles.
+/// Whether an attempt has an output that is too large for the automatic copy after the attempt,
+/// which has the same limits as a code bundle. Returns `None` if the attempt may still be running.
 pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> {
     let Some(record) = OutputRecord::read(&attempt.directory(paths)) else {
         let has_assignment =
@@ -167,10 +166,12 @@ fn required_copies(
 ) -> io::Result<Option<AttemptCopies>> {
     let directory = attempt.directory(paths);
     let mut listing = list_outputs(paths, attempt.job, (attempt.task, attempt.attempt));
-    let until_wall_ms = listing.until_wall_ms;
-    if !fs::exists(&directory)? || until_wall_ms < now_wall_ms {
+    let expires_at_wall_ms = listing.until_wall_ms;
+    if !fs::exists(&directory)? || expires_at_wall_ms < now_wall_ms {
         return Ok(None);
     }
+    // The stored listing must not describe the current state of the node: its assignment, or its
+    // earlier copy errors.
     listing.is_held = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
     let record = OutputRecord::read(&directory);
@@ -179,8 +180,8 @@ fn required_copies(
     let mut outputs = Vec::new();
     for name in list_names(&outputs_dir)? {
         let undeclared = listing.undeclared.iter().find(|row| row.name == name);
-        let until_wall_ms = undeclared.map_or(until_wall_ms, |row| row.until_wall_ms);
-        if until_wall_ms < now_wall_ms {
+        let expires_at_wall_ms = undeclared.map_or(expires_at_wall_ms, |row| row.until_wall_ms);
+        if expires_at_wall_ms < now_wall_ms {
             continue;
         }
         let path = outputs_dir.join(&name);
@@ -188,7 +189,7 @@ fn required_copies(
             Some(record) => record.login.clone().unwrap_or_default(),
             None => owner_login(&path)?,
         };
-        let version = digest(&[&fingerprint(&path)?, &until_wall_ms.to_le_bytes()]);
+        let version = digest(&[&fingerprint(&path)?, &expires_at_wall_ms.to_le_bytes()]);
         let size = directory_size(&path);
         let size_bytes = size.bytes;
         let is_empty = size.bytes == 0 && size.file_count == 0;
@@ -197,7 +198,7 @@ fn required_copies(
             name,
             source,
             size_bytes,
-            expires_at_wall_ms: until_wall_ms,
+            expires_at_wall_ms,
             version,
             allocation_id,
             is_empty,
@@ -219,20 +220,13 @@ fn required_copies(
     let source = CopySource::Logs(logs);
     let is_empty =
         streams.iter().all(|stream| stream.size == 0 || stream.writer == WriterId::Prepare);
-    let logs = CopyItem {
-        name,
-        source,
-        size_bytes,
-        expires_at_wall_ms: until_wall_ms,
-        version,
-        allocation_id,
-        is_empty,
-    };
+    let logs =
+        CopyItem { name, source, size_bytes, expires_at_wall_ms, version, allocation_id, is_empty };
     Ok(Some(AttemptCopies { outputs, logs, listing }))
 }
 
-/// The login of a directory's owner; empty for the agent's own account. An output is read as this
-/// login if its attempt's record could not be written.
+/// The login of a directory's owner; empty for the agent's own account. If an attempt has no output
+/// record, its outputs are read as this login.
 fn owner_login(path: &Path) -> io::Result<String> {
     let uid = Uid::from_raw(path.symlink_metadata()?.uid());
     if uid == Uid::effective() {
@@ -287,7 +281,6 @@ mod tests {
         fs::write(ATTEMPT.directory(&paths).join("0.out"), "epoch 1\n").unwrap();
         fs::write(paths.logs_root().join("8/57-0.first"), "0").unwrap();
         let name = "workdir".into();
-        let note = String::new();
         let record = OutputRecord {
             guaranteed_until_wall_ms: 2_000,
             assignment: AssignmentId { allocation: AllocationId(57), group: 0 },
@@ -295,7 +288,7 @@ mod tests {
             outputs: Vec::new(),
             undeclared: Some(UndeclaredFiles {
                 name,
-                collection_error: note,
+                collection_error: String::new(),
                 expiry_wall_ms: 1_000,
             }),
         };
@@ -307,17 +300,18 @@ mod tests {
     fn everything_is_copied_until_it_expires() {
         let (_directory, paths) = create_node();
         assert_eq!(list_attempts(&paths).unwrap(), [ATTEMPT]);
-        let copies = |now_wall_ms| {
+        let describe_copies = |now_wall_ms| {
             let AttemptCopies { outputs, logs, .. } =
                 required_copies(&paths, ATTEMPT, now_wall_ms).unwrap()?;
             let describe = |item: &CopyItem| format!("{} {}", item.name, item.expires_at_wall_ms);
-            let mut copies: Vec<String> = outputs.iter().chain([&logs]).map(describe).collect();
-            copies.sort();
-            Some(copies.join(", "))
+            let mut descriptions: Vec<String> =
+                outputs.iter().chain([&logs]).map(describe).collect();
+            descriptions.sort();
+            Some(descriptions.join(", "))
         };
-        assert_eq!(copies(1_000).unwrap(), ".logs 2000, model 2000, workdir 1000");
-        assert_eq!(copies(1_001).unwrap(), ".logs 2000, model 2000");
-        assert_eq!(copies(2_001), None);
+        assert_eq!(describe_copies(1_000).unwrap(), ".logs 2000, model 2000, workdir 1000");
+        assert_eq!(describe_copies(1_001).unwrap(), ".logs 2000, model 2000");
+        assert_eq!(describe_copies(2_001), None);
     }
 
     #[test]

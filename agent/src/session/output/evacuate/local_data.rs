@@ -1,5 +1,6 @@
-//! Data at paths of this node that the cluster uses but does not store: checkpoints and served
-//! directories. Jobs find them by their paths, so a copy on a coordinator would not replace them.
+//! Data that exists only in this node's file system, and that the cluster does not copy:
+//! checkpoints and the directories that the node serves as volumes. Jobs find them by their paths,
+//! so a copy on a coordinator would not replace them.
 
 use super::unsaved::Problem;
 use crate::session::Shared;
@@ -28,7 +29,7 @@ pub(super) async fn find_problems(
         Problem::persistent(None, 0, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
-    let find_local = spawn_blocking(move || {
+    let find_local_checkpoints = spawn_blocking(move || {
         checkpoints.retain(|checkpoint| is_on_local_disk(Path::new(&checkpoint.path)));
         checkpoints
     });
@@ -40,7 +41,7 @@ pub(super) async fn find_problems(
         );
         Problem::persistent(Some(JobId(job_id)), 0, reason)
     };
-    let local_checkpoints = find_local.await.unwrap_or_default();
+    let local_checkpoints = find_local_checkpoints.await.unwrap_or_default();
     export_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()
 }
 
@@ -49,7 +50,7 @@ pub(super) fn has_local_files(path: &Path) -> bool {
     let Some(fd) = open_local(path) else { return false };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let entries = rustix::fs::openat(fd, ".", flags, Mode::empty()).and_then(Dir::new);
-    // An empty directory has the entries `.` and `..`.
+    // An empty directory has only the entries `.` and `..`, so look for a third one.
     entries.ok().is_none_or(|mut entries| entries.nth(2).is_some())
 }
 

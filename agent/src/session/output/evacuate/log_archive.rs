@@ -37,16 +37,16 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
         let marks = read_marks(reader);
         index.logs.push(IndexedLog { name, size_bytes, gaps, marks, modified_wall_ms });
     }
-    let index = index.encode_to_vec();
+    let index_bytes = index.encode_to_vec();
     let mut hasher = ContentHasher::default();
-    hasher.write_all(&index)?;
+    hasher.write_all(&index_bytes)?;
     entries.push(file_entry(EVACUATED_LOG_INDEX, hasher.finish()));
     let manifest = Manifest::new(entries).map_err(io::Error::other)?;
     output.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
     for content in manifest.contents() {
         match reader_by_content.get(&content) {
             Some(reader) => drop(copy_stream(reader, output)?),
-            None => output.write_all(&index)?,
+            None => output.write_all(&index_bytes)?,
         }
     }
     Ok(())
@@ -62,11 +62,11 @@ fn copy_stream(reader: &LogStreamReader, output: &mut dyn Write) -> io::Result<(
                 output.write_all(&bytes)?;
                 offset += bytes.len() as u64;
             }
-            LogPiece::Gap { resume_offset: gap_end, reason } if gap_end > offset => {
-                let len = gap_end - offset;
+            LogPiece::Gap { resume_offset, reason } if resume_offset > offset => {
+                let len = resume_offset - offset;
                 let reason = reason.into();
                 gaps.push(LogGap { offset, len, reason, ..LogGap::default() });
-                offset = gap_end;
+                offset = resume_offset;
             }
             LogPiece::Bytes(_) | LogPiece::Gap { .. } => return Ok((offset, gaps)),
         }
@@ -75,9 +75,11 @@ fn copy_stream(reader: &LogStreamReader, output: &mut dyn Write) -> io::Result<(
 
 /// The timestamps of a stream: each mark is its size at a point in time.
 fn read_marks(reader: &LogStreamReader) -> Vec<LogMark> {
-    let times = reader.timestamps();
-    let marks = std::iter::successors(times.mark_at(0), |last| {
-        times.mark_at(last.stream_len).filter(|next| next.stream_len > last.stream_len)
+    let timestamps = reader.timestamps();
+    let marks = std::iter::successors(timestamps.mark_at(0), |previous_mark| {
+        timestamps
+            .mark_at(previous_mark.stream_len)
+            .filter(|next_mark| next_mark.stream_len > previous_mark.stream_len)
     });
     marks.map(|mark| LogMark { size_bytes: mark.stream_len, wall_ms: mark.wall_ms }).collect()
 }

@@ -12,10 +12,10 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::task_files::open_stream;
 use yard_common::format_duration;
 
-const METRICS_LOST_MESSAGE: &str = "yard: some metrics of this attempt are lost: no coordinator stored them before \
-                    the machine was removed; see yard doctor\n";
+const METRICS_LOST_MESSAGE: &str = "yard: some metrics of this attempt are lost: no coordinator \
+    stored them before the machine was removed; see yard doctor\n";
 
-/// The attempts with unsent metrics, and when each wrote its last ones.
+/// The attempts with unsent metrics, and when each wrote its newest spool file.
 pub(super) fn find_unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemTime>> {
     let spool = paths.metric_spool();
     let mut attempts = BTreeMap::new();
@@ -31,7 +31,8 @@ pub(super) fn find_unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemT
 }
 
 /// Whether unsent metrics are too old to delay the machine's deletion. A time in the future means
-/// that the clock was set back. It counts like a time in the past, so that the delay stays limited.
+/// that the clock was set back. Its distance from `now` then counts as the age, so that the delay
+/// stays limited.
 pub(super) fn are_overdue(written_at: SystemTime, now: SystemTime) -> bool {
     let age = now.duration_since(written_at).unwrap_or_else(|error| error.duration());
     age >= Duration::from_millis(UNSENT_METRICS_TIMEOUT_MS)

@@ -46,7 +46,8 @@ const CONCURRENT_ATTEMPTS: usize = 4;
 /// The delay between two rounds of copies grows from this value to the maximum.
 const RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RETRY_DELAY_MS_MAX: u64 = 10_000;
-/// The number of rounds that must fail before a possibly temporary error is reported.
+/// The number of rounds that must fail before a possibly temporary problem is reported to the
+/// leader.
 const ROUNDS_BEFORE_ANSWER: u32 = 3;
 /// How long finished assignments may take to unmount their volumes and collect their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,8 +65,8 @@ const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct EvacuationState {
     request: watch::Sender<Evacuate>,
     pub(in crate::session) answer: watch::Sender<Option<Evacuation>>,
-    /// Whether the node may power itself off when it has lost the coordinators. Such a node copies
-    /// small results early.
+    /// Whether the node may power itself off when it cannot reach the coordinators. Such a node
+    /// copies small results early.
     may_power_off: bool,
 }
 
@@ -85,9 +86,9 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
     let mut requests = shared.evacuation.request.subscribe();
     // For each attempt that was checked for large outputs, when to retry its early copy; `None`
     // means never.
-    let mut large_output_retries: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
+    let mut large_output_retry_times: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
     // Likewise for the copies that an idle node makes.
-    let mut idle_retries = BTreeMap::new();
+    let mut idle_copy_retry_times = BTreeMap::new();
     let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {
         let request = requests.borrow_and_update().clone();
@@ -102,10 +103,10 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
             }
         } else if request.after_each_attempt || shared.evacuation.may_power_off {
             if request.after_each_attempt {
-                copy_large_outputs_early(shared, &mut large_output_retries, &requests).await;
+                copy_large_outputs_early(shared, &mut large_output_retry_times, &requests).await;
             }
             if shared.evacuation.may_power_off {
-                uncopied_data::copy_while_idle(shared, &mut idle_retries, &requests).await;
+                uncopied_data::copy_while_idle(shared, &mut idle_copy_retry_times, &requests).await;
             }
             let _ = timeout(SCAN_INTERVAL, requests.changed()).await;
         } else {
@@ -135,7 +136,8 @@ async fn evacuate(
         let paths = shared.paths.clone();
         let unsent_metrics =
             run_blocking(move || metrics::find_unsent(&paths)).await.unwrap_or_default();
-        // Overdue metrics also get a few rounds: the coordinators may have just become reachable.
+        // Even overdue metrics count as lost only after a few rounds: the coordinators may have
+        // just become reachable.
         let is_lost = |written_at: &SystemTime| {
             round_count >= ROUNDS_BEFORE_ANSWER
                 && metrics::are_overdue(*written_at, SystemTime::now())
@@ -182,7 +184,8 @@ async fn evacuate(
 }
 
 /// Runs one round of copies, and leaves the attempts that are still unsaved in
-/// `remaining_attempts`. That is `None` before the attempts are first listed.
+/// `remaining_attempts`. If `remaining_attempts` is `None`, the round covers all attempts on the
+/// node.
 async fn copy_remaining(
     shared: &Shared,
     remaining_attempts: &mut Option<Vec<Attempt>>,
@@ -226,9 +229,9 @@ async fn copy_large_outputs_early(
     attempts.retain(|attempt| retry_times.get(attempt).is_none_or(is_due));
     let paths = shared.paths.clone();
     let classify_attempts = move || {
-        let with_is_large =
+        let classify_attempt =
             |candidate| Some((candidate, attempt::has_large_output(&paths, candidate)?));
-        attempts.into_iter().filter_map(with_is_large).collect::<Vec<_>>()
+        attempts.into_iter().filter_map(classify_attempt).collect::<Vec<_>>()
     };
     let uploader = Uploader::new(shared);
     for (attempt, is_large) in spawn_blocking(classify_attempts).await.unwrap_or_default() {
@@ -252,8 +255,8 @@ async fn list_attempts(paths: &Paths) -> Result<Vec<Attempt>, String> {
     list_result.map_err(|error| format!("cannot list the logs and outputs on the node: {error}"))
 }
 
-/// Waits until all assignments are released. Their files are then collected, and their volumes are
-/// written back and unmounted.
+/// Waits until all assignments are released. By then, their files have been collected, and their
+/// volumes have been flushed and unmounted.
 async fn wait_for_release(paths: &Paths) -> Result<(), String> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
@@ -299,8 +302,8 @@ async fn run_blocking<T: Send + 'static>(
     spawn_blocking(work).await?
 }
 
-/// Replaces the value of a channel, and notifies the receivers if it differs. Returns whether it
-/// does.
+/// Replaces the value of a channel, and notifies the receivers if it has changed. Returns whether
+/// it has.
 fn replace_if_changed<T: PartialEq>(channel: &watch::Sender<T>, new_value: T) -> bool {
     channel.send_if_modified(|current_value| {
         let has_changed = *current_value != new_value;

@@ -93,7 +93,11 @@ pub(super) async fn copy_while_idle(
             && let Some(problem) =
                 attempt::copy_attempt(shared, &uploader, attempt_id).await.first()
         {
-            tracing::warn!(job = %attempt_id.job, why = problem.reason, "cannot copy a job's results");
+            tracing::warn!(
+                job = %attempt_id.job,
+                why = problem.reason,
+                "cannot copy a job's results"
+            );
             retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt_id, retry_at);

@@ -33,7 +33,7 @@ use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
 /// How long a coordinator may take to accept a piece or to respond. This must be less than 30
-/// seconds: the other coordinator receives nothing meanwhile, and would time out then.
+/// seconds: the other coordinator receives nothing meanwhile, and times out after that long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Hashing an output may take `HASH_TIMEOUT_SECONDS_MIN`, plus one second per this many bytes.
 const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
@@ -52,7 +52,7 @@ pub(super) struct CopyItem {
     pub(super) version: Hash,
     /// The allocation of the attempt; 0 if unknown.
     pub(super) allocation_id: u64,
-    /// Whether the job wrote nothing into it, as on a spare node.
+    /// Whether the job wrote no data, as on a spare node.
     pub(super) is_empty: bool,
 }
 
@@ -69,7 +69,8 @@ pub(super) enum CopySource {
 /// The connections of one round of copies.
 pub(super) struct Uploader<'a> {
     shared: &'a Shared,
-    /// A coordinator that was unreachable is not tried again in this round.
+    /// The client or the connection error of each coordinator. One that was unreachable is not
+    /// tried again in this round.
     clients: Mutex<BTreeMap<MemberId, Result<link::Client, Status>>>,
 }
 
@@ -99,7 +100,8 @@ impl ResponseTally {
         self.not_found_count > 0 && self.not_found_count >= self.coordinator_count
     }
 
-    /// Records a response. Returns whether the coordinator is ready for an upload.
+    /// Records a response. Returns whether the coordinator lacks the copy, and is ready for an
+    /// upload.
     fn record_response(
         &mut self,
         id: MemberId,
@@ -137,7 +139,8 @@ impl<'a> Uploader<'a> {
         Uploader { shared, clients: Mutex::default() }
     }
 
-    /// Succeeds when enough coordinators have the copy on their disks, or its job was removed.
+    /// Stores a copy. Succeeds when enough coordinators have it on their disks, or its job was
+    /// removed. `listing` is stored with the copy.
     pub(super) async fn store(
         &self,
         attempt: Attempt,
@@ -220,7 +223,7 @@ fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), Unavailable | Unknown | Cancelled | DeadlineExceeded)
 }
 
-/// The purpose of a `put_output` call.
+/// The purpose of a `put_output` call: to ask whether a copy is needed, or to upload it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum HeadKind {
     Probe,
@@ -273,9 +276,10 @@ async fn send_to_all(
     head: PutOutputRequest,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Vec<(MemberId, Result<PutOutputResponse, Status>)> {
-    // Connect only once the first piece is ready: a coordinator would time out during the hashing.
+    // Start the calls only once the first piece is ready: a coordinator would time out while the
+    // files are being hashed.
     let Some(first_piece) = pieces.recv().await else { return Vec::new() };
-    let all_sent = &CancellationToken::new();
+    let all_sent_token = &CancellationToken::new();
     let mut queues = Vec::new();
     let mut calls = Vec::new();
     for (id, mut client) in targets {
@@ -284,7 +288,7 @@ async fn send_to_all(
         queues.push(queue);
         calls.push(async move {
             let timeout_after_send = async {
-                all_sent.cancelled().await;
+                all_sent_token.cancelled().await;
                 sleep(3 * STALL_TIMEOUT).await;
             };
             tokio::select! {
@@ -306,9 +310,10 @@ async fn send_to_all(
             }
             next_piece = pieces.recv().await;
         }
-        // This ends the uploads, and stops the reader if all of them have failed.
+        // Dropping the queues completes the uploads. Dropping `pieces` stops the archive writer if
+        // all uploads have failed.
         drop((queues, pieces));
-        all_sent.cancel();
+        all_sent_token.cancel();
     };
     let ((), responses) = tokio::join!(feed_queues, join_all(calls));
     responses
@@ -349,13 +354,13 @@ async fn stream_archive(
 /// Runs `yard pack`, which reads the directory as the job's user and prints its archive. Each read
 /// from the process times out after `read_timeout`.
 async fn archive_directory(
-    program: &Path,
+    agent_executable: &Path,
     account: &str,
     path: &Path,
     read_timeout: Duration,
     piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
-    let mut command = Command::new(program);
+    let mut command = Command::new(agent_executable);
     command.arg("pack").arg(account).arg(path).arg("evacuate").current_dir("/").env_clear();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn()?;
@@ -404,11 +409,11 @@ mod tests {
         let mut tally = ResponseTally { coordinator_count, ..ResponseTally::default() };
         for (id, response) in (1..).zip(responses) {
             let is_stored = *response == "stored";
-            let is_job_removed = *response == "forgotten";
+            let is_job_removed = *response == "removed";
             let response = match *response {
                 "down" => Err(Status::unavailable("refused")),
                 "full" => Err(Status::resource_exhausted("quota")),
-                "unaware" => Err(Status::not_found("attempt")),
+                "not found" => Err(Status::not_found("attempt")),
                 _ => Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }),
             };
             tally.record_response(MemberId(id), response);
@@ -436,9 +441,9 @@ mod tests {
 
     #[test]
     fn files_are_abandoned_only_if_their_job_was_removed() {
-        assert_eq!(missing_count_after(3, &["down", "forgotten"]), 0);
-        assert_eq!(missing_count_after(3, &["unaware", "unaware", "unaware"]), 1);
-        assert_eq!(missing_count_after(3, &["unaware", "unaware", "stored"]), 0);
-        assert_eq!(missing_count_after(3, &["unaware", "unaware", "down"]), 1);
+        assert_eq!(missing_count_after(3, &["down", "removed"]), 0);
+        assert_eq!(missing_count_after(3, &["not found", "not found", "not found"]), 1);
+        assert_eq!(missing_count_after(3, &["not found", "not found", "stored"]), 0);
+        assert_eq!(missing_count_after(3, &["not found", "not found", "down"]), 1);
     }
 }
