@@ -10,7 +10,8 @@ use yard_agent_images as images;
 use yard_agent_shim::{checkpoints, log_export, metric_reader, network_check, pmix, shim};
 use yard_agent_volumes::mounts;
 
-/// Runs the sub-program with this name and returns its exit code, or `None` if there is none.
+/// Runs the sub-program with this name and returns its exit code, or `None` if no sub-program has
+/// this name.
 ///
 /// Call it before any thread is started: a shim must be single-threaded.
 pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Option<ExitCode> {

@@ -1,8 +1,8 @@
 //! The pool's setup script, which every node of the pool runs before it accepts jobs.
 //!
 //! ```text
-//!   control stream --desired setup--> Runner --> run      bash, in its own cgroup, with a timeout
-//!   health         <--status---------        \-> output   the script's log, limited in size
+//!   control stream --desired setup--> SetupRunner --> run     bash, with a cgroup and a timeout
+//!   health         <--status---------             \-> output  the script's log, limited in size
 //! ```
 //!
 //! The script runs once the coordinator has confirmed the desired revision, unless that revision
@@ -74,8 +74,8 @@ pub(crate) struct DesiredSetup {
 }
 
 impl DesiredSetup {
-    /// Returns the result of an update from the coordinator, which omits the script if `id` is
-    /// unchanged. Returns `None` if the update is older than `self`.
+    /// Returns the desired setup after an update from the coordinator, or `None` if the update is
+    /// older than `self`. An update omits the script if `id` is unchanged.
     ///
     /// # Errors
     /// If the update names a new setup, but lacks its script.
@@ -230,15 +230,15 @@ impl SetupRunner {
             self.state.reboot_count = self.state.reboot_count.saturating_add(1);
             self.save().await?;
         }
-        let mut retry = RetrySchedule::default();
+        let mut retry_schedule = RetrySchedule::default();
         loop {
             let has_setup_changed = self.apply_request().await?;
             if has_setup_changed {
-                retry = RetrySchedule::default();
+                retry_schedule = RetrySchedule::default();
             }
             let needs_run = self.needs_run();
             let has_too_many_reboots = needs_run && self.state.reboot_count > SETUP_REBOOTS_MAX;
-            let retry_at = retry.retry_at.filter(|_| needs_run && !has_too_many_reboots);
+            let retry_at = retry_schedule.retry_at.filter(|_| needs_run && !has_too_many_reboots);
             if has_too_many_reboots {
                 let id = self.state.desired.id;
                 let failure = too_many_reboots_failure();
@@ -249,8 +249,8 @@ impl SetupRunner {
             } else if needs_run && self.context.options.is_allowed && retry_at.is_none() {
                 self.health_check_rx.mark_unchanged();
                 match self.run_once(&stop).await? {
-                    RunOutcome::Succeeded => retry = RetrySchedule::default(),
-                    RunOutcome::Failed(_) => retry = retry.after_failure(),
+                    RunOutcome::Succeeded => retry_schedule = RetrySchedule::default(),
+                    RunOutcome::Failed(_) => retry_schedule = retry_schedule.after_failure(),
                     RunOutcome::Interrupted if stop.is_cancelled() => return Ok(()),
                     RunOutcome::Interrupted => {}
                 }
@@ -264,7 +264,7 @@ impl SetupRunner {
                     }
                 }
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
-                    retry.retry_at = None;
+                    retry_schedule.retry_at = None;
                 }
                 changed = self.health_check_rx.changed(),
                     if retry_at.is_some() || has_too_many_reboots =>
@@ -272,7 +272,7 @@ impl SetupRunner {
                     if changed.is_err() {
                         return Ok(());
                     }
-                    retry.retry_at = None;
+                    retry_schedule.retry_at = None;
                     self.state.reboot_count = 0;
                 }
             }
@@ -367,8 +367,14 @@ impl SetupRunner {
             }
             RunOutcome::Failed(failure) => {
                 let cause = failure.cause.as_str();
-                let output = failure.log_tail.as_str();
-                tracing::warn!(%id, run = run_number, how = cause, output, "pool setup failed");
+                let log_tail = failure.log_tail.as_str();
+                tracing::warn!(
+                    %id,
+                    run = run_number,
+                    how = cause,
+                    output = log_tail,
+                    "pool setup failed"
+                );
                 self.report_failure(id, failure);
             }
             RunOutcome::Interrupted => {
@@ -378,7 +384,7 @@ impl SetupRunner {
         Ok(outcome)
     }
 
-    /// If the script has requested a reboot, starts it. If a reboot is then under way, waits for it
+    /// Starts a reboot if the script has requested one. If a reboot is under way, waits for it
     /// instead of returning `outcome`.
     async fn handle_reboot(
         &mut self,
@@ -399,8 +405,8 @@ impl SetupRunner {
                 self.state.reboot_count += 1;
                 return RunOutcome::Failed(too_many_reboots_failure());
             }
-            let SetupOptions { reboot_command, search_path: path, .. } = &self.context.options;
-            if let Err(cause) = reboot::start(reboot_command, path).await {
+            let SetupOptions { reboot_command, search_path, .. } = &self.context.options;
+            if let Err(cause) = reboot::start(reboot_command, search_path).await {
                 return RunOutcome::Failed(RunFailure::from_cause(cause));
             }
         }
@@ -425,13 +431,13 @@ impl SetupRunner {
     /// contain a timestamp, and thousands of nodes would otherwise report every retry.
     fn report_failure(&self, id: SetupId, failure: &RunFailure) {
         let prefix = format!("{id} failed with {}", failure.cause);
-        let is_reported = self
+        let has_same_cause = self
             .status_tx
             .borrow()
             .unavailable_reason
             .as_ref()
             .is_some_and(|reason| reason.starts_with(&prefix));
-        if self.has_failed(id) && is_reported {
+        if self.has_failed(id) && has_same_cause {
             return;
         }
         let reason = match failure.last_line.as_str() {

@@ -112,16 +112,18 @@ async fn create_log_file(directory: &Path, run_number: u32) -> io::Result<tokio:
     options.open(current_path(directory, run_number)).await
 }
 
-/// Creates the directory, and deletes everything but the logs of the runs just before `run_number`.
+/// Creates the directory, and deletes everything in it but the logs of the last few runs before
+/// `run_number`.
 fn prepare_directory(directory: &Path, run_number: u32) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     for entry in fs::read_dir(directory)?.take(DIRECTORY_ENTRIES_MAX) {
         let path = entry?.path();
-        let entry_run = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u32>().ok());
-        let is_recent =
-            |entry_run: u32| entry_run < run_number && run_number - entry_run < SETUP_LOGS_MAX;
-        if !entry_run.is_some_and(is_recent) {
+        let entry_run_number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u32>().ok());
+        let is_recent = |entry_run_number: u32| {
+            entry_run_number < run_number && run_number - entry_run_number < SETUP_LOGS_MAX
+        };
+        if !entry_run_number.is_some_and(is_recent) {
             fs::remove_file(path)?;
         }
     }
@@ -141,7 +143,7 @@ pub(crate) fn read(paths: &Paths, runs_ago: u32) -> io::Result<Vec<u8>> {
         let stem = path.file_stem().filter(|_| is_log);
         run_numbers.extend(stem.and_then(|stem| stem.to_str()?.parse::<u32>().ok()));
     }
-    run_numbers.sort_unstable_by(|a, b| b.cmp(a));
+    run_numbers.sort_unstable_by(|left, right| right.cmp(left));
     let run_number = usize::try_from(runs_ago).ok().and_then(|runs_ago| run_numbers.get(runs_ago));
     let run_number = *run_number.ok_or(io::ErrorKind::NotFound)?;
     let mut bytes = Vec::new();

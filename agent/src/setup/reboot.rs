@@ -20,9 +20,11 @@ pub(super) async fn is_pending(since: SystemTime) -> bool {
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
-    let scheduled = Path::new(SCHEDULED_SHUTDOWN_FILE).metadata().and_then(|file| file.modified());
-    // A shutdown is scheduled, delayed and in progress in this order, so the checks cannot miss it.
-    scheduled.is_ok_and(|scheduled_at| scheduled_at >= since)
+    let schedule_mtime =
+        Path::new(SCHEDULED_SHUTDOWN_FILE).metadata().and_then(|file| file.modified());
+    // A shutdown is first scheduled, then delayed, then in progress. Checking in the same order
+    // cannot miss it.
+    schedule_mtime.is_ok_and(|scheduled_at| scheduled_at >= since)
         || is_shutdown_delayed().await
         || shutdown::is_in_progress().await
 }

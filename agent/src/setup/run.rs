@@ -133,7 +133,7 @@ impl SetupRun<'_> {
         };
         let process_group = process_group_of(&child);
         let time_limit = Duration::from_millis(self.setup.timeout_ms);
-        let end = tokio::select! {
+        let wait_outcome = tokio::select! {
             result = timeout(time_limit, supervise(&mut child, &mut pipe, &mut log)) => {
                 match result {
                     Ok(Ok(status)) => ScriptEnd::Exited(status),
@@ -143,8 +143,9 @@ impl SetupRun<'_> {
             }
             () = interrupt => ScriptEnd::Interrupted,
         };
-        // If the script has exited, its group was already killed, and the id may have been reused.
-        let has_exited = matches!(end, ScriptEnd::Exited(_));
+        // If the script has exited, its process group was already killed, and the group id may have
+        // been reused.
+        let has_exited = matches!(wait_outcome, ScriptEnd::Exited(_));
         if !has_exited && let Some(process_group) = process_group {
             kill_process_group(process_group);
         }
@@ -154,7 +155,7 @@ impl SetupRun<'_> {
             log_tail: log.tail(),
             exit_code,
         };
-        let outcome = match end {
+        let outcome = match wait_outcome {
             ScriptEnd::Exited(status) if status.success() => return RunOutcome::Succeeded,
             ScriptEnd::Exited(status) => {
                 RunOutcome::Failed(failure_with_log(describe_exit(status), status.code()))

@@ -62,15 +62,15 @@ impl TestNode {
     fn start_agent(&mut self) {
         let node_files = self.node_files();
         let context = self.context();
-        let file = SetupFile::load(&node_files).unwrap();
-        let request = SetupRequest { desired: file.desired.clone(), is_confirmed: false };
+        let setup_file = SetupFile::load(&node_files).unwrap();
+        let request = SetupRequest { desired: setup_file.desired.clone(), is_confirmed: false };
         self.request_tx.send_replace(request);
-        let status_tx = watch::Sender::new(file.stored_status(context.boot));
+        let status_tx = watch::Sender::new(setup_file.stored_status(context.boot));
         let status_rx = status_tx.subscribe();
         let runner = SetupRunner {
             context,
             node_files,
-            state: file,
+            state: setup_file,
             request_rx: self.request_tx.subscribe(),
             health_check_rx: self.health_check_tx.subscribe(),
             status_tx,
@@ -90,7 +90,7 @@ impl TestNode {
     fn set_setup(&self, revision: u32, script: &str) {
         let setup = Setup {
             script: script.to_string(),
-            variables: vec![("OWN".into(), "mine".into())],
+            variables: vec![("CUSTOM".into(), "value".into())],
             timeout_ms: SETUP_TIMEOUT_MS_DEFAULT,
         };
         let setup = Some(setup).filter(|_| !script.is_empty());
@@ -132,7 +132,7 @@ impl TestNode {
 async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "still not: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         sleep(Duration::from_millis(5)).await;
     }
 }
@@ -153,10 +153,10 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     node.start_agent();
     node.set_setup(
         1,
-        &format!("{count_run}; echo $OWN $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
+        &format!("{count_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
     );
     assert_eq!(node.wait_for_stage(1, SetupStage::Done).await, "");
-    assert_eq!((node.log().as_str(), node.line_count("count")), ("mine n1 gpu\n", 1));
+    assert_eq!((node.log().as_str(), node.line_count("count")), ("value n1 gpu\n", 1));
     node.stop_agent().await;
     // A restarted agent reports the success, and does not run the script again.
     node.start_agent();
@@ -183,7 +183,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
 #[tokio::test]
 async fn a_failure_reports_its_last_line_and_is_retried_on_request() {
     let mut node = TestNode::new();
-    let success_file = node.path("gate");
+    let success_file = node.path("succeed");
     let count_file = node.path("count");
     let script = format!(
         "echo x >> {}; [ -e {} ] && exit 0; echo no mirror >&2; exit 3",
@@ -242,14 +242,13 @@ async fn a_success_kills_the_process_group_but_not_a_daemon() {
     let daemon_pid_file = node.path("daemon");
     let child_pid_file = node.path("child");
     // The daemon writes its pid after it has left the process group, and the script waits for that.
-    let command = format!(
+    let script = format!(
         "setsid sh -c 'echo $$ > {daemon}; exec sleep 1000' >/dev/null 2>&1 & \
          until [ -s {daemon} ]; do sleep 0.01; done; sleep 1001 & echo $! > {}",
         child_pid_file.display(),
         daemon = daemon_pid_file.display(),
     );
-    let setup =
-        Setup { script: command, variables: Vec::new(), timeout_ms: SETUP_TIMEOUT_MS_DEFAULT };
+    let setup = Setup { script, variables: Vec::new(), timeout_ms: SETUP_TIMEOUT_MS_DEFAULT };
     let context = node.context();
     let run = SetupRun { context: &context, number: 1, setup: &setup, pool: "gpu" };
     assert_eq!(run.execute(std::future::pending()).await, RunOutcome::Succeeded);
@@ -273,12 +272,15 @@ async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
     node.set_setup(1, &script);
     wait_until("the script runs", || has_complete_line(&pid_file)).await;
     // Simulate an agent crash: the file records an active run, and one of its processes survives.
-    let file = SetupFile::load(&node.node_files()).unwrap();
-    assert!(file.is_running && file.last_success.is_none());
+    let setup_file = SetupFile::load(&node.node_files()).unwrap();
+    assert!(setup_file.is_running && setup_file.last_success.is_none());
     let agent = node.agent.take().unwrap();
     let orphan = std::process::Command::new("sleep")
         .arg("1000")
-        .env("YARD_SETUP_RUN", format!("{}:{}", node.path("agent").display(), file.last_run_number))
+        .env(
+            "YARD_SETUP_RUN",
+            format!("{}:{}", node.path("agent").display(), setup_file.last_run_number),
+        )
         .spawn();
     let mut orphan = orphan.unwrap();
     agent.task.abort();
@@ -296,7 +298,7 @@ async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
 #[tokio::test]
 async fn a_script_may_request_a_limited_number_of_reboots() {
     let mut node = TestNode::new();
-    let success_file = node.path("gate");
+    let success_file = node.path("succeed");
     let reboots_file = node.path("reboots");
     let script = format!("[ -e {} ] || exit 194", success_file.display());
     node.start_agent();

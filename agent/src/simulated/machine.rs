@@ -1,4 +1,5 @@
-//! Fake hardware, and a driver for the real automaton that starts timers instead of processes.
+//! Fake hardware, and a driver for the real agent automaton that starts timers instead of
+//! processes.
 
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::watch;
@@ -127,7 +128,8 @@ impl SimulatedMachine {
     /// Creates the shim of an assignment, unless it exists.
     pub(super) fn add_shim(&mut self, assignment: &DesiredAssignment, detail: &internal::Detail) {
         let Some(first_link) = assignment.chain.0.first() else { return };
-        let duration_ms = detail
+        // A numeric suffix of the job's name is the duration of its tasks.
+        let task_duration_ms = detail
             .job_name
             .rsplit('-')
             .next()
@@ -147,7 +149,7 @@ impl SimulatedMachine {
             idle_ms_by_rank: Vec::new(),
         };
         self.shims.entry(assignment.id).or_insert(Shim {
-            task_duration_ms: duration_ms,
+            task_duration_ms,
             usage,
             task_count: 0,
             started_count: 0,

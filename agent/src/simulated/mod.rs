@@ -72,7 +72,7 @@ impl SimulatedAgent {
             name: name.into(),
             inventory: inventory.to_payload()?,
         };
-        let mut retries = 0..JOIN_RETRIES;
+        let mut remaining_retries = 0..JOIN_RETRIES;
         let (response, pinned_authority) = loop {
             let try_join = async {
                 let (channel, pinned_authority) =
@@ -81,7 +81,9 @@ impl SimulatedAgent {
                 Ok::<_, Error>((response.into_inner(), pinned_authority))
             };
             match try_join.await {
-                Err(_) if retries.next().is_some() => tokio::time::sleep(JOIN_RETRY_DELAY).await,
+                Err(_) if remaining_retries.next().is_some() => {
+                    tokio::time::sleep(JOIN_RETRY_DELAY).await
+                }
                 result => break result?,
             }
         };
@@ -121,19 +123,19 @@ impl SimulatedAgent {
             arbiter_terms: None,
         };
         // A simulated node has no arbiters and uses no relay, so these values never change.
-        let (_, terms) = watch::channel(None);
+        let (_, arbiter_terms) = watch::channel(None);
         let (_, leader_relay) = watch::channel(None);
         let renewer = LeaseRenewer {
             holder: lease_holder,
             cluster: cluster.clone(),
-            arbiter_terms: terms,
+            arbiter_terms,
             leader_relay,
             new_leases: new_lease_rx,
             current_lease: lease_tx,
         };
-        let mut tasks = tokio::task::JoinSet::new();
-        tasks.spawn(renewer.run(CancellationToken::new()));
-        tasks.spawn(upload_samples(cluster.clone(), usage_rx));
+        let mut tokio_tasks = tokio::task::JoinSet::new();
+        tokio_tasks.spawn(renewer.run(CancellationToken::new()));
+        tokio_tasks.spawn(upload_samples(cluster.clone(), usage_rx));
         format!("{:?}", control::maintain_stream(&cluster, &mut stream_handler).await).into()
     }
 }
@@ -147,7 +149,7 @@ async fn upload_samples(cluster: Arc<Cluster>, usage_rx: watch::Receiver<Vec<Usa
         series.add_samples(&usage_rx.borrow(), yard_agent_sys::wall_ms());
         let latest_upload_at = Instant::now() + sample_upload_delay(&cluster);
         upload_at = upload_at.into_iter().chain([latest_upload_at]).min();
-        // Upload now if the next sample would come too late.
+        // Upload now only if the upload is due before the next sample.
         let next_sample_at = Instant::now() + SAMPLE_INTERVAL;
         if upload_at.take_if(|upload_at| *upload_at < next_sample_at).is_none() {
             continue;

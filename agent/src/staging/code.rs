@@ -108,8 +108,8 @@ async fn download_to_cache(
     let partial_bundle = PartialBundle::begin(&context.code_cache, bundle_hash)
         .map_err(|error| error.to_string())?;
     let may_use_peers = context.code_cache.may_use_peers();
-    // If this node cannot reach its peers, they presumably cannot reach it, so it offers no
-    // download.
+    // If this node cannot reach its peers, they presumably cannot reach it, so it does not offer
+    // its download to them.
     let secret_name = if may_use_peers {
         Bytes::copy_from_slice(&partial_bundle.secret_name())
     } else {
@@ -134,7 +134,7 @@ async fn download_to_cache(
                         .map_err(|error| error.to_string())?);
                 }
                 Err(DownloadFailure::Other(error)) => last_error = error,
-                Err(lost @ DownloadFailure::BundleLost(_)) => return Err(lost),
+                Err(failure @ DownloadFailure::BundleLost(_)) => return Err(failure),
             }
             if download.partial_bundle.received_bytes() > received_bytes_max {
                 received_bytes_max = download.partial_bundle.received_bytes();

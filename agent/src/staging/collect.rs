@@ -65,21 +65,22 @@ async fn collect_outputs(staged: &StagedAssignment) {
         let undeclared_dir =
             Path::new(&collection_plan.destination).join(&collection_plan.undeclared_output_name);
         let collector_result = run_collector(staged, &collection_plan, &undeclared_dir).await;
-        let mut notes =
+        let mut warnings =
             collector_result.unwrap_or_else(|error| failure_notes(&collection_plan, &error));
-        let mut take_note = |name: &str| truncate_note(&notes.remove(name).unwrap_or_default());
+        let mut take_warning =
+            |name: &str| truncate_note(&warnings.remove(name).unwrap_or_default());
         for output in &mut record.outputs {
-            output.collection_error = take_note(&output.name);
+            output.collection_error = take_warning(&output.name);
         }
-        let undeclared_note = take_note(&collection_plan.undeclared_output_name);
-        if has_no_files(&undeclared_dir) && undeclared_note.is_empty() {
+        let undeclared_warning = take_warning(&collection_plan.undeclared_output_name);
+        if has_no_files(&undeclared_dir) && undeclared_warning.is_empty() {
             let _ = fs::remove_dir(&undeclared_dir);
         } else {
             let expiry_wall_ms =
                 record.guaranteed_until_wall_ms.min(wall_ms() + UNDECLARED_OUTPUT_RETENTION_MS);
             record.undeclared = Some(UndeclaredFiles {
                 name: collection_plan.undeclared_output_name,
-                collection_error: undeclared_note,
+                collection_error: undeclared_warning,
                 expiry_wall_ms,
             });
         }
@@ -101,7 +102,7 @@ async fn collect_outputs(staged: &StagedAssignment) {
     let _ = fs::remove_file(staged.shim_dir.join(COLLECTION_PLAN_FILE));
 }
 
-/// The same note for each output and for the undeclared files, after the collector has failed.
+/// The same warning for each output and for the undeclared files, after the collector has failed.
 fn failure_notes(collection_plan: &CollectionPlan, error: &io::Error) -> CollectionWarnings {
     let output_names = collection_plan.outputs.iter().map(|output| &output.name);
     let undeclared_name =
@@ -110,7 +111,7 @@ fn failure_notes(collection_plan: &CollectionPlan, error: &io::Error) -> Collect
     names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
 }
 
-/// A new record for an attempt that has just finished, without notes or copies.
+/// A new record for an attempt that has just finished, without collection errors or copies.
 pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
     let to_output =
         |spec: &OutputSpec| DeclaredOutput { name: spec.id.to_string(), ..Default::default() };
@@ -124,8 +125,9 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
     }
 }
 
-/// Adds the notes of the stored record, which an earlier agent or another assignment of the gang
-/// wrote. The stored list of copies is dropped, since files may have been added.
+/// Adds the collection errors and undeclared files of the stored record, which an earlier agent
+/// process or another assignment of the gang wrote. The stored list of copies is dropped, since
+/// files may have been added.
 fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> OutputRecord {
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {

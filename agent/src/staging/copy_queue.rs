@@ -68,7 +68,7 @@ impl AttemptKey {
 }
 
 /// Queues an output whose copies the coordinators have lost. `fallback_record` is used if its
-/// attempt has no stored record. Blocks.
+/// attempt has no stored record. Performs blocking I/O.
 pub(crate) fn requeue_output(
     paths: &Paths,
     (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
@@ -106,8 +106,8 @@ pub(super) async fn run(context: Arc<StageContext>) {
     }
 }
 
-/// Retries an attempt's missing copies. Returns false, without trying, if the attempt's assignment
-/// still exists: its output stage makes the copies.
+/// Retries an attempt's missing copies. Returns `false`, without trying, if the attempt's
+/// assignment still exists: its `OutputCopyStage` makes the copies.
 async fn retry_unless_active(context: &StageContext, key: AttemptKey) -> bool {
     let Some(mut record) = OutputRecord::read(&key.directory(&context.paths)) else {
         key.dequeue(&context.paths);

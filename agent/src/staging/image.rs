@@ -21,7 +21,7 @@ use yard_core::feature;
 use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec, PullPolicy};
 use yard_proto::internal::{PinImageRequest, TreeSource};
 
-/// How many times a node waits at a coordinator for another node to resolve the tag, before it
+/// How many requests a node makes to a coordinator while another node resolves the tag, before it
 /// queries the registry itself.
 const PIN_REQUESTS_MAX: u32 = 6;
 
@@ -58,8 +58,8 @@ impl Stage for ImageStage {
 }
 
 /// Converts a pull failure into a start failure. If a job's credentials are rejected although it
-/// had access to its image, it waits for renewed credentials: it may have run for days, while the
-/// passwords of cloud registries expire within hours.
+/// had access to its image, the failure makes the job wait for renewed credentials: it may have run
+/// for days, while the passwords of cloud registries expire within hours.
 fn to_start_failure(
     image_name: &str,
     failure: &ImageFailure,
@@ -75,7 +75,8 @@ fn to_start_failure(
          `yard secret set` or `yard image login`, and the next attempt uses them; if other nodes \
          have a credential helper, this node needs it too"
     );
-    // Before `OPERATIONS`, agents cannot decode `ImageCredentials` in the attempt's record.
+    // Before the feature level `OPERATIONS`, agents cannot decode `ImageCredentials` in the
+    // attempt's record.
     let is_step_supported = feature_level >= feature::OPERATIONS;
     let step = if is_step_supported { PrepareStep::ImageCredentials } else { PrepareStep::Image };
     StartFailure { step, reason }
@@ -117,24 +118,26 @@ async fn pull_image(
     let settings = &staged.context.images.settings;
     // A job's own credentials take precedence over the node's credential helper.
     let uses_shared_credentials = matches!(image.login, None | Some(ImageLogin::Cluster));
-    let (host, helper, grantee_name) = match &reference {
+    let (host, credential_helper, grantee_name) = match &reference {
         Reference::File(_) => (None, None, format!("account {}", account.uid)),
         Reference::Registry(remote) => {
-            let helper = settings
+            let credential_helper = settings
                 .helper_for(remote, Some(&assignment.workspace))
                 .filter(|_| uses_shared_credentials);
             let job_grantee_name = || grantee_name_of(image.login.as_ref(), assignment, account);
             (
                 Some(remote.host.clone()),
-                helper,
-                helper.map_or_else(job_grantee_name, CredentialHelper::grantee_name),
+                credential_helper,
+                credential_helper.map_or_else(job_grantee_name, CredentialHelper::grantee_name),
             )
         }
     };
     let host = host.as_deref();
     let fetch_credentials = move || -> StageFuture<'_, _> {
-        match helper {
-            Some(helper) => Box::pin(async move { helper.fetch_credentials().await.map(Some) }),
+        match credential_helper {
+            Some(credential_helper) => {
+                Box::pin(async move { credential_helper.fetch_credentials().await.map(Some) })
+            }
             None => {
                 Box::pin(fetch_job_credentials(staged, image, account, host.unwrap_or_default()))
             }
@@ -146,12 +149,12 @@ async fn pull_image(
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
     };
-    let workspace = uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
-    let login = Box::new(fetch_credentials);
+    let workspace_grantee_name =
+        uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
     let requester = Requester {
         grantee_name,
-        workspace_grantee_name: workspace,
-        fetch_credentials: login,
+        workspace_grantee_name,
+        fetch_credentials: Box::new(fetch_credentials),
         identity,
         volume,
         pull_policy: image.pull_policy,
@@ -238,6 +241,7 @@ async fn pin_at_coordinator(
         let response = link::call_on_control_connection(&staged.context.cluster, &call)
             .await
             .map_err(ImageFailure::node_error)?;
+        // `is_awaited` means that another node is still resolving the tag.
         if !response.is_awaited {
             return Ok(<[u8; 32]>::try_from(&*response.digest).ok().map(Digest));
         }
@@ -245,8 +249,8 @@ async fn pin_at_coordinator(
     Ok(None)
 }
 
-/// The name under which the node's image records grant access to these credentials. It is stable
-/// across password changes.
+/// The grantee name of these credentials: the name under which the node records who may use a
+/// cached image. It is stable across password changes.
 fn grantee_name_of(
     login: Option<&ImageLogin>,
     assignment: &Assignment,

@@ -52,7 +52,8 @@ impl<'a> FailoverClient<'a> {
         FailoverClient { context, coordinator_index, client: RefCell::new(None) }
     }
 
-    /// The tasks or nodes that have an input.
+    /// Asks which tasks of the producing job have an input, or which nodes have it if `location`
+    /// names a task or the job is not an array.
     pub(super) async fn describe_input(
         &self,
         location: &InputPlace,
@@ -136,9 +137,9 @@ impl TaskOutput<'_> {
         loop {
             let Some(pieces) = &mut file.pieces else {
                 let request = &file.request;
-                let open =
+                let open_stream =
                     async |mut client: link::Client| client.read_input(request.clone()).await;
-                file.pieces = Some(self.client.call_with_retries(deadline, open).await?);
+                file.pieces = Some(self.client.call_with_retries(deadline, open_stream).await?);
                 continue;
             };
             match with_timeout(pieces.message()).await {
@@ -177,8 +178,9 @@ impl RemoteDirectory for TaskOutput<'_> {
         let location = self.location_of(node_index, path);
         let request =
             ListInputRequest { place: location, after_name: after_name.into(), entries_max };
-        let list = async |mut client: link::Client| client.list_input(request.clone()).await;
-        let response = self.client.call_with_retries(Instant::now() + RETRY_TIMEOUT, list).await?;
+        let list_page = async |mut client: link::Client| client.list_input(request.clone()).await;
+        let response =
+            self.client.call_with_retries(Instant::now() + RETRY_TIMEOUT, list_page).await?;
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
         Ok(ListingPage {
             entries: response.entries.into_iter().map(name_and_kind).collect(),

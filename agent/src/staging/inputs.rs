@@ -27,7 +27,7 @@ use yard_runtime::download::{
 };
 use yard_runtime::shutdown::CancellationToken;
 
-/// The limit on the missing files that a failure names, and on the notes that are logged for one
+/// The maximum number of missing files that a failure names, and of notes that are logged for one
 /// input.
 const LISTED_ITEMS_MAX: usize = 10;
 
@@ -168,10 +168,10 @@ impl OutputPath<'_> {
         destination: &Path,
     ) -> Result<Report, InputProblem> {
         let sources = self.client.describe_input(&location).await?;
-        let mut total = Report::default();
+        let mut total_report = Report::default();
         if sources.tasks.is_empty() {
             let should_create_directory = false;
-            total = self
+            total_report = self
                 .download_task(
                     location.clone(),
                     sources.nodes,
@@ -202,16 +202,16 @@ impl OutputPath<'_> {
                     InputProblem::Transient(prefix_with_task(reason))
                 }
             })?;
-            total.files += report.files;
-            total
+            total_report.files += report.files;
+            total_report
                 .notes
                 .extend(report.notes.into_iter().take(LISTED_ITEMS_MAX).map(prefix_with_task));
         }
-        Ok(total)
+        Ok(total_report)
     }
 
     /// Downloads one task's output. If that is a single file, it is stored as `destination`, or
-    /// inside it with `should_create_directory`.
+    /// inside it if `should_create_directory` is set.
     async fn download_task(
         &self,
         location: InputPlace,
@@ -271,7 +271,7 @@ fn create_private_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a directory that all users can read, unless it exists.
+/// Creates a directory unless it exists, and makes it readable by all users.
 fn create_readable_directory(path: &Path) -> io::Result<()> {
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),

@@ -36,9 +36,9 @@ use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_core::launch::LaunchSpec;
 
 /// The stages in fetch order; they save and release in reverse order. Secrets are fetched before
-/// volumes, which need them. The later stages may read from volumes, and the image is the first of
-/// these, since other nodes wait for its layers. On saving, outputs are collected first and copied
-/// last, since copying may wait for a coordinator until the deadline.
+/// volumes, which need them. The later stages may read from volumes. Among them, the image is
+/// fetched first, since other nodes wait for its layers. On saving, outputs are collected first and
+/// copied last, since copying may wait for a coordinator until the deadline.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::OutputCopyStage,
     &secrets::SecretsStage,
@@ -68,7 +68,7 @@ pub(crate) type StageFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>
 pub(crate) struct StageContext {
     pub(crate) node_name: String,
     pub(crate) paths: Paths,
-    /// The `yard` executable.
+    /// The path of the agent's own executable.
     pub(crate) program: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::DriverHandle>,

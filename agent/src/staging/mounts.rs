@@ -114,14 +114,13 @@ impl Stage for MountsStage {
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
-            // Without the record of binds, nothing was mounted.
+            // Without a bind list, nothing was mounted.
             let Some(binds) = read_binds(&staged.shim_dir) else { return };
-            let assignment_tag = assignment_tag(staged.shim_input.id);
+            let consumer = assignment_tag(staged.shim_input.id);
             for bind in binds.mounts.iter().rev() {
                 if let BindSource::Volume(directory) = &bind.source {
                     let is_unresponsive = staged.context.volumes.is_unresponsive(directory);
-                    release(&staged.context.program, directory, &assignment_tag, is_unresponsive)
-                        .await;
+                    release(&staged.context.program, directory, &consumer, is_unresponsive).await;
                 }
             }
         })
@@ -152,7 +151,7 @@ fn describe_lost_files(directory: &str) -> Option<String> {
     (count > 0).then(|| format!("files that were not uploaded ({count}): {names}{suffix}"))
 }
 
-/// The assignment's binds of volumes that the node mounts, each with its volume's directory.
+/// The assignment's bind mounts of node-wide volumes, each with its volume's directory.
 fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String)> + use<> {
     let binds = read_binds(&staged.shim_dir).into_iter().flat_map(|binds| binds.mounts);
     binds.filter_map(|bind| match &bind.source {
@@ -193,7 +192,7 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
     let groups = identity.map_or_else(|| vec![agent_gid], |identity| identity.groups);
     let scratch =
         staged.context.paths.scratch(staged.shim_input.assignment.job, staged.shim_input.id);
-    // Mounts that the job did not request come from its pool.
+    // A mount that the job did not request comes from its pool, and is not required.
     let job_spec = JobSpec::from_json(&staged.shim_input.assignment.job_file_json).ok();
     let requested_mounts = job_spec.iter().flat_map(|job_spec| &job_spec.mounts);
     let requested_paths: Vec<&str> = requested_mounts.map(|mount| mount.path.as_str()).collect();
@@ -243,9 +242,9 @@ fn source_and_request(
 ) -> Result<(BindSource, Option<HelperRequest>), String> {
     let kind = find_kind(&spec.kind)?;
     if !kind.is_node_wide() {
-        let size = spec.options.iter().find(|(name, _)| **name == *"size");
+        let size_option = spec.options.iter().find(|(name, _)| **name == *"size");
         let source = match kind.name {
-            "tmpfs" => BindSource::Tmpfs(size.map(|(_, value)| value.to_string())),
+            "tmpfs" => BindSource::Tmpfs(size_option.map(|(_, value)| value.to_string())),
             _ => BindSource::Local(spec.source.to_string()),
         };
         return Ok((source, None));
@@ -257,10 +256,10 @@ fn source_and_request(
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_assignment));
     let paths = &staged.context.paths;
     let directory = paths.volume_mounts().join(&key).to_string_lossy().into_owned();
-    let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
+    let cache_prefix = paths.volume_caches().join(&key).to_string_lossy().into_owned();
     let mut programs = staged.shim_input.settings.volume_programs.iter();
-    let program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
-    let program = program.map(|(_, path)| path.clone());
+    let custom_program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
+    let custom_program = custom_program.map(|(_, path)| path.clone());
     let cgroups =
         staged.shim_input.settings.cgroups().create_cgroup(CLIENT_CGROUP, &CgroupLimits::default());
     let cgroups = cgroups.map_err(|error| error.to_string())?;
@@ -272,8 +271,8 @@ fn source_and_request(
         owner,
         credentials,
         cgroups,
-        cache_prefix: cache,
-        custom_program: program,
+        cache_prefix,
+        custom_program,
         proxy: None,
     };
     let operation = Operation::Mount(Box::new(mount_request));
@@ -291,8 +290,8 @@ fn volume_credentials(
     Secrets(secrets): &Secrets,
 ) -> Result<Option<String>, String> {
     let Some(name) = &spec.secret else { return Ok(None) };
-    let value = secrets.iter().find(|secret| *secret.name == **name);
-    let text = value.and_then(|secret| String::from_utf8(secret.data.clone()).ok());
+    let matching_secret = secrets.iter().find(|secret| *secret.name == **name);
+    let text = matching_secret.and_then(|secret| String::from_utf8(secret.data.clone()).ok());
     text.map(Some).ok_or_else(|| format!("its secret {name} is missing or not valid UTF-8"))
 }
 

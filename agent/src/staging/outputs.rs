@@ -1,8 +1,8 @@
 //! The stage that copies outputs to two coordinators, in case their node is lost. An output that is
 //! too large stays on the node only.
 //!
-//! While no coordinator is reachable, the attempt does not finish, up to the save deadline. The
-//! [`super::copy_queue`] retries the copies that are still missing then.
+//! While no coordinator is reachable, the attempt's completion is delayed, at most until the save
+//! deadline. The [`super::copy_queue`] retries the copies that are still missing then.
 
 use super::collect::{new_record, truncate_note};
 use super::copy_queue::AttemptKey;
@@ -31,13 +31,14 @@ use yard_agent_data::outputs::kept_outputs;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::launch::LaunchSpec;
-use yard_proto::internal::put_output_request::What;
+use yard_proto::internal::put_output_request::What as Part;
 use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest};
 use yard_runtime::backoff::Backoff;
 
 /// The timeout for archiving one output, and separately for sending it to one coordinator.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// How long a restarted coordinator may need to apply the log up to an attempt.
+/// How long a restarted coordinator may need to apply the Raft log up to the entry that created an
+/// attempt.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first delay between two rounds of copies.
@@ -117,7 +118,7 @@ pub(super) async fn copy_missing(
         });
         match outcome {
             CopyOutcome::Done => key.dequeue(&paths),
-            // Enqueue the attempt again: the first try may have failed on a full disk.
+            // Enqueue the attempt again: the first enqueue may have failed on a full disk.
             CopyOutcome::RetryLater | CopyOutcome::AttemptUnknown | CopyOutcome::Unreachable => {
                 key.enqueue(&paths)?
             }
@@ -201,14 +202,15 @@ async fn copy_output(
     if output.coordinators_with_copy.is_empty() { outcome } else { CopyOutcome::RetryLater }
 }
 
-/// Whether an output has files, and is within the limits for copies.
+/// Whether an output has files, and is within the limits for copies, which are those of a code
+/// bundle.
 async fn should_copy(directory: &Path) -> bool {
     let directory = directory.to_path_buf();
     let size = spawn_blocking(move || directory_size(&directory)).await;
     // If the size is unknown, try to copy the output.
-    let DirectorySize { bytes, file_count: files } =
+    let DirectorySize { bytes, file_count } =
         size.unwrap_or(DirectorySize { bytes: 0, file_count: 1 });
-    bytes <= CODE_BYTES_MAX && (1..=CODE_FILES_MAX).contains(&(files as usize))
+    bytes <= CODE_BYTES_MAX && (1..=CODE_FILES_MAX).contains(&(file_count as usize))
 }
 
 /// The outcome of a failed upload, and its description for users.
@@ -272,7 +274,7 @@ async fn upload_archive(
     let archive = Arc::clone(archive);
     let (request_tx, request_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let reader_task = spawn_blocking(move || {
-        let mut next_message = Some(What::Head(header));
+        let mut next_message = Some(Part::Head(header));
         let mut offset = 0;
         while let Some(message) = next_message {
             // If the coordinator stops reading, its response gives the reason.
@@ -283,7 +285,7 @@ async fn upload_archive(
             let read_bytes = archive.read_at(&mut data, offset).unwrap_or(0);
             data.truncate(read_bytes);
             offset += data.len() as u64;
-            next_message = (!data.is_empty()).then(|| What::Data(data.into()));
+            next_message = (!data.is_empty()).then(|| Part::Data(data.into()));
         }
     });
     let upload_result = client.put_output(ReceiverStream::new(request_rx)).await;

@@ -23,14 +23,14 @@ use yard_runtime::shutdown::CancellationToken;
 /// A stage that takes longer is reported as slow.
 const SLOW_STAGE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// Runs until `stop` is cancelled. The next agent repeats any unfinished work.
+/// Runs until `stop` is cancelled. Unfinished work is repeated when the agent restarts.
 pub(crate) async fn run(
     context: Arc<StageContext>,
     mut request_rx: mpsc::Receiver<StageRequest>,
     stop: CancellationToken,
 ) {
     let paths = context.paths.clone();
-    let program = context.program.clone();
+    let agent_executable = context.program.clone();
     let mut runner = StageRunner {
         context,
         tokio_tasks: JoinSet::new(),
@@ -47,7 +47,7 @@ pub(crate) async fn run(
         };
         // Both sweeps remove leftovers of assignments that this agent does not know.
         let _ = tokio::task::spawn_blocking(sweep_secrets).await;
-        mounts::clean_up_leftovers(&paths, &program).await;
+        mounts::clean_up_leftovers(&paths, &agent_executable).await;
     });
     loop {
         tokio::select! {
@@ -188,10 +188,10 @@ fn load_assignment(
     id: AssignmentId,
 ) -> Result<StagedAssignment, StartFailure> {
     let shim_dir = context.paths.shim_dir(id);
-    let loaded = read_shim_input(&shim_dir)
+    let load_result = read_shim_input(&shim_dir)
         .and_then(|shim_input| Ok((shim_input.assignment.launch_spec()?, shim_input)));
-    let (launch, shim_input) =
-        loaded.map_err(|error| StartFailure { step: error.step(), reason: error.to_string() })?;
+    let (launch, shim_input) = load_result
+        .map_err(|error| StartFailure { step: error.step(), reason: error.to_string() })?;
     Ok(StagedAssignment { shim_input, launch, shim_dir, context: context.clone() })
 }
 

@@ -73,8 +73,8 @@ pub(super) async fn fetch_all(
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     let response =
         link::call_any_with_status(&staged.context.cluster, call).await.map_err(|status| {
-            // Before `OPERATIONS`, agents cannot decode `SecretKey` in the attempt's record, so
-            // keep `step`.
+            // Before the feature level `OPERATIONS`, agents cannot decode `SecretKey` in the
+            // attempt's record, so keep `step`.
             let is_step_supported =
                 staged.shim_input.assignment.feature_level >= feature::OPERATIONS;
             let is_key_lost = is_step_supported && status.code() == tonic::Code::DataLoss;

@@ -1,4 +1,5 @@
 //! Fetches the current secrets of mounted volumes, and passes changed ones to their mount clients.
+//! A mount's **key** is the value of its secret that the client currently uses.
 
 use crate::cluster::{Cluster, link};
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ pub(super) struct MountWithSecret {
 /// could not be fetched.
 pub(super) async fn refresh(
     cluster: &Cluster,
-    program: &Path,
+    agent_executable: &Path,
     mounts: Vec<MountWithSecret>,
 ) -> Vec<(String, RotationOutcome)> {
     let mut secrets_by_assignment: BTreeMap<AssignmentId, Option<Vec<NamedSecret>>> =
@@ -42,7 +43,7 @@ pub(super) async fn refresh(
         if let Some(secrets) = &secrets {
             let entry = secrets.iter().find(|entry| *entry.name == *secret_name);
             let value = entry.and_then(|entry| entry.value.as_ref()).map(|value| &value.data[..]);
-            let outcome = rotate_secret(program, &directory, value).await;
+            let outcome = rotate_secret(agent_executable, &directory, value).await;
             outcomes.push((directory, outcome));
         }
         secrets_by_assignment.insert(assignment, secrets);

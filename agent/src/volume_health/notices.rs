@@ -17,13 +17,14 @@ use yard_core::agent::AssignmentId;
 
 /// How much of the end of a log is searched for an error message.
 const TAIL_BYTES: usize = 4 * 1024;
-/// The problem of a mount that could not switch to the new value of its secret.
+/// The problem that is reported for a mount that could not switch to the new value of its secret.
 const OLD_KEY_PROBLEM: &str = "still uses its previous key";
 
 /// Messages by topic. A job's log gets one message per topic, until its cause clears and recurs.
 type MessagesByTopic = BTreeMap<&'static str, String>;
 
-/// The state of a mount's key, and the messages that each assignment has received.
+/// The state of a mount's key (the secret value that it uses), and the messages that each
+/// assignment has received.
 #[derive(Debug, Default)]
 pub(super) struct VolumeNotices {
     /// Why the mount could not switch to the new value of its secret.
@@ -61,7 +62,7 @@ impl VolumeNotices {
     }
 
     /// Returns the messages that an assignment has not received yet, and marks them as received.
-    /// `fault` is the problem of a failing mount, and `errors` are those that its client has
+    /// `fault` is the problem of a failing mount, and `errors` are those that its mount client has
     /// logged.
     pub(super) fn take_new_messages(
         &mut self,
@@ -77,20 +78,21 @@ impl VolumeNotices {
         }
         if let Some(reason) = &self.rotation_failure {
             let message = format!(
-                "the volume's secret has changed, but the mount {OLD_KEY_PROBLEM}: {reason}. Writes are \
-                 lost if that key is revoked; a new attempt uses the current secret: yard requeue"
+                "the volume's secret has changed, but the mount {OLD_KEY_PROBLEM}: {reason}. \
+                 Writes are lost if that key is revoked; a new attempt uses the current secret: \
+                 yard requeue"
             );
             current_messages.insert("key", message);
         }
-        let notified_topics =
+        let previous_topics =
             self.notified_topics.insert(id, current_messages.keys().copied().collect());
         current_messages
-            .retain(|topic, _| !notified_topics.iter().flatten().any(|notified| notified == topic));
+            .retain(|topic, _| !previous_topics.iter().flatten().any(|notified| notified == topic));
         let mut messages: Vec<String> = current_messages.into_values().collect();
-        if let Some((effect, unnotified)) = &mut self.last_rotation
-            && unnotified.contains(&id)
+        if let Some((effect, unnotified_assignments)) = &mut self.last_rotation
+            && unnotified_assignments.contains(&id)
         {
-            unnotified.retain(|other_id| *other_id != id);
+            unnotified_assignments.retain(|other_id| *other_id != id);
             messages.push(format!("the volume's secret has changed; {effect}"));
         }
         messages
@@ -160,10 +162,10 @@ impl JobLog {
         let Ok(file) = yard_agent_sys::open_as_root_or_owner(&self.path, &options) else {
             return false;
         };
-        let log_bytes = file.metadata().map_or(0, |metadata| metadata.len());
+        let log_size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
         let mut tail = [0; TAIL_BYTES];
         let read_bytes =
-            file.read_at(&mut tail, log_bytes.saturating_sub(TAIL_BYTES as u64)).unwrap_or(0);
+            file.read_at(&mut tail, log_size_bytes.saturating_sub(TAIL_BYTES as u64)).unwrap_or(0);
         String::from_utf8_lossy(&tail[..read_bytes]).contains(text)
     }
 }

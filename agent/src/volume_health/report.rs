@@ -60,7 +60,8 @@ pub(super) fn build_mount_details(
     }
 }
 
-/// Truncates the report to its size limits. Healthy volumes and their uses are dropped first.
+/// Truncates the list of volumes to the size limits of the node's report. Healthy volumes and their
+/// uses are dropped first.
 pub(super) fn truncate_report(volumes: &mut Vec<VolumeStatus>) {
     volumes.sort_by_key(|volume| volume.details.problem.is_empty());
     volumes.truncate(MOUNTS_REPORTED_MAX);
@@ -113,14 +114,14 @@ pub(crate) fn with_unavailable_volumes(
     let blocking_volumes = volumes.iter().filter(|volume| volume.blocks_jobs);
     let mut missing_capabilities: Vec<Capability> =
         blocking_volumes.filter_map(to_missing_capability).collect();
-    missing_capabilities.sort_by(|a, b| a.name.cmp(&b.name));
+    missing_capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     // A volume may be mounted once per user account, but has only one capability.
-    missing_capabilities.dedup_by(|a, b| a.name == b.name);
+    missing_capabilities.dedup_by(|left, right| left.name == right.name);
     // Coordinators reject the whole report if it exceeds the limit.
     let free_slots = CAPABILITIES_MAX.saturating_sub(capabilities.len());
     missing_capabilities.truncate(VOLUMES_UNREACHABLE_MAX.min(free_slots));
     capabilities.append(&mut missing_capabilities);
-    capabilities.sort_by(|a, b| a.name.cmp(&b.name));
+    capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     Some(capabilities.into())
 }
 
