@@ -126,7 +126,7 @@ states! {
         2 Running => [Exited, Gone, Reaped],
         /// All ranks on the node have exited.
         3 Exited => [Gone, Reaped],
-        /// The node is lost, so it is unknown whether the ranks still run.
+        /// The node is lost, so it is unknown whether the ranks are still running.
         4 Gone => [Reaped],
         /// No process remains, and the assignment's resources are free.
         5 Reaped => [],
@@ -169,18 +169,23 @@ mod tests {
     /// Asserts that every state is reachable from the first, and that none transitions to itself.
     macro_rules! check_table {
         ($name:ident) => {
-            let mut reached = vec![$name::ALL[0]];
+            let mut reachable_states = vec![$name::ALL[0]];
             let mut next_index = 0;
-            while next_index < reached.len() {
-                for state in reached[next_index].successors() {
-                    assert_ne!(*state, reached[next_index], "a state follows itself");
-                    if !reached.contains(state) {
-                        reached.push(*state);
+            while next_index < reachable_states.len() {
+                for state in reachable_states[next_index].successors() {
+                    assert_ne!(*state, reachable_states[next_index], "a state follows itself");
+                    if !reachable_states.contains(state) {
+                        reachable_states.push(*state);
                     }
                 }
                 next_index += 1;
             }
-            assert_eq!(reached.len(), $name::ALL.len(), "unreachable {}", stringify!($name));
+            assert_eq!(
+                reachable_states.len(),
+                $name::ALL.len(),
+                "unreachable {}",
+                stringify!($name)
+            );
             for state in $name::ALL {
                 assert!(!state.may_become(*state));
                 assert_eq!(state.is_terminal(), state.successors().is_empty());

@@ -39,8 +39,8 @@ impl Mount {
     }
 }
 
-/// Directories at or below which a job may not mount a volume, except for the paths that
-/// [`is_data_path`] accepts.
+/// System directories. A job may not mount a volume at or below one of them, except at the paths
+/// that [`is_data_path`] accepts.
 const SYSTEM_DIRECTORIES: [&str; 14] = [
     "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys",
     "/tmp", "/usr", "/var",
@@ -195,8 +195,8 @@ pub enum Output {
     },
     /// Exactly this directory, which is created if needed.
     Path(AnyPath),
-    /// A file or directory below the working directory, which the cluster keeps when the attempt
-    /// ends. The path is relative.
+    /// A file or directory at this path relative to the working directory. The cluster stores it
+    /// when the attempt ends.
     Workdir(AnyPath),
 }
 
@@ -250,17 +250,17 @@ impl SpecValue for Output {
     }
 
     fn write(&self, detail: Detail) -> Json {
-        let write_mapping =
+        let to_json_mapping =
             |under: Option<&AnyPath>, suffix: &Option<RelPath>, path: Option<&AnyPath>| {
                 let under = under.cloned();
                 let path = path.cloned();
                 OutputForm { under, suffix: suffix.clone(), path }.write(Detail::NonDefaultFields)
             };
         match self {
-            Output::Default => write_mapping(None, &None, None),
+            Output::Default => to_json_mapping(None, &None, None),
             Output::Under { under, suffix: None } => under.write(detail),
-            Output::Under { under, suffix } => write_mapping(Some(under), suffix, None),
-            Output::Path(path) | Output::Workdir(path) => write_mapping(None, &None, Some(path)),
+            Output::Under { under, suffix } => to_json_mapping(Some(under), suffix, None),
+            Output::Path(path) | Output::Workdir(path) => to_json_mapping(None, &None, Some(path)),
         }
     }
 }

@@ -34,8 +34,9 @@ pub(super) fn strip_code_fence(text: &str) -> Cow<'_, str> {
     lines.collect::<Vec<&str>>().join("\n").into()
 }
 
-/// Finds the likely cause of an error that the YAML parser reported at `line` and `column`.
-pub(super) fn diagnose(text: &str, line: usize, column: usize) -> Diagnosis {
+/// Finds the likely cause of an error that the YAML parser reported at `error_line` and
+/// `error_column`.
+pub(super) fn diagnose(text: &str, error_line: usize, error_column: usize) -> Diagnosis {
     /// How many fields, at or before the error's line, are checked for a mistake.
     const SUSPECT_FIELDS_MAX: usize = 3;
 
@@ -46,10 +47,15 @@ pub(super) fn diagnose(text: &str, line: usize, column: usize) -> Diagnosis {
         message: message.into(),
         fix: fix.into(),
     };
-    if let Some(line) = toml_line_number(&lines) {
-        return diagnosis(line, 1, "this is TOML; a job file is YAML or JSON", "write key: value");
+    if let Some(toml_line) = toml_line_number(&lines) {
+        return diagnosis(
+            toml_line,
+            1,
+            "this is TOML; a job file is YAML or JSON",
+            "write key: value",
+        );
     }
-    for (index, line) in lines.iter().enumerate().take(line) {
+    for (index, line) in lines.iter().enumerate().take(error_line) {
         if let Some((column, c)) = find_invalid_whitespace(line) {
             let (message, fix) = match c {
                 '\t' => ("the indentation contains a tab", "indent with spaces"),
@@ -60,7 +66,7 @@ pub(super) fn diagnose(text: &str, line: usize, column: usize) -> Diagnosis {
     }
     let fields = find_field_lines(&lines);
     let suspect_fields =
-        fields.iter().rev().filter(|field| field.line <= line).take(SUSPECT_FIELDS_MAX);
+        fields.iter().rev().filter(|field| field.line <= error_line).take(SUSPECT_FIELDS_MAX);
     for field in suspect_fields {
         if let Some((message, fix)) = field.find_mistake() {
             return Diagnosis { line: field.line, column: field.column, message, fix };
@@ -68,7 +74,7 @@ pub(super) fn diagnose(text: &str, line: usize, column: usize) -> Diagnosis {
     }
     let fix =
         "align the keys of a mapping in one column, and quote strings with special characters";
-    diagnosis(line, column, "this cannot be read as YAML", fix)
+    diagnosis(error_line, error_column, "this cannot be read as YAML", fix)
 }
 
 /// Explains why a file that parses as one unquoted scalar, and not as a mapping, is not a job.
@@ -79,9 +85,9 @@ pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
         return None;
     }
     let lines: Vec<&str> = text.lines().collect();
-    let (line, message, fix) = match toml_line_number(&lines) {
-        Some(line) => (
-            line,
+    let (line_number, message, fix) = match toml_line_number(&lines) {
+        Some(line_number) => (
+            line_number,
             "this is TOML; a job file is YAML or JSON".to_string(),
             "write key: value".into(),
         ),
@@ -96,7 +102,7 @@ pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
             (root.at.line as usize, "a field is a key, a colon, a space and a value".into(), fix)
         }
     };
-    let at = At { line: line as u32, column: 1, origin: Origin::File };
+    let at = At { line: line_number as u32, column: 1, origin: Origin::File };
     let issue = Issue::new(ErrorCode::WrongType, message, fix);
     Some(issue_to_problem(issue, at, String::new(), String::new()))
 }
@@ -129,17 +135,16 @@ fn toml_line_number(lines: &[&str]) -> Option<usize> {
     (is_section || is_field).then_some(index + 1)
 }
 
-/// Finds a tab or a non-ASCII space in the indentation, or a non-ASCII space after `:` or `-`. YAML
-/// does not accept these as separators there. Returns the column and the character.
+/// Finds whitespace that YAML does not accept as a separator: a tab or a non-ASCII space in the
+/// indentation, or a non-ASCII space after `:` or `-`. Returns the column and the character.
 fn find_invalid_whitespace(line: &str) -> Option<(usize, char)> {
     let mut prefix = String::new();
     for (index, c) in line.chars().enumerate() {
         let is_indentation = prefix.trim().is_empty();
-        if c == '\t' && is_indentation
-            || !c.is_ascii()
-                && c.is_whitespace()
-                && (is_indentation || prefix.ends_with([':', '-']))
-        {
+        let is_indenting_tab = c == '\t' && is_indentation;
+        let is_non_ascii_space = !c.is_ascii() && c.is_whitespace();
+        let is_separator = is_indentation || prefix.ends_with([':', '-']);
+        if is_indenting_tab || (is_non_ascii_space && is_separator) {
             return Some((index + 1, c)).filter(|_| !line.trim().is_empty());
         }
         prefix.push(c);
@@ -149,6 +154,7 @@ fn find_invalid_whitespace(line: &str) -> Option<(usize, char)> {
 
 /// A line that looks like `key: value`, found without a YAML parser.
 struct FieldLine<'a> {
+    /// The line number, counted from 1.
     line: usize,
     /// The column at which the value begins.
     column: usize,
@@ -159,6 +165,7 @@ struct FieldLine<'a> {
 /// Finds the `key: value` lines of a text. Skips block scalars, which may contain anything.
 fn find_field_lines<'a>(lines: &[&'a str]) -> Vec<FieldLine<'a>> {
     let mut fields = Vec::new();
+    // Inside a block scalar: the indentation of the block's key.
     let mut block_key_indent = None;
     for (index, line) in lines.iter().enumerate() {
         let indent = line.len() - line.trim_start_matches(' ').len();
@@ -272,8 +279,8 @@ fn scan_quoted_string(value: &str) -> QuoteEnd {
                 chars.next();
                 continue;
             }
-            let is_end = rest.is_empty() || rest.trim_start().starts_with('#');
-            return if is_end { QuoteEnd::Closed } else { QuoteEnd::TrailingText };
+            let is_value_complete = rest.is_empty() || rest.trim_start().starts_with('#');
+            return if is_value_complete { QuoteEnd::Closed } else { QuoteEnd::TrailingText };
         }
     }
     QuoteEnd::Unclosed
@@ -321,11 +328,11 @@ mod tests {
             assert_eq!(problem.at.to_string(), location, "{text}\n{problems}");
             assert!(problem.message.contains(message), "{text}: {}", problem.message);
             assert!(problem.fix.contains(fix), "{text}: {}", problem.fix);
-            if let Some(line) =
+            if let Some(fixed_line) =
                 problem.fix.strip_prefix("write ").filter(|fix| fix.starts_with("command"))
             {
-                let job = JobSpec::from_yaml(line)
-                    .unwrap_or_else(|problems| panic!("{line}\n{problems}"));
+                let job = JobSpec::from_yaml(fixed_line)
+                    .unwrap_or_else(|problems| panic!("{fixed_line}\n{problems}"));
                 assert!(job.command.is_some());
             }
         }

@@ -35,46 +35,49 @@ fn fatal_problem(line: u32, column: u32, message: &str, fix: &str) -> FatalProbl
 fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), FatalProblem> {
     let mut records = records_from_header(text)?;
     let separator = records.separator;
-    let mut table: Vec<Record> = Vec::new();
+    let mut all_records: Vec<Record> = Vec::new();
     // Read the header, the allowed rows and one more row, so that validation later rejects a table
     // that is too long.
     for record in records.by_ref().take(EACH_ROWS_MAX + 2) {
-        table.push(record.map_err(|(line, message)| {
+        all_records.push(record.map_err(|(line, message)| {
             let fix = "put a value with a separator, quote or line break in double quotes, and \
                  double any quote inside it";
             fatal_problem(line, 0, message, fix)
         })?);
     }
-    let Some(((header_line, header), table)) = table.split_first_mut() else { return Ok(()) };
-    let columns = validate_columns(*header_line, header, table, problems)?;
+    let Some(((header_line, header), data_records)) = all_records.split_first_mut() else {
+        return Ok(());
+    };
+    let column_indexes = validate_columns(*header_line, header, data_records, problems)?;
     if !problems.is_empty() {
         return Ok(());
     }
     if separator != ',' {
-        convert_decimal_commas(table, separator, &mut rows.notes)?;
+        convert_decimal_commas(data_records, separator, &mut rows.notes)?;
     }
     let looks_like_comment =
         |(_, fields): &&Record| fields[0].text.starts_with('#') && !fields[0].is_quoted;
-    if let Some((line, _)) = table.iter().find(looks_like_comment) {
+    if let Some((line, _)) = data_records.iter().find(looks_like_comment) {
         rows.notes.push(format!("line {line} begins with #, but is read as a row, not a comment"));
     }
-    rows.notes.extend(header_like_row_note(header, &columns, table));
-    if let ([column], [_, ..]) = (columns.as_slice(), &*table) {
-        let count = table.len();
-        let name = header[*column].text.to_ascii_uppercase();
-        let tasks = if count == 1 { "1 task with" } else { &format!("{count} tasks, each with") };
+    rows.notes.extend(header_like_row_note(header, &column_indexes, data_records));
+    if let ([column_index], [_, ..]) = (column_indexes.as_slice(), &*data_records) {
+        let task_count = data_records.len();
+        let name = header[*column_index].text.to_ascii_uppercase();
+        let note_start =
+            if task_count == 1 { "1 task with" } else { &format!("{task_count} tasks, each with") };
         rows.single_column_note =
-            Some(format!("{tasks} YARD_PARAM_{name}, as the first line names it"));
+            Some(format!("{note_start} YARD_PARAM_{name}, as the first line names it"));
     }
-    for (line, fields) in table {
-        let column_entry = |column: &usize| {
-            let name = &header[*column];
-            let field = &fields[*column];
+    for (line, fields) in data_records {
+        let column_entry = |column_index: &usize| {
+            let name = &header[*column_index];
+            let field = &fields[*column_index];
             let at = rows.location(*line, field.column);
             let value = Value::Scalar(field.text.clone(), Style::Quoted);
             (Key { text: name.text.clone(), at: at.clone() }, Node { value, at })
         };
-        let value = Value::Map(columns.iter().map(column_entry).collect());
+        let value = Value::Map(column_indexes.iter().map(column_entry).collect());
         rows.push_row(Node { value, at: rows.location(*line, 1) });
     }
     Ok(())
@@ -126,19 +129,20 @@ fn records_from_header(text: &str) -> Result<Records<'_>, FatalProblem> {
 fn validate_columns(
     header_line: u32,
     header: &[Field],
-    table: &mut [Record],
+    data_records: &mut [Record],
     problems: &mut Problems,
 ) -> Result<Vec<usize>, FatalProblem> {
-    check_first_line(header_line, header, table)?;
+    check_first_line(header_line, header, data_records)?;
     let named_indexes: Vec<usize> =
         (0..header.len()).filter(|index| !header[*index].is_blank()).collect();
-    for (row_line, fields) in table.iter_mut() {
-        let used_len =
+    for (row_line, fields) in data_records.iter_mut() {
+        // The number of fields up to the last one that is not blank.
+        let filled_len =
             fields.iter().rposition(|field| !field.is_blank()).map_or(0, |last| last + 1);
         // Spreadsheets pad rows with empty fields, so a row may be longer than the header if the
         // extra fields are blank.
         let required_len = named_indexes.last().map_or(0, |last| last + 1);
-        if used_len > header.len() || fields.len() < required_len {
+        if filled_len > header.len() || fields.len() < required_len {
             let message =
                 format!("the row has {} values, but the header has {required_len}", fields.len());
             let fix = "write a value for each column; quote values that contain a separator, and \
@@ -146,7 +150,7 @@ fn validate_columns(
             return Err(fatal_problem(*row_line, 0, &message, fix));
         }
         if let Some(index) =
-            (0..used_len).find(|index| header[*index].is_blank() && !fields[*index].is_blank())
+            (0..filled_len).find(|index| header[*index].is_blank() && !fields[*index].is_blank())
         {
             let value = shown(&fields[index].text);
             let message = format!(
@@ -165,7 +169,7 @@ fn validate_columns(
         // If the first row has a file name such as `b.png`, then `a.jpg` in the header is probably
         // the first of a list of files. So dots in the name are rejected.
         let first_row_parts =
-            table.first().and_then(|(_, fields)| fields[*index].text.rsplit_once('.'));
+            data_records.first().and_then(|(_, fields)| fields[*index].text.rsplit_once('.'));
         let looks_like_file_name = first_row_parts
             .is_some_and(|(_, extension)| extension.starts_with(char::is_alphabetic));
         let name_issue = if looks_like_file_name {
@@ -192,14 +196,18 @@ fn validate_columns(
 
 /// Rejects a first line that is not a header: a title, a row of values, or names that are separated
 /// by spaces.
-fn check_first_line(line: u32, header: &[Field], table: &[Record]) -> Result<(), FatalProblem> {
+fn check_first_line(
+    line: u32,
+    header: &[Field],
+    data_records: &[Record],
+) -> Result<(), FatalProblem> {
     let count_filled = |fields: &[Field]| fields.iter().filter(|field| !field.is_blank()).count();
     let first_field = header.iter().find(|field| !field.is_blank());
     let Some(Field { text, column, .. }) = first_field else { return Ok(()) };
     let reject = |message: &str, fix: &str| Err(fatal_problem(line, *column, message, fix));
     let is_name = Ident::parse(text).is_ok();
     let word_count = text.split_whitespace().count();
-    let second_line = table.first().map(|(_, fields)| fields.as_slice()).unwrap_or_default();
+    let second_line = data_records.first().map(|(_, fields)| fields.as_slice()).unwrap_or_default();
     let is_in_second_line = |c: char| second_line.iter().any(|field| field.text.contains(c));
     let is_title = count_filled(header) == 1
         && !header[0].is_blank()
@@ -226,22 +234,28 @@ fn check_first_line(line: u32, header: &[Field], table: &[Record]) -> Result<(),
     Ok(())
 }
 
-/// A note for a row that is probably part of a header: a row of units below the names, or the
-/// names again, as in tables that were concatenated.
-fn header_like_row_note(header: &[Field], columns: &[usize], table: &[Record]) -> Option<String> {
+/// Returns a note for the user if a row is probably part of a header: a row of units below the
+/// names, or a repetition of the names, as in tables that were concatenated.
+fn header_like_row_note(
+    header: &[Field],
+    column_indexes: &[usize],
+    data_records: &[Record],
+) -> Option<String> {
     /// Keywords that are valid values in a numeric column.
     const NUMERIC_KEYWORDS: [&str; 7] = ["", "none", "null", "auto", "default", "true", "false"];
     let repeats_header = |(_, fields): &&Record| {
-        columns.iter().all(|index| fields[*index].text == header[*index].text)
+        column_indexes.iter().all(|index| fields[*index].text == header[*index].text)
     };
-    if let Some((line, _)) = table.iter().find(repeats_header) {
-        return Some(format!("line {line} repeats the header, but becomes a task; remove it"));
+    if let Some((line_number, _)) = data_records.iter().find(repeats_header) {
+        return Some(format!(
+            "line {line_number} repeats the header, but becomes a task; remove it"
+        ));
     }
-    let ((line, first_row), other_rows) = table.split_first()?;
+    let ((line_number, first_row), other_rows) = data_records.split_first()?;
     let is_number = |field: &Field| field.text.parse::<f64>().is_ok();
     let is_keyword =
         |field: &Field| NUMERIC_KEYWORDS.contains(&field.text.to_ascii_lowercase().as_str());
-    let numeric_columns = columns.iter().copied().filter(|index| {
+    let numeric_columns = column_indexes.iter().copied().filter(|index| {
         let other_values = || other_rows.iter().map(|(_, fields)| &fields[*index]);
         other_values().any(is_number)
             && other_values().all(|field| is_number(field) || is_keyword(field))
@@ -255,8 +269,8 @@ fn header_like_row_note(header: &[Field], columns: &[usize], table: &[Record]) -
     }
     let index = *numeric_columns.iter().find(|index| !is_keyword(&first_row[**index]))?;
     Some(format!(
-        "line {line} becomes a task, but looks like a row of units: {} is {}, and a number in the \
-         other rows; remove the line unless you mean it",
+        "line {line_number} becomes a task, but looks like a row of units: {} is {}, and a \
+         number in the other rows; remove the line unless you mean it",
         header[index].text,
         shown(&first_row[index].text)
     ))
@@ -273,25 +287,26 @@ enum DecimalNotation {
     Grouped,
 }
 
+/// The notation of `text`, or `None` if it is not a number with a decimal separator.
 fn decimal_notation(text: &str) -> Option<DecimalNotation> {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let exponent = exponent.strip_prefix(['-', '+']).unwrap_or(exponent);
-    let mut commas = 0;
-    let mut points = 0;
-    let mut spaces = 0;
+    let mut comma_count = 0;
+    let mut point_count = 0;
+    let mut space_count = 0;
     for c in digits.chars() {
         match c {
             '0'..='9' => {}
-            ',' => commas += 1,
-            '.' => points += 1,
-            ' ' | '\u{a0}' | '\u{202f}' => spaces += 1,
+            ',' => comma_count += 1,
+            '.' => point_count += 1,
+            ' ' | '\u{a0}' | '\u{202f}' => space_count += 1,
             _ => return None,
         }
     }
     let is_valid_exponent =
         !exponent.is_empty() && exponent.bytes().all(|byte| byte.is_ascii_digit());
-    match (commas, points, spaces) {
+    match (comma_count, point_count, space_count) {
         _ if !is_valid_exponent || !digits.contains(|c: char| c.is_ascii_digit()) => None,
         (1, 0, 0) => Some(DecimalNotation::Comma),
         (0, 1, 0) => Some(DecimalNotation::Point),
@@ -305,12 +320,13 @@ fn decimal_notation(text: &str) -> Option<DecimalNotation> {
 /// by semicolons, but the tasks' programs expect points. Quoted values are not changed, and
 /// ambiguous values are rejected.
 fn convert_decimal_commas(
-    table: &mut [Record],
+    data_records: &mut [Record],
     separator: char,
     notes: &mut Vec<String>,
 ) -> Result<(), FatalProblem> {
-    let fields =
-        table.iter().flat_map(|(line, fields)| fields.iter().map(move |field| (line, field)));
+    let fields = data_records
+        .iter()
+        .flat_map(|(line, fields)| fields.iter().map(move |field| (line, field)));
     let unquoted_fields: Vec<_> = fields.filter(|(_, field)| !field.is_quoted).collect();
     let find_first = |notation| {
         unquoted_fields.iter().find(|(_, field)| decimal_notation(&field.text) == Some(notation))
@@ -327,7 +343,7 @@ fn convert_decimal_commas(
     let Some((line, Field { text, .. })) = comma_field else { return Ok(()) };
     let with_point = text.replace(',', ".");
     notes.push(format!("decimal commas are read as points: {text} in line {line} is {with_point}"));
-    for field in table.iter_mut().flat_map(|(_, fields)| fields) {
+    for field in data_records.iter_mut().flat_map(|(_, fields)| fields) {
         if !field.is_quoted && decimal_notation(&field.text) == Some(DecimalNotation::Comma) {
             field.text = field.text.replace(',', ".");
         }

@@ -17,9 +17,9 @@ const VARIABLE_BYTES_MAX: usize = 255;
 /// The longest node name, which is a DNS name.
 const NODE_NAME_BYTES_MAX: usize = 253;
 
-/// Declares validated string types. Each entry has the [`Reading`], the type's name, its
-/// description for messages, and the function that validates it. `at most` sets
-/// [`Scalar::LIST_MAX`], and `split by` sets [`Scalar::split`].
+/// Declares validated string types. An entry has the form `MODE TYPE: DESCRIPTION, CHECK;`: a
+/// variant of [`ReadMode`], the type's name, its description for messages, and the function that
+/// validates it. `at most` sets [`Scalar::LIST_MAX`], and `split by` sets [`Scalar::split`].
 macro_rules! checked_text {
     ($(
         $(#[$doc:meta])*
@@ -78,7 +78,7 @@ checked_text! {
     Name Name: "a name", check_name;
     /// Any text without a NUL.
     Text Text: "a string", check_text, split by split_arguments;
-    /// A text that is not blank and has no NUL. Despite the name, it may contain spaces.
+    /// Text that is not blank and has no NUL. It may contain spaces.
     Text Word: "a string", check_word, split by split_shell;
     /// The name of an environment variable that the user sets.
     Name EnvName: "a variable name", check_variable;
@@ -285,13 +285,14 @@ fn check_node_name(text: &str) -> Result<(), Issue> {
     Err(bad_name(message, "write it as `yard node ls` shows it").with_nearest(nearest))
 }
 
-/// Splits a line into arguments, as in `args: --epochs 10`.
+/// Splits a line into arguments, as in `args: --epochs 10`. The error is the fix to suggest.
 fn split_arguments(line: &str) -> Result<Vec<String>, String> {
     split_shell_words(line).ok_or_else(|| "write a list of arguments: [--epochs, \"10\"]".into())
 }
 
-/// Splits a shell from its options. A shell without options is rejected, because without `-c` it
-/// would treat the command as a file name.
+/// Splits a line such as `/bin/bash -c` into the shell and its options. A shell without options is
+/// rejected, because without `-c` it would treat the command as a file name. The error is the fix
+/// to suggest.
 fn split_shell(line: &str) -> Result<Vec<String>, String> {
     match split_shell_words(line) {
         Some(words) if words.len() > 1 => Ok(words),
@@ -300,7 +301,8 @@ fn split_shell(line: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// Expands a list of node names, which may use Slurm's hostlist syntax: `n1,n2` or `n[1-4,7]`.
+/// Expands a list of node names, which may use Slurm's hostlist syntax: `n1,n2` or `n[1-4,7]`. The
+/// error is the fix to suggest.
 fn split_nodes(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     let mut rest = text.trim();
@@ -313,20 +315,20 @@ fn split_nodes(text: &str) -> Result<Vec<String>, String> {
             continue;
         };
         let syntax_fix = || "write the names in brackets: [n1, n2]".to_string();
-        let (numbers, remainder) = after_open_bracket.split_once(']').ok_or_else(syntax_fix)?;
+        let (ranges_text, remainder) = after_open_bracket.split_once(']').ok_or_else(syntax_fix)?;
         let (suffix, remainder) =
             remainder.split_at(remainder.find(',').unwrap_or(remainder.len()));
-        for range in numbers.split(',') {
+        for range in ranges_text.split(',') {
             let (first_text, last_text) =
                 range.trim().split_once('-').unwrap_or((range.trim(), range.trim()));
             let parse_number = |text: &str| text.parse::<usize>().map_err(|_| syntax_fix());
-            let from = parse_number(first_text)?;
-            let to = parse_number(last_text)?;
+            let first_number = parse_number(first_text)?;
+            let last_number = parse_number(last_text)?;
             let width = first_text.len();
             if width > NAME_BYTES_MAX {
                 return Err(syntax_fix());
             }
-            let range_numbers = (from..=to).take(NODE_LIST_MAX + 1);
+            let range_numbers = (first_number..=last_number).take(NODE_LIST_MAX + 1);
             names.extend(
                 range_numbers.map(|number| format!("{}{number:0width$}{suffix}", prefix.trim())),
             );

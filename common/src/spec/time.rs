@@ -1,4 +1,4 @@
-//! The parser and the printer of all durations and points in time that people write or read.
+//! Parses and formats all durations and points in time that users write or read.
 //!
 //! Both are whole milliseconds. Dates use the proleptic Gregorian calendar, with the algorithms of
 //! Howard Hinnant, "chrono-compatible low-level date algorithms" (2013).
@@ -70,10 +70,11 @@ impl DurationMs {
         self.0
     }
 
-    /// Parses the value of an option in which a bare number has a unit, such as `s`.
+    /// Parses the value of a command-line option. A bare number is interpreted in `unit`, such as
+    /// `s`.
     ///
     /// # Errors
-    /// What is wrong, and the fix.
+    /// Returns a message with the problem and its fix if `text` is not a valid duration.
     pub fn parse_with_default_unit(text: &str, unit: &str) -> Result<DurationMs, String> {
         match text.parse::<u64>() {
             Ok(count) => format!("{count}{unit}").parse(),
@@ -97,22 +98,22 @@ impl DurationMs {
 /// Formats milliseconds exactly: `2d`, `1h30m`, `1s500ms`. The parser reads the result back.
 #[must_use]
 pub fn format_duration(ms: impl Into<u128>) -> String {
-    let mut rest = ms.into();
-    if rest == 0 {
+    let mut remaining_ms = ms.into();
+    if remaining_ms == 0 {
         return "0s".into();
     }
     let mut text = String::new();
-    for (unit, size) in UNITS {
-        let count = rest / u128::from(size);
+    for (unit, unit_ms) in UNITS {
+        let count = remaining_ms / u128::from(unit_ms);
         if count > 0 {
             text.push_str(&format!("{count}{unit}"));
         }
-        rest %= u128::from(size);
+        remaining_ms %= u128::from(unit_ms);
     }
     text
 }
 
-/// Formats a measured time, rounded down to whole seconds and to its two largest units: `3d4h`.
+/// Formats a measured duration, rounded down to whole seconds and to its two largest units: `3d4h`.
 #[must_use]
 pub fn format_rounded_duration(ms: u64) -> String {
     let precision_ms = match ms {
@@ -190,10 +191,10 @@ fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
     if count.is_empty() || !is_digits(whole) || !is_digits(fraction) || count.ends_with('.') {
         return Err(not_a_duration());
     }
-    let too_fine =
+    let sub_millisecond_issue =
         || Issue::new(ErrorCode::OutOfRange, "finer than a millisecond", "use a smaller unit");
     if fraction.len() > 9 {
-        return Err(too_fine());
+        return Err(sub_millisecond_issue());
     }
     let whole = if whole.is_empty() { "0" } else { whole };
     let whole: u64 = whole.parse().map_err(|_| too_long())?;
@@ -201,7 +202,7 @@ fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
     // No overflow: 9 digits times a week in milliseconds is below 2^60.
     let scaled_fraction_ms = fraction.parse::<u64>().unwrap_or(0) * unit_ms;
     if !scaled_fraction_ms.is_multiple_of(scale) {
-        return Err(too_fine());
+        return Err(sub_millisecond_issue());
     }
     whole
         .checked_mul(unit_ms)
@@ -382,7 +383,8 @@ impl Scalar for NotBefore {
         match Time::read(text, Direction::Future)? {
             Time::At(wall_ms) => Ok(NotBefore::At(wall_ms)),
             Time::After(delay) => Ok(NotBefore::After(delay)),
-            // A job file has no time zone. The strict form reports which part is missing.
+            // These forms need a time zone, which a job file lacks. Parsing the text as RFC 3339
+            // yields an error that names the missing part.
             Time::Civil(_) | Time::OfDay { .. } | Time::Ago(_) => {
                 parse_rfc3339(text).map(NotBefore::At)
             }
@@ -422,7 +424,7 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
-/// The days of the calendar month that contains a day. Days are counted from 1970-01-01.
+/// The range of days of the calendar month that contains `day`. Days are counted from 1970-01-01.
 #[must_use]
 pub fn month_of_day(day: u32) -> std::ops::Range<u32> {
     let (year, month, _) = civil_from_days(day.into());
@@ -442,7 +444,7 @@ pub fn read_rfc3339(text: &str) -> Option<u64> {
 /// the colon and the minutes of the offset. Fractions of a millisecond are rounded up, so that no
 /// job starts too early.
 fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
-    let invalid = |message: &str| {
+    let malformed_issue = |message: &str| {
         let fix = "write for example 2027-01-31T08:00:00Z, 2027-01-31T09:00:00+01:00 or +2h";
         Issue::new(ErrorCode::WrongType, message, fix)
     };
@@ -458,7 +460,7 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
     let is_date = has_separator_at(4, b"-") && has_separator_at(7, b"-");
     let date = [(0, 4), (5, 2), (8, 2)].map(|(offset, len)| number_at(offset, len));
     let ([Some(year), Some(month), Some(day)], true) = (date, is_date) else {
-        return Err(invalid("this is not an RFC 3339 time"));
+        return Err(malformed_issue("this is not an RFC 3339 time"));
     };
     if text.len() == "YYYY-MM-DD".len() {
         let fix = format!("write {text}T08:00:00Z, or {text}T08:00:00+01:00 with your own offset");
@@ -466,18 +468,18 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
     }
     let is_clock = has_separator_at(10, b"Tt ") && has_separator_at(13, b":");
     let (Some(hour), Some(minute), true) = (number_at(11, 2), number_at(14, 2), is_clock) else {
-        return Err(invalid("this is not an RFC 3339 time"));
+        return Err(malformed_issue("this is not an RFC 3339 time"));
     };
     let (second, time_end) =
         if has_separator_at(16, b":") { (number_at(17, 2), 19) } else { (Some(0), 16) };
-    let second = second.ok_or_else(|| invalid("this is not an RFC 3339 time"))?;
+    let second = second.ok_or_else(|| malformed_issue("this is not an RFC 3339 time"))?;
     let mut rest = &text[time_end..];
     let mut fraction_ms = 0;
     if let Some(fraction) = rest.strip_prefix('.') {
         let digits_end = fraction.find(|c: char| !c.is_ascii_digit()).unwrap_or(fraction.len());
         let digits = &fraction[..digits_end];
         if digits.is_empty() || digits.len() > 9 {
-            return Err(invalid("the fraction of a second is not valid"));
+            return Err(malformed_issue("the fraction of a second is not valid"));
         }
         let nanos: i64 = format!("{digits:0<9}").parse().unwrap_or(0);
         fraction_ms = (nanos + 999_999) / 1_000_000;

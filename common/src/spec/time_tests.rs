@@ -93,15 +93,15 @@ fn timestamps_are_parsed_exactly_or_rejected() {
 #[test]
 fn the_direction_decides_the_meaning_of_ambiguous_times() {
     let noon = Time::OfDay { day: Day::Next, clock_ms: 12 * HOUR_MS };
-    for (text, past, future) in [
+    for (text, as_past, as_future) in [
         ("2h", Time::Ago(2 * HOUR_MS), Time::After(DurationMs(2 * HOUR_MS))),
         ("12:00:00", Time::Ago(12 * HOUR_MS), noon),
         ("now", Time::After(DurationMs(0)), Time::After(DurationMs(0))),
         ("1970-01-02", Time::Civil(DAY_MS), Time::Civil(DAY_MS)),
         ("1970-01-02 01:00+01:00", Time::At(DAY_MS), Time::At(DAY_MS)),
     ] {
-        assert_eq!(Time::parse(text, Direction::Past), Ok(past), "{text}");
-        assert_eq!(Time::parse(text, Direction::Future), Ok(future), "{text}");
+        assert_eq!(Time::parse(text, Direction::Past), Ok(as_past), "{text}");
+        assert_eq!(Time::parse(text, Direction::Future), Ok(as_future), "{text}");
     }
     for direction in [Direction::Past, Direction::Future] {
         assert_eq!(Time::parse("soon", direction), Err(direction.accepted_forms().into()));

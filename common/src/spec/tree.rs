@@ -70,7 +70,7 @@ pub enum Style {
     Plain,
     /// In quotes or as a block scalar, so it is always a string.
     Quoted,
-    /// Not parsed as YAML, such as the value of a flag, so YAML's ambiguities do not apply.
+    /// Not from YAML source, such as the value of a flag, so YAML's ambiguities do not apply.
     Bare,
 }
 
@@ -131,7 +131,8 @@ impl Node {
         }
     }
 
-    /// The value as it is shown in a problem.
+    /// A short description of the value for error messages: an escaped excerpt of a scalar, or the
+    /// size of a list or mapping.
     #[must_use]
     pub fn shown(&self) -> String {
         match &self.value {
@@ -178,6 +179,7 @@ pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -
                 let marker = error.marker();
                 let diagnosis = syntax::diagnose(text, marker.line(), marker.col() + 1);
                 let mut at = builder.location(&Span::empty(*marker));
+                // The value of a flag and a parameter row have no line to correct.
                 if at.line > 0 {
                     at.line = diagnosis.line as u32;
                     at.column = diagnosis.column as u32;
@@ -360,7 +362,8 @@ impl TreeBuilder<'_> {
         ParseFlow::Continue
     }
 
-    /// The YAML parser sets `anchor_id` to 0 for a value without an anchor.
+    /// Reports a problem for an anchor and for a tag. The YAML parser sets `anchor_id` to 0 for a
+    /// value without an anchor.
     fn reject_anchor_and_tag(&mut self, anchor_id: usize, has_tag: bool, at: &At) {
         if anchor_id != 0 {
             let fix = "write the value out where it is needed";
@@ -411,17 +414,17 @@ impl TreeBuilder<'_> {
         match self.open_collections.last_mut() {
             None => self.root = Some(node),
             Some((OpenCollection::List(items), _)) => items.push(node),
-            Some((OpenCollection::Map { pending_key: key @ None, .. }, _)) => {
+            Some((OpenCollection::Map { pending_key: key_slot @ None, .. }, _)) => {
                 if let Value::Scalar(text, _) = node.value {
-                    *key = Some(Key { text, at: node.at });
+                    *key_slot = Some(Key { text, at: node.at });
                 }
             }
             Some((
-                OpenCollection::Map { entries, seen_keys: seen, pending_key: key @ Some(_) },
+                OpenCollection::Map { entries, seen_keys, pending_key: key_slot @ Some(_) },
                 _,
             )) => {
                 // The pattern guarantees a key. Taking it prepares the mapping for the next entry.
-                let Some(key) = key.take() else { return ParseFlow::Abort };
+                let Some(key) = key_slot.take() else { return ParseFlow::Abort };
                 if key.text == "<<" {
                     let fix = "write the merged fields out";
                     self.report(
@@ -430,7 +433,7 @@ impl TreeBuilder<'_> {
                         "YAML merge keys are not supported",
                         fix,
                     );
-                } else if seen.insert(key.text.clone()) {
+                } else if seen_keys.insert(key.text.clone()) {
                     entries.push((key, node));
                 } else {
                     self.report_duplicate_key(key, &node);

@@ -1,5 +1,5 @@
-//! Converts typographic characters, which keyboards, chats, word processors and web pages insert,
-//! to ASCII. Also splits a line into shell words.
+//! Converts typographic characters, such as curly quotes pasted from a chat or a word processor, to
+//! ASCII. Also splits a line into shell words.
 
 use std::borrow::Cow;
 
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn typographic_characters_become_ascii() {
-        for (typed, expected) in [
+        for (input, expected) in [
             ("“2h”", "2h"),
             ("‘a’", "a"),
             ("«a100:2»", "a100:2"),
@@ -81,7 +81,7 @@ mod tests {
             ("\"8\"", "\"8\""),
             ("größe", "größe"),
         ] {
-            assert_eq!(normalize_typography(typed), expected, "{typed}");
+            assert_eq!(normalize_typography(input), expected, "{input}");
         }
     }
 

@@ -86,7 +86,7 @@ pub(crate) enum Reading {
     /// characters are converted to ASCII. Quotes are needed only for a number that YAML could read
     /// in another base.
     Structured,
-    /// Like `Structured`, but a leading zero needs no quotes.
+    /// An octal number. Like `Structured`, but a leading zero needs no quotes.
     Octal,
     /// A name. Typographic characters are converted to ASCII. Text that YAML could read as another
     /// type, such as `no`, needs quotes.
@@ -191,8 +191,8 @@ enum PathSegment {
     Index(usize),
 }
 
-/// The state of reading one tree: the path of the current field, and the problems and warnings so
-/// far.
+/// The state of a walk over one syntax tree: the path of the current field, and the problems and
+/// warnings found so far.
 pub(crate) struct Walk<'a> {
     pub(crate) problems: Problems,
     pub(crate) warnings: Vec<Warning>,
@@ -223,7 +223,8 @@ impl Walk<'_> {
         path
     }
 
-    /// The current path without list indexes, as the table of features spells it.
+    /// The current path without list indexes, which is the form that
+    /// [`Features::missing_for_field`] takes.
     fn feature_path(&self) -> String {
         let keys = self.path.iter().filter_map(|segment| match segment {
             PathSegment::Key(key) => Some(key.as_str()),
@@ -248,7 +249,8 @@ impl Walk<'_> {
         result
     }
 
-    /// Reports a problem in the current field. `value` is the invalid value as it is shown.
+    /// Reports a problem in the current field. `value` is the invalid value, formatted for the
+    /// message.
     pub(crate) fn report(&mut self, at: &At, value: String, issue: Issue) {
         let field = self.field_path();
         self.problems.push(issue_to_problem(issue, at.clone(), field, value));
@@ -286,30 +288,30 @@ impl Walk<'_> {
         (!self.features.has(feature)).then_some(issue)
     }
 
-    /// Returns the text of a scalar, checked and normalized as `reading` specifies. Reports a
-    /// problem if `node` is not such a scalar; `expected` describes the value for that message.
+    /// Returns the text of a scalar, checked and normalized as `mode` specifies. Reports a problem
+    /// if `node` is not such a scalar; `expected` describes the value for that message.
     pub(crate) fn read_text<'n>(
         &mut self,
         node: &'n Node,
         expected: &str,
-        reading: Reading,
+        mode: Reading,
     ) -> Option<Cow<'n, str>> {
         let issue = match &node.value {
-            _ if node.is_null() && reading == Reading::Text => {
+            _ if node.is_null() && mode == Reading::Text => {
                 wrong_type(node, expected, "write \"\" for an empty string")
             }
             _ if node.is_null() => {
                 wrong_type(node, expected, "write a value, or leave the field out")
             }
             Value::Scalar(text, style) => {
-                let ambiguity_check = match (style, reading) {
+                let ambiguity_check = match (style, mode) {
                     (Style::Quoted | Style::Bare, _) | (_, Reading::Octal) => Ok(()),
                     (Style::Plain, Reading::Structured) => check_decimal(text),
                     (Style::Plain, Reading::Name | Reading::Text) => check_unambiguous(text),
                 };
                 match ambiguity_check {
                     Err(issue) => issue,
-                    Ok(()) if reading == Reading::Text => return Some(text.into()),
+                    Ok(()) if mode == Reading::Text => return Some(text.into()),
                     Ok(()) => return Some(normalize_typography(text)),
                 }
             }
@@ -607,16 +609,17 @@ pub(crate) fn read_user_entries<K: UserKey, V: SpecValue>(
         walk.reject(node, issue);
         return None;
     }
-    let mut list = Vec::with_capacity(entries.len());
+    let mut valid_entries = Vec::with_capacity(entries.len());
     for (key, node) in entries {
         walk.within(&key.text, |walk| {
-            let name = K::parse(&normalize_typography(&key.text));
-            let name = name.map_err(|issue| walk.report(&key.at, shown(&key.text), issue)).ok();
+            let parsed_key = K::parse(&normalize_typography(&key.text));
+            let parsed_key =
+                parsed_key.map_err(|issue| walk.report(&key.at, shown(&key.text), issue)).ok();
             let value = V::read(node, walk);
-            list.extend(name.zip(value));
+            valid_entries.extend(parsed_key.zip(value));
         });
     }
-    Some(list)
+    Some(valid_entries)
 }
 
 impl<K: UserKey, V: SpecValue> SpecValue for BTreeMap<K, V> {

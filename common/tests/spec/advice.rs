@@ -54,16 +54,16 @@ fn job_with_field(path: &str, value: &str) -> String {
     }
 }
 
-/// Extracts the suggested values from a fix such as `write 2m or 2h` or `write [5] for this value
-/// alone, or 0..4 for more`.
+/// Extracts the suggested values from a fix, such as `2m` and `2h` from `write 2m or 2h`. Removes
+/// any explanation that follows a value.
 fn suggested_values(fix: &str) -> Vec<&str> {
     let text = fix.strip_prefix("write ").unwrap_or_else(|| panic!("{fix}"));
     let values = text.split(", or ").flat_map(|part| part.split(" or "));
-    let explanation_starts = [" for ", " with ", ", or leave", ": "];
+    let explanation_markers = [" for ", " with ", ", or leave", ": "];
     let strip_explanation = |value| {
-        explanation_starts
+        explanation_markers
             .iter()
-            .fold(value, |value: &str, start| value.split(start).next().unwrap())
+            .fold(value, |value: &str, marker| value.split(marker).next().unwrap())
     };
     values.map(strip_explanation).collect()
 }

@@ -4,23 +4,23 @@ use yard_common::ErrorCode;
 use yard_common::limits::{EACH_ROWS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 
-fn draft_with_rows(array: Option<&str>, file: &str, bytes: &[u8]) -> Draft {
+fn draft_with_rows(array_flag: Option<&str>, file_name: &str, bytes: &[u8]) -> Draft {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
-    if let Some(array) = array {
-        draft.set("array", array, "--array");
+    if let Some(array_flag) = array_flag {
+        draft.set("array", array_flag, "--array");
     }
-    draft.set_rows(bytes, file);
+    draft.set_rows(bytes, file_name);
     draft
 }
 
-fn spec_with_rows(file: &str, text: &str) -> JobSpec {
-    let spec = draft_with_rows(None, file, text.as_bytes()).validate(&Features::all());
+fn spec_with_rows(file_name: &str, text: &str) -> JobSpec {
+    let spec = draft_with_rows(None, file_name, text.as_bytes()).validate(&Features::all());
     spec.unwrap_or_else(|problems| panic!("{text}\n{problems}"))
 }
 
-fn problems_of_rows(file: &str, bytes: &[u8]) -> Vec<Problem> {
-    draft_with_rows(None, file, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
+fn problems_of_rows(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
+    draft_with_rows(None, file_name, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
 }
 
 /// Formats each problem as `LOCATION FIELD`.
@@ -33,9 +33,11 @@ fn rows_keep_their_values_as_they_are_written() {
     let json_lines =
         "{\"lr\": 1e-4, \"ok\": true, \"s\": \"a b\"}\r\n\n{\"s\":\"\",\"ok\":false,\"lr\":2}\n";
     let csv = "lr,ok,s\r\n1e-4,true,a b\r\n\r\n2,false,\r\n";
-    for (file, text) in [("p.jsonl", json_lines), ("-", json_lines), ("p.csv", csv), ("-", csv)] {
-        let spec = spec_with_rows(file, text);
-        assert_eq!(spec.task_count(), Some(2), "{file}");
+    for (file_name, text) in
+        [("p.jsonl", json_lines), ("-", json_lines), ("p.csv", csv), ("-", csv)]
+    {
+        let spec = spec_with_rows(file_name, text);
+        assert_eq!(spec.task_count(), Some(2), "{file_name}");
         let first_row = [("lr", "1e-4"), ("ok", "true"), ("s", "a b")];
         assert_eq!(spec.parameters(0), first_row.map(|(name, value)| (name, value.to_string())));
         assert!(spec.parameters(1).contains(&("lr", "2".to_string())));
@@ -95,15 +97,15 @@ fn every_problem_in_a_parameter_file_has_its_line() {
 #[test]
 fn array_flag_selects_rows_and_keeps_its_concurrency_limit() {
     let csv = b"lr\n1\n2\n3\n";
-    let validate_with =
-        |array| draft_with_rows(Some(array), "p.csv", csv).validate(&Features::all());
-    let two_rows = validate_with("1-2%1").unwrap();
+    let validate_with_array_flag =
+        |array_flag| draft_with_rows(Some(array_flag), "p.csv", csv).validate(&Features::all());
+    let two_rows = validate_with_array_flag("1-2%1").unwrap();
     assert_eq!(two_rows.task_count(), Some(2));
     assert_eq!(two_rows.array.as_ref().unwrap().max_running.unwrap().get(), 1);
-    let all_rows = validate_with("%2").unwrap();
+    let all_rows = validate_with_array_flag("%2").unwrap();
     assert_eq!(all_rows.task_count(), Some(3));
     assert_eq!(all_rows.parameters(2), [("lr", "3".to_string())]);
-    let out_of_range = validate_with("2-3").unwrap_err();
+    let out_of_range = validate_with_array_flag("2-3").unwrap_err();
     assert_eq!(out_of_range.list()[0].field, "array.indices");
     assert_eq!(out_of_range.list()[0].code, ErrorCode::OutOfRange);
 }
@@ -113,7 +115,9 @@ fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
     let too_many_rows: String = std::iter::once("a\n".to_string())
         .chain((0..=EACH_ROWS_MAX).map(|row| format!("{row}\n")))
         .collect();
+    // The row alone is below the size limit, but the whole spec is not.
     let one_huge_row = format!("a\n{}\n", "x".repeat(SPEC_BYTES_MAX - 40));
+    // The header and the allowed number of rows, which together exceed the size limit.
     let too_many_bytes: String =
         too_many_rows.lines().take(EACH_ROWS_MAX + 1).map(|line| format!("{line}\n")).collect();
     for text in [too_many_rows, one_huge_row, too_many_bytes] {

@@ -5,7 +5,7 @@ use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Feature, Features};
 
 /// Returns job fields that need `feature`, and the path of the field that is rejected without it.
-/// They need no other feature, except for the [`prerequisites`].
+/// The fields need no other feature, except for the [`prerequisites`].
 fn example_for(feature: Feature) -> (&'static str, &'static str) {
     match feature {
         Feature::Searches => ("search: {a: [1], metric: m, goal: min}", "search"),
@@ -114,8 +114,9 @@ fn every_missing_feature_suggests_a_workaround() {
         let text = job_file_for(feature);
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(feature)).unwrap_err();
-        assert_eq!(problems.list()[0].fix, feature.meanwhile());
-        assert!(!feature.meanwhile().contains("version"), "{}", feature.name());
+        let workaround = feature.meanwhile();
+        assert_eq!(problems.list()[0].fix, workaround);
+        assert!(!workaround.contains("version"), "{}", feature.name());
     }
     let code_workaround = Feature::Code.meanwhile();
     assert!(code_workaround.contains("workdir that all nodes share"), "{code_workaround}");

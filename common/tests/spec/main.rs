@@ -38,6 +38,7 @@ fn parse_invalid(text: &str) -> Vec<Problem> {
     }
 }
 
+/// Compares `actual` with the fixture file `name`. `YARD_BLESS=1` rewrites the file first.
 fn assert_golden(name: &str, actual: &str) {
     let path = fixture_directory().join(name);
     if std::env::var_os("YARD_BLESS").is_some() {
@@ -206,8 +207,8 @@ fn flags_override_the_file_and_errors_name_the_flag() {
     let spec = draft.validate(&Features::all()).unwrap();
     assert_eq!(spec.nodes.min(), 8);
     assert_eq!(spec.mounts[0].path.as_str(), "/b");
-    for after in ["after: 7", "after: [7]"] {
-        let text = format!("command: a\n{after}\narray: [1, 2]");
+    for after_field in ["after: 7", "after: [7]"] {
+        let text = format!("command: a\n{after_field}\narray: [1, 2]");
         let mut draft = Draft::read(text.as_bytes(), None);
         draft.set("after.any", "8", "--set");
         draft.set("array.max_running", "1", "--set");

@@ -35,6 +35,7 @@ fn each_page_has_an_invalid_and_a_fixed_example() {
             ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
             _ => Features::all(),
         };
+        // The page's example is too short to cause this error.
         if code != ErrorCode::FileTooLarge {
             assert!(
                 error_codes(&invalid_example, &features).contains(&code),

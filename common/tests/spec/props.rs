@@ -6,8 +6,8 @@ use yard_common::ErrorCode;
 use yard_common::limits::{JOB_FILE_PROBLEMS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::{Draft, Features, JobSpec};
 
-/// Field paths with valid values. Any combination of them is a valid job, or has a conflict between
-/// fields.
+/// Field paths with valid values. A combination of them is either a valid job, or is rejected
+/// because two fields conflict.
 const VALID_VALUES: &[(&str, &[&str])] = &[
     ("name", &["a", "llama-ft"]),
     ("workspace", &["team"]),
@@ -79,10 +79,10 @@ fn settings() -> impl Strategy<Value = Vec<(usize, usize)>> {
     proptest::collection::vec((0..VALID_VALUES.len(), 0..8usize), 0..12)
 }
 
-fn draft_with_settings(settings: &[(usize, usize)]) -> Draft {
+fn draft_with_settings(choices: &[(usize, usize)]) -> Draft {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
-    for (field_index, value_index) in settings {
+    for (field_index, value_index) in choices {
         let (path, values) = VALID_VALUES[*field_index];
         draft.set(path, values[value_index % values.len()], "--set");
     }
@@ -124,8 +124,8 @@ fn each_valid_value_is_accepted_and_round_trips() {
 
 proptest! {
     #[test]
-    fn valid_jobs_round_trip(settings in settings()) {
-        let draft = draft_with_settings(&settings);
+    fn valid_jobs_round_trip(choices in settings()) {
+        let draft = draft_with_settings(&choices);
         if let Ok(spec) = draft.validate(&Features::all()) {
             let json = spec.to_json();
             prop_assert!(json.len() <= SPEC_BYTES_MAX);

@@ -25,7 +25,7 @@ fn assert_current(name: &str, generated: &str) {
 }
 
 /// Adds the Rust files below `directory`, except for tests, benchmarks and examples.
-fn collect_product_sources(directory: &Path, sources: &mut Vec<PathBuf>) {
+fn collect_product_sources(directory: &Path, source_paths: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let stem = path.file_stem().unwrap().to_string_lossy().into_owned();
@@ -33,9 +33,9 @@ fn collect_product_sources(directory: &Path, sources: &mut Vec<PathBuf>) {
             continue;
         }
         if path.is_dir() {
-            collect_product_sources(&path, sources);
+            collect_product_sources(&path, source_paths);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            sources.push(path);
+            source_paths.push(path);
         }
     }
 }
@@ -81,8 +81,8 @@ fn every_variable_in_the_code_is_documented() {
     for directory in PRODUCT_DIRECTORIES {
         collect_product_sources(&repository_root().join(directory), &mut paths);
     }
-    // Skip the table of variables, which would match itself, and the launcher lint, which contains
-    // partial names that it searches for in scripts.
+    // Skip the table of variables, which would match itself. Also skip the launcher lint: it
+    // searches scripts for partial variable names, which are not documented.
     paths.retain(|path| {
         !path.ends_with("common/src/environment.rs") && !path.ends_with("lints/launchers.rs")
     });

@@ -189,7 +189,7 @@ fn mistake_causes_no_follow_up_problems() {
 
 #[test]
 fn equivalent_forms_give_the_same_job() {
-    for forms in [
+    for equivalent_forms in [
         &["resources: {gpus: 'h100:8'}", "resources: {gpus: {count: 8, model: [h100]}}"][..],
         &["resources: {gpus: 0.50}", "resources: {gpus: {count: '0.5'}}"],
         &["priority: high", "priority: 500"],
@@ -208,9 +208,9 @@ fn equivalent_forms_give_the_same_job() {
         &["sweep: {a: 0..1}", "sweep: {a: 0..1}\narray: none"],
         &["array: 0-1", "array: 0-1\nsweep: null"],
     ] {
-        let job = |form: &str| parse_valid(&format!("command: a\n{form}\n"));
-        for form in forms {
-            assert_eq!(job(form), job(forms[0]), "{form}");
+        let parse_with_form = |form: &str| parse_valid(&format!("command: a\n{form}\n"));
+        for form in equivalent_forms {
+            assert_eq!(parse_with_form(form), parse_with_form(equivalent_forms[0]), "{form}");
         }
     }
 }

@@ -25,7 +25,7 @@ fn parameters_keep_their_names_and_distributions() {
 #[test]
 fn each_mistake_causes_one_problem_with_its_fix() {
     let too_many_params: Vec<_> = (0..33).map(|index| format!("p{index}: [1]")).collect();
-    for (yaml, fix) in [
+    for (yaml, expected_fix) in [
         (job_with_search("samples: 3"), "add one"),
         (job_with_search("a: 0.1..0.2"), "add samples"),
         (job_with_search("a: [1], method: tpe"), "add samples"),
@@ -50,7 +50,7 @@ fn each_mistake_causes_one_problem_with_its_fix() {
     ] {
         let problems = JobSpec::from_yaml(&yaml).unwrap_err();
         assert!(
-            matches!(problems.list(), [problem] if problem.fix.contains(fix)),
+            matches!(problems.list(), [problem] if problem.fix.contains(expected_fix)),
             "{yaml}: {problems:?}"
         );
     }

@@ -22,7 +22,8 @@ fn formatted_rows(file: &str, bytes: &[u8]) -> Vec<String> {
     (0..spec.task_count().unwrap()).map(format_row).collect()
 }
 
-/// The only problem of a file: its location, and its message, suggestion and fix in one string.
+/// Returns the only problem of an invalid parameter file, as a pair: its location, and one string
+/// with its message, suggestion and fix.
 fn only_problem(text: &str) -> (String, String) {
     let problems =
         read_parameter_file("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
@@ -162,7 +163,7 @@ fn headerless_lists_and_comment_like_rows_cause_notes() {
 
 #[test]
 fn a_row_of_units_or_a_repeated_header_does_not_silently_become_a_task() {
-    for (text, expected) in [
+    for (text, expected_note) in [
         (
             "lr,time\n-,s\n0.1,60\n0.2,90\n",
             Some("line 2 becomes a task, but looks like a row of units"),
@@ -175,9 +176,9 @@ fn a_row_of_units_or_a_repeated_header_does_not_silently_become_a_task() {
     ] {
         let (_, notes) = read_parameter_file("p.csv", text.as_bytes()).unwrap();
         let task_note = notes.iter().find(|note| note.contains("becomes a task"));
-        assert_eq!(task_note.is_some(), expected.is_some(), "{text:?}: {notes:?}");
+        assert_eq!(task_note.is_some(), expected_note.is_some(), "{text:?}: {notes:?}");
         assert!(
-            task_note.zip(expected).is_none_or(|(note, fragment)| note.contains(fragment)),
+            task_note.zip(expected_note).is_none_or(|(note, fragment)| note.contains(fragment)),
             "{notes:?}"
         );
     }

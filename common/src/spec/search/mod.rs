@@ -139,19 +139,21 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
         return;
     }
     let is_grid = search.sampling() == Method::Grid;
-    let count = search.count();
+    let trial_count = search.count();
+    // The first mistake, as the key to report it in, the message and the fix.
     let (key, message, fix) = if search.params.is_empty() {
         ("params", "the search has no parameters".into(), "add one, such as lr: log 1e-5..1e-1")
     } else if is_grid && search.samples.is_some() {
         ("samples", "a grid runs every combination".into(), "remove samples, or method")
-    } else if search.samples.is_none() && (!is_grid || count == 0 || search.extends.is_some()) {
+    } else if search.samples.is_none() && (!is_grid || trial_count == 0 || search.extends.is_some())
+    {
         let message = "the number of trials is missing; only a grid search can omit it";
         ("samples", message.into(), "add samples: 20, with method: random or tpe")
-    } else if count > SEARCH_TRIALS_MAX {
+    } else if trial_count > SEARCH_TRIALS_MAX {
         let message = format!("the grid has more than {SEARCH_TRIALS_MAX} combinations");
         ("params", message, "add samples: 100 for a random search")
     } else if search.bytes() > SEARCH_BYTES_MAX {
-        let message = format!("the values of {count} trials exceed {SEARCH_BYTES_MAX} bytes");
+        let message = format!("the values of {trial_count} trials exceed {SEARCH_BYTES_MAX} bytes");
         ("params", message, "use shorter values, or fewer trials")
     } else if let Some(value) = find_ambiguous_hydra_value(search) {
         let message = format!("Hydra would read {value:?} as several values");
@@ -159,8 +161,11 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     } else if search.max_gpu_hours.is_some_and(|hours| hours.get() <= 0.0 || hours.get() > 1e8) {
         ("max_gpu_hours", "the limit is out of range".into(), "write a positive number up to 1e8")
     } else {
-        if let Some(size) = search.params.grid_size().filter(|size| *size < count) {
-            let message = format!("{count} trials repeat some of the {size} combinations");
+        if let Some(grid_size) =
+            search.params.grid_size().filter(|grid_size| *grid_size < trial_count)
+        {
+            let message =
+                format!("{trial_count} trials repeat some of the {grid_size} combinations");
             walk.warn(map.at, message, "remove samples and method to run each one once");
         }
         return;
@@ -186,7 +191,7 @@ fn find_ambiguous_hydra_value(search: &Search) -> Option<&str> {
 
 /// Detects common mistakes in an entry of `search`, such as a misspelled setting, or a parameter
 /// with the name of a setting.
-fn entry_issue(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
+fn entry_issue(key: &str, node: &Node, setting_keys: &[&'static str]) -> Option<Issue> {
     let is_list_or_range = match &node.value {
         Value::Scalar(text, _) => text.contains(".."),
         Value::List(_) => true,
@@ -194,7 +199,7 @@ fn entry_issue(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issu
     };
     let is_set_to_scalar =
         matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
-    let is_setting = settings.contains(&key);
+    let is_setting = setting_keys.contains(&key);
     let (code, message, fix) = match (is_setting, is_list_or_range) {
         (true, true) if key != "params" => (
             ErrorCode::WrongType,
@@ -212,7 +217,7 @@ fn entry_issue(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issu
                 "parallel" => Some("max_running"),
                 "mode" | "direction" => Some("goal"),
                 "parameters" => Some("params"),
-                _ => nearest(key, settings.iter().copied()),
+                _ => nearest(key, setting_keys.iter().copied()),
             };
             let fix = suggestion.map_or(space::PARAMETER_FORMS_FIX.into(), |suggestion| {
                 format!("write {suggestion}")
@@ -225,27 +230,30 @@ fn entry_issue(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issu
 }
 
 impl SpecValue for Search {
+    /// Moves the parameters that are written directly in `search` into `params`, and then reads the
+    /// mapping as a record.
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Search> {
-        let settings: Vec<_> = Search::fields().iter().map(|field| field.key).collect();
-        let mut entries = Vec::new();
+        let setting_keys: Vec<_> = Search::fields().iter().map(|field| field.key).collect();
+        let mut setting_entries = Vec::new();
         let mut params = Vec::new();
         for (key, value) in walk.read_entries(node)? {
-            if let Some(issue) = entry_issue(&key.text, value, &settings) {
+            if let Some(issue) = entry_issue(&key.text, value, &setting_keys) {
                 walk.within(&key.text, |walk| walk.reject(value, issue));
             } else if key.text == "params" {
                 let nested_params = walk.within("params", |walk| walk.read_entries(value));
                 params.extend_from_slice(nested_params.unwrap_or_default());
-            } else if settings.contains(&key.text.as_str()) {
-                entries.push((key.clone(), value.clone()));
+            } else if setting_keys.contains(&key.text.as_str()) {
+                setting_entries.push((key.clone(), value.clone()));
             } else {
                 params.push((key.clone(), value.clone()));
             }
         }
         let to_mapping = |entries| Node { value: Value::Map(entries), at: node.at.clone() };
         if !params.is_empty() {
-            entries.push((Key { text: "params".into(), at: node.at.clone() }, to_mapping(params)));
+            setting_entries
+                .push((Key { text: "params".into(), at: node.at.clone() }, to_mapping(params)));
         }
-        Search::read_record(&to_mapping(entries), walk)
+        Search::read_record(&to_mapping(setting_entries), walk)
     }
 
     fn write(&self, detail: Detail) -> Json {

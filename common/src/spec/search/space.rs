@@ -93,25 +93,30 @@ impl Distribution {
         }
     }
 
+    /// An upper estimate of the length of one value as text.
     pub(super) fn value_bytes_max(&self) -> u64 {
         let Distribution::Choice(values) = self else { return NUMBER_TEXT_BYTES_MAX };
         values.iter().map(|value| value.as_str().len() as u64).fold(NUMBER_TEXT_BYTES_MAX, u64::max)
     }
 
+    /// Parses `LOW..HIGH`, optionally after a keyword such as `log` or `int`.
     fn parse_range(text: &str) -> Result<Distribution, Issue> {
         let out_of_range = |message, fix| Issue::new(ErrorCode::OutOfRange, message, fix);
         let not_a_range =
             || Issue::new(ErrorCode::WrongType, "this is not a list or range", PARAMETER_FORMS_FIX);
         let text = text.trim().to_ascii_lowercase();
-        let (scale, ends) = text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(0));
+        let (keyword, bounds_text) =
+            text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(0));
         // Three dots are rejected, because `0...5` could end at 5 or at 0.5.
-        let (low_text, high_text) =
-            ends.split_once("..").filter(|_| !text.contains("...")).ok_or_else(not_a_range)?;
+        let (low_text, high_text) = bounds_text
+            .split_once("..")
+            .filter(|_| !text.contains("..."))
+            .ok_or_else(not_a_range)?;
         let are_integers =
             [low_text, high_text].iter().all(|end| end.trim().parse::<i64>().is_ok());
-        let (is_log, is_integer) = match scale {
-            "" | "log" => (scale == "log", are_integers),
-            "uniform" | "loguniform" => (scale != "uniform", false),
+        let (is_log, is_integer) = match keyword {
+            "" | "log" => (keyword == "log", are_integers),
+            "uniform" | "loguniform" => (keyword != "uniform", false),
             "int" | "integer" if are_integers => (false, true),
             _ => return Err(not_a_range()),
         };
@@ -127,7 +132,7 @@ impl Distribution {
                 "start it at 1e-8, for example",
             ));
         }
-        if scale.is_empty() && is_integer && (low.get(), high.get()) == (0.0, 1.0) {
+        if keyword.is_empty() && is_integer && (low.get(), high.get()) == (0.0, 1.0) {
             return Err(out_of_range("this range is ambiguous", "write 0.0..1.0, or [0, 1]"));
         }
         Ok(Distribution::Range { low, high, is_log, is_integer })

@@ -1,4 +1,5 @@
-//! Points in time as people write them. The caller supplies the clock and the time zone.
+//! Parses points in time as users write them. The caller resolves them with its clock and time
+//! zone.
 
 use super::{DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
 use super::{parse_rfc3339, parse_units, read_rfc3339, too_long};
@@ -13,20 +14,21 @@ const WEEKDAYS: [&str; 7] =
 /// A point in time, as it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Time {
-    /// `2027-01-31T08:00Z`, in milliseconds since 1970.
+    /// A timestamp with a UTC offset, such as `2027-01-31T08:00Z`, in milliseconds since 1970.
     At(u64),
-    /// `2027-01-31 08:00`, `2027-01-31` or `2027-01`, in milliseconds since 1970 as if in UTC.
+    /// A date and time without a time zone: `2027-01-31 08:00`, `2027-01-31` or `2027-01`. The
+    /// value is in milliseconds since 1970, as if the text were in UTC.
     Civil(u64),
-    /// `mon 09:00`, `tomorrow 14:30` or `9:30`.
+    /// A time of day without a date: `mon 09:00`, `tomorrow 14:30` or `9:30`.
     OfDay {
         /// The day.
         day: Day,
-        /// What the clock shows, in milliseconds after 00:00.
+        /// The time of day, in milliseconds after 00:00.
         clock_ms: u64,
     },
-    /// `+2h`, `in 2 hours` or `now`.
+    /// A delay from now: `+2h`, `in 2 hours` or `now`.
     After(DurationMs),
-    /// `7d ago`, in milliseconds before now.
+    /// An age such as `7d ago`, in milliseconds before now.
     Ago(u64),
 }
 
@@ -43,10 +45,11 @@ pub enum Day {
     Weekday(usize),
 }
 
-/// Where the values of an option usually are. This decides what `2h` and `12:00:00` mean.
+/// Whether a command-line option usually refers to the past or to the future. This decides the
+/// meaning of ambiguous values such as `2h` and `12:00:00`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Both are durations before now.
+    /// `2h` and `12:00:00` are durations before now.
     Past,
     /// `2h` is a delay, and `12:00:00` is a time of day.
     Future,
@@ -70,10 +73,10 @@ impl Direction {
 }
 
 impl Time {
-    /// Parses the value of an option.
+    /// Parses the value of a command-line option.
     ///
     /// # Errors
-    /// What is wrong and the fix, or the accepted forms.
+    /// Returns a message with the problem and its fix, or one that lists the accepted forms.
     pub fn parse(text: &str, direction: Direction) -> Result<Time, String> {
         Time::read(&normalize_typography(text), direction).map_err(|issue| {
             if issue.code == ErrorCode::WrongType {
@@ -84,6 +87,7 @@ impl Time {
         })
     }
 
+    /// Like [`Time::parse`], for text whose typographic characters are already converted to ASCII.
     pub(super) fn read(text: &str, direction: Direction) -> Result<Time, Issue> {
         if text == "now" {
             return Ok(Time::After(DurationMs(0)));
@@ -102,32 +106,33 @@ impl Time {
     }
 }
 
-/// Reads a timestamp without an offset, a date, or a month.
+/// Parses a timestamp without an offset, a date, or a month, by completing it to RFC 3339.
 fn read_civil(text: &str) -> Option<Time> {
-    let endings = ["Z", "T00:00:00Z", "-01T00:00:00Z"];
-    endings.iter().find_map(|ending| read_rfc3339(&format!("{text}{ending}"))).map(Time::Civil)
+    let suffixes = ["Z", "T00:00:00Z", "-01T00:00:00Z"];
+    suffixes.iter().find_map(|suffix| read_rfc3339(&format!("{text}{suffix}"))).map(Time::Civil)
 }
 
-/// Reads a duration before now. One number with a unit may exceed the usual 400 days.
+/// Parses a duration before now. A single number with a unit may exceed the 400-day limit of
+/// [`DurationMs`].
 fn read_age_ms(text: &str) -> Result<u64, Issue> {
     let text = text.strip_suffix(" ago").unwrap_or(text).trim_end();
-    let unit = text.trim_start_matches(|digit: char| digit.is_ascii_digit());
-    if unit.trim_start().chars().all(|letter| letter.is_ascii_alphabetic())
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
+    if unit.trim_start().chars().all(|c| c.is_ascii_alphabetic())
         && let Ok(count) = text[..text.len() - unit.len()].parse::<u64>()
-        && let Ok(size) = DurationMs::parse(&format!("1{unit}"))
+        && let Ok(unit_duration) = DurationMs::parse(&format!("1{unit}"))
     {
-        return Ok(count.saturating_mul(size.ms()));
+        return Ok(count.saturating_mul(unit_duration.ms()));
     }
     DurationMs::parse(text).map(DurationMs::ms).map_err(|issue| {
-        let is_duration = text.starts_with(char::is_numeric) && !text.contains('-');
-        if is_duration {
+        let looks_like_duration = text.starts_with(char::is_numeric) && !text.contains('-');
+        if looks_like_duration {
             return issue;
         }
         Issue::new(ErrorCode::WrongType, "this is not a time", Direction::Past.accepted_forms())
     })
 }
 
-/// Reads a delay without a sign, or a time of day.
+/// Parses a delay without a sign, or a time of day.
 fn read_future(text: &str) -> Result<Time, Issue> {
     if let Ok(delay_ms) = parse_units(text)
         && text != "0"
@@ -140,6 +145,8 @@ fn read_future(text: &str) -> Result<Time, Issue> {
     }
 }
 
+/// Parses a time of day after an optional day: `mon 9:30`, `tomorrow 9:30` or `2027-01-31t9:30`.
+/// `text` must be in lower case.
 fn read_day_and_clock(text: &str) -> Option<Time> {
     let (day, clock) = text.rsplit_once([' ', 't']).unwrap_or(("", text));
     let clock_ms = read_clock_ms(clock)?;
@@ -158,13 +165,13 @@ fn read_day_and_clock(text: &str) -> Option<Time> {
     Some(Time::OfDay { day, clock_ms })
 }
 
-/// Reads `9:30` or `09:30:15`.
+/// Parses `9:30` or `09:30:15` into milliseconds after 00:00.
 fn read_clock_ms(text: &str) -> Option<u64> {
-    let number = |digits: &str| {
+    let parse_component = |digits: &str| {
         let is_valid = digits.len() <= 2 && digits.bytes().all(|byte| byte.is_ascii_digit());
         digits.parse::<u64>().ok().filter(|_| is_valid)
     };
-    let numbers: Vec<u64> = text.split(':').map(number).collect::<Option<_>>()?;
+    let numbers: Vec<u64> = text.split(':').map(parse_component).collect::<Option<_>>()?;
     match numbers[..] {
         [hour @ 0..24, minute @ 0..60] => Some(hour * HOUR_MS + minute * MINUTE_MS),
         [hour @ 0..24, minute @ 0..60, second @ 0..60] => {

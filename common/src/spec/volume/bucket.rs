@@ -12,14 +12,15 @@ pub const CLIENT: &str = "client";
 /// The option that sets the part size of multipart uploads to S3.
 pub const PART_SIZE: &str = "part_size";
 
-/// How long rclone caches the directories of a read-only mount without [`CACHE_TIME`]. It lists a
-/// whole directory to find one file, which takes many seconds in a large dataset.
+/// How long rclone caches the directory listings of a read-only mount that does not set
+/// [`CACHE_TIME`]. rclone lists a whole directory to find one file, which takes many seconds in a
+/// large dataset.
 pub const READ_ONLY_CACHE_TIME_S: u32 = 300;
 
 const CACHE_TIME_S_MAX: u64 = 30 * 24 * 60 * 60;
 const MIB: u64 = 1 << 20;
 
-/// Whether volumes of the kind with this name are in an object store.
+/// Whether `kind` is the name of a volume kind that mounts an object store.
 #[must_use]
 pub fn is_bucket(kind: &str) -> bool {
     [VolumeKind::AzureBlob, VolumeKind::Gcs, VolumeKind::S3]

@@ -14,6 +14,7 @@ use crate::{Bytes, ErrorCode, name};
 pub(super) struct Format {
     /// The format as error messages describe it.
     pub(super) description: &'static str,
+    /// Whether a text has this format.
     pub(super) matches: fn(&str) -> bool,
 }
 
@@ -29,8 +30,8 @@ impl Format {
     }
 }
 
-const fn format_of(shown: &'static str, fits: fn(&str) -> bool) -> Format {
-    Format { description: shown, matches: fits }
+const fn format_of(description: &'static str, matches: fn(&str) -> bool) -> Format {
+    Format { description, matches }
 }
 
 pub(super) static BUCKET: Format =
@@ -144,11 +145,13 @@ fn has_only_alphanumerics_or(text: &str, extra_chars: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
 }
 
-/// Whether `text` is a valid name of a host, bucket, container or share.
+/// Whether `text` has the syntax of a host name. Buckets, containers and shares use the same
+/// syntax.
 fn is_host_like_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric()) && has_only_alphanumerics_or(text, ".-")
 }
 
+/// Whether `text` is a valid name of a user or of a Ceph file system.
 fn is_user_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
         && has_only_alphanumerics_or(text, ".-_")
@@ -156,7 +159,8 @@ fn is_user_name(text: &str) -> bool {
 
 /// Whether `text` is a host, with or without a port.
 fn is_host_with_optional_port(text: &str) -> bool {
-    let (host, port) = text.split_once(':').unwrap_or((text, "1"));
+    let any_valid_port = "1";
+    let (host, port) = text.split_once(':').unwrap_or((text, any_valid_port));
     is_host_like_name(host) && (PORT.matches)(port)
 }
 

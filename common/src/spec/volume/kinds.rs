@@ -1,6 +1,6 @@
 //! The properties of each volume kind: the format of its source, its options, whether it needs a
 //! secret, and the file operations that it supports. A new kind needs a variant of [`VolumeKind`],
-//! its [`Rules`] here, and a file in the agent that mounts it.
+//! its [`KindRules`] here, and a module in the agent that mounts it.
 
 use super::format::{
     AZURE_CONTAINER, AZURE_SHARE, BOOLEAN, BUCKET, CACHE_TIME, CEPH_PATH, COUNT_UP_TO_16,
@@ -29,11 +29,11 @@ pub struct Rules {
 pub(super) enum SecretRequirement {
     Forbidden,
     Optional,
-    /// The text describes the content of the secret, for error messages.
+    /// A secret is required. The text describes its content, for error messages.
     Required(&'static str),
 }
 
-/// The file operations that a volume supports, with any of its clients.
+/// The file operations that a volume kind supports, whichever client program mounts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
     /// Whether a rename is atomic. If not, a file is copied, and a directory is copied file by

@@ -129,9 +129,9 @@ impl Volume {
         volume.filter(|_| problems.list().is_empty()).ok_or(problems)
     }
 
-    /// Parses a stored definition, and ignores validation problems. It was validated when it was
-    /// created, possibly by other rules, and a change of the rules must not change the state that
-    /// coordinators derive from it.
+    /// Parses a stored definition, and ignores validation problems. The definition was validated
+    /// when the volume was created, possibly under older rules. A change of the rules must not
+    /// change the state that coordinators derive from the definition.
     #[must_use]
     pub fn read_stored(text: &str) -> Option<Volume> {
         let (volume, _problems) = Volume::parse(text);
@@ -161,7 +161,8 @@ impl Volume {
         source.as_str().split_once(':')
     }
 
-    /// Whether versions before feature level 6 parse and mount this volume correctly.
+    /// Whether the volume is compatible with old versions: those before feature level 6 parse and
+    /// mount it correctly.
     #[must_use]
     pub fn is_old(&self) -> bool {
         let source = self.source.as_ref().map_or("", VolumeText::as_str);
@@ -234,8 +235,10 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
             let message = format!("{kind} takes no credentials");
             Issue::new(ErrorCode::Conflict, message, "leave secret out")
         }
-        (None, SecretRequirement::Required(content)) => {
-            let fix = format!("name a secret that holds {content}: yard secret set NAME < FILE");
+        (None, SecretRequirement::Required(secret_description)) => {
+            let fix = format!(
+                "name a secret that holds {secret_description}: yard secret set NAME < FILE"
+            );
             Issue::new(ErrorCode::FieldMissing, format!("{kind} needs a secret"), fix)
         }
         (Some(_), SecretRequirement::Optional | SecretRequirement::Required(_))
@@ -246,7 +249,7 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
 
 impl VolumeKind {
     fn check_option(self, name: &str, value: &str) -> Result<(), Issue> {
-        let options = self.rules().options;
+        let valid_options = self.rules().options;
         if self == VolumeKind::Custom {
             // The mount program defines the other options, and receives each as an environment
             // variable.
@@ -255,13 +258,13 @@ impl VolumeKind {
                 _ => format::CUSTOM_TEXT.check(name, value),
             };
         }
-        let Some((_, format)) = options.iter().find(|(option_name, _)| *option_name == name) else {
-            let fix = match options {
-                [] => format!("leave options out: {self} has none"),
-                valid_options => {
-                    let names: Vec<&str> = valid_options.iter().map(|(name, _)| *name).collect();
-                    format!("valid options are {}", names.join(", "))
-                }
+        let Some((_, format)) = valid_options.iter().find(|(option_name, _)| *option_name == name)
+        else {
+            let fix = if valid_options.is_empty() {
+                format!("leave options out: {self} has none")
+            } else {
+                let names: Vec<&str> = valid_options.iter().map(|(name, _)| *name).collect();
+                format!("valid options are {}", names.join(", "))
             };
             let message = format!("{self} has no such option");
             return Err(Issue::new(ErrorCode::UnknownField, message, fix));

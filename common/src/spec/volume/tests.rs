@@ -100,16 +100,22 @@ fn manual_lists_the_abilities_of_each_kind() {
     for kind in VolumeKind::ALL {
         let row = kind.rules().abilities.map_or_else(
             || format!("| `{kind}` | depends on the underlying file system |"),
-            |Abilities { renames, locks, seen_after_s, appends, overwrites }| {
+            |Abilities {
+                 renames: has_atomic_rename,
+                 locks: has_shared_locks,
+                 seen_after_s,
+                 appends,
+                 overwrites,
+             }| {
                 assert!(appends && overwrites, "the manual promises both for all kinds");
-                let rename = if renames { "atomic" } else { "copies" };
-                let locks = if locks { "all nodes" } else { "one node" };
+                let rename = if has_atomic_rename { "atomic" } else { "copies" };
+                let lock_scope = if has_shared_locks { "all nodes" } else { "one node" };
                 let visibility = match seen_after_s {
                     None => "never: each node has its own".to_string(),
                     Some(0) => "immediately".to_string(),
                     Some(seconds) => format!("within {seconds} s"),
                 };
-                format!("| `{kind}` | {rename} | {locks} | {visibility} |")
+                format!("| `{kind}` | {rename} | {lock_scope} | {visibility} |")
             },
         );
         assert!(manual.contains(&row), "docs/volumes.md lacks this row:\n{row}");
