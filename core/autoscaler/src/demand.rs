@@ -28,15 +28,19 @@ pub struct Demand {
 /// Computes the demand of the waiting jobs.
 pub fn demand(state: &State, now_ms: u64) -> Demand {
     let forecast = forecast(state, now_ms);
-    let to_request = |NewMachines { pool, offering, count, gang_job: gang, workspace }| {
-        OrderRequest { pool, offering, count, gang, workspace }
+    let to_request = |NewMachines { pool, offering, count, gang_job, workspace }| OrderRequest {
+        pool,
+        offering,
+        count,
+        gang: gang_job,
+        workspace,
     };
     let pause_end_times_ms = state.managed_pools.iter().flat_map(|(_, pool)| {
         let backoff_end_times_ms = pool.backoffs.iter().map(|backoff| backoff.until_ms);
         let gang_pause_end_times_ms = pool.failed_gangs().iter().map(|gang| gang.paused_until_ms);
         backoff_end_times_ms.chain(gang_pause_end_times_ms).chain([pool.paused_until_ms])
     });
-    // The forecast relies on a rebooted machine until its boot timeout.
+    // The forecast counts a rebooting machine as available until its boot timeout.
     let reboot_deadlines_ms = state.managed_pools.iter().flat_map(|(id, pool)| {
         let reboot_times_ms =
             state.machines_of(*id).filter_map(|(_, machine)| machine.reboot_requested_at_ms);

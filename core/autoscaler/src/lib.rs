@@ -2,7 +2,7 @@
 //!
 //! - [`decide()`]: the leader's decisions
 //! - [`demand()`]: the machines that waiting jobs need
-//! - [`reconcile`]: the calls that a provider service makes to carry them out
+//! - [`reconcile`]: the driver calls with which a provider service carries out the decisions
 //! - `limits`: the limits that this crate enforces
 //!
 //! Like `yard-core`, this crate has no clock, randomness, threads or I/O.
@@ -22,16 +22,16 @@ use yard_core::provision::{Offering, ProvisionCommand};
 /// Machines to order. The leader adds their names and tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderRequest {
-    /// Their pool.
+    /// The machines' pool.
     pub pool: PoolId,
-    /// Their shape and zone.
+    /// The machines' shape and zone.
     pub offering: Offering,
     /// The number of machines.
     pub count: u32,
     /// The job whose gang needs all of the machines. `None` if each is useful alone.
     pub gang: Option<JobId>,
-    /// The workspace that pays for their boot. `None` if they are for the pool's minimum or initial
-    /// size.
+    /// The workspace that pays for the machines' boot time. `None` if they are ordered for the
+    /// pool's minimum or initial size.
     pub workspace: Option<WorkspaceId>,
 }
 

@@ -2,23 +2,23 @@
 
 /// The most driver calls of one kind that run concurrently. Further calls wait.
 pub(crate) const CONCURRENT_CALLS_MAX: u32 = 16;
-/// The sustained interval between `get` calls for one VM, which is Azure's rate limit.
+/// The minimum average interval between `get` calls for one VM, which is Azure's rate limit.
 pub(crate) const POLL_INTERVAL_MS: u64 = 5_000;
-/// The most `get` calls for one VM in a burst that exceeds that rate. Azure allows 36.
+/// The most `get` calls for one VM in a burst that ignores [`POLL_INTERVAL_MS`]. Azure allows 36.
 pub(crate) const POLL_BURST: u64 = 24;
 /// The longest delay before a failed call is retried.
 pub(crate) const CALL_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// The longest delay before an observation is sent again.
 pub(crate) const OBSERVATION_RESEND_DELAY_MS_MAX: u64 = 60_000;
-/// The most unknown VMs that are tracked and reported. Further ones are reported once these are
-/// deleted.
+/// The most unknown VMs (those with the cluster's tag, but without a machine) that are tracked and
+/// reported. Further ones are reported once these are deleted.
 pub(crate) const UNKNOWN_VMS_MAX: usize = 64;
 
-/// The period in which machine repairs (reboots and replacements) are counted.
+/// The window in which machine repairs (reboots and replacements) are counted.
 pub(crate) const MACHINE_REPAIR_WINDOW_MS: u64 = 10 * 60_000;
-/// The most machine repairs in that period, in percent of the pool's machines. Further ones wait.
+/// The most machine repairs per window, in percent of the pool's machines. Further ones wait.
 pub(crate) const MACHINE_REPAIRS_PERCENT_MAX: usize = 20;
-/// The number of machine repairs in that period that even a small pool is allowed.
+/// The number of machine repairs per window that is allowed even in a small pool.
 pub(crate) const MACHINE_REPAIR_ALLOWANCE_MIN: usize = 4;
 
 // The state must remember repairs for the whole window.

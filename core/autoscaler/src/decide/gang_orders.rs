@@ -17,9 +17,10 @@ impl<'a> PoolRound<'a> {
         let mut count_above_min = self.active_count.saturating_sub(self.min_machines) as usize;
         let mut to_release = Vec::new();
         for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
-            // Consider only as many machines as the pool has above its minimum, least advanced
-            // first. The minimum may have kept the others from an earlier failed order, whose
-            // failures must not count against the current order.
+            // Consider only as many machines as the pool has above its minimum, starting with those
+            // that have made the least boot progress. The other machines may remain from an earlier
+            // failed order, kept only to maintain the minimum, and that order's failures must not
+            // count against the current one.
             gang_machines.sort_by_key(|entry| {
                 (entry.machine.ready_at_ms.is_some(), entry.machine.phase, Reverse(entry.id))
             });
@@ -36,11 +37,11 @@ impl<'a> PoolRound<'a> {
             let has_create_failure =
                 failures.iter().any(|reason| matches!(reason, PhaseReason::CreateFailed(_)));
             let wait_timeout_ms = self.pool.settings.gang_wait_ms_max();
-            let is_hopeless = has_create_failure
+            let should_release = has_create_failure
                 || self.pool.is_paused(self.now_ms)
                 || self.is_job_over_budget(job)
                 || self.has_timed_out_else_wake(oldest_machine.ordered_at_ms, wait_timeout_ms);
-            if is_hopeless {
+            if should_release {
                 count_above_min -= gang_machines.len();
                 to_release.extend(gang_machines);
             } else {
@@ -78,8 +79,8 @@ impl<'a> PoolRound<'a> {
         machines_by_job
     }
 
-    /// The failures for which unused machines of a job's gang were removed from this pool, in
-    /// `first_order` and later orders.
+    /// The reasons why unused machines of a job's gang failed and were removed from this pool.
+    /// Considers only `first_order` and later orders.
     fn failures_since(
         &self,
         job: JobId,
@@ -92,8 +93,9 @@ impl<'a> PoolRound<'a> {
                 && !machine.counts_toward_min()
                 && machine.is_unused()
         };
-        let OrderId(first_machine) = first_order;
-        let machines = self.state.machines.range(first_machine..).map(|(_, machine)| machine);
+        // An order is identified by the id of its first machine.
+        let OrderId(first_machine_id) = first_order;
+        let machines = self.state.machines.range(first_machine_id..).map(|(_, machine)| machine);
         let reasons = machines
             .filter(is_discarded_gang_machine)
             .filter_map(|machine| machine.reason.as_ref());

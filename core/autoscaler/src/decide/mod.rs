@@ -9,8 +9,8 @@
 //! 5. `scale_in`: idle machines are drained.
 //! 6. `orders`: machines are ordered for waiting jobs, and up to the minimum.
 //!
-//! **Invariant:** deadlines are checked with `PoolRound::is_due_else_wake`, so [`Decisions`] asks
-//! for another round no later than the first deadline that could change a decision.
+//! **Invariant:** every deadline is checked with `PoolRound::is_due_else_wake`. So
+//! [`Decisions::wake_at_ms`] is no later than the first deadline that could change a decision.
 
 mod gang_orders;
 mod orders;
@@ -43,8 +43,10 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
     let mut decisions = Decisions { wake_at_ms, ..Decisions::default() };
     let mut requests = demand.requests.clone();
     for (&pool_id, pool) in state.managed_pools.iter() {
-        let machines: Vec<_> =
-            state.machines_of(pool_id).map(|record| PoolMachine::new(state, record)).collect();
+        let machines: Vec<_> = state
+            .machines_of(pool_id)
+            .map(|id_and_machine| PoolMachine::new(state, id_and_machine))
+            .collect();
         let provider = state.services.get(&pool.settings.provider);
         let is_over_budget = state.exhausted_budget(pool_id, None).is_some();
         let mut round = PoolRound {
@@ -130,7 +132,8 @@ struct PoolRound<'a> {
     demand: &'a Demand,
     /// The nodes of the cluster that serve a directory to other nodes.
     file_servers: &'a BTreeSet<NodeId>,
-    /// Since when an instance of the pool's provider has been connected. `None` if none is.
+    /// When the active instance of the pool's provider connected. `None` if no instance is
+    /// connected.
     provider_connected_since_ms: Option<u64>,
     /// The number of machines that are neither draining nor being deleted, once the commands
     /// proposed so far are applied.
@@ -143,7 +146,8 @@ struct PoolRound<'a> {
 }
 
 impl<'a> PoolRound<'a> {
-    /// Schedules another round at `at_ms`, unless that time has passed.
+    /// Schedules another round at `at_ms`, unless that time has passed or an earlier round is
+    /// scheduled.
     fn wake_at(&mut self, at_ms: u64) {
         if at_ms > self.now_ms && !mutant!("deadline_not_awaited") {
             let earliest_at_ms = self.decisions.wake_at_ms.get_or_insert(at_ms);
@@ -206,7 +210,7 @@ impl<'a> PoolRound<'a> {
         &mut self,
         entry: PoolMachine<'_>,
         reason: PhaseReason,
-        running_jobs_policy: RunningJobs,
+        drain_policy: RunningJobs,
     ) {
         if entry.node.is_none() {
             let force = false;
@@ -214,13 +218,6 @@ impl<'a> PoolRound<'a> {
         }
         self.has_removed_failed_machine |= reason.is_involuntary();
         self.active_count -= u32::from(entry.machine.counts_toward_min());
-        self.propose(
-            entry,
-            ProvisionCommand::Drain {
-                machine: entry.id,
-                reason,
-                drain_policy: running_jobs_policy,
-            },
-        );
+        self.propose(entry, ProvisionCommand::Drain { machine: entry.id, reason, drain_policy });
     }
 }

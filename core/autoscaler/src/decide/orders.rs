@@ -19,10 +19,11 @@ impl PoolRound<'_> {
         }
         let pool_requests = requests.iter().filter(|request| request.pool == pool_id);
         let requested_count: u32 = pool_requests.map(|request| request.count).sum();
-        let shortfall =
+        let missing_count =
             self.min_machines.saturating_sub(self.active_count).max(pool.initial_remaining);
-        let extra_count =
-            shortfall.min(self.state.orderable_machines(pool_id)).saturating_sub(requested_count);
+        let extra_count = missing_count
+            .min(self.state.orderable_machines(pool_id))
+            .saturating_sub(requested_count);
         if extra_count > 0
             && let Some(offering) = self.first_available_offering()
         {
@@ -40,10 +41,14 @@ impl PoolRound<'_> {
             // probe, and only while no other machine is starting.
             let mut may_probe = !self.machines.iter().any(|entry| entry.is_starting());
             requests.retain_mut(|request| {
-                if request.pool == pool_id && request.gang.is_none() {
+                if request.pool != pool_id {
+                    return true;
+                }
+                if request.gang.is_none() {
                     request.count = 1;
                 }
-                request.pool != pool_id || std::mem::take(&mut may_probe)
+                // Keep only the pool's first request.
+                std::mem::take(&mut may_probe)
             });
         }
     }
@@ -58,7 +63,8 @@ impl PoolRound<'_> {
         for offering in offerings {
             if pool.resources(&offering.shape).is_none() {
                 let shape_info = pool.shape_infos.get(pool.shape_index(&offering.shape)?)?;
-                // Wait while the description is pending. If it has arrived, it is a rejection.
+                // The shape's resources are unknown. If the provider has not answered yet, return
+                // `None` to wait for it. Otherwise it has rejected the shape.
                 shape_info.described.as_ref()?;
                 continue;
             }

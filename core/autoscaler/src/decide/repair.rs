@@ -30,18 +30,19 @@ const RELAPSE_WINDOW_MS: u64 = 3_600_000;
 
 /// The repairs that the limits still allow in this round.
 struct RepairAllowance {
-    /// Reboots and replacements that the rate limit allows.
+    /// The number of reboots and replacements that the rate limit still allows.
     remaining_repairs: usize,
     /// When the rate limit next allows another repair.
     refill_at_ms: u64,
-    /// Replacements until the circuit breaker opens.
+    /// The number of replacements that remain until the circuit breaker opens; at least 1.
     remaining_replacements: u32,
 }
 
 impl PoolRound<'_> {
     /// Reboots or replaces the broken machines whose timeout has expired.
     pub(super) fn repair_broken_machines(&mut self) {
-        let mut broken_machines =
+        // A machine that is still starting is a candidate too, since its boot may time out.
+        let mut repair_candidates =
             self.machines_without_command(|entry| match entry.machine.phase {
                 MachinePhase::Requested | MachinePhase::Booting => true,
                 MachinePhase::Joined => {
@@ -52,18 +53,20 @@ impl PoolRound<'_> {
                 MachinePhase::Draining => entry.is_unreachable(),
                 MachinePhase::Deleting | MachinePhase::Deleted => false,
             });
-        broken_machines.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
-        let is_partition_likely = broken_machines.iter().any(|entry| entry.is_unreachable())
+        repair_candidates.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
+        let is_partition_likely = repair_candidates.iter().any(|entry| entry.is_unreachable())
             && self.is_partition_likely();
         let mut allowance = self.repair_allowance();
-        for entry in broken_machines {
-            // Running jobs are not interrupted, not even on an unreachable node, and a maintenance
-            // window is awaited. A node that still accepts jobs, as one with a bad GPU does, is not
-            // skipped: it would never become empty without a drain.
+        for entry in repair_candidates {
+            // Defer the repair during maintenance, and while jobs run on a node that accepts no new
+            // ones, even if it is unreachable. A busy node that still accepts jobs, such as one
+            // with a bad GPU, is not deferred: it would never become empty without a drain.
             let should_defer_repair = entry.node.is_some_and(|node| {
-                !node.allocations.is_empty() && !node.accepts_work(self.now_ms)
-                    || node.is_in_maintenance(self.now_ms)
-                        && !self.is_due_else_wake(node.maintenance_until_ms)
+                let is_finishing_jobs =
+                    !node.allocations.is_empty() && !node.accepts_work(self.now_ms);
+                is_finishing_jobs
+                    || (node.is_in_maintenance(self.now_ms)
+                        && !self.is_due_else_wake(node.maintenance_until_ms))
             });
             if should_defer_repair {
                 continue;
@@ -145,8 +148,8 @@ impl PoolRound<'_> {
         if allowance.remaining_repairs == 0 {
             return self.wake_at(allowance.refill_at_ms);
         }
-        let is_empty = entry.node.is_none_or(|node| node.allocations.is_empty());
-        if is_empty
+        let has_no_allocations = entry.node.is_none_or(|node| node.allocations.is_empty());
+        if has_no_allocations
             && recent_reboot_at_ms.is_none()
             && machine.reboots_requested == machine.reboots_done
         {
@@ -171,14 +174,14 @@ impl PoolRound<'_> {
     fn repair_allowance(&self) -> RepairAllowance {
         let expiry_times_ms =
             self.pool.repaired_at_ms.iter().map(|at_ms| at_ms + MACHINE_REPAIR_WINDOW_MS);
-        let unexpired_repairs =
+        let future_expiry_times_ms =
             expiry_times_ms.filter(|expires_at_ms| *expires_at_ms > self.now_ms);
         let percentage_allowance = self.machines.len() * MACHINE_REPAIRS_PERCENT_MAX / 100;
         RepairAllowance {
             remaining_repairs: percentage_allowance
                 .max(MACHINE_REPAIR_ALLOWANCE_MIN)
-                .saturating_sub(unexpired_repairs.clone().count()),
-            refill_at_ms: unexpired_repairs.min().unwrap_or(0),
+                .saturating_sub(future_expiry_times_ms.clone().count()),
+            refill_at_ms: future_expiry_times_ms.min().unwrap_or(0),
             remaining_replacements: BREAKER_FAILURES
                 .saturating_sub(self.pool.consecutive_failures)
                 .max(1),

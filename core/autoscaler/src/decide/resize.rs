@@ -32,8 +32,9 @@ impl<'a> PoolRound<'a> {
         let candidates = self.machines_without_command(|entry| {
             entry.machine.counts_toward_min() && !self.is_file_server(entry)
         });
-        // A machine that cannot save its results yet is chosen ahead of busy machines, even if it
-        // runs jobs again. Otherwise one machine after another would be stopped in its place.
+        // A machine whose evacuation has failed is chosen ahead of busy machines, even if it runs
+        // jobs again. Otherwise, while it waits for the retry, other machines would be drained in
+        // its place.
         let (mut first_to_remove, busy_machines): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|entry| {
                 entry.machine.unsaved.is_some()
@@ -77,9 +78,9 @@ impl<'a> PoolRound<'a> {
             });
             cost.machine_count += 1;
         }
-        let mut chosen = Vec::new();
-        while chosen.len() < count && !busy_machines.is_empty() {
-            let remaining_count = count - chosen.len();
+        let mut chosen_machines = Vec::new();
+        while chosen_machines.len() < count && !busy_machines.is_empty() {
+            let remaining_count = count - chosen_machines.len();
             busy_machines.sort_by_cached_key(|entry| {
                 let running_allocations =
                     allocations_on(*entry).filter(|id| !stopped_allocations.contains(id));
@@ -92,10 +93,10 @@ impl<'a> PoolRound<'a> {
             let batch_len = (remaining_count / BATCH_DIVISOR).clamp(1, busy_machines.len());
             for entry in busy_machines.drain(..batch_len) {
                 stopped_allocations.extend(allocations_on(entry));
-                chosen.push(entry);
+                chosen_machines.push(entry);
             }
         }
-        chosen
+        chosen_machines
     }
 }
 
@@ -103,8 +104,8 @@ fn allocations_on(entry: PoolMachine<'_>) -> impl Iterator<Item = AllocationId> 
     entry.node.into_iter().flat_map(|node| node.allocations.iter().map(|(id, ())| *id))
 }
 
-/// The work since an attempt's start or last checkpoint, in thousandths of a machine-millisecond.
-/// It is 0 for an attempt that is already stopping.
+/// The work done since an attempt's start or last checkpoint, as milliseconds multiplied by the
+/// thousandths of a machine that the attempt uses. It is 0 for an attempt that is already stopping.
 fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
     if allocation.stop_cause.is_some() {
         return 0;

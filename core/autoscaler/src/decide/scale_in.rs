@@ -1,7 +1,7 @@
 //! Scale-in: idle machines, announced reclaims, and the steps from a drain to a deletion.
 //!
-//! **Invariant:** a reachable machine is deleted only after it has saved its results, or after it
-//! has been kept for unsaved results as long as the pool allows.
+//! **Invariant:** a reachable machine is deleted only after it has saved its results, or after its
+//! deletion has been postponed for the pool's `unsaved_data_timeout_ms`.
 
 use super::{PoolMachine, PoolRound};
 use std::collections::BTreeSet;
@@ -15,9 +15,9 @@ use yard_core::state::Node;
 const EVACUATION_RETRY_DELAY_MS: u64 = 10 * 60_000;
 
 impl PoolRound<'_> {
-    /// Deletes the draining machines that are done, and cancels the drains of those that are needed
-    /// again or could not save their results. Unreachable machines that may hold results are left
-    /// to the `repair` step.
+    /// Deletes the machines whose drain is complete, and cancels the drains of those that are
+    /// needed again or could not save their results. Unreachable machines that may hold results are
+    /// left to the `repair` step.
     pub(super) fn finish_drains(&mut self) {
         let settings = &self.pool.settings;
         for entry in
@@ -60,8 +60,9 @@ impl PoolRound<'_> {
         }
     }
 
-    /// Drains the machines that the cloud is about to reclaim, so that they are replaced and save
-    /// their results in time. The notice itself stops their jobs.
+    /// Drains the machines that the cloud is about to reclaim, one boot timeout ahead, so that they
+    /// are replaced and save their results in time. Their jobs are stopped by the cloud's notice,
+    /// not by this drain.
     pub(super) fn drain_before_reclaim(&mut self) {
         for entry in
             self.machines_without_command(|entry| entry.machine.phase == MachinePhase::Joined)
@@ -89,9 +90,12 @@ impl PoolRound<'_> {
         }
         let starting_orders = self.starting_gang_orders();
         // The surviving nodes of a gang that lost nodes are reserved for its next attempt.
-        let ignored_group = 0;
-        let repair_nodes =
-            self.state.repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(ignored_group));
+        let ignored_group_index = 0;
+        let repair_nodes = self
+            .state
+            .repairs
+            .iter()
+            .flat_map(|(_, repair)| repair.surviving_nodes(ignored_group_index));
         let reserved_nodes: BTreeSet<_> = repair_nodes.map(|(node, _)| node).collect();
         let mut idle_machines = self.machines_without_command(|entry| {
             let machine = entry.machine;
@@ -118,7 +122,8 @@ impl PoolRound<'_> {
             let idle_timeout_ms =
                 if self.is_unfunded(machine) { 0 } else { self.pool.settings.idle_timeout_ms };
             let idle_since_ms = machine.idle_since_ms.unwrap_or(0);
-            // A machine that was kept only for its results has already passed its idle timeout.
+            // If the machine's drain was cancelled because of unsaved results, and it has run no
+            // job since, its idle timeout has already expired.
             let was_kept_for_results =
                 machine.unsaved.is_some() && idle_since_ms <= machine.phase_since_ms;
             let drain_at_ms = if was_kept_for_results {
@@ -153,13 +158,15 @@ impl PoolRound<'_> {
             && !self.is_kept_too_long(entry)
     }
 
-    /// Whether a machine has been kept for unsaved results as long as the pool allows. It then gets
-    /// one last evacuation before it is deleted. While the limit has not passed, another round is
-    /// scheduled for it.
+    /// Whether a machine's deletion has been postponed for as long as the pool allows for unsaved
+    /// results. The machine then gets one last evacuation before it is deleted. If the timeout is
+    /// still running, another round is scheduled for its end.
     fn is_kept_too_long(&mut self, entry: PoolMachine<'_>) -> bool {
-        let Some(kept_since_ms) = entry.machine.deletion_postponed_since_ms else { return false };
-        let Some(keep_limit_ms) = self.pool.settings.unsaved_data_timeout_ms else { return false };
-        self.is_due_else_wake(kept_since_ms.saturating_add(keep_limit_ms))
+        let Some(postponed_since_ms) = entry.machine.deletion_postponed_since_ms else {
+            return false;
+        };
+        let Some(timeout_ms) = self.pool.settings.unsaved_data_timeout_ms else { return false };
+        self.is_due_else_wake(postponed_since_ms.saturating_add(timeout_ms))
     }
 
     /// Whether the reason for a drain no longer holds.
@@ -195,7 +202,8 @@ fn current_evacuation(entry: PoolMachine<'_>) -> Option<&Evacuation> {
     (report.number == entry.machine.evacuation_number).then_some(report)
 }
 
-/// When a node stops accepting jobs because the cloud will or may reclaim it.
+/// When a node stops accepting jobs because the cloud will or may reclaim it. `None` without such a
+/// notice.
 fn reclaim_drain_at_ms(node: &Node) -> Option<u64> {
     let notice = node.notice.as_ref()?;
     match notice.kind {

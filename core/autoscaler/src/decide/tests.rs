@@ -87,8 +87,9 @@ impl TestPool {
     }
 
     /// Advances the clock as the leader would until the autoscaler has commands, and applies them.
-    /// Returns the minutes that have passed and the commands, such as `10: Drain 1 Idle`, or
-    /// `never` if there are none within ten hours.
+    /// Returns the elapsed minutes and the commands, such as `10: Drain 1 Idle` for machine 1.
+    /// `Keep` stands for a cancelled drain. Returns `never` if there is no command within ten
+    /// hours.
     fn apply_next_commands(&mut self) -> String {
         let started_at_ms = self.cluster.now_ms;
         let commands = loop {
@@ -191,10 +192,10 @@ fn file_servers_and_manually_drained_nodes_are_not_removed() {
         definition,
     };
     pool.cluster.ok(pool.cluster.user(), Command::Config(add_volume));
-    let plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: "debugging".into() };
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: "debugging".into() };
     pool.cluster.ok(
         pool.cluster.user(),
-        Command::Node(NodeCommand::Drain { node: drained_node, schedule: plan }),
+        Command::Node(NodeCommand::Drain { node: drained_node, schedule }),
     );
     pool.cluster.lose(drained_node);
     assert_eq!(pool.apply_next_commands(), "10: Drain 3 Idle");

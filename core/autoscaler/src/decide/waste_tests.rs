@@ -184,10 +184,10 @@ impl World {
                 let command = NodeCommand::SetNotice { node, notice };
                 self.cluster.ok(Actor::Node(node), Command::Node(command));
             }
-            VmBehavior::Lost { is_reclaimed: reclaimed } => {
+            VmBehavior::Lost { is_reclaimed } => {
                 self.cluster.boot_machine(id, GPUS_PER_MACHINE);
                 let at_ms = self.cluster.now_ms + 3 * SECOND_MS;
-                self.shutdowns.push(Shutdown { at_ms, machine: id, is_reclaimed: reclaimed });
+                self.shutdowns.push(Shutdown { at_ms, machine: id, is_reclaimed });
             }
             VmBehavior::OverQuota => {
                 let error =

@@ -32,8 +32,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn with_max_machines(max: u32) -> Fixture {
-        Fixture::with_settings(|settings| settings.machines_max = max)
+    fn with_max_machines(machines_max: u32) -> Fixture {
+        Fixture::with_settings(|settings| settings.machines_max = machines_max)
     }
 
     fn with_settings(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> Fixture {
@@ -47,9 +47,9 @@ impl Fixture {
         Fixture { cluster, pool, settings }
     }
 
-    fn with_two_zones(max: u32) -> Fixture {
+    fn with_two_zones(machines_max: u32) -> Fixture {
         Fixture::with_settings(|settings| {
-            settings.machines_max = max;
+            settings.machines_max = machines_max;
             settings.zones = vec!["a".into(), "b".into()];
         })
     }
@@ -113,9 +113,9 @@ impl Fixture {
     fn schedule(&mut self) {
         let state = &self.cluster.state;
         let now_ms = self.cluster.now_ms;
-        let policy = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
-        let outcome = plan(&mut Cache::default(), state, now_ms, &policy, WorkBudget::UNLIMITED);
-        assert_eq!(lint(state, now_ms, &policy, &outcome), []);
+        let inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
+        let outcome = plan(&mut Cache::default(), state, now_ms, &inputs, WorkBudget::UNLIMITED);
+        assert_eq!(lint(state, now_ms, &inputs, &outcome), []);
         self.cluster.ok(Actor::Leader, Command::Plan(outcome.plan));
     }
 
@@ -384,12 +384,8 @@ fn a_draining_machine_is_kept_instead_of_ordering_one() {
     let machines = fixture.add_idle_machines(FIRST_OFFERING, 2);
     for machine in machines.iter().copied() {
         let reason = PhaseReason::Idle;
-        let running_jobs_policy = RunningJobs::Wait;
-        fixture.cluster.provision(ProvisionCommand::Drain {
-            machine,
-            reason,
-            drain_policy: running_jobs_policy,
-        });
+        let drain_policy = RunningJobs::Wait;
+        fixture.cluster.provision(ProvisionCommand::Drain { machine, reason, drain_policy });
     }
     fixture.cluster.submit(single());
     assert_eq!(

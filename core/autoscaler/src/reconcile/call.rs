@@ -14,7 +14,7 @@ pub struct Call {
     /// The id to pass to [`Reconciler::finish_call`](super::Reconciler::finish_call) with the
     /// result.
     pub id: CallId,
-    /// The cluster, whose id is the tag of its VMs.
+    /// The cluster's id, with which its VMs are tagged.
     pub cluster: ClusterId,
     /// The call and its arguments.
     pub action: Action,
@@ -57,7 +57,7 @@ pub struct CreateVm {
     pub pool: Box<str>,
     /// Its shape and zone.
     pub offering: Offering,
-    /// How it is bought.
+    /// Whether the VM is spot, dedicated or reserved.
     pub capacity: Capacity,
     /// The inputs of its first-boot data.
     pub bootstrap: Bootstrap,
@@ -68,7 +68,8 @@ pub struct CreateVm {
 /// The result of a successful call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The provider accepted a create, delete or reboot call.
+    /// The provider accepted a create, delete or reboot call. The operation may still be in
+    /// progress.
     Done,
     /// The resources of a shape.
     Described(MachineResources),
@@ -76,7 +77,8 @@ pub enum Reply {
     State(VmState),
     /// The VMs with the cluster's tag.
     Listed(Vec<ListedVm>),
-    /// The end of a VM's console output, without its token and within the state's size limit.
+    /// The end of a VM's console output, with the join token removed, and truncated to the size
+    /// limit of the replicated state.
     BootLog(Box<str>),
 }
 

@@ -33,11 +33,11 @@ use yard_core::provision::{
     DesiredAction, ListedVm, Observation, ProviderError, ProviderFailureKind, ProviderWork, VmState,
 };
 
-/// An unknown VM that the cluster has on record may be missing from all lists. After this many
-/// successful `list` calls it is checked with a `get`, although its zone is unknown.
+/// An unknown VM that the cluster has on record may never appear in a `list` result. After this
+/// many successful `list` calls it is checked with a `get`, although its zone is unknown.
 const LISTS_BEFORE_GET_WITHOUT_ZONE: u32 = 3;
 
-/// The properties of a driver.
+/// The timing properties of a provider's driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReconcilerSettings {
     /// How long after its creation `get` may still answer `NotFound` for a VM, in milliseconds; 0
@@ -66,6 +66,7 @@ pub struct Reconciler {
     settings: ReconcilerSettings,
     /// The cluster of the current work. `None` while disconnected.
     cluster: Option<ClusterId>,
+    /// The tracked VMs, by name.
     vms: BTreeMap<Box<str>, Vm>,
     /// The sorted names of recently deleted machines, from the work.
     deleted_names: Vec<Box<str>>,
@@ -73,11 +74,12 @@ pub struct Reconciler {
     unknown_on_record: Vec<Box<str>>,
     /// The names of the unknown VMs that an operator wants deleted, from the work.
     discarded_names: Vec<Box<str>>,
-    /// The last report of unknown VMs that differed from the record.
+    /// The latest report of unknown VMs, while it differs from the cluster's record.
     unknown_report: UnknownVmReport,
+    /// The `describe` call of each shape that the work lists, by shape name.
     describe_queries: BTreeMap<Box<str>, Query>,
     list_query: Query,
-    /// Successful lists since the service connected.
+    /// The number of successful `list` calls since the service connected.
     successful_lists: u32,
     running_calls: BTreeMap<CallId, RunningCall>,
     limiters: BTreeMap<CallKind, CallLimiter>,
@@ -105,7 +107,7 @@ struct Query {
 #[derive(Clone, Debug)]
 struct RunningCall {
     kind: CallKind,
-    /// The name of the VM or shape.
+    /// The name of the VM or shape. Empty for a `list` call.
     subject: Box<str>,
     started_at_ms: u64,
 }
@@ -137,12 +139,12 @@ impl Reconciler {
         let ProviderWork {
             cluster,
             intents,
-            deleted_machines: deleted,
-            shapes_to_describe: shapes,
-            unknown_vms: unknown,
-            unknown_vms_to_delete: discarded,
+            deleted_machines,
+            shapes_to_describe,
+            unknown_vms,
+            unknown_vms_to_delete,
         } = work;
-        self.discarded_names = discarded.unwrap_or_default();
+        self.discarded_names = unknown_vms_to_delete.unwrap_or_default();
         let visibility_delay_ms = self.settings.visibility_delay_ms;
         let mut previous_vms = std::mem::take(&mut self.vms);
         for intent in intents {
@@ -160,15 +162,15 @@ impl Reconciler {
             self.vms.insert(name, vm);
         }
         self.cluster = Some(cluster);
-        self.deleted_names = deleted;
-        self.unknown_on_record = unknown;
+        self.deleted_names = deleted_machines;
+        self.unknown_on_record = unknown_vms;
         for (name, vm) in previous_vms {
             if vm.goal == self.goal_without_intent(&name) {
                 self.vms.insert(name, vm);
             }
         }
-        self.describe_queries.retain(|shape, _| shapes.contains(shape));
-        for shape in shapes {
+        self.describe_queries.retain(|shape, _| shapes_to_describe.contains(shape));
+        for shape in shapes_to_describe {
             self.describe_queries.entry(shape).or_default();
         }
     }
@@ -187,8 +189,8 @@ impl Reconciler {
         self.unknown_report = UnknownVmReport::default();
     }
 
-    /// Makes the next `list` call due now rather than at the next interval, unless lists are
-    /// failing.
+    /// Makes the next `list` call due now rather than at the next interval, unless the last one
+    /// failed.
     pub fn list_now(&mut self, now_ms: u64) {
         if self.list_query.consecutive_failures == 0 {
             self.list_query.due_at_ms = self.list_query.due_at_ms.min(now_ms);
@@ -266,6 +268,7 @@ impl Reconciler {
         step
     }
 
+    /// The goal for a VM that has no intent in the work.
     fn goal_without_intent(&self, name: &str) -> Goal {
         let is_deleted = self.deleted_names.binary_search_by(|other| (**other).cmp(name)).is_ok();
         if is_deleted { Goal::Purge } else { Goal::Unknown }
@@ -429,7 +432,7 @@ impl Reconciler {
             Goal::Intent(_) | Goal::Purge => !mutant!("late_create_ignored"),
         };
         if should_track && !self.vms.contains_key(&vm_ref.name) {
-            // The VM has already appeared in a list.
+            // The VM is not new: it was listed, or the cluster has it on record.
             let visibility_delay_ms = 0;
             self.vms
                 .insert(vm_ref.name.clone(), Vm::new(vm_ref, goal, now_ms, visibility_delay_ms));
@@ -437,7 +440,7 @@ impl Reconciler {
     }
 
     /// Reports the unknown VMs if they differ from the cluster's record. Returns when the report is
-    /// sent again.
+    /// due again, or `None` if the record is up to date.
     fn report_unknown_vms(
         &mut self,
         now_ms: u64,

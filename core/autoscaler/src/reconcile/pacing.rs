@@ -18,17 +18,18 @@ fn exponential_backoff_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
     (initial_ms << doublings.min(16)).min(max_ms)
 }
 
-/// The delay before retrying a call that has failed `failures` times in a row.
-pub(super) fn retry_delay_ms(failures: u32) -> u64 {
+/// The delay before retrying a call that has failed `failure_count` times in a row.
+pub(super) fn retry_delay_ms(failure_count: u32) -> u64 {
     exponential_backoff_ms(
         FIRST_RETRY_DELAY_MS,
-        failures.saturating_sub(1),
+        failure_count.saturating_sub(1),
         CALL_RETRY_DELAY_MS_MAX,
     )
 }
 
-/// The concurrency limit for the calls of one kind. Throttling pauses them all. They resume one at
-/// a time, and each success allows one more concurrent call, as in TCP's slow start.
+/// The concurrency limit for the calls of one kind. When the provider throttles a call, all calls
+/// of its kind pause. They resume one at a time, and each call that is not throttled allows one
+/// more concurrent call, as in TCP's slow start.
 #[derive(Clone, Debug)]
 pub(super) struct CallLimiter {
     running_count: u32,

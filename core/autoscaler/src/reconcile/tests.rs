@@ -11,7 +11,7 @@ const NO_VISIBILITY_DELAY: u64 = 0;
 struct Harness {
     reconciler: Reconciler,
     now_ms: u64,
-    /// Each call so far, with its time.
+    /// Each call so far, as its start time and its text, such as `create a`.
     calls: Vec<(u64, String)>,
     /// Each observation so far, with the time at which it was sent.
     observations: Vec<(u64, Observation)>,
@@ -193,7 +193,8 @@ fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
     }
     let poll_times_ms = harness.call_times_ms("get a");
     assert_eq!(poll_times_ms[..3], [100_000, 100_025, 100_075]);
-    // Azure allows a burst of 36 calls, and then one every 5 of the 600 seconds.
+    // Azure allows a burst of 36 calls, and then one call every 5 seconds. The loop took 600
+    // seconds.
     assert!((100..=36 + 600 / 5).contains(&poll_times_ms.len()), "{} polls", poll_times_ms.len());
 }
 
@@ -254,6 +255,8 @@ fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
 
 #[test]
 fn only_a_vm_that_stays_without_an_intent_is_reported_unknown_and_it_is_not_deleted() {
+    // `a` gets an intent within the grace period, `late` belongs to a deleted machine, and `old`
+    // remains unknown.
     let listed_names = ["a", "late", "old"];
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY,
@@ -277,13 +280,13 @@ fn a_discarded_vm_is_deleted_and_stays_on_record_until_it_is_gone() {
     let listed_names = ["old", "other"];
     let work_with_record =
         ProviderWork { unknown_vms: listed_names.map(Into::into).into(), ..no_work() };
-    let work_with_discard = ProviderWork {
+    let work_with_deletion = ProviderWork {
         unknown_vms_to_delete: Some(vec!["old".into()]),
         ..work_with_record.clone()
     };
     let mut harness = Harness::new(NO_VISIBILITY_DELAY, work_with_record.clone());
     harness.run_until(10_000, fake_cloud(VmState::Running, &listed_names));
-    harness.set_work(work_with_discard.clone());
+    harness.set_work(work_with_deletion.clone());
     let running_cloud = fake_cloud(VmState::Running, &listed_names);
     harness.run_until(20_000, |action| match action {
         Action::Delete(_) => Err(provider_error(ProviderFailureKind::Invalid)),
@@ -298,7 +301,7 @@ fn a_discarded_vm_is_deleted_and_stays_on_record_until_it_is_gone() {
     assert_eq!(harness.call_times_ms("delete old"), delete_times_ms);
     assert_eq!(harness.observations, []);
 
-    harness.set_work(work_with_discard);
+    harness.set_work(work_with_deletion);
     harness.run_until(101_000, &running_cloud);
     harness.run_until(110_000, fake_cloud(VmState::NotFound, &listed_names));
     let (_, first_observation) = &harness.observations[0];

@@ -21,7 +21,7 @@ const DELETE_RETRY_DELAY_MS: u64 = 15_000;
 const STUCK_DELETE_RETRY_DELAY_MS: u64 = 300_000;
 /// How long to wait for the work to include a listed VM, before the VM counts as unknown.
 const UNKNOWN_VM_GRACE_MS: u64 = 5_000;
-/// Failures in a row after which an error is reported, or a boot log is skipped.
+/// The number of consecutive failures after which an error is reported, or a boot log is skipped.
 pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
 
 /// Why a VM is tracked.
@@ -50,7 +50,7 @@ pub(super) struct Vm {
     is_discarded: bool,
     /// The next call, and when it is due.
     planned_call: Option<(CallKind, u64)>,
-    /// From when the provider shows the VM, if it exists.
+    /// When the provider's visibility delay ends. Before that time, `NotFound` is not trusted.
     visible_at_ms: u64,
     poll_interval_ms: u64,
     poll_tokens: PollTokenBucket,
@@ -118,6 +118,7 @@ impl Vm {
 
     /// Updates the intent after new work has arrived.
     pub(super) fn set_intent(&mut self, intent: Intent, now_ms: u64, visibility_delay_ms: u64) {
+        // `was_creating` is also true for a VM that had no intent, since it may be new.
         let (is_same_action, was_creating) = match (self.desired_action(), &intent.action) {
             (Some(DesiredAction::Delete { .. }), DesiredAction::Delete { .. }) => (true, false),
             (Some(old_action), new_action) => {
@@ -145,10 +146,11 @@ impl Vm {
         }
     }
 
-    /// Starts or stops deleting an unknown VM. Either begins with a `get`.
-    pub(super) fn set_discarded(&mut self, is_discarded: bool, now_ms: u64) {
-        if self.is_discarded != is_discarded {
-            self.is_discarded = is_discarded;
+    /// Records whether an operator wants this unknown VM deleted. After a change, the next call is
+    /// a `get`.
+    pub(super) fn set_discarded(&mut self, is_requested: bool, now_ms: u64) {
+        if self.is_discarded != is_requested {
+            self.is_discarded = is_requested;
             self.awaited_call = None;
             self.planned_call = Some((CallKind::Get, now_ms));
         }
@@ -180,7 +182,7 @@ impl Vm {
         self.visible_at_ms = self.visible_at_ms.max(visible_at_ms);
     }
 
-    /// The VM's planned call, and when it is due within the rate limit for polls.
+    /// The VM's planned call and its due time, which the rate limit for polls may postpone.
     pub(super) fn next_call(&self) -> Option<(CallKind, u64)> {
         let (kind, planned_at_ms) = self.planned_call?;
         let due_at_ms = if kind == CallKind::Get {
@@ -293,7 +295,7 @@ impl Vm {
         })
     }
 
-    /// Schedules what follows a failed call. Returns an observation that is sent only once.
+    /// Schedules the next call after a failed one. Returns an observation that is sent only once.
     fn handle_failure(
         &mut self,
         kind: CallKind,
@@ -306,21 +308,22 @@ impl Vm {
             self.set_repeated_observations([Observation::CreateFailed(name, error)]);
             return None;
         }
-        let failures = self.failure_streak.map_or(0, |(_, failures)| failures).saturating_add(1);
-        if kind == CallKind::BootLog && (is_permanent || failures >= FAILURES_BEFORE_REPORT) {
+        let failure_count =
+            self.failure_streak.map_or(0, |(_, failure_count)| failure_count).saturating_add(1);
+        if kind == CallKind::BootLog && (is_permanent || failure_count >= FAILURES_BEFORE_REPORT) {
             // A missing boot log must not keep a broken machine running.
             self.failure_streak = None;
             self.handle_boot_log(None, now_ms);
             return None;
         }
-        self.failure_streak = Some((kind, failures));
+        self.failure_streak = Some((kind, failure_count));
         // A reboot also fails if the VM is stopped or gone, so get its state before the retry.
         let retry_kind = if kind == CallKind::Reboot { CallKind::Get } else { kind };
-        self.planned_call = Some((retry_kind, now_ms + retry_delay_ms(failures)));
+        self.planned_call = Some((retry_kind, now_ms + retry_delay_ms(failure_count)));
         // The work does not show whether the cluster has recorded the error, so report it
         // periodically.
-        let is_report_due =
-            failures.is_multiple_of(FAILURES_BEFORE_REPORT) || is_permanent && failures == 1;
+        let is_report_due = failure_count.is_multiple_of(FAILURES_BEFORE_REPORT)
+            || is_permanent && failure_count == 1;
         let should_report = is_report_due && self.desired_action().is_some();
         self.may_have_recorded_error |= should_report;
         should_report.then_some(Observation::Retrying(name, Some(error)))
@@ -357,15 +360,15 @@ impl Vm {
                 self.poll_or_delete(&state, now_ms)
             }
             None | Some(DesiredAction::Delete { .. }) => self.report_deleted(),
-            Some(&DesiredAction::Watch { is_reachable: reachable }) => {
+            Some(&DesiredAction::Watch { is_reachable }) => {
                 // If the agent is reachable, the VM runs, even if the provider reports it as
                 // missing or failed.
-                let is_refuted =
-                    reachable && matches!(state, VmState::NotFound | VmState::Failed(_));
-                if !reachable || state == VmState::Deleting {
+                let is_failure_spurious =
+                    is_reachable && matches!(state, VmState::NotFound | VmState::Failed(_));
+                if !is_reachable || state == VmState::Deleting {
                     self.schedule_poll(now_ms);
                 }
-                self.set_repeated_observations(if is_refuted {
+                self.set_repeated_observations(if is_failure_spurious {
                     Vec::new()
                 } else {
                     self.failure_observations(state)
@@ -407,8 +410,9 @@ impl Vm {
         }
     }
 
-    /// Polls a VM that still exists, or repeats its deletion: a delete call has no effect on a VM
-    /// that was not visible yet.
+    /// For a VM that should be deleted but still exists: polls it if a delete call was accepted
+    /// recently, and otherwise deletes it. The call is repeated because it has no effect on a VM
+    /// that is not visible yet.
     fn poll_or_delete(&mut self, state: &VmState, now_ms: u64) {
         let retry_delay_ms = if *state == VmState::Deleting {
             STUCK_DELETE_RETRY_DELAY_MS
