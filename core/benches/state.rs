@@ -1,8 +1,10 @@
 //! Benchmarks of the state's size and speed. Prints `name value unit` lines.
 //!
-//! They measure task transitions per second on one core, with and without a clone held for a
-//! snapshot; the cost of a clone at a million jobs; and the memory and snapshot size of a million
-//! jobs, and of arrays of a million tasks with different failure rates.
+//! They measure:
+//! - task transitions per second on one core, with and without a clone held for a snapshot
+//! - the cost of cloning a state with a million jobs
+//! - the memory use and snapshot size of a million jobs, and of arrays of a million tasks with
+//!   different failure rates
 
 // A benchmark reads the clock, which `core` itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
@@ -104,14 +106,18 @@ fn run_chain(
     let allocation = cluster.place(job, tasks, &[node]);
     let link = ChainLink { tasks, attempt: AttemptNumber(1) };
     cluster.report(node, allocation, ReportKind::Started(Chain(vec![link])));
-    let exits =
-        (first_task..first_task + CHAIN_LEN).step_by(tasks_per_exit as usize).map(|first| {
+    let exits = (first_task..first_task + CHAIN_LEN).step_by(tasks_per_exit as usize).map(
+        |exit_first_task| {
             let has_failed =
-                fail_one_in > 0 && first.wrapping_mul(HASH_MULTIPLIER) % fail_one_in == 0;
+                fail_one_in > 0 && exit_first_task.wrapping_mul(HASH_MULTIPLIER) % fail_one_in == 0;
             let cause = ExitCause::Exited(i32::from(has_failed));
-            let link = ChainLink { tasks: TaskRange { first, len: tasks_per_exit }, ..link };
+            let link = ChainLink {
+                tasks: TaskRange { first: exit_first_task, len: tasks_per_exit },
+                ..link
+            };
             Exit { link, cause, overridden_status: None, rank: None }
-        });
+        },
+    );
     cluster.report(node, allocation, ReportKind::Exited(exits.collect()));
     cluster.report_reaped(node, allocation);
 }
@@ -211,20 +217,21 @@ fn bench_million_jobs() {
     for nth in 0..MILLION {
         let mut job = single_task_job();
         job.name = format!("job-{nth}").into();
-        let request = cluster.next_request_id();
-        let mut submit = cluster.submission(job);
-        submit.spec = format!(
+        let request_id = cluster.next_request_id();
+        let mut submission = cluster.submission(job);
+        submission.spec = format!(
             r#"{{"name":"job-{nth}","command":"python3 train.py --seed {nth}","time_limit":"2h"}}"#
         )
         .into();
-        let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        let _ = cluster.apply(cluster.admin_actor(), Some(request), command);
+        let command = Command::Job(JobCommand::Submit(Box::new(submission)));
+        let _ = cluster.apply(cluster.admin_actor(), Some(request_id), command);
     }
     print_measurement(
         "submit_separate_jobs",
         f64::from(MILLION) / started_at.elapsed().as_secs_f64(),
         "jobs/s",
     );
+    // Drop the result of the last command, so that only the state is measured.
     cluster.last_applied = None;
     print_measurement(
         "memory_million_jobs",
@@ -276,13 +283,14 @@ fn bench_array_memory(name: &str, fail_one_in: Option<u32>) {
             run_chain(&mut cluster, job, node, first_task, tasks_per_exit, fail_one_in);
         }
     }
+    // Drop the result of the last command, so that only the state is measured.
     cluster.last_applied = None;
-    let run_count = cluster.state.jobs[job].tasks.range_count();
+    let range_count = cluster.state.jobs[job].tasks.range_count();
     print_measurement(
         &format!("memory_array_{name}"),
         (resident_bytes() - baseline_bytes) / f64::from(1 << 20),
         "MiB",
     );
-    print_measurement(&format!("runs_array_{name}"), run_count as f64, "runs");
+    print_measurement(&format!("runs_array_{name}"), range_count as f64, "runs");
     bench_snapshot(&format!("array_{name}"), &cluster.state);
 }

@@ -15,10 +15,10 @@ use yard_core::limits::{CONDITION_BYTES_MAX, CONDITIONS_MAX};
 
 /// The most XID events that an agent remembers. The oldest are dropped first.
 const XID_EVENTS_MAX: usize = 1_024;
-/// How long an XID event counts toward a repetition, in milliseconds: one day.
+/// How long an XID event is remembered in order to detect a repetition: one day.
 const XID_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// Identifies a condition: its kind, and the position of its device if it concerns one.
+/// Identifies a condition: its kind, and the index of its device if it concerns one.
 type ConditionKey = (ConditionKind, Option<u16>);
 
 /// The results of one health poll.
@@ -46,7 +46,7 @@ pub struct HealthObservation<'a> {
 pub struct HealthAssessment {
     /// The active conditions, sorted and without duplicates.
     pub conditions: Vec<Condition>,
-    /// The positions of the devices that must get no new work.
+    /// The indexes of the devices that are barred: they must get no new work.
     pub barred_devices: BTreeSet<u16>,
 }
 
@@ -69,6 +69,7 @@ struct PendingChange {
 /// One XID that the driver reported.
 #[derive(Clone, Copy, Debug)]
 struct XidEvent {
+    /// The index of the device.
     device: u16,
     xid: u32,
     at_ms: u64,
@@ -89,44 +90,41 @@ impl ConditionTracker {
     /// A tracker that continues from the conditions that were last reported in this boot.
     #[must_use]
     pub fn new(overrides: XidOverrides, previous_conditions: &[Condition]) -> ConditionTracker {
-        let sticky = previous_conditions.iter().filter(|condition| is_sticky(condition.kind)).map(
-            |condition| {
-                let Condition {
-                    kind,
-                    device_index: device,
-                    reason,
-                    persists_until_reboot: until_boot,
-                    ..
-                } = condition;
-                (
-                    (*kind, *device),
-                    ConditionDetails { reason: reason.clone(), until_boot: *until_boot },
-                )
-            },
-        );
+        let sticky_conditions = previous_conditions
+            .iter()
+            .filter(|condition| is_sticky(condition.kind))
+            .map(|condition| {
+                let details = ConditionDetails {
+                    reason: condition.reason.clone(),
+                    until_boot: condition.persists_until_reboot,
+                };
+                ((condition.kind, condition.device_index), details)
+            });
         ConditionTracker {
             xid_overrides: overrides,
-            sticky: sticky.collect(),
+            sticky: sticky_conditions.collect(),
             ..ConditionTracker::default()
         }
     }
 
     /// Records an XID that the driver reported for a device at `now_ms` on the boot clock, and
     /// returns its consequences.
-    pub fn record_xid(&mut self, device: u16, xid: u32, now_ms: u64) -> XidVerdict {
+    pub fn record_xid(&mut self, device_index: u16, xid: u32, now_ms: u64) -> XidVerdict {
         self.recent_xids.retain(|event| event.at_ms.saturating_add(XID_WINDOW_MS) > now_ms);
-        let is_same_error = |event: &&XidEvent| event.device == device && event.xid == xid;
+        let is_same_error = |event: &&XidEvent| event.device == device_index && event.xid == xid;
         let earlier_count = self.recent_xids.iter().filter(is_same_error).count();
         let verdict = evaluate_xid(xid, earlier_count, &self.xid_overrides);
         if self.recent_xids.len() >= XID_EVENTS_MAX {
             self.recent_xids.remove(0);
         }
-        self.recent_xids.push(XidEvent { device, xid, at_ms: now_ms });
+        self.recent_xids.push(XidEvent { device: device_index, xid, at_ms: now_ms });
         if let Some(kind) = verdict.condition {
             let reason = format!("XID {xid}: {}", xid_rule(xid, &self.xid_overrides).meaning);
             let new_details = ConditionDetails { reason, until_boot: verdict.until_boot };
-            let stored_details =
-                self.sticky.entry((kind, Some(device))).or_insert_with(|| new_details.clone());
+            let stored_details = self
+                .sticky
+                .entry((kind, Some(device_index)))
+                .or_insert_with(|| new_details.clone());
             // A fault that lasts until the next boot replaces one that a health check can clear.
             if new_details.until_boot && !stored_details.until_boot {
                 *stored_details = new_details;
@@ -143,8 +141,8 @@ impl ConditionTracker {
         devices: &[GpuDevice],
         readings: &[GpuReading],
     ) -> bool {
-        let is_healthy = |device: u16| {
-            let uuid = devices.get(usize::from(device)).map(|device| &device.uuid);
+        let is_healthy = |device_index: u16| {
+            let uuid = devices.get(usize::from(device_index)).map(|device| &device.uuid);
             readings.iter().any(|reading| {
                 Some(&reading.uuid) == uuid
                     && reading.response == DriverResponse::Success
@@ -153,32 +151,41 @@ impl ConditionTracker {
             })
         };
         let count_before = self.sticky.len();
-        self.sticky
-            .retain(|(_, device), details| details.until_boot || !device.is_none_or(is_healthy));
+        self.sticky.retain(|(_, device_index), details| {
+            details.until_boot || !device_index.is_none_or(is_healthy)
+        });
         self.sticky.len() < count_before
     }
 
     /// Records the results of a poll, and returns the conditions that are now active.
     pub fn record_poll(&mut self, observation: &HealthObservation<'_>) -> HealthAssessment {
-        let detected = detected_conditions(observation);
-        let previous: BTreeMap<ConditionKey, &Condition> = observation
+        let detected_reasons = detected_conditions(observation);
+        let previous_by_key: BTreeMap<ConditionKey, &Condition> = observation
             .previous_conditions
             .iter()
             .map(|condition| ((condition.kind, condition.device_index), condition))
             .collect();
-        let mut active = self.debounce(&detected, &previous, observation.now_ms);
-        let is_known_device = |device: Option<u16>| {
-            device.is_none_or(|device| usize::from(device) < observation.devices.len())
+        let mut active_conditions =
+            self.debounce(&detected_reasons, &previous_by_key, observation.now_ms);
+        let is_known_device = |device_index: Option<u16>| {
+            device_index
+                .is_none_or(|device_index| usize::from(device_index) < observation.devices.len())
         };
-        for (key, details) in self.sticky.iter().filter(|((_, device), _)| is_known_device(*device))
+        for (key, details) in
+            self.sticky.iter().filter(|((_, device_index), _)| is_known_device(*device_index))
         {
-            active.insert(*key, details.clone());
+            active_conditions.insert(*key, details.clone());
         }
-        let conditions: Vec<Condition> = active
+        let conditions: Vec<Condition> = active_conditions
             .into_iter()
             .take(CONDITIONS_MAX)
             .map(|(key, details)| {
-                condition_to_report(key, &details, previous.get(&key).copied(), observation.wall_ms)
+                condition_to_report(
+                    key,
+                    &details,
+                    previous_by_key.get(&key).copied(),
+                    observation.wall_ms,
+                )
             })
             .collect();
         let barred_devices = conditions
@@ -189,22 +196,22 @@ impl ConditionTracker {
         HealthAssessment { conditions, barred_devices }
     }
 
-    /// The polled conditions that are active. A condition is raised or cleared only after polls
-    /// have agreed for its debounce delay.
+    /// Returns the polled conditions that are active. A condition is raised or cleared only after
+    /// all polls during its debounce delay gave the same result.
     fn debounce(
         &mut self,
-        detected: &BTreeMap<ConditionKey, String>,
-        previous: &BTreeMap<ConditionKey, &Condition>,
+        detected_reasons: &BTreeMap<ConditionKey, String>,
+        previous_by_key: &BTreeMap<ConditionKey, &Condition>,
         now_ms: u64,
     ) -> BTreeMap<ConditionKey, ConditionDetails> {
-        let previous_polled_keys = previous.keys().filter(|(kind, _)| !is_sticky(*kind));
+        let previous_polled_keys = previous_by_key.keys().filter(|(kind, _)| !is_sticky(*kind));
         let keys: BTreeSet<ConditionKey> =
-            detected.keys().chain(previous_polled_keys).copied().collect();
+            detected_reasons.keys().chain(previous_polled_keys).copied().collect();
         self.pending_changes.retain(|key, _| keys.contains(key));
-        let mut active = BTreeMap::new();
+        let mut active_conditions = BTreeMap::new();
         for key in keys {
-            let detected_reason = detected.get(&key);
-            let previous_condition = previous.get(&key);
+            let detected_reason = detected_reasons.get(&key);
+            let previous_condition = previous_by_key.get(&key);
             let is_detected = detected_reason.is_some();
             let was_active = previous_condition.is_some();
             let (kind, _) = key;
@@ -236,20 +243,20 @@ impl ConditionTracker {
                     previous_condition.map(|condition| condition.reason.clone()).unwrap_or_default()
                 };
                 let reason = detected_reason.cloned().unwrap_or_else(previous_reason);
-                active.insert(key, ConditionDetails { reason, until_boot: false });
+                active_conditions.insert(key, ConditionDetails { reason, until_boot: false });
             }
         }
-        active
+        active_conditions
     }
 }
 
 /// The conditions that one poll detected, each with its reason, before debouncing.
 fn detected_conditions(observation: &HealthObservation<'_>) -> BTreeMap<ConditionKey, String> {
     let mut detected = BTreeMap::new();
-    for (position, device) in (0..).zip(observation.devices) {
+    for (device_index, device) in (0..).zip(observation.devices) {
         let reading = observation.readings.iter().find(|reading| reading.uuid == device.uuid);
         for (kind, reason) in device_conditions(reading, observation.driver_error) {
-            detected.insert((kind, Some(position)), reason);
+            detected.insert((kind, Some(device_index)), reason);
         }
     }
     if let Some(reason) = observation.driver_error {
@@ -261,31 +268,25 @@ fn detected_conditions(observation: &HealthObservation<'_>) -> BTreeMap<Conditio
     detected
 }
 
-/// The report of an active condition. A condition that was reported before keeps its time and its
-/// reason, since a text that changes with each poll would cause a new report each time. The
-/// exception is the pool's setup, whose text shows its progress.
+/// Builds the report of an active condition. A condition that was reported before keeps its time
+/// and its reason, since a text that changes with each poll would cause a new report each time. The
+/// exception is the `Setup` condition, whose text shows the progress of the pool's setup.
 fn condition_to_report(
-    (kind, device): ConditionKey,
+    (kind, device_index): ConditionKey,
     details: &ConditionDetails,
     previous: Option<&Condition>,
     wall_ms: u64,
 ) -> Condition {
-    let until_boot = details.until_boot;
-    let unchanged = previous.filter(|previous| {
+    let persists_until_reboot = details.until_boot;
+    let unchanged_previous = previous.filter(|previous| {
         let has_setup_progressed =
             kind == ConditionKind::Setup && previous.reason != truncated_reason(&details.reason);
-        previous.persists_until_reboot == until_boot && !has_setup_progressed
+        previous.persists_until_reboot == persists_until_reboot && !has_setup_progressed
     });
-    let since_wall_ms = unchanged.map_or(wall_ms, |condition| condition.since_wall_ms);
-    let reason = unchanged
+    let since_wall_ms = unchanged_previous.map_or(wall_ms, |condition| condition.since_wall_ms);
+    let reason = unchanged_previous
         .map_or_else(|| truncated_reason(&details.reason), |condition| condition.reason.clone());
-    Condition {
-        kind,
-        device_index: device,
-        since_wall_ms,
-        reason,
-        persists_until_reboot: until_boot,
-    }
+    Condition { kind, device_index, since_wall_ms, reason, persists_until_reboot }
 }
 
 /// Whether conditions of this kind are restored as sticky after a restart of the agent, and are

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! **Invariants:** an unknown XID takes the GPU out of service once it is idle, and never kills an
-//! attempt. Conditions that tend to flap are debounced. Each condition that bars a GPU has a
-//! defined way to clear: automatically, by a health check, or at the next boot.
+//! attempt. Conditions that tend to flap are debounced. Each condition that keeps new work off a
+//! GPU has a defined way to clear: automatically, by a health check, or at the next boot.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

@@ -46,7 +46,7 @@ pub struct GpuReading {
     pub busy_percent: u32,
     /// The number of uncorrectable memory errors since the driver was loaded.
     pub uncorrected_errors: u64,
-    /// Whether a memory repair takes effect only after a reset.
+    /// Whether a memory repair is pending: it takes effect only after the GPU is reset.
     pub is_repair_pending: bool,
     /// Whether a memory repair has failed.
     pub has_repair_failed: bool,
@@ -60,7 +60,7 @@ pub struct GpuReading {
     pub can_list_processes: bool,
     /// The ids of the processes that use the GPU.
     pub processes: Vec<u32>,
-    /// The ids of those processes that belong to no attempt.
+    /// The ids of the processes in `processes` that belong to no attempt.
     pub foreign_processes: Vec<u32>,
 }
 

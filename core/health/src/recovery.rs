@@ -10,8 +10,8 @@ pub enum RecoveryAction {
     /// No action is needed, or the driver reports none.
     #[default]
     None,
-    /// The GPU works in part. Running work may finish, no new work may start, and then the GPU
-    /// needs a reset.
+    /// The GPU is partly functional. Running work may finish, no new work may start, and then the
+    /// GPU needs a reset.
     DrainAndReset,
     /// Reset the GPU.
     Reset,
@@ -57,8 +57,9 @@ pub(super) fn recovery_conditions(reading: &GpuReading) -> Vec<(ConditionKind, S
     pending_repair.into_iter().chain(fault).collect()
 }
 
-/// The fault that the driver reports for a GPU, if it bars new work. A memory repair that waits for
-/// a reset does not: NVIDIA allows new work to start then.
+/// Describes the fault that the driver reports for a GPU, or returns `None` if the GPU may get new
+/// work. A pending memory repair is not such a fault: NVIDIA allows new work to start before the
+/// reset.
 #[must_use]
 pub fn driver_reported_fault(reading: &GpuReading) -> Option<String> {
     if reading.has_repair_failed {
@@ -82,8 +83,7 @@ pub fn driver_reported_fault(reading: &GpuReading) -> Option<String> {
 /// Whether a condition calls for a reset of its GPU at the node's wall time `wall_ms`.
 #[must_use]
 pub fn needs_reset(condition: &Condition, wall_ms: u64) -> bool {
-    // Memory errors come in bursts, so the GPU stays under observation for a while before its
-    // reset.
+    // Memory errors come in bursts, so the reset waits for further errors.
     const RESET_DELAY_MS: u64 = 60_000;
     match condition.kind {
         ConditionKind::GpuResetDue => condition.since_wall_ms + RESET_DELAY_MS <= wall_ms,
@@ -112,12 +112,12 @@ mod tests {
 
     #[test]
     fn a_fault_needs_a_reset_immediately_and_a_memory_repair_after_a_delay() {
-        let condition = |kind, until_boot| Condition {
+        let condition = |kind, persists_until_reboot| Condition {
             kind,
             device_index: Some(0),
             since_wall_ms: 1_000,
             reason: String::new(),
-            persists_until_reboot: until_boot,
+            persists_until_reboot,
         };
         let fault = condition(ConditionKind::GpuFault, false);
         assert!(needs_reset(&fault, 1_000));

@@ -29,7 +29,7 @@ pub enum XidAction {
     Reboot,
 }
 
-/// The cause of an XID.
+/// Which party an XID is attributed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum XidBlame {
     /// The job's code.
@@ -45,7 +45,7 @@ pub enum XidBlame {
 pub struct XidRule {
     /// The agent's response.
     pub action: XidAction,
-    /// The cause.
+    /// Which party the XID is attributed to.
     pub blame: XidBlame,
     /// A description for users.
     pub meaning: &'static str,
@@ -55,7 +55,7 @@ pub struct XidRule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct XidVerdict {
-    /// Whether the attempts on the GPU must be killed.
+    /// Whether the XID is fatal to the attempts on the GPU, which must then be killed.
     pub is_fatal: bool,
     /// Whether a failure of an attempt on the GPU is attributed to the GPU.
     pub blames_gpu: bool,
@@ -70,14 +70,14 @@ const XID_MEMORY_REPAIRED: u32 = 63;
 /// The XID of a memory error that affects only one process.
 const XID_CONTAINED_MEMORY_ERROR: u32 = 94;
 
-/// Inclusive ranges of XIDs, with their action, cause and description.
+/// A row of the table: inclusive ranges of XIDs, with their action, blame and description.
 type TableRow = (&'static [(u32, u32)], XidAction, XidBlame, &'static str);
 
 /// The default rules. The first row that includes an XID applies.
 ///
-/// If the catalog recommends a reset, but the driver isolates running work from the error, the
-/// action is `Drain`, so that this work may finish. If the catalog names a procedure instead of an
-/// action, the row has the mildest action that is needed, and the driver's
+/// If NVIDIA's catalog recommends a reset, but the driver isolates running work from the error, the
+/// action is `Drain`, so that this work may finish. If the catalog refers to a diagnostic procedure
+/// instead of an action, the row has the mildest action that is needed, and the driver's
 /// [`RecoveryAction`](super::RecoveryAction) may require more.
 const DEFAULT_RULES: &[TableRow] = {
     use XidAction::{Drain, Note, Reboot, Reset, Restart};
@@ -229,15 +229,15 @@ fn ranges_contain(ranges: &[(u32, u32)], xid: u32) -> bool {
 #[must_use]
 pub fn xid_rule(xid: u32, overrides: &XidOverrides) -> XidRule {
     let row = DEFAULT_RULES.iter().find(|(ranges, ..)| ranges_contain(ranges, xid));
-    let rule = row.map_or(UNKNOWN_XID_RULE, |(_, action, blame, meaning)| XidRule {
+    let rule = row.map_or(UNKNOWN_XID_RULE, |(_, action, blame, description)| XidRule {
         action: *action,
         blame: *blame,
-        meaning,
+        meaning: description,
     });
     match overrides.0.get(&xid) {
         None => rule,
-        // An operator who configures a retry or a drain for an application error attributes that
-        // error to the node.
+        // An operator who configures any action above `Note` for an application error attributes
+        // that error to the node.
         Some(action) if *action > XidAction::Note && rule.blame == XidBlame::User => {
             XidRule { action: *action, blame: XidBlame::Node, ..rule }
         }
@@ -406,7 +406,7 @@ mod tests {
         // The catalog names no action for these XIDs, which only add detail to another XID.
         const NO_ACTION: &[(u32, u32)] = &[(162, 165), (171, 172)];
         const RESTART_MACHINE: &[(u32, u32)] = &[(79, 79), (151, 151)];
-        for (ranges, actions) in [
+        for (ranges, acceptable_actions) in [
             (IGNORE, &[XidAction::Note][..]),
             (NO_ACTION, &[XidAction::Note]),
             (RESET_GPU, &[XidAction::Drain, XidAction::Reset]),
@@ -414,7 +414,7 @@ mod tests {
         ] {
             for xid in ranges.iter().flat_map(|(first, last)| *first..=*last) {
                 let (action, blame) = default_action_and_blame(xid);
-                assert!(actions.contains(&action), "{xid}: {action:?}, {blame:?}");
+                assert!(acceptable_actions.contains(&action), "{xid}: {action:?}, {blame:?}");
             }
         }
         for xid in RESTART_APP.iter().flat_map(|(first, last)| *first..=*last) {
