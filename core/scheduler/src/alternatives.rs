@@ -12,7 +12,7 @@ enum StartProspect {
     Now,
     OnNewMachines,
     AfterPreemption,
-    /// At this time, in `cluster_ms`; `u64::MAX` if the time is unknown.
+    /// At this cluster time, in milliseconds; `u64::MAX` if the time is unknown.
     At(u64),
     Never,
 }
@@ -50,18 +50,18 @@ impl Round<'_> {
         if self.choose_gang(&request, &mut options).is_some() {
             return StartProspect::Now;
         }
-        let options = options.allowed;
+        let allowed_options = options.allowed;
         let backfill_depth = view.queues[job.queue].settings.policy().backfill_depth;
-        if options.iter().any(|option| {
+        if allowed_options.iter().any(|option| {
             self.could_start_after_growth(&request, option)
                 && self.future_machine_count(option.pool) > 0
         }) {
             return StartProspect::OnNewMachines;
         }
-        if self.find_victims(job_id, &request, &options).is_some() {
+        if self.find_victims(job_id, &request, &allowed_options).is_some() {
             return StartProspect::AfterPreemption;
         }
-        let start_times_ms = options.iter().filter_map(|option| {
+        let start_times_ms = allowed_options.iter().filter_map(|option| {
             if !self.could_start_when_empty(&request, option) {
                 return None;
             }

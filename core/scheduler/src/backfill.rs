@@ -1,9 +1,10 @@
 //! Holds for waiting tasks. They implement EASY backfill (Lifka, 1995): later jobs start only where
 //! they delay no task that has a hold.
 //!
-//! If a task waits for attempts without a time limit, its start is unknown, so its hold applies
-//! from now. The first task in line also gets an **extension**: a hold on more nodes the longer the
-//! task waits, if attempts without a time limit could free those nodes sooner.
+//! If a task waits for attempts without a time limit, its start time is unknown, so its hold
+//! applies immediately. The first task in line also gets an **extension**: a hold on additional
+//! nodes, whose attempts have no time limit and so might free them sooner. The longer the task
+//! waits, the more nodes the extension covers.
 
 use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_ENDS_MAX;
@@ -25,8 +26,8 @@ use yard_core::sharing::Backfill;
 pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     AllHeld,
-    /// Some tasks have no complete hold: the backfill depth is reached, or the holds ahead leave
-    /// too few resources.
+    /// Some tasks have no complete hold: the queue's backfill depth (its limit on holds) is
+    /// reached, or the holds ahead leave too few resources.
     PartlyHeld,
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
@@ -71,9 +72,9 @@ impl Round<'_> {
                 }
                 Some((*option, self.earliest_fit(job_id, request, option)?))
             });
-            let earliest = fits.min_by_key(|(_, fit)| fit.moment);
-            let is_held = earliest.is_some();
-            if let Some((option, fit)) = earliest {
+            let earliest_choice = fits.min_by_key(|(_, fit)| fit.moment);
+            let is_held = earliest_choice.is_some();
+            if let Some((option, fit)) = earliest_choice {
                 self.add_hold(job_id, request, option, fit);
             }
             if policy.backfill == Backfill::Off {
@@ -150,8 +151,8 @@ impl Round<'_> {
         self.claim_task_quota(job_id, &request.quota_subjects, &option.min_usage);
     }
 
-    /// Builds a hold on additional nodes, since attempts without a time limit may finish soon, or
-    /// never.
+    /// Builds the extension of `hold`, or returns `None` if there are no nodes to add. It covers
+    /// additional nodes because any attempt without a time limit may finish soon, or never.
     fn build_extension(
         &self,
         hold: &Hold,
@@ -161,7 +162,8 @@ impl Round<'_> {
         let waited_ms =
             self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted_at.cluster_ms);
         let starts_at_ms = hold.starts_at_ms.filter(|at_ms| *at_ms > self.now_ms);
-        // Waiting counts only up to the time until the known start: an extension cannot save more.
+        // If the start time is known, the wait counts only up to the time that remains until then,
+        // since an extension cannot save more than that.
         let counted_wait_ms =
             starts_at_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
         let node_count =
@@ -230,7 +232,8 @@ impl Round<'_> {
         if nodes.len() < nodes_min { Vec::new() } else { nodes }
     }
 
-    /// The assignment of a hold with an unknown start, on a node where it fits from `moment` on.
+    /// Chooses the resources to hold on a node where the group fits from `moment` on. The hold's
+    /// start time is treated as unknown.
     pub(crate) fn held_assignment_from(
         &self,
         option: &PoolOption<'_>,
@@ -242,8 +245,8 @@ impl Round<'_> {
         self.choose_held_assignment(option, group_index, node_id, &available, has_known_start)
     }
 
-    /// Holds all of every node that the job could use: without backfill, no later job may overtake
-    /// it there.
+    /// Holds the entire capacity of every node that the job could use: without backfill, no later
+    /// job may overtake it there.
     fn hold_all_capable_nodes(
         &mut self,
         job_id: JobId,
@@ -277,9 +280,9 @@ impl Round<'_> {
         self.ledger.add_hold(Hold::new(job_id, HoldKind::Extension, assignments));
     }
 
-    /// For a task that needs more nodes than a managed pool has now: holds the pool's free nodes,
-    /// and as many busy nodes as new machines cannot replace under the pool's maximum. Otherwise
-    /// later jobs would take these nodes while the task's machines boot.
+    /// For a task that needs more nodes than a managed pool has now: holds the pool's free nodes.
+    /// If the pool's maximum does not allow enough new machines, also holds busy nodes to make up
+    /// the difference. Otherwise later jobs would take these nodes while the task's machines boot.
     fn hold_until_pool_grows(
         &mut self,
         job_id: JobId,
@@ -360,7 +363,7 @@ impl Round<'_> {
         HoldOutcome::NeverFits
     }
 
-    /// The earliest end of a reservation after which a task has enough nodes, in `cluster_ms`, and
+    /// The earliest end of a reservation after which a task has enough nodes, in cluster time, and
     /// the task's earliest fit from then on.
     pub(crate) fn earliest_fit_after_reservations(
         &mut self,

@@ -1,4 +1,5 @@
-//! The scheduler's cache between rounds. It contains only indexes of the view.
+//! The scheduler's cache between rounds. It contains only indexes of the *view*, the state that a
+//! round reads.
 
 use crate::job_classes::JobClasses;
 use crate::node_index::NodeIndex;
@@ -23,8 +24,8 @@ pub struct Cache {
     pub(crate) victim_index: VictimIndex,
     /// Nodes that the cloud may reclaim soon, and that still accept jobs.
     pub(crate) at_risk_nodes: BTreeSet<NodeId>,
-    /// Nodes whose availability depends on the time, and so can change without a change of their
-    /// record.
+    /// Nodes with a drain or a maintenance window. Their availability depends on the time, so each
+    /// refresh indexes them again, even if their record is unchanged.
     time_dependent_nodes: Vec<NodeId>,
 }
 
@@ -95,16 +96,16 @@ impl Cache {
         });
         let is_preemption_enabled = has_preempting_queue(view);
         for allocation_id in changed_allocations {
-            let expected_end = |state: &State| {
+            let expected_release = |state: &State| {
                 let allocation = state.allocations.get(allocation_id)?;
-                let ends_at_ms = expected_release_at_ms(&state.jobs[allocation.job], allocation);
+                let release_at_ms = expected_release_at_ms(&state.jobs[allocation.job], allocation);
                 let is_stopping = allocation.stop_cause.is_some();
-                Some((ends_at_ms, is_stopping))
+                Some((release_at_ms, is_stopping))
             };
             if let Some(allocation) = view
                 .allocations
                 .get(allocation_id)
-                .filter(|_| expected_end(old_view) != expected_end(view))
+                .filter(|_| expected_release(old_view) != expected_release(view))
             {
                 changed_nodes.extend(allocation.nodes());
             }
@@ -121,12 +122,12 @@ fn has_preempting_queue(view: &State) -> bool {
 }
 
 /// Whether the settings that all indexes depend on are unchanged.
-fn has_same_settings(old: &State, new: &State) -> bool {
+fn has_same_settings(old_view: &State, new_view: &State) -> bool {
     let mut queue_pairs =
-        old.queues.iter().filter_map(|(id, queue)| Some((queue, new.queues.get(id)?)));
+        old_view.queues.iter().filter_map(|(id, queue)| Some((queue, new_view.queues.get(id)?)));
     queue_pairs.all(|(old_queue, new_queue)| {
         old_queue.settings.preemptible == new_queue.settings.preemptible
-    }) && has_preempting_queue(old) == has_preempting_queue(new)
-        && old.sharing.settings.topology_labels == new.sharing.settings.topology_labels
-        && old.sharing.reservations.iter().eq(new.sharing.reservations.iter())
+    }) && has_preempting_queue(old_view) == has_preempting_queue(new_view)
+        && old_view.sharing.settings.topology_labels == new_view.sharing.settings.topology_labels
+        && old_view.sharing.reservations.iter().eq(new_view.sharing.reservations.iter())
 }

@@ -12,7 +12,7 @@ use yard_core::fit::Demand;
 pub(crate) struct Candidates<'s> {
     kinds: &'s [NodeKind],
     minimum_free: MinimumFree,
-    /// The next node of each kind.
+    /// The next node of each kind. They are merged in order of preference.
     heads: BinaryHeap<Reverse<KindHead>>,
 }
 
@@ -62,11 +62,11 @@ impl<'s> Candidates<'s> {
         candidates
     }
 
-    /// Adds the head of a kind: its first node at or after `from` that has enough free CPU. Adds
-    /// nothing if the kind has no such node.
-    fn push_next_head(&mut self, kind_index: usize, mut from: FreeKey) {
+    /// Adds the head of a kind: its first node at or after `start_key` that has enough free CPU.
+    /// Adds nothing if the kind has no such node.
+    fn push_next_head(&mut self, kind_index: usize, mut start_key: FreeKey) {
         let open_nodes = &self.kinds[kind_index].open_nodes;
-        while let Some((free_key, ())) = open_nodes.range(from..).next() {
+        while let Some((free_key, ())) = open_nodes.range(start_key..).next() {
             if free_key.cpu_milli >= self.minimum_free.cpu_milli {
                 // Jobs without GPUs prefer nodes without GPUs.
                 let wastes_gpus =
@@ -75,7 +75,7 @@ impl<'s> Candidates<'s> {
                 return;
             }
             // Skip the nodes that have the same free GPUs and too little free CPU.
-            from = FreeKey {
+            start_key = FreeKey {
                 gpu_parts: free_key.gpu_parts,
                 cpu_milli: self.minimum_free.cpu_milli,
                 node: NodeId(0),

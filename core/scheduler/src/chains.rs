@@ -1,9 +1,9 @@
 //! Chains: how many tasks of an array each allocation gets at a time.
 //!
 //! When far more tasks wait than can run, each **slot** (the resources for one allocation) gets a
-//! chain of several tasks. The length follows factoring (Hummel, Schonberg and Flynn, 1992): half
-//! of the queued tasks per slot, so that chains get shorter towards the end of the array and all
-//! slots finish together.
+//! chain of several tasks. The length follows the factoring algorithm (Hummel, Schonberg and Flynn,
+//! 1992): half of the queued tasks are divided among the slots, so that chains get shorter towards
+//! the end of the array and all slots finish together.
 //!
 //! A chain saves one round trip to the coordinator per task, which matters only for short tasks. So
 //! its length is limited to a short run time, estimated from the array's recent task durations.
@@ -45,11 +45,11 @@ pub(crate) fn build_chains(
     for requested_len in chain_lens {
         let mut chain: Vec<TaskRange> = Vec::new();
         let mut missing_count = requested_len;
-        while let Some((range, is_first_try)) = next_range {
-            if missing_count == 0 || !is_first_try && !chain.is_empty() {
+        while let Some((range, is_first_attempt)) = next_range {
+            if missing_count == 0 || !is_first_attempt && !chain.is_empty() {
                 break;
             }
-            let taken_count = if is_first_try { range.len.min(missing_count) } else { 1 };
+            let taken_count = if is_first_attempt { range.len.min(missing_count) } else { 1 };
             let tasks = TaskRange { first: range.first, len: taken_count };
             match chain.last_mut() {
                 Some(last_range) if last_range.end() == tasks.first => {
@@ -58,11 +58,11 @@ pub(crate) fn build_chains(
                 Some(_) | None => chain.push(tasks),
             }
             next_range = if taken_count < range.len {
-                Some((TaskRange::between(tasks.end(), range.end()), is_first_try))
+                Some((TaskRange::between(tasks.end(), range.end()), is_first_attempt))
             } else {
                 ranges.next()
             };
-            missing_count = if is_first_try { missing_count - taken_count } else { 0 };
+            missing_count = if is_first_attempt { missing_count - taken_count } else { 0 };
         }
         if chain.is_empty() {
             break;

@@ -3,7 +3,7 @@
 //! The reason is found by a dry run of a round up to the task's turn, which is repeated on copies
 //! of the state that differ in one respect: *would the task start if all nodes were reachable? if
 //! no drain were planned? if the cluster were empty?* So an explanation cannot disagree with
-//! [`compiled`](crate::plan).
+//! [`plan`](crate::plan).
 
 use crate::repair::RepairShortage;
 use crate::round::WaitReason;
@@ -32,7 +32,7 @@ pub use start::{EstimateBasis, StartEstimate};
 /// The maximum length of a list of problem nodes. Users would not read more.
 const LISTED_NODES_MAX: usize = 16;
 
-/// Why a task waits, or the fact that it does not.
+/// Explains whether a task waits, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// The task.
@@ -43,7 +43,7 @@ pub struct Explanation {
     pub outlook: Outlook,
     /// All constraints that block the task. Those that match the pending reason come first.
     pub constraints: Vec<Constraint>,
-    /// Changes of which each alone would let the task start immediately.
+    /// Suggested changes. Each one alone would let the task start immediately.
     pub suggestions: Vec<SuggestedChange>,
     /// Where and when the task is expected to start; `None` unless it waits only for resources.
     pub start_estimate: Option<StartEstimate>,
@@ -80,9 +80,9 @@ pub enum Constraint {
     Suspended(Box<str>),
     /// The dependencies that are not satisfied yet.
     Dependency(Vec<JobId>),
-    /// The task may not start before this time, in `cluster_ms`.
+    /// The task may not start before this cluster time, in milliseconds.
     NotBefore(u64),
-    /// The next attempt starts no earlier than this time, in `cluster_ms`.
+    /// The next attempt starts no earlier than this cluster time, in milliseconds.
     Backoff(u64),
     /// The task's queue is closed.
     QueueClosed(QueueId),
@@ -95,7 +95,7 @@ pub enum Constraint {
     },
     /// The task would exceed a quota.
     QuotaExceeded(QuotaExcess),
-    /// Too few nodes are free; the counts for each group.
+    /// Too few nodes are free. Has the node counts of each group of the gang.
     TooFewNodes(Vec<GroupNodeCounts>),
     /// The jobs ahead of the task that hold eligible nodes, each with the number of those nodes.
     /// The number is 0 for a job that has claimed the task's quota instead.
@@ -139,7 +139,8 @@ pub struct AvoidedNode {
     pub node: NodeId,
     /// The task's last attempt that failed there; `None` if another task of the array failed.
     pub attempt: Option<AttemptNumber>,
-    /// Whether the job waits for other nodes even if this one is free: its tasks fail only here.
+    /// Whether the job waits for other nodes even if this one is free, because its tasks fail only
+    /// on this node.
     pub is_excluded: bool,
 }
 
@@ -163,12 +164,13 @@ pub struct GroupNodeCounts {
     pub nodes_free: u32,
     /// The number of unsuitable nodes, by the first check that they fail.
     pub unfit_counts: BTreeMap<Unfit, u32>,
-    /// The largest free CPU, memory and disk amounts, each taken separately, over the capable
-    /// nodes. If no node is capable, over the nodes that are merely too small, if any.
+    /// The largest free amounts of CPU, memory and disk on any capable node; each may come from a
+    /// different node. If no node is capable, the nodes that are merely too small are used instead.
     pub most_free: Option<Amounts>,
-    /// The most whole GPUs of an accepted kind that are free on any such node.
+    /// The largest number of free whole GPUs that the group accepts, on the same nodes as
+    /// `most_free`.
     pub most_free_gpus: u32,
-    /// With `within`: the largest number of free nodes in one topology domain.
+    /// For a job with `place.within`: the largest number of free nodes in one topology domain.
     pub nodes_free_in_one_domain: Option<u32>,
     /// The number of nodes that have a GPU of any model.
     pub nodes_with_gpus: u32,
@@ -242,11 +244,11 @@ pub fn explain(
             .start_estimate
             .clone()
             .map(|estimate| dry_run.estimate_after_min_run(&estimate).unwrap_or(estimate));
-        let switched_view = result
+        let view_with_chosen_shape = result
             .start_estimate
             .as_ref()
             .and_then(|estimate| what_if::with_alternative(&dry_run, estimate.shape_index));
-        let dry_run = DryRun { view: switched_view.as_ref().unwrap_or(view), ..dry_run };
+        let dry_run = DryRun { view: view_with_chosen_shape.as_ref().unwrap_or(view), ..dry_run };
         if outlook != Outlook::Starts {
             constraints = dry_run.resource_constraints(&result, outlook);
             suggestions = dry_run.suggest_changes(&result);
@@ -273,11 +275,11 @@ pub fn explain(
 
 /// The nodes that a task avoids because attempts of its job failed there.
 fn avoided_nodes(job: &Job, task_index: TaskIndex, now_ms: u64) -> Option<Constraint> {
-    let failing_node = job.node_to_avoid(now_ms);
+    let excluded_node = job.node_to_avoid(now_ms);
     let nodes = job.failures.iter().flat_map(FailuresByNode::records).map(|failure| AvoidedNode {
         node: failure.node,
         attempt: (failure.task == task_index).then_some(failure.attempt),
-        is_excluded: failing_node == Some(failure.node),
+        is_excluded: excluded_node == Some(failure.node),
     });
     let nodes: Vec<_> = nodes.collect();
     (!nodes.is_empty()).then_some(Constraint::AvoidedNodes(nodes))
@@ -287,7 +289,7 @@ fn avoided_nodes(job: &Job, task_index: TaskIndex, now_ms: u64) -> Option<Constr
 fn non_resource_constraints(
     view: &State,
     job: &Job,
-    task: TaskIndex,
+    task_index: TaskIndex,
     phase: TaskPhase,
 ) -> Vec<Constraint> {
     let mut constraints = Vec::new();
@@ -297,7 +299,7 @@ fn non_resource_constraints(
     let blockers = &job.blockers;
     constraints.extend(blockers.hold_reason.clone().map(Constraint::Held));
     constraints.extend(blockers.suspend_reason.clone().map(Constraint::Suspended));
-    let dependency_ids = unfinished_dependencies(view, job, task);
+    let dependency_ids = unfinished_dependencies(view, job, task_index);
     if blockers.unfinished_dependencies > 0 || !dependency_ids.is_empty() {
         constraints.push(Constraint::Dependency(dependency_ids));
     }
@@ -310,7 +312,7 @@ fn non_resource_constraints(
     if !view.queues[job.queue].settings.starts_tasks {
         constraints.push(Constraint::QueueClosed(job.queue));
     }
-    if constraints.is_empty() && job.is_blocked_by_search(task) {
+    if constraints.is_empty() && job.is_blocked_by_search(task_index) {
         let running = job.tasks.counts().active();
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         constraints.push(Constraint::Throttle { running, max: running_max.unwrap_or(running) });
@@ -320,18 +322,16 @@ fn non_resource_constraints(
 
 /// The unfinished jobs that a task depends on. A per-index dependency counts if its task with the
 /// same index is unfinished.
-fn unfinished_dependencies(view: &State, job: &Job, task: TaskIndex) -> Vec<JobId> {
-    let whole_jobs = job
-        .compiled
-        .dependencies
-        .whole_jobs()
-        .map(|(id, _)| id)
-        .filter(|id| view.jobs.get(*id).is_some_and(|other| other.finished_at.is_none()));
-    let per_index = job.compiled.dependencies.per_index.iter().copied().filter(|id| {
-        let status = view.jobs.get(*id).and_then(|other| other.tasks.get(task));
+fn unfinished_dependencies(view: &State, job: &Job, task_index: TaskIndex) -> Vec<JobId> {
+    let whole_job_dependencies =
+        job.compiled.dependencies.whole_jobs().map(|(id, _)| id).filter(|id| {
+            view.jobs.get(*id).is_some_and(|dependency| dependency.finished_at.is_none())
+        });
+    let per_index_dependencies = job.compiled.dependencies.per_index.iter().copied().filter(|id| {
+        let status = view.jobs.get(*id).and_then(|dependency| dependency.tasks.get(task_index));
         status.is_some_and(|status| !status.phase.state().is_terminal())
     });
-    whole_jobs.chain(per_index).collect()
+    whole_job_dependencies.chain(per_index_dependencies).collect()
 }
 
 impl Constraint {
@@ -384,7 +384,7 @@ struct DryRunResult {
     free_by_node: BTreeMap<NodeId, FreeResources>,
     /// The assignments that the round placed for jobs ahead.
     placed_ahead: Vec<PlacedAssignment>,
-    /// The task's shortage, if it is being repaired.
+    /// The nodes that the task lacks, if it is in a repair.
     shortage: Option<RepairShortage>,
     start_estimate: Option<StartEstimate>,
     /// The start times of the holds ahead of the task.
@@ -413,6 +413,7 @@ impl DryRun<'_> {
         self.starts_in(&changed_view).then_some(suggestion)
     }
 
+    /// Whether the task would start if the state were `view`.
     fn starts_in(self, view: &State) -> bool {
         DryRun { view, ..self }.run().does_start
     }
@@ -468,7 +469,8 @@ impl DryRun<'_> {
             Some(WaitReason::Throttle) => {
                 let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
                 let running = job.allocation_count.saturating_add(result.placement_count);
-                // Waiting repairs count toward the throttle.
+                // Tasks that wait in a repair count toward the array's limit too, but have no
+                // allocation.
                 let running = running.max(running_max.unwrap_or(0));
                 vec![Constraint::Throttle { running, max: running_max.unwrap_or(running) }]
             }

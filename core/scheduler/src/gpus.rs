@@ -5,16 +5,16 @@ use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::state::Node;
 
-/// A node with the resources that are available on it. Queries change neither.
+/// A node, with the resources that are available on it.
 #[derive(Clone, Copy)]
 pub(crate) struct NodeAvailability<'r> {
     pub(crate) node: &'r Node,
-    /// The available resources; `None`: the free resources of the node's record apply.
+    /// The available resources. With `None`, the free resources in the node's record are used.
     pub(crate) available: Option<&'r FreeResources>,
 }
 
 impl NodeAvailability<'_> {
-    /// The free ten-thousandths of one GPU.
+    /// The free fraction of one GPU, in *parts*: ten-thousandths of a GPU.
     pub(crate) fn free_parts(&self, device_index: usize) -> u16 {
         match self.available {
             Some(available) => available.gpu_parts[device_index],
@@ -70,13 +70,14 @@ impl NodeAvailability<'_> {
         demand: &Demand<'_>,
         model: Option<&str>,
     ) -> impl Iterator<Item = usize> {
-        let accepted = self.node.grantable_devices().filter(move |(_, device)| {
+        let matching_devices = self.node.grantable_devices().filter(move |(_, device)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
         });
-        accepted.map(|(device_index, _)| device_index)
+        matching_devices.map(|(device_index, _)| device_index)
     }
 
-    /// Approximately how many assignments fit: GPU parts are summed over all devices.
+    /// Estimates how many such assignments fit on the node. The estimate may be too high, because
+    /// the free GPU parts are summed over all devices.
     pub(crate) fn count_slots(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
         if self.choose_gpus(demand, model).is_none() {
             return 0;
@@ -108,12 +109,13 @@ impl NodeAvailability<'_> {
             }
             // Use the fullest GPU that fits, so that fractions leave whole GPUs free.
             GpuCount::Part(requested_parts) => {
-                let fullest = device_indexes
+                let fullest_device = device_indexes
                     .by_ref()
                     .map(|device_index| (self.free_parts(device_index), device_index))
                     .filter(|(free_parts, _)| *free_parts >= requested_parts)
                     .min();
-                fullest.map(|(_, device_index)| GpuGrant::part(device_index, requested_parts))
+                fullest_device
+                    .map(|(_, device_index)| GpuGrant::part(device_index, requested_parts))
             }
         }
     }

@@ -54,8 +54,8 @@ fn main() {
 }
 
 fn print_best(name: &str, times_ms: Vec<f64>) {
-    let best = times_ms.into_iter().min_by(f64::total_cmp).expect("there were runs");
-    println!("{name} {best:.3} ms");
+    let best_ms = times_ms.into_iter().min_by(f64::total_cmp).expect("there were runs");
+    println!("{name} {best_ms:.3} ms");
 }
 
 /// Returns the result of `work`, and how many milliseconds it took.
@@ -220,12 +220,9 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     occupy_all_nodes(&mut cluster);
     submit_many(&mut cluster, &owners, time_limits);
     if time_limits == TimeLimits::AllDifferent {
-        let drain =
+        let schedule =
             DrainSchedule { delay_ms: 90 * 24 * 3_600_000, grace_ms: None, reason: String::new() };
-        cluster.ok(
-            cluster.user(),
-            Command::Node(NodeCommand::Drain { node: NodeId(5), schedule: drain }),
-        );
+        cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node: NodeId(5), schedule }));
     }
     measure_cold(&format!("{prefix}_cold"), &cluster);
     let mut cache = Cache::default();
@@ -237,9 +234,9 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
         finish_first_allocation(cluster)
     });
     measure_warm(&metric_name("drain"), &mut cluster, &mut cache, |cluster, run| {
-        let plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+        let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
         let node = NodeId(9_000 + run as u32);
-        cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node, schedule: plan }));
+        cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node, schedule }));
     });
     if time_limits == TimeLimits::None {
         let last_job = JobId(cluster.state.jobs.next_id().0 - 1);
@@ -253,7 +250,8 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     }
 }
 
-/// All owners have reached their quotas, so no node is held and every job class is examined.
+/// All owners have reached their quotas, so the scheduler creates no hold, and examines every job
+/// class.
 fn measure_exhausted_quotas() {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);

@@ -21,14 +21,14 @@ pub(crate) fn measure() {
     let mut cache = Cache::default();
     let submit = |cluster: &mut Lab, index: u32, priority| {
         // Each user has 10 of the task shapes.
-        let user = index / 10 % 100;
+        let user_index = index / 10 % 100;
         let kind = index % 10;
-        let compiled = CompiledJob { priority, ..job_variant(kind, user / 5) };
+        let compiled = CompiledJob { priority, ..job_variant(kind, user_index / 5) };
         let submission = JobSubmission {
-            workspace: WorkspaceId(1 + user % WORKSPACE_COUNT),
+            workspace: WorkspaceId(1 + user_index % WORKSPACE_COUNT),
             ..cluster.submission(compiled)
         };
-        let actor = Actor::User(owners[user as usize]);
+        let actor = Actor::User(owners[user_index as usize]);
         let request_id = cluster.request();
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
         assert!(cluster.apply(actor, Some(request_id), command).reply.is_ok());
@@ -117,7 +117,7 @@ fn job_variant(kind: u32, variant: u32) -> CompiledJob {
     }
 }
 
-/// Commits plans, and stops their victims, until nothing changes.
+/// Commits plans, and finishes the attempts that they preempt, until a round yields an empty plan.
 fn schedule_until_stable(cluster: &mut Lab, cache: &mut Cache) {
     loop {
         let result = run_round(cluster, cache);

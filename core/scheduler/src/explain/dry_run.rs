@@ -49,7 +49,7 @@ impl DryRun<'_> {
         });
         let holds_ahead = round.ledger.holds.iter().filter(|hold| !hold.assignments.is_empty());
         DryRunResult {
-            // If the plan is full before the task's turn, the next round continues with the task.
+            // A turn yields when the plan is full. The next round then continues with the task.
             does_start: turn_end == TurnEnd::Yielded || self.find_placement(&round).is_some(),
             wait_reason,
             placement_count: (round.placements.len() - other_placements.count()) as u32,
@@ -80,8 +80,8 @@ impl DryRun<'_> {
         }
     }
 
-    /// The nodes on which the task would fit without the holds ahead, each with the job that holds
-    /// it. Rolls back all other holds of the round.
+    /// Returns the nodes on which only the holds ahead keep the task from fitting, each with the
+    /// job that holds the node. Rolls back the holds that are not ahead of the task.
     fn find_nodes_held_ahead(
         &self,
         round: &mut Round<'_>,
@@ -99,29 +99,29 @@ impl DryRun<'_> {
             let domains: BTreeSet<_> = round.capable_domains(request, option).collect();
             let has_several_groups = option.demands.len() > 1;
             for group_index in 0..option.demands.len() {
-                let is_blocked = |(id, node): &(NodeId, &Node)| {
-                    let free = round.ledger.get(*id).map(|entry| &entry.free_resources);
+                let is_blocked = |(node_id, node): &(NodeId, &Node)| {
+                    let free = round.ledger.get(*node_id).map(|entry| &entry.free_resources);
                     let fits_without_holds = || {
                         NodeAvailability { node, available: free }
                             .choose_gpus_for_group(option, group_index)
                             .is_some()
                     };
-                    let fits_with_holds = || round.fits_now(request, option, group_index, *id);
+                    let fits_with_holds = || round.fits_now(request, option, group_index, *node_id);
                     // With several groups, the node counts even if this group still fits: the hold
                     // may leave too little for the other groups that need the node too.
-                    round.ledger.is_held(*id)
+                    round.ledger.is_held(*node_id)
                         && accepts_tasks(node, self.now_ms)
                         && domains.contains(&request.domain_of(node))
                         && fits_without_holds()
                         && (has_several_groups || !fits_with_holds())
                 };
                 let capable_nodes = round.capable_nodes(request, option, group_index);
-                blocked_nodes.extend(capable_nodes.filter(is_blocked).map(|(id, _)| id));
+                blocked_nodes.extend(capable_nodes.filter(is_blocked).map(|(node_id, _)| node_id));
             }
         }
         let holds = round.ledger.holds.iter();
         let held_nodes = holds.flat_map(|hold| hold.nodes().map(|node_id| (node_id, hold.job)));
-        // Removing each node as it is listed keeps only its first hold.
+        // A node is removed from the set at its first hold, so its later holds are skipped.
         held_nodes.filter(|(node_id, _)| blocked_nodes.remove(node_id)).collect()
     }
 

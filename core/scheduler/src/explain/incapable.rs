@@ -16,7 +16,7 @@ pub struct IncapableNodes {
     pub reason: MissingCapabilityReason,
     /// The nodes that lack it.
     pub nodes: Vec<NodeId>,
-    /// Whether this applies to every node of the cluster.
+    /// Whether every node of the cluster lacks the capability for this reason.
     pub is_everywhere: bool,
 }
 
@@ -25,7 +25,7 @@ pub struct IncapableNodes {
 pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint> {
     let shape = view.shapes.get(job.request_shape);
     let pools = &view.queues[job.queue].settings.pools;
-    // Most jobs require no capability, which avoids the scan of all nodes.
+    // Most jobs require no capability. Returning early for them avoids a scan of all nodes.
     let required_capabilities = shape.selector.required_capabilities.as_ref()?;
     let is_big_enough = |node: &Node| {
         let demand = |group| Demand::for_group(shape, group, &view.pools[node.pool]);
@@ -42,14 +42,14 @@ pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint
         if !lacks_capability || !is_big_enough(node) {
             continue;
         }
-        let mut missing = required_capabilities
+        let mut missing_with_reasons = required_capabilities
             .iter()
             .filter_map(|name| Some((name, node.inventory.missing_capability_reason(name)?)));
-        let Some((name, reason)) = missing.next() else { continue };
+        let Some((name, reason)) = missing_with_reasons.next() else { continue };
         let is_list_full = entries.len() >= LISTED_NODES_MAX;
         match entries.iter_mut().find(|entry| (&entry.capability, &entry.reason) == (name, &reason))
         {
-            Some(existing) => existing.nodes.push(id),
+            Some(entry) => entry.nodes.push(id),
             None if is_list_full => {}
             None => {
                 let mut inventories = present_nodes().map(|(_, node)| &node.inventory);

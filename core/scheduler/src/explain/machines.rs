@@ -6,8 +6,9 @@ use yard_common::PendingReason;
 use yard_common::id::JobId;
 use yard_core::state::State;
 
-/// If a job waits for nodes, adds a constraint with the machines that it waits for, or with why it
-/// gets none. Also corrects `outlook`, and removes node counts that would mislead.
+/// If a job waits for nodes, adds a constraint that lists the machines that it waits for, or the
+/// reasons why none are ordered. Also corrects `outlook`, and removes node counts that would
+/// mislead.
 pub(super) fn add_pool_waits(
     view: &State,
     now_ms: u64,
@@ -15,8 +16,9 @@ pub(super) fn add_pool_waits(
     outlook: &mut Outlook,
     constraints: &mut Vec<Constraint>,
 ) {
-    let is_node_counts = |constraint: &Constraint| matches!(constraint, Constraint::TooFewNodes(_));
-    if view.managed_pools.is_empty() || !constraints.iter().any(is_node_counts) {
+    let is_too_few_nodes =
+        |constraint: &Constraint| matches!(constraint, Constraint::TooFewNodes(_));
+    if view.managed_pools.is_empty() || !constraints.iter().any(is_too_few_nodes) {
         return;
     }
     let job = &view.jobs[job_id];
@@ -32,10 +34,10 @@ pub(super) fn add_pool_waits(
     if waits.is_empty() {
         return;
     }
-    let is_temporary = |wait: &PoolWait| {
+    let awaits_machines_or_budget = |wait: &PoolWait| {
         matches!(wait.cause, WaitCause::Machines { .. } | WaitCause::OverBudget(_))
     };
-    if waits.iter().any(is_temporary) {
+    if waits.iter().any(awaits_machines_or_budget) {
         *outlook = Outlook::Waits(PendingReason::Resources);
     }
     // A count such as "0 of 0 nodes could ever run it" would mislead while the nodes are still to
@@ -48,10 +50,11 @@ pub(super) fn add_pool_waits(
         })
     };
     constraints.retain(|constraint| !is_misleading(constraint));
-    // Pools that can never run the job come last, unless they are the reason.
+    // Pools that can never run the job are listed last, unless the job's pending reason is
+    // `Unsatisfiable`.
     let should_come_first = match outlook {
         Outlook::Waits(PendingReason::Resources) => !waits[0].cause.is_permanent(),
-        other => *other == Outlook::Waits(PendingReason::Unsatisfiable),
+        other_outlook => *other_outlook == Outlook::Waits(PendingReason::Unsatisfiable),
     };
     constraints
         .insert(if should_come_first { 0 } else { constraints.len() }, Constraint::Machines(waits));

@@ -17,10 +17,10 @@ pub struct RepairStatus {
     pub surviving_nodes: Vec<NodeId>,
     /// How many surviving nodes are free only once the last attempt's processes have exited.
     pub reaping_count: u32,
-    /// From when the gang may start with fewer nodes, in `cluster_ms`, and its minimum node count
-    /// then. `None` if it cannot shrink further, or may already.
+    /// The cluster time from which the gang may start with fewer nodes, and its minimum node count
+    /// from then on. `None` if the gang cannot shrink, or if that time has passed.
     pub shrink_option: Option<(u64, u32)>,
-    /// When the repair expires and the task returns to its queue, in `cluster_ms`.
+    /// The cluster time at which the repair expires and the task returns to its queue.
     pub expires_at_ms: u64,
 }
 

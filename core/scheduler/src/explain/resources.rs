@@ -52,8 +52,8 @@ impl DryRun<'_> {
         free: &FreeResources,
     ) -> Result<(), Unfit> {
         self.check_fits_when_empty(group, node)?;
-        let lacking_nodes = self.view.nodes_lacking_paths(self.job());
-        if lacking_nodes.iter().any(|(id, _)| self.view.nodes[*id].name == node.name) {
+        let nodes_lacking_paths = self.view.nodes_lacking_paths(self.job());
+        if nodes_lacking_paths.iter().any(|(id, _)| self.view.nodes[*id].name == node.name) {
             return Err(Unfit::Lacks);
         }
         fit::check_accepts_work(node, self.now_ms, self.job().compiled.time_limit_ms)?;
@@ -121,13 +121,14 @@ impl DryRun<'_> {
                     .get(&node_id)
                     .cloned()
                     .unwrap_or_else(|| FreeResources::current(node));
-                let free_before = counts.nodes_free;
+                let free_count_before = counts.nodes_free;
                 let is_withheld = result.held_nodes.contains_key(&node_id)
                     || self.view.blocking_reservation(self.job(), node_id, self.now_ms).is_some();
                 self.count_node(&mut counts, group, node, &free, is_withheld);
-                let within = self.shape().selector.required_topology_level.as_ref();
-                if let Some(domain) = within.and_then(|level| fit::label_of(node, level)) {
-                    *free_by_domain.entry(domain).or_default() += counts.nodes_free - free_before;
+                let topology_level = self.shape().selector.required_topology_level.as_ref();
+                if let Some(domain) = topology_level.and_then(|level| fit::label_of(node, level)) {
+                    *free_by_domain.entry(domain).or_default() +=
+                        counts.nodes_free - free_count_before;
                     counts.nodes_free_in_one_domain = free_by_domain.values().copied().max();
                 }
             }
@@ -136,7 +137,8 @@ impl DryRun<'_> {
         self.shape().groups.iter().enumerate().map(count_group).collect()
     }
 
-    /// Adds a node to `counts`. `is_withheld` says whether it is held or reserved for another job.
+    /// Adds a node to `counts`. `is_withheld` is true if the node is held or reserved for another
+    /// job.
     fn count_node(
         &self,
         counts: &mut GroupNodeCounts,
@@ -184,9 +186,10 @@ impl DryRun<'_> {
         for node_id in &eligible_nodes {
             for (allocation_id, ()) in self.view.nodes[*node_id].allocations.iter() {
                 let allocation = &self.view.allocations[*allocation_id];
-                let on_node =
+                let node_assignments =
                     allocation.assignments.iter().filter(|assignment| assignment.node == *node_id);
-                let gpu_parts: u64 = on_node.map(|assignment| assignment.gpus.total_parts()).sum();
+                let gpu_parts: u64 =
+                    node_assignments.map(|assignment| assignment.gpus.total_parts()).sum();
                 *used_gpu_parts.entry((allocation.job, *node_id)).or_default() += gpu_parts;
             }
             for (allocation_id, spare) in self.view.spares_on(*node_id) {
@@ -194,19 +197,25 @@ impl DryRun<'_> {
                 *used_gpu_parts.entry((job, *node_id)).or_default() += spare.gpus.total_parts();
             }
         }
-        for placed in
-            result.placed_ahead.iter().filter(|placed| eligible_nodes.contains(&placed.node))
+        for assignment in result
+            .placed_ahead
+            .iter()
+            .filter(|assignment| eligible_nodes.contains(&assignment.node))
         {
-            *used_gpu_parts.entry((placed.job, placed.node)).or_default() += placed.gpu_parts;
+            *used_gpu_parts.entry((assignment.job, assignment.node)).or_default() +=
+                assignment.gpu_parts;
         }
-        let mut by_job: BTreeMap<JobId, OccupyingJob> = BTreeMap::new();
+        let mut occupants_by_job: BTreeMap<JobId, OccupyingJob> = BTreeMap::new();
         for ((job, _), gpu_parts) in used_gpu_parts {
-            let occupant =
-                by_job.entry(job).or_insert(OccupyingJob { job, node_count: 0, gpu_parts: 0 });
+            let occupant = occupants_by_job.entry(job).or_insert(OccupyingJob {
+                job,
+                node_count: 0,
+                gpu_parts: 0,
+            });
             occupant.node_count += 1;
             occupant.gpu_parts += gpu_parts;
         }
-        let mut occupants: Vec<_> = by_job.into_values().collect();
+        let mut occupants: Vec<_> = occupants_by_job.into_values().collect();
         occupants.sort_by_key(|occupant| {
             (Reverse((occupant.gpu_parts, occupant.node_count)), occupant.job)
         });
@@ -277,6 +286,7 @@ impl DryRun<'_> {
 
     /// The longest time limit with which the task fits before a hold or a reservation.
     fn suggest_shorter_time_limit(&self, result: &DryRunResult) -> Option<SuggestedChange> {
+        // The time that an attempt occupies its nodes in addition to its time limit.
         let overhead_ms = CompiledJob { time_limit_ms: Some(0), ..(*self.job().compiled).clone() }
             .occupancy_ms()?;
         let reservation_starts_ms = self
@@ -285,17 +295,17 @@ impl DryRun<'_> {
             .reservations
             .iter()
             .map(|(_, reservation)| reservation.window.starts_at_ms);
-        let time_limits_ms =
-            result.hold_start_times_ms.iter().copied().chain(reservation_starts_ms).filter_map(
-                |starts_at_ms| {
-                    let usable_ms =
-                        starts_at_ms.checked_sub(self.now_ms + overhead_ms + USER_REACTION_MS)?;
-                    let whole_minutes = usable_ms / MINUTE_MS;
-                    (whole_minutes > 0).then_some(whole_minutes * MINUTE_MS)
-                },
-            );
-        let time_limits_ms: Vec<u64> =
-            time_limits_ms.collect::<BTreeSet<_>>().into_iter().collect();
+        let time_limit_before = |starts_at_ms: u64| {
+            let usable_ms =
+                starts_at_ms.checked_sub(self.now_ms + overhead_ms + USER_REACTION_MS)?;
+            let whole_minutes = usable_ms / MINUTE_MS;
+            (whole_minutes > 0).then_some(whole_minutes * MINUTE_MS)
+        };
+        let start_times_ms =
+            result.hold_start_times_ms.iter().copied().chain(reservation_starts_ms);
+        let distinct_limits_ms: BTreeSet<u64> =
+            start_times_ms.filter_map(time_limit_before).collect();
+        let time_limits_ms: Vec<u64> = distinct_limits_ms.into_iter().collect();
         let fitting_count = time_limits_ms
             .partition_point(|limit_ms| self.starts_in(&what_if::with_time_limit(self, *limit_ms)));
         time_limits_ms[..fitting_count].last().copied().map(SuggestedChange::ShorterTimeLimit)

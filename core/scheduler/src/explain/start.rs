@@ -12,7 +12,7 @@ use yard_core::command::Placement;
 /// The expected start of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartEstimate {
-    /// The start time in `cluster_ms`; `None`: unknown.
+    /// The start time, in cluster time. `None` if it is unknown.
     pub at_ms: Option<u64>,
     /// The basis of the estimate.
     pub basis: EstimateBasis,
@@ -121,8 +121,9 @@ impl DryRun<'_> {
         victims.filter(|allocation_id| self.view.allocations.contains(*allocation_id)).collect()
     }
 
-    /// When a task that needs reserved nodes could start, in `cluster_ms`; `None` if the end of no
-    /// reservation helps. Rolls back the job's holds, which must not delay its own start.
+    /// The cluster time at which a task that needs reserved nodes could start. `None` if it could
+    /// not start after any reservation's end. Rolls back the job's holds, which must not delay its
+    /// own start.
     fn start_after_reservations(
         &self,
         round: &mut Round<'_>,
@@ -140,12 +141,16 @@ impl DryRun<'_> {
         fits.map(|(_, fit)| fit.moment.at_ms).min()
     }
 
-    /// An estimate that is earlier than `current`, if the task can preempt attempts once they have
-    /// reached their minimum run time. Tries only the first and the last such time.
-    pub(super) fn estimate_after_min_run(&self, current: &StartEstimate) -> Option<StartEstimate> {
+    /// Returns an estimate that is earlier than `current_estimate`, if the task can preempt
+    /// attempts once they have reached their minimum run time. Tries only the first and the last
+    /// such time.
+    pub(super) fn estimate_after_min_run(
+        &self,
+        current_estimate: &StartEstimate,
+    ) -> Option<StartEstimate> {
         let view = self.view;
         if !view.queues[self.job().queue].settings.policy().may_preempt
-            || matches!(current.basis, EstimateBasis::Free | EstimateBasis::Preemption)
+            || matches!(current_estimate.basis, EstimateBasis::Free | EstimateBasis::Preemption)
         {
             return None;
         }
@@ -153,21 +158,22 @@ impl DryRun<'_> {
             .allocations
             .iter()
             .filter_map(|(_, allocation)| view.preemptible_at_ms(allocation));
-        let earlier_period = self.now_ms + 1..current.at_ms.unwrap_or(u64::MAX);
+        let earlier_period = self.now_ms + 1..current_estimate.at_ms.unwrap_or(u64::MAX);
         let mut preemptible_times_ms: BTreeSet<u64> =
             preemptible_times_ms.filter(|at_ms| earlier_period.contains(at_ms)).collect();
         [preemptible_times_ms.pop_first(), preemptible_times_ms.pop_last()]
             .into_iter()
             .flatten()
-            .find_map(|now_ms| {
-                DryRun { now_ms, ..*self }
+            .find_map(|preemptible_at_ms| {
+                DryRun { now_ms: preemptible_at_ms, ..*self }
                     .run()
                     .start_estimate
-                    .filter(|start| start.basis == EstimateBasis::Preemption)
+                    .filter(|estimate| estimate.basis == EstimateBasis::Preemption)
             })
     }
 
-    /// The task's hold. A job's holds belong to its waiting tasks in order.
+    /// The task's hold. The job's first hold belongs to its first queued task without a placement,
+    /// and so on.
     fn find_task_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
         let ranges = self.job().tasks.queued().map(|(range, _)| range);
         let earlier_task_counts =
@@ -181,7 +187,8 @@ impl DryRun<'_> {
                 && !hold.assignments.is_empty()
                 && matches!(hold.kind, HoldKind::Waiting | HoldKind::Preemption)
         });
-        job_holds.nth(earlier_task_counts.sum::<u32>().saturating_sub(placed_count) as usize)
+        let hold_position = earlier_task_counts.sum::<u32>().saturating_sub(placed_count);
+        job_holds.nth(hold_position as usize)
     }
 
     /// The jobs without a time limit that run on the nodes of a hold.

@@ -58,8 +58,8 @@ pub(super) fn with_open_queue(view: &State, queue: QueueId) -> State {
     copy
 }
 
-/// Whether some task of the job would start on machines that a pool can order, or on the existing
-/// nodes if they were all healthy and empty, without other jobs.
+/// Whether some task of the job could ever start: either on machines that a pool can order, or on
+/// the existing nodes if they were all healthy and no other job existed.
 pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
     let view = dry_run.view;
     let job = dry_run.job();
@@ -80,15 +80,23 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
         node.maintenance_until_ms = 0;
         node.is_unhealthy = false;
         node.is_setup_due = false;
-        // Assume that all volume servers are reachable.
-        let is_volume = |declared: &&Capability| capability::is_volume_reachability(&declared.name);
-        if original.inventory.capabilities.iter().flatten().any(|declared| is_volume(&declared)) {
+        // Assume that all volume servers are reachable, by removing the capabilities that report
+        // otherwise.
+        let is_reachability_report =
+            |entry: &&Capability| capability::is_volume_reachability(&entry.name);
+        if original
+            .inventory
+            .capabilities
+            .iter()
+            .flatten()
+            .any(|entry| is_reachability_report(&entry))
+        {
             let other_capabilities = original
                 .inventory
                 .capabilities
                 .iter()
                 .flatten()
-                .filter(|declared| !is_volume(declared));
+                .filter(|entry| !is_reachability_report(entry));
             node.inventory.make_mut().capabilities = Some(other_capabilities.cloned().collect());
         }
         if mutant!("full_is_never") {
@@ -107,7 +115,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
     copy.sharing.preemptions = OrderedMap::default();
     copy.holdings = QuotaTable::default();
     copy.pending = PendingIndex::default();
-    // Timers list the tasks in backoff, which would hold nodes.
+    // Clear the timers too: they list the tasks in backoff, which would hold nodes.
     copy.timers = Timers::default();
     let job = &mut copy.jobs[dry_run.task.job];
     job.allocation_count = 0;

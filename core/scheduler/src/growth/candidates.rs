@@ -14,7 +14,7 @@ use yard_core::state::State;
 pub struct CandidateShape<'a> {
     /// The pool.
     pub pool: PoolId,
-    /// The shape, with its prices.
+    /// The pool's entry for the machine shape, with its prices.
     pub choice: &'a ShapeChoice,
     /// Whether the pool has a fallback capacity type that the job accepts.
     pub has_fallback: bool,
@@ -33,13 +33,15 @@ pub fn candidate_shapes<'a>(
     let running_max = compiled.array.as_ref().and_then(|array| array.running_max);
     let concurrent_tasks = compiled.tasks().len.min(running_max.unwrap_or(u32::MAX));
     let mut candidates = Vec::new();
-    for (&pool, managed) in view.managed_pools.iter() {
-        let settings = &managed.settings;
+    for (&pool, managed_pool) in view.managed_pools.iter() {
+        let settings = &managed_pool.settings;
         let allowed_task_shapes = compiled
             .alternatives()
             .filter(|task_shape| fit::may_use_pool(task_shape, queue_pools, pool));
         let fitting_by_task_shape: Vec<_> = allowed_task_shapes
-            .map(|task_shape| (task_shape, fitting_shape_names(view, pool, managed, task_shape)))
+            .map(|task_shape| {
+                (task_shape, fitting_shape_names(view, pool, managed_pool, task_shape))
+            })
             .collect();
         for choice in &settings.shapes {
             let served_task_shapes = fitting_by_task_shape
@@ -72,10 +74,10 @@ pub fn candidate_shapes<'a>(
 fn fitting_shape_names(
     view: &State,
     pool: PoolId,
-    managed: &ManagedPool,
+    managed_pool: &ManagedPool,
     task_shape: &TaskShape,
 ) -> Vec<Box<str>> {
-    let assessments = assess_shapes(view, pool, managed, task_shape).into_iter();
+    let assessments = assess_shapes(view, pool, managed_pool, task_shape).into_iter();
     let names = assessments.filter_map(|assessment| match assessment {
         Ok(suitable) => Some(suitable.name.into()),
         Err(WaitCause::UnknownResources(name, None)) => Some(name),
@@ -87,6 +89,7 @@ fn fitting_shape_names(
     names.collect()
 }
 
+/// The maximum number of nodes of a gang, over all its groups.
 fn nodes_max(task_shape: &TaskShape) -> u32 {
     task_shape.groups.iter().fold(0, |sum, group| sum.saturating_add(group.nodes_max))
 }

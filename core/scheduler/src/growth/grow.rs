@@ -1,4 +1,5 @@
-//! Chooses latent nodes for one task: the fewest with which the scheduler can place it.
+//! Chooses latent nodes for one task: the fewest with which the scheduler can place it. The latent
+//! nodes of machines that are not ordered yet come from an offering's *stock*; see `world`.
 
 use super::supply::{self, SuitableShape};
 use super::turns::Forecaster;
@@ -52,14 +53,16 @@ struct UnplacedTask<'t> {
 /// The result of asking a pool for new machines for a task.
 enum OrderOutcome {
     Placed(Gang),
-    /// The task waits until the first machine of a shape is measured, and orders nothing elsewhere.
+    /// The task waits until the resources of a shape's first machine are known. No other pool
+    /// orders machines for it.
     Measuring,
-    /// The pool has no machines to offer that would let the task start.
+    /// The pool cannot order machines that would let the task start.
     NotPlaced,
 }
 
 /// One way to let a task start with new machines of one offering.
 struct OrderCandidate<'o> {
+    /// The number of machines to order.
     new_count: usize,
     option_index: usize,
     /// The latent nodes to use: those of existing machines, and then `new_count` new ones.
@@ -68,7 +71,8 @@ struct OrderCandidate<'o> {
 }
 
 impl Forecaster<'_> {
-    /// Finds a gang for a task with the help of latent nodes, and orders those that are new.
+    /// Places a task on latent nodes in addition to the available ones, and orders machines for the
+    /// latent nodes that have none. Returns `None` if that does not let the task start.
     pub(super) fn place_on_latent_nodes(
         &mut self,
         job_id: JobId,
@@ -84,11 +88,11 @@ impl Forecaster<'_> {
                 }
             }
         }
-        let blockers_before = self.blockers.len();
+        let blocker_count_before = self.blockers.len();
         for pool in pools {
             match self.order_in_pool(task, pool)? {
                 OrderOutcome::Placed(gang) => {
-                    self.blockers.truncate(blockers_before);
+                    self.blockers.truncate(blocker_count_before);
                     return Ok(Some(gang));
                 }
                 OrderOutcome::Measuring => break,
@@ -99,8 +103,8 @@ impl Forecaster<'_> {
         Ok(None)
     }
 
-    /// Adds the starting machines that suit a task which still waits to the round, so that the task
-    /// can hold them.
+    /// For a task that still waits: adds the latent nodes of suitable starting machines to the
+    /// round, so that the task can hold them.
     pub(super) fn admit_starting_machines(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -137,9 +141,10 @@ impl Forecaster<'_> {
                 && options.iter().any(|option| option.pool == *pool && is_within_quota(option))
         });
         let has_gpus = |pool: &PoolId| {
-            let managed = view.managed_pools.get(pool);
-            let first_shape = managed
-                .and_then(|managed| managed.resources(&managed.settings.shapes.first()?.name));
+            let managed_pool = view.managed_pools.get(pool);
+            let first_shape = managed_pool.and_then(|managed_pool| {
+                managed_pool.resources(&managed_pool.settings.shapes.first()?.name)
+            });
             first_shape.is_some_and(|resources| resources.gpus > 0)
         };
         pools.sort_by_key(|pool| !request.shape.uses_gpus() && has_gpus(pool));
@@ -170,8 +175,8 @@ impl Forecaster<'_> {
         None
     }
 
-    /// The latent nodes of existing machines up to `last_tier` that suit an option, but no more
-    /// than the task can use.
+    /// The latent nodes that suit an option and belong to existing machines of `last_tier` or a
+    /// better tier. Returns no more nodes than the task can use.
     fn existing_machine_nodes(
         &self,
         task: UnplacedTask<'_>,
@@ -204,9 +209,9 @@ impl Forecaster<'_> {
     ) -> Result<OrderOutcome, StockExhausted> {
         let avoided = self.avoided_offerings(task.job, pool);
         if !avoided.is_empty() {
-            let blockers_before = self.blockers.len();
+            let blocker_count_before = self.blockers.len();
             match self.order_first_suitable_shape(task, pool, &avoided)? {
-                OrderOutcome::NotPlaced => self.blockers.truncate(blockers_before),
+                OrderOutcome::NotPlaced => self.blockers.truncate(blocker_count_before),
                 outcome @ (OrderOutcome::Placed(_) | OrderOutcome::Measuring) => {
                     return Ok(outcome);
                 }
@@ -219,9 +224,9 @@ impl Forecaster<'_> {
     /// loss, a gang may still order a replacement from the offering of its healthy machines.
     fn avoided_offerings(&self, job_id: JobId, pool: PoolId) -> Vec<Offering> {
         let view = self.round.view;
-        let Some(managed) = view.managed_pools.get(&pool) else { return Vec::new() };
-        let mut avoided = managed.avoided_offerings(self.round.now_ms).to_vec();
-        if managed.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
+        let Some(managed_pool) = view.managed_pools.get(&pool) else { return Vec::new() };
+        let mut avoided = managed_pool.avoided_offerings(self.round.now_ms).to_vec();
+        if managed_pool.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
             avoided.retain(|offering| {
                 !view.machines_of(pool).any(|(_, machine)| {
                     machine.gang_job == Some(job_id)
@@ -233,8 +238,8 @@ impl Forecaster<'_> {
         avoided
     }
 
-    /// Orders the first machine shape of a pool that lets a task start without an `avoided`
-    /// offering, or records why there is none.
+    /// Orders machines of the pool's first shape that lets a task start without using an `avoided`
+    /// offering. If there is no such shape, records the causes in `blockers`.
     fn order_first_suitable_shape(
         &mut self,
         task: UnplacedTask<'_>,
@@ -243,17 +248,18 @@ impl Forecaster<'_> {
     ) -> Result<OrderOutcome, StockExhausted> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
-        let Some(managed) = view.managed_pools.get(&pool) else {
+        let Some(managed_pool) = view.managed_pools.get(&pool) else {
             return Ok(OrderOutcome::NotPlaced);
         };
+        let nodes_min = task.request.shape.nodes_min();
         let blocker = supply::order_blocker(view, now_ms, task.request, pool);
-        for assessment in supply::assess_shapes(view, pool, managed, task.request.shape) {
+        for assessment in supply::assess_shapes(view, pool, managed_pool, task.request.shape) {
             // Use the fallback capacity type only if the primary one has no offering to try.
             if let Ok(shape @ SuitableShape { fallback_capacity_type: Some(_), .. }) = assessment
                 && self
                     .offerings_to_try(
                         pool,
-                        managed,
+                        managed_pool,
                         SuitableShape { fallback_capacity_type: None, ..shape },
                         avoided,
                     )
@@ -266,20 +272,21 @@ impl Forecaster<'_> {
                 // unknown.
                 (Err(WaitCause::UnknownResources(_, None)) | Ok(_), Some(cause))
                 | (Err(cause), _) => cause,
-                (Ok(shape), None) => match self.offerings_to_try(pool, managed, shape, avoided) {
-                    Err(cause) => cause,
-                    Ok(offerings) if shape.needs_measurement => {
-                        return self.order_trial_machine(task, pool, shape, &offerings[0]);
-                    }
-                    Ok(offerings) => match self.order_shape(task, pool, shape, offerings)? {
-                        Some(gang) => return Ok(OrderOutcome::Placed(gang)),
-                        None if self.orderable_counts[&pool] < task.request.shape.nodes_min() => {
-                            WaitCause::AtMax
+                (Ok(shape), None) => {
+                    match self.offerings_to_try(pool, managed_pool, shape, avoided) {
+                        Err(cause) => cause,
+                        Ok(offerings) if shape.needs_measurement => {
+                            return self.order_trial_machine(task, pool, shape, &offerings[0]);
                         }
-                        // For example, exclusive nodes turned out to exceed a quota.
-                        None => continue,
-                    },
-                },
+                        Ok(offerings) => match self.order_shape(task, pool, shape, offerings)? {
+                            Some(gang) => return Ok(OrderOutcome::Placed(gang)),
+                            None if self.orderable_counts[&pool] < nodes_min => WaitCause::AtMax,
+                            // Another obstacle, such as a quota that exclusive nodes would exceed.
+                            // Try the next shape.
+                            None => continue,
+                        },
+                    }
+                }
             };
             self.blockers.push(PoolWait { pool, cause });
         }
@@ -287,18 +294,18 @@ impl Forecaster<'_> {
     }
 
     /// The offerings of a machine shape that are worth trying: the first that is not in backoff,
-    /// and those in zones where the pool has machines. Never empty.
+    /// and those in zones where the pool has machines. If none is available, returns the cause.
     fn offerings_to_try(
         &self,
         pool: PoolId,
-        managed: &ManagedPool,
+        managed_pool: &ManagedPool,
         shape: SuitableShape<'_>,
         avoided: &[Offering],
     ) -> Result<Vec<Offering>, WaitCause> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
         let offerings = || {
-            managed
+            managed_pool
                 .settings
                 .offerings()
                 .filter(|offering| {
@@ -307,18 +314,20 @@ impl Forecaster<'_> {
                 })
                 .filter(|offering| !avoided.contains(offering))
         };
-        let mut available =
-            offerings().filter(|offering| managed.active_backoff(offering, now_ms).is_none());
-        let Some(first) = available.next() else {
+        let mut available_offerings =
+            offerings().filter(|offering| managed_pool.active_backoff(offering, now_ms).is_none());
+        let Some(first_offering) = available_offerings.next() else {
             let backoffs =
-                offerings().filter_map(|offering| managed.active_backoff(&offering, now_ms));
+                offerings().filter_map(|offering| managed_pool.active_backoff(&offering, now_ms));
             let first_to_end = backoffs.min_by_key(|backoff| backoff.until_ms).cloned();
             return Err(first_to_end.map_or(WaitCause::AtMax, WaitCause::Backoff));
         };
         let is_zone_in_use = |offering: &Offering| {
             view.machines_of(pool).any(|(_, machine)| machine.offering.zone == offering.zone)
         };
-        Ok(std::iter::once(first).chain(available.filter(is_zone_in_use)).collect())
+        Ok(std::iter::once(first_offering)
+            .chain(available_offerings.filter(is_zone_in_use))
+            .collect())
     }
 
     /// Orders machines of a shape in the zone that needs the fewest new ones.
@@ -331,13 +340,18 @@ impl Forecaster<'_> {
     ) -> Result<Option<Gang>, StockExhausted> {
         let new_count_max =
             task.request.shape.nodes_min().min(self.orderable_counts[&pool]) as usize;
-        let mut best: Option<OrderCandidate<'_>> = None;
+        let mut best_candidate: Option<OrderCandidate<'_>> = None;
         for offering in &offerings {
             for (option_index, option) in task.options.iter().enumerate() {
-                // Stop at one new machine, and span zones only if no single zone works.
-                let is_done =
-                    best.as_ref().is_some_and(|best| best.new_count <= 1 || option.zone.is_none());
-                if is_done || option.pool != pool || !shape.matches_offering(offering, option) {
+                // No candidate can improve on one new machine. An option without a zone spans
+                // zones, so it is tried only if no single zone works.
+                let cannot_improve = best_candidate
+                    .as_ref()
+                    .is_some_and(|best| best.new_count <= 1 || option.zone.is_none());
+                if cannot_improve
+                    || option.pool != pool
+                    || !shape.matches_offering(offering, option)
+                {
                     continue;
                 }
                 let mut nodes =
@@ -353,18 +367,19 @@ impl Forecaster<'_> {
                 };
                 nodes.truncate(count);
                 let new_count = count.saturating_sub(existing_count);
-                if best.as_ref().is_none_or(|best| new_count < best.new_count) {
-                    best = Some(OrderCandidate { new_count, option_index, nodes, offering });
+                if best_candidate.as_ref().is_none_or(|best| new_count < best.new_count) {
+                    best_candidate =
+                        Some(OrderCandidate { new_count, option_index, nodes, offering });
                 }
             }
         }
-        Ok(best.and_then(|best| {
+        Ok(best_candidate.and_then(|best| {
             self.use_latent_nodes(task, best.option_index, &best.nodes, Some(best.offering))
         }))
     }
 
-    /// Orders one machine of a shape that the task might not fit, so that it can be measured,
-    /// unless such a machine is already starting or ordered.
+    /// Orders one machine of a shape that the task might not fit, to measure the shape's real
+    /// resources. Orders nothing if such a machine is already starting or ordered.
     fn order_trial_machine(
         &mut self,
         task: UnplacedTask<'_>,
@@ -444,8 +459,8 @@ impl Forecaster<'_> {
         Some(sufficient_len)
     }
 
-    /// The gang that the scheduler would choose if these latent nodes were open. Records the option
-    /// if its nodes would exceed a quota.
+    /// The gang that the scheduler would choose if these latent nodes accepted placements. If the
+    /// gang would exceed a quota, records the option in `over_quota_options`.
     fn try_placing_with(
         &mut self,
         task: UnplacedTask<'_>,
@@ -504,6 +519,7 @@ impl Forecaster<'_> {
     }
 
     /// Orders machines for these nodes of an offering's stock, and adds the nodes to the round.
+    /// Orders that are not for a gang are merged where possible.
     fn add_order(
         &mut self,
         task: UnplacedTask<'_>,
@@ -522,7 +538,10 @@ impl Forecaster<'_> {
         *self.ordered_counts.entry((pool, offering.clone())).or_default() += nodes.len();
         self.orderable_counts.entry(pool).and_modify(|orderable| *orderable -= count);
         let can_merge = |order: &&mut NewMachines| {
-            (order.pool, &order.offering, order.gang_job, gang_job) == (pool, offering, None, None)
+            order.gang_job.is_none()
+                && gang_job.is_none()
+                && order.pool == pool
+                && order.offering == *offering
                 && order.workspace == workspace
                 && (order.count + count) as usize <= ORDER_MACHINES_MAX
         };

@@ -42,10 +42,10 @@ pub struct Forecast {
     /// The needed machines that are draining because they were idle. Their drain should be
     /// cancelled.
     pub machines_to_undrain: Vec<MachineId>,
-    /// For each job that had a turn, why it waits.
+    /// The reasons why each job waits, for the jobs that the forecast examined.
     waits: BTreeMap<JobId, Vec<PoolWait>>,
-    /// The first job of each class that could not be placed. Later jobs of the class had no turn,
-    /// and wait for the same causes.
+    /// The first job of each class that could not be placed. The forecast skips the later jobs of
+    /// the class, which wait for the same causes.
     first_blocked_jobs: BTreeMap<ClassKey, JobId>,
 }
 
@@ -58,9 +58,9 @@ pub struct NewMachines {
     pub offering: Offering,
     /// The number of machines.
     pub count: u32,
-    /// The job whose gang needs all of these machines; `None`: each is useful alone.
+    /// The job whose gang needs all of these machines. `None` if each machine is useful alone.
     pub gang_job: Option<JobId>,
-    /// The workspace of the jobs that need them; `None` below feature level 18.
+    /// The workspace of the jobs that need the machines. `None` below feature level 18.
     pub workspace: Option<WorkspaceId>,
 }
 
@@ -80,7 +80,8 @@ pub enum WaitCause {
     Machines {
         /// The number of machines.
         count: u32,
-        /// When the first was ordered or rebooted, in `cluster_ms`; `None`: none is ordered yet.
+        /// The cluster time at which the first machine was ordered or rebooted. `None` if none is
+        /// ordered yet.
         requested_at_ms: Option<u64>,
         /// The error of a call that the provider is retrying.
         retried_error: Option<ProviderError>,
@@ -123,7 +124,7 @@ pub struct ShapeMismatch {
     pub failed_check: Unfit,
     /// Whether a machine was measured. Otherwise the numbers are estimates.
     pub is_measured: bool,
-    /// The resources of one machine; a disk of 0 is unknown.
+    /// The resources of one machine. A disk size of 0 means that it is unknown.
     pub machine_amounts: Amounts,
     /// The number of GPUs of one machine.
     pub gpu_count: u32,
@@ -138,7 +139,8 @@ pub struct ShapeMismatch {
 }
 
 impl Forecast {
-    /// Why a job waits in managed pools; empty if it needs no machine, or may not have one.
+    /// Why a job waits in managed pools. Empty if the job needs no machine, or is not eligible for
+    /// one.
     #[must_use]
     pub fn waits(&self, view: &State, job_id: JobId) -> Vec<PoolWait> {
         if let Some(waits) = self.waits.get(&job_id) {
@@ -186,7 +188,7 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
     cache.refresh(view, now_ms);
     let mut world = ForecastWorld::new(view, now_ms, &cache.job_classes);
     // A round cannot add nodes to its view. So the first round has no latent nodes for new
-    // machines, and whenever a round runs out of them, it is repeated with several times as many.
+    // machines, and whenever a round needs more of them, it is repeated with a larger stock.
     loop {
         cache.refresh(&world.state, now_ms);
         let round = Round::new(&cache, &world.state, now_ms, &inputs, WorkBudget::UNLIMITED, None);
