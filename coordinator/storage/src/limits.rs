@@ -6,7 +6,7 @@ pub const LOG_VOTE_HEADROOM_BYTES: u64 = 256 << 10;
 pub const LOG_SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that a segment file preallocates at a time.
 pub const LOG_GROW_BYTES: u64 = 1 << 20;
-/// A batch of log writes that share one flush is closed at this size. The rest wait for the next
+/// The size limit of a batch of log writes that share one flush. Further writes wait for the next
 /// flush.
 pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
 /// Log writes that may be queued for the disk. When the queue is full, callers wait.

@@ -122,7 +122,8 @@ fn verify_frame(bytes: &[u8]) -> Option<Header> {
 /// Whether an interrupted write can explain the invalid frame at `start`.
 fn is_torn(bytes: &[u8], start: usize) -> bool {
     // Without a valid header the frame's length is unknown, so only the header's sectors are
-    // checked. Each must be zero up to its end, because a lost sector is lost entirely.
+    // checked. A sector then counts as lost only if it is zero up to its end, even beyond the
+    // header.
     let (checked_len, is_header_invalid) = match parse_header(&bytes[start..]) {
         Some(header) => (HEADER_BYTES + header.body_len + 1, false),
         None => (HEADER_BYTES, true),
@@ -131,11 +132,11 @@ fn is_torn(bytes: &[u8], start: usize) -> bool {
     if checked_end > bytes.len() {
         return false;
     }
-    let limit = if is_header_invalid { bytes.len() } else { checked_end };
+    let zero_check_end = if is_header_invalid { bytes.len() } else { checked_end };
     let mut offset = start;
     while offset < checked_end {
         let sector_end = (offset / SECTOR_BYTES + 1) * SECTOR_BYTES;
-        if is_all_zeros(&bytes[offset..limit.min(sector_end)]) {
+        if is_all_zeros(&bytes[offset..zero_check_end.min(sector_end)]) {
             return true;
         }
         offset = sector_end;
@@ -157,8 +158,9 @@ fn contains_valid_frame(bytes: &[u8]) -> bool {
     })
 }
 
-/// The bytes in which a successor of the invalid frame at the start of `bytes` could begin. If its
-/// header is valid, its body is skipped, because a body may contain bytes that look like a frame.
+/// The bytes in which a successor of the invalid frame at the start of `bytes` could begin. If the
+/// invalid frame's header is intact, its body is skipped, because a body may contain bytes that
+/// look like a frame.
 fn after_invalid_frame(bytes: &[u8]) -> &[u8] {
     let skip_len = parse_header(bytes).map_or(1, |header| HEADER_BYTES + header.body_len);
     bytes.get(skip_len..).unwrap_or_default()

@@ -1,5 +1,7 @@
 //! The in-memory index and cache of the log. Entries that are still queued for the disk are already
 //! visible to readers.
+//!
+//! [`Index`] is this lookup table. A [`LogIndex`] is an entry's number in the Raft log.
 
 use super::StorageError;
 use super::record::{Entry, Position, Vote};
@@ -193,19 +195,19 @@ impl Index {
     /// on disk yet.
     fn evict(&mut self) {
         while self.cached_bytes > LOG_CACHE_BYTES_MAX {
-            let oldest_cached = (self.evicted_through + 1).max(self.first_index());
-            let Some(slot) = self.slot_mut(oldest_cached) else { return };
+            let oldest_cached_index = (self.evicted_through + 1).max(self.first_index());
+            let Some(slot) = self.slot_mut(oldest_cached_index) else { return };
             if slot.location.is_none() {
                 return;
             }
             let freed_bytes = slot.entry.take().map_or(0, |_| slot.size_bytes);
             self.cached_bytes -= freed_bytes;
-            self.evicted_through = oldest_cached;
+            self.evicted_through = oldest_cached_index;
         }
     }
 
-    /// The entries in `from..to`, limited to `bytes_max`. The first entry is included even if it
-    /// exceeds the limit.
+    /// The source of each entry in `from..to`, up to a total size of `bytes_max`. The first entry
+    /// is included even if it exceeds the limit.
     pub(super) fn range(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<EntrySource> {
         let mut sources = Vec::new();
         let mut total_bytes = 0;
@@ -233,10 +235,10 @@ mod tests {
     use bytes::Bytes;
     use yard_common::id::{LeaderId, MemberId};
 
-    fn entry(term: u64, index: u64, bytes: usize) -> Entry {
+    fn entry(term: u64, index: u64, payload_len: usize) -> Entry {
         let leader = LeaderId { term, member: MemberId(1) };
         let position = Position { leader, index: LogIndex(index) };
-        Entry { position, payload: Payload::Commands(Bytes::from(vec![1; bytes])) }
+        Entry { position, payload: Payload::Commands(Bytes::from(vec![1; payload_len])) }
     }
 
     fn dummy_location(disk: &MemoryDisk) -> EntryLocation {

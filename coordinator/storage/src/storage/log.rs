@@ -24,7 +24,9 @@ pub struct Log {
     pub(super) write_tx: mpsc::Sender<WriteRequest>,
     /// When the running flush started, on the boot clock. 0 if no flush is running.
     pub(super) flush_started_at_ms: Arc<AtomicU64>,
+    /// See [`LogView::preallocated_bytes`].
     pub(super) preallocated_bytes: Arc<AtomicU64>,
+    /// See [`LogView::queued_bytes`].
     pub(super) queued_bytes: Arc<AtomicU64>,
     /// The latest vote that is on disk.
     pub(super) durable_vote: Arc<Mutex<Option<Vote>>>,
@@ -142,14 +144,14 @@ impl Log {
         self.enqueue(operation, on_flushed).await
     }
 
-    /// Drops the entries after `index`, and waits until that is durable. The wait is needed because
-    /// a snapshot that replaces those entries may become durable next.
+    /// Drops the entries after `last_kept`, and waits until the truncation is durable. The wait is
+    /// needed because a snapshot that replaces those entries may become durable next.
     ///
     /// # Errors
     /// If the truncation cannot be made durable.
-    pub async fn truncate_after(&self, index: LogIndex) -> Result<(), StorageError> {
-        self.lock_index().truncate(index);
-        self.write_durably(LogOperation::Truncate(index)).await
+    pub async fn truncate_after(&self, last_kept: LogIndex) -> Result<(), StorageError> {
+        self.lock_index().truncate(last_kept);
+        self.write_durably(LogOperation::Truncate(last_kept)).await
     }
 
     /// Drops the entries up to and including `last_purged`, which a durable snapshot must cover.
@@ -228,11 +230,11 @@ impl Log {
 }
 
 fn load_entries(sources: Vec<EntrySource>) -> Result<Vec<Entry>, StorageError> {
-    let resolve = |source| match source {
+    let load_entry = |source| match source {
         EntrySource::Cached(entry) => Ok(entry),
         EntrySource::OnDisk(location) => read_entry(&location),
     };
-    sources.into_iter().map(resolve).collect()
+    sources.into_iter().map(load_entry).collect()
 }
 
 /// Reads one entry from the disk, and verifies its CRC.

@@ -71,7 +71,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Whether the directory is initialized. If it is not, [`Store::open_list_file`] initializes it.
+    /// Whether the directory is initialized. If not, [`Store::open`] initializes it.
     #[must_use]
     pub fn is_initialized(path: &Path) -> bool {
         path.join(META_FILE).is_file()
@@ -101,22 +101,22 @@ fn open_blocking(
         io::ErrorKind::WouldBlock => StorageError::Locked,
         _ => StorageError::io("lock", LOCK_FILE)(error),
     })?;
-    let mut names = directory.list().map_err(StorageError::io("list", &path_text))?;
-    if names.iter().any(|name| name == META_FILE) {
+    let mut file_names = directory.list().map_err(StorageError::io("list", &path_text))?;
+    if file_names.iter().any(|name| name == META_FILE) {
         check_meta(&*directory, &identity)?;
-        for name in names.extract_if(.., |name| name.ends_with(TEMPORARY_SUFFIX)) {
+        for name in file_names.extract_if(.., |name| name.ends_with(TEMPORARY_SUFFIX)) {
             directory.remove(&name).map_err(StorageError::io("remove", &name))?;
         }
     } else {
-        initialize_directory(&*directory, &names, &identity, sizes)?;
-        names = directory.list().map_err(StorageError::io("list", &path_text))?;
+        initialize_directory(&*directory, &file_names, &identity, sizes)?;
+        file_names = directory.list().map_err(StorageError::io("list", &path_text))?;
     }
     // A killed process may have created or renamed files without flushing the directory.
     directory.sync().map_err(StorageError::io("sync", &path_text))?;
-    let snapshots = SnapshotStore::open(env, &directory, identity, &names)?;
+    let snapshots = SnapshotStore::open(env, &directory, identity, &file_names)?;
     let promises = Promises::open(env, &directory, identity)?;
-    let reserve = Reserve::open(&directory, &names)?;
-    let (log, writer_loop) = open_log(env, &directory, identity, sizes, &names, &reserve)?;
+    let reserve = Reserve::open(&directory, &file_names)?;
+    let (log, writer_loop) = open_log(env, &directory, identity, sizes, &file_names, &reserve)?;
     let writer_exit =
         env.spawn_worker("log", writer_loop).map_err(StorageError::io("start", "the writer"))?;
     Ok(Store { log, snapshots, promises, reserve, writer_exit, lock_guard })
@@ -128,11 +128,11 @@ fn open_log(
     directory: &Arc<dyn DirectoryHandle>,
     identity: Identity,
     sizes: SegmentSizes,
-    names: &[String],
+    file_names: &[String],
     reserve: &Reserve,
 ) -> Result<(Log, BoxFuture<'static, ()>), StorageError> {
     let mut segment_numbers: Vec<u64> =
-        names.iter().filter_map(|name| parse_segment_number(name)).collect();
+        file_names.iter().filter_map(|name| parse_segment_number(name)).collect();
     segment_numbers.sort_unstable();
     let replayed_log = replay(&**directory, &identity, &segment_numbers, sizes.grow_bytes)?;
     let index = Arc::new(Mutex::new(replayed_log.index));
@@ -191,22 +191,23 @@ fn check_meta(directory: &dyn DirectoryHandle, identity: &Identity) -> Result<()
 /// last.
 fn initialize_directory(
     directory: &dyn DirectoryHandle,
-    names: &[String],
+    file_names: &[String],
     identity: &Identity,
     sizes: SegmentSizes,
 ) -> Result<(), StorageError> {
-    // The leftovers of an interrupted initialization may be deleted. Anything more means that an
-    // initialized directory has lost its `meta`, and it must stay untouched.
+    // The leftovers of an interrupted initialization may be deleted. Any other file, or a log
+    // record, means that an initialized directory has lost its `meta`. Such a directory must stay
+    // untouched.
     let is_leftover = |name: &String| {
         *name == LOCK_FILE
             || *name == promises::PROMISES_FILE
             || *name == segment_file_name(1)
             || name.ends_with(TEMPORARY_SUFFIX)
     };
-    if !names.iter().all(is_leftover) || has_log_records(directory, names)? {
+    if !file_names.iter().all(is_leftover) || has_log_records(directory, file_names)? {
         return Err(StorageError::Missing { file: META_FILE.into() });
     }
-    for name in names.iter().filter(|name| *name != LOCK_FILE) {
+    for name in file_names.iter().filter(|name| *name != LOCK_FILE) {
         directory.remove(name).map_err(StorageError::io("remove", name))?;
     }
     let header = SegmentHeader {
@@ -218,22 +219,24 @@ fn initialize_directory(
         last_index: LogIndex(0),
         length_bytes: sizes.grow_bytes,
     };
-    Segment::create(directory, header, 0, sizes.grow_bytes)?;
+    let previous_crc = 0;
+    Segment::create(directory, header, previous_crc, sizes.grow_bytes)?;
     promises::create(directory, identity, &[])?;
     let meta_bytes = to_cbor(&DirectoryMeta { format: FORMAT_VERSION, identity: *identity });
-    snapshot::write_file_atomically(directory, META_FILE, &[&meta_bytes], 0)
+    let padded_len = 0;
+    snapshot::write_file_atomically(directory, META_FILE, &[&meta_bytes], padded_len)
 }
 
 /// Whether the first segment has any frames after its header.
 fn has_log_records(
     directory: &dyn DirectoryHandle,
-    names: &[String],
+    file_names: &[String],
 ) -> Result<bool, StorageError> {
-    let name = segment_file_name(1);
-    if !names.contains(&name) {
+    let segment_name = segment_file_name(1);
+    if !file_names.contains(&segment_name) {
         return Ok(false);
     }
-    let file = directory.open(&name).map_err(StorageError::io("open", &name))?;
-    let bytes = file.read_all().map_err(StorageError::io("read", &name))?;
-    Ok(frame::scan(&name, &bytes, Some(0))?.bodies.len() > 1)
+    let file = directory.open(&segment_name).map_err(StorageError::io("open", &segment_name))?;
+    let bytes = file.read_all().map_err(StorageError::io("read", &segment_name))?;
+    Ok(frame::scan(&segment_name, &bytes, Some(0))?.bodies.len() > 1)
 }

@@ -47,17 +47,14 @@ pub(super) fn create(
 ) -> Result<(), StorageError> {
     let record_bytes = to_cbor(&records);
     // The file is preallocated to this length, so a shorter file must have been truncated.
-    let length = record_bytes.len() as u64 + PROMISES_APPEND_BYTES;
-    let header = to_cbor(&PromisesHeader {
-        format: FORMAT_VERSION,
-        identity: *identity,
-        length_bytes: length,
-    });
+    let length_bytes = record_bytes.len() as u64 + PROMISES_APPEND_BYTES;
+    let header =
+        to_cbor(&PromisesHeader { format: FORMAT_VERSION, identity: *identity, length_bytes });
     write_file_atomically(
         directory,
         PROMISES_FILE,
         &[&header, &record_bytes],
-        usize::try_from(length).unwrap_or_default(),
+        usize::try_from(length_bytes).unwrap_or_default(),
     )
 }
 

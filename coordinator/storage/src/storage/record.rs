@@ -92,8 +92,8 @@ pub enum Payload {
     /// A no-op, with which a new leader commits the entries of earlier terms.
     #[n(0)]
     Blank,
-    /// A CBOR list of (envelope, command) pairs. It stays in bytes until it is applied, so that it
-    /// is encoded and decoded only once.
+    /// A CBOR list of (envelope, command) pairs. The list stays encoded until the entry is applied,
+    /// so that it is encoded and decoded only once.
     #[n(1)]
     Commands(#[cbor(n(0), with = "blob")] Bytes),
     /// A new membership configuration, in effect from this entry on.

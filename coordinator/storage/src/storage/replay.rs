@@ -40,10 +40,10 @@ pub(super) fn replay(
     let mut state = ReplayState::default();
     let mut closed_segments = VecDeque::new();
     let mut current_segment: Option<Segment> = None;
-    for (position, number) in segment_numbers.iter().enumerate() {
-        let is_last_segment = position + 1 == segment_numbers.len();
+    for (segment_index, segment_number) in segment_numbers.iter().enumerate() {
+        let is_last_segment = segment_index + 1 == segment_numbers.len();
         if let Some(previous_segment) = &current_segment
-            && previous_segment.number + 1 != *number
+            && previous_segment.number + 1 != *segment_number
         {
             let file = super::segment::segment_file_name(previous_segment.number + 1);
             return Err(StorageError::Missing { file });
@@ -54,7 +54,7 @@ pub(super) fn replay(
             if state.is_segment_closed { segment.last_crc } else { end_frame_crc(segment.last_crc) }
         });
         let (mut segment, bytes, scan) =
-            Segment::open(directory, *number, previous_crc, grow_bytes)?;
+            Segment::open(directory, *segment_number, previous_crc, grow_bytes)?;
         if let Some(previous_segment) = current_segment.take() {
             closed_segments.push_back(ClosedSegment {
                 name: previous_segment.name,
@@ -147,12 +147,12 @@ impl ReplayState {
                 Record::EndOfSegment => self.is_segment_closed = true,
                 Record::Vote(vote) => self.index.set_vote(Some(vote)),
                 Record::Entry(entry) => {
-                    let index = entry.position.index;
+                    let log_index = entry.position.index;
                     let file = Arc::clone(&segment.file);
-                    let name = Arc::clone(&segment.name);
-                    self.index
-                        .push(entry, Some(EntryLocation { file, file_name: name, offset, len }))?;
-                    self.highest_index = self.highest_index.max(index.0);
+                    let file_name = Arc::clone(&segment.name);
+                    let location = EntryLocation { file, file_name, offset, len };
+                    self.index.push(entry, Some(location))?;
+                    self.highest_index = self.highest_index.max(log_index.0);
                 }
                 Record::Truncate(last_kept) => self.index.truncate(last_kept),
                 Record::Purge(last_purged) => self.index.purge(last_purged),
@@ -162,8 +162,8 @@ impl ReplayState {
         Ok(())
     }
 
-    /// Starts from the first segment's header, and checks that each later header matches the
-    /// replayed state.
+    /// Initializes the state from the first segment's header, and checks that each later header
+    /// matches the replayed state.
     fn apply_segment_header(
         &mut self,
         segment: &Segment,
@@ -175,8 +175,8 @@ impl ReplayState {
         if !self.has_seen_header {
             self.has_seen_header = true;
             self.index.set_vote(header.vote);
-            if let Some(purged) = header.last_purged {
-                self.index.purge(purged);
+            if let Some(last_purged) = header.last_purged {
+                self.index.purge(last_purged);
             }
             self.index.set_deleted_through(header.last_index);
         }

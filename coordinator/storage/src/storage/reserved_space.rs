@@ -23,13 +23,13 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// Picks up an existing reserve file. `names` lists the directory's files.
+    /// Opens the reserve, whose file need not exist. `file_names` lists the directory's files.
     pub(super) fn open(
         directory: &Arc<dyn DirectoryHandle>,
-        names: &[String],
+        file_names: &[String],
     ) -> Result<Reserve, StorageError> {
         let mut size_bytes = 0;
-        if names.iter().any(|name| name == RESERVE_FILE) {
+        if file_names.iter().any(|name| name == RESERVE_FILE) {
             let file =
                 directory.open(RESERVE_FILE).map_err(StorageError::io("open", RESERVE_FILE))?;
             size_bytes = file.size().map_err(StorageError::io("read", RESERVE_FILE))?;

@@ -36,7 +36,7 @@ pub async fn seed(
         snapshots.commit(&snapshot)
     });
     snapshot_write.await?;
-    // Start a new term for the new log, because no member votes in a term that is over.
+    // Start a new term for the new log, because no Raft member votes in a past term.
     let leader = LeaderId { term: last_included.leader.term + 1, member: identity.member };
     log.save_vote(Vote { leader, committed: false }).await?;
     log.purge(last_included).await?;

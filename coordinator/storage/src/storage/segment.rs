@@ -9,8 +9,8 @@ use crate::limits::{LOG_GROW_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
 
 /// Bytes that stay free between a frame's end and the end of its file. They leave space for the
-/// segment's end frame. They also cover the header of any other next frame, which therefore stays
-/// readable if the file is truncated to an earlier length.
+/// segment's end frame, or for the header of any other next frame. That header therefore stays
+/// readable even if the file grows and is then truncated to its earlier length.
 const TAIL_PADDING_BYTES: u64 = 512;
 /// An upper limit on the size of a segment's first frame.
 const HEADER_FRAME_BYTES_MAX: usize = 512;
@@ -107,8 +107,8 @@ pub(super) fn end_frame_crc(last_crc: u32) -> u32 {
 }
 
 impl Segment {
-    /// Creates a segment file with the length in its header. It is durable under its final name
-    /// when this returns.
+    /// Creates a segment file of `header.length_bytes` bytes. The file is durable under its final
+    /// name when this returns.
     pub(super) fn create(
         directory: &dyn DirectoryHandle,
         header: SegmentHeader,
@@ -121,10 +121,10 @@ impl Segment {
             .create(&temporary_name)
             .map_err(StorageError::io("create", &temporary_name))?;
         let number = header.number;
-        let length = header.length_bytes;
+        let length_bytes = header.length_bytes;
         let (mut buffer, crc) = build_header_frame(header, previous_crc);
         let end_offset = buffer.len() as u64;
-        buffer.resize(usize::try_from(length).unwrap_or(buffer.len()), 0);
+        buffer.resize(usize::try_from(length_bytes).unwrap_or(buffer.len()), 0);
         let write_result =
             file.write_at(0, &buffer).map_err(StorageError::io("write", &temporary_name));
         if let Err(error) = write_result {
@@ -132,13 +132,12 @@ impl Segment {
             let _ = directory.remove(&temporary_name);
             return Err(error);
         }
-        let segment = Segment::new(number, file, end_offset, length, crc, grow_bytes);
+        let segment = Segment::new(number, file, end_offset, length_bytes, crc, grow_bytes);
         segment.flush_and_rename(directory, &temporary_name)?;
         Ok(segment)
     }
 
-    /// Turns the reserve file into a segment. The file must consist of zeros, and have the length
-    /// in the header.
+    /// Turns the reserve file into a segment. The file must consist of `header.length_bytes` zeros.
     pub(super) fn create_from_reserve(
         directory: &dyn DirectoryHandle,
         reserve_name: &str,
@@ -148,13 +147,13 @@ impl Segment {
     ) -> Result<Segment, StorageError> {
         let file = directory.open(reserve_name).map_err(StorageError::io("open", reserve_name))?;
         let number = header.number;
-        let length = header.length_bytes;
+        let length_bytes = header.length_bytes;
         let (mut buffer, crc) = build_header_frame(header, previous_crc);
         let end_offset = buffer.len() as u64;
         // Pad with zeros, because a failed earlier try may have left a longer header.
         buffer.resize(buffer.len() + HEADER_FRAME_BYTES_MAX, 0);
         file.write_at(0, &buffer).map_err(StorageError::io("overwrite", reserve_name))?;
-        let segment = Segment::new(number, file, end_offset, length, crc, grow_bytes);
+        let segment = Segment::new(number, file, end_offset, length_bytes, crc, grow_bytes);
         segment.flush_and_rename(directory, reserve_name)?;
         Ok(segment)
     }
@@ -204,8 +203,8 @@ impl Segment {
     }
 
     /// Finishes the frame at `frame_start`, which must be the start of the buffer, then writes and
-    /// flushes it. Returns its offset in the file. If the disk is full, the frame has not been
-    /// written.
+    /// flushes the frame. Returns its offset in the file. After a disk-full error, the frame has
+    /// not been written.
     pub(super) fn append_frame(
         &mut self,
         buffer: &mut Vec<u8>,
@@ -250,8 +249,8 @@ impl Segment {
         Ok(frame_offset)
     }
 
-    /// Writes the end frame, and returns the file's name. The frame records that the next segment
-    /// exists, so that its loss can be detected.
+    /// Writes the end frame, and returns the file's name. The frame records that a next segment
+    /// exists, so that the loss of that segment can be detected.
     pub(super) fn close(self) -> Result<Arc<str>, StorageError> {
         let (buffer, _) = build_end_frame(self.last_crc);
         self.file

@@ -28,8 +28,8 @@ pub struct SnapshotStore {
     directory: Arc<dyn DirectoryHandle>,
     identity: Identity,
     latest_at_open: Option<Snapshot>,
-    /// The last log index in the latest committed snapshot. [`SnapshotStore::commit`] holds the
-    /// lock throughout.
+    /// The last log index in the latest committed snapshot. [`SnapshotStore::commit`] holds this
+    /// mutex for the whole call.
     latest_index: Arc<Mutex<LogIndex>>,
     next_temporary_number: Arc<AtomicU64>,
 }
@@ -79,12 +79,12 @@ pub struct SnapshotWriter {
 }
 
 /// Atomically creates or replaces a file, with one frame for each body, padded with zeros to
-/// `length`.
+/// `padded_len` bytes.
 pub(super) fn write_file_atomically(
     directory: &dyn DirectoryHandle,
     name: &str,
     bodies: &[&[u8]],
-    length: usize,
+    padded_len: usize,
 ) -> Result<(), StorageError> {
     let temporary_name = format!("{name}{TEMPORARY_SUFFIX}");
     let file =
@@ -96,7 +96,7 @@ pub(super) fn write_file_atomically(
         buffer.extend_from_slice(body);
         crc = frame::finish(&mut buffer, frame_start, crc);
     }
-    buffer.resize(buffer.len().max(length), 0);
+    buffer.resize(buffer.len().max(padded_len), 0);
     if let Err(error) =
         file.write_at(0, &buffer).map_err(StorageError::io("write", &temporary_name))
     {
@@ -128,7 +128,7 @@ impl SnapshotStore {
         env: &Arc<dyn Env>,
         directory: &Arc<dyn DirectoryHandle>,
         identity: Identity,
-        names: &[String],
+        file_names: &[String],
     ) -> Result<SnapshotStore, StorageError> {
         let mut snapshots = SnapshotStore {
             env: Arc::clone(env),
@@ -138,7 +138,7 @@ impl SnapshotStore {
             latest_index: Arc::new(Mutex::new(LogIndex(0))),
             next_temporary_number: Arc::default(),
         };
-        let latest_name = names
+        let latest_name = file_names
             .iter()
             .max_by_key(|name| parse_snapshot_position(name).map(|position| position.index));
         if let Some(name) = latest_name.filter(|name| parse_snapshot_position(name).is_some()) {
@@ -152,7 +152,8 @@ impl SnapshotStore {
         Ok(snapshots)
     }
 
-    /// The environment through which callers must run the blocking methods.
+    /// The environment in which callers must run this store's blocking methods, with
+    /// `run_blocking`.
     #[must_use]
     pub fn env(&self) -> &Arc<dyn Env> {
         &self.env
@@ -303,7 +304,7 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Writes the trailer and flushes the file. It keeps its temporary name until
+    /// Writes the trailer and flushes the file, which keeps its temporary name until
     /// [`SnapshotStore::commit`]. Blocks.
     ///
     /// # Errors

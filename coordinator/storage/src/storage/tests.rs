@@ -1,4 +1,7 @@
 //! Tests of the log, snapshots and promises, and the helpers that the submodules share.
+//!
+//! A *disk step* is one modification or flush of a `MemoryDisk`, at which a test can make the disk
+//! fail.
 
 mod crash;
 mod damage;
@@ -193,13 +196,13 @@ async fn crash_at_any_disk_step_loses_no_acknowledged_operation() {
     let step_count = healthy_disk.step_count();
     assert!(step_count > 40, "{step_count}");
     for failing_step in 1..=step_count {
-        let crashes = [
+        let crash_kinds = [
             Crash::Process,
             Crash::LoseUnflushed,
             Crash::LoseRandomly(failing_step),
             Crash::LoseRandomly(failing_step + 1_000),
         ];
-        for crash in crashes {
+        for crash in crash_kinds {
             let disk = MemoryDisk::default();
             disk.fail_from_step(failing_step);
             let mut acked_count = 0;

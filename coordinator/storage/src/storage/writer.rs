@@ -129,13 +129,15 @@ impl Writer {
         if self.current_segment.end_offset + frame_bytes > self.sizes.rollover_bytes {
             // If the disk is too full for a new segment, keep using the current one's preallocated
             // space.
-            match self.roll_over(None) {
+            let reserve_bytes = None;
+            match self.roll_over(reserve_bytes) {
                 Err(error) if error.is_disk_full() => {}
                 result => result?,
             }
         }
         let frame_offset = match self.current_segment.append_frame(&mut buffer, frame_start) {
             Err(error) if error.is_disk_full() => {
+                // The disk is full: continue in the reserve file, if there is one.
                 let reserve_mutex = self.reserve.mutex();
                 let _guard = reserve_mutex.lock().unwrap_or_else(PoisonError::into_inner);
                 let reserve_bytes = self.reserve.claim();
@@ -166,17 +168,17 @@ impl Writer {
         self.remove_purged_segments()
     }
 
-    /// Rolls over to a new segment. With `reserve_bytes`, the segment is made from the reserve
+    /// Rolls over to a new segment. If `reserve_bytes` is set, the segment is made from the reserve
     /// file, which has that size.
     fn roll_over(&mut self, reserve_bytes: Option<u64>) -> Result<(), StorageError> {
-        let build_header = |length| SegmentHeader {
+        let build_header = |length_bytes| SegmentHeader {
             format: FORMAT_VERSION,
             identity: self.identity,
             number: self.current_segment.number + 1,
             vote: self.durable.vote,
             last_purged: self.durable.last_purged,
             last_index: self.durable.last_index,
-            length_bytes: length,
+            length_bytes,
         };
         let previous_crc = end_frame_crc(self.current_segment.last_crc);
         let grow_bytes = self.sizes.grow_bytes;

@@ -115,7 +115,8 @@ async fn crash_at_every_step<F>(
             );
             let store = open_store(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
             assert_acked_writes_survived(&store, &acked_writes, &case).await;
-            // The coordinator acts on the recovered data, so it must survive the next power loss.
+            // The coordinator acts on the recovered data, so that data must survive the next power
+            // loss.
             let recovered_contents = read_contents(&store.log).await;
             let promises = store.promises.records();
             disk.crash(Crash::LoseUnflushed);
@@ -239,7 +240,7 @@ async fn opening_makes_the_data_of_a_failed_flush_durable() {
     initial_disk.crash(Crash::Process);
     let healthy_disk = initial_disk.copy();
     drop(open_store(&healthy_disk).await.unwrap());
-    // The next start may fail as well, at any of its steps.
+    // Opening the store again may fail as well, at any of its disk steps.
     for failing_step in 1..=healthy_disk.step_count() + 1 {
         let disk = initial_disk.copy();
         disk.fail_from_step(failing_step);

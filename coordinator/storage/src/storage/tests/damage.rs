@@ -1,5 +1,5 @@
-//! Damages every byte of a small data set in several ways. The store must either reject the damage
-//! or be unaffected by it.
+//! Damages every byte of a small storage directory in several ways. The store must either reject
+//! the damage or be unaffected by it.
 
 use super::*;
 use std::fmt;
@@ -106,7 +106,7 @@ async fn corrupted_byte_is_rejected_or_harmless() {
             }
         }
     }
-    eprintln!("{rejected_count} damaged bytes refused, {harmless_count} harmless");
+    eprintln!("{rejected_count} damaged bytes rejected, {harmless_count} harmless");
     assert!(rejected_count > 8_000, "{rejected_count}");
 }
 
@@ -118,9 +118,13 @@ async fn truncated_file_is_rejected_or_harmless() {
         let bytes = fixture.disk.read(&name).unwrap();
         let used_len = len_without_trailing_zeros(&bytes);
         for len in (0..bytes.len()).filter(|len| *len < used_len + 600) {
-            let is_rejected =
-                fixture.is_damage_rejected(&name, &bytes[..len], format!("cut at {len}")).await;
-            assert!(is_rejected || len >= used_len || name == "reserve", "{name}: cut at {len}");
+            let is_rejected = fixture
+                .is_damage_rejected(&name, &bytes[..len], format!("truncated at {len}"))
+                .await;
+            assert!(
+                is_rejected || len >= used_len || name == "reserve",
+                "{name}: truncated at {len}"
+            );
             rejected_count += u64::from(is_rejected);
         }
     }
@@ -138,7 +142,8 @@ async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
         // sector.
         for offset in 0..len_without_trailing_zeros(&bytes) {
             let mut damaged_bytes = bytes.clone();
-            let sector_end = damaged_bytes.len().min((offset / 512 + 1) * 512);
+            let sector_bytes = 512;
+            let sector_end = damaged_bytes.len().min((offset / sector_bytes + 1) * sector_bytes);
             damaged_bytes[offset..sector_end].fill(0);
             let disk = fixture.disk.copy();
             disk.write(&name, &damaged_bytes);
@@ -170,7 +175,8 @@ async fn missing_file_is_rejected() {
         let damaged_disk = fixture.disk.copy();
         damaged_disk.remove(&name);
         let remaining_names = damaged_disk.names();
-        // These can be re-created: the log has not been purged, so it does not need the snapshot.
+        // The reserve and the snapshot can be re-created. The log has not been purged, so it does
+        // not need the snapshot.
         if name == "reserve" || name.starts_with("snapshot") {
             continue;
         }
