@@ -1,4 +1,4 @@
-//! Clusters of several members: elections, leader changes, and members that join late.
+//! Raft clusters of several members: elections, leader changes, and members that join late.
 
 use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user, request_id};
 use std::collections::BTreeSet;
@@ -24,8 +24,8 @@ pub(crate) async fn start_three_members(net: &TestNetwork) -> Vec<Member> {
     members
 }
 
-pub(crate) fn member_ids(numbers: &[u64]) -> BTreeSet<MemberId> {
-    numbers.iter().copied().map(MemberId).collect()
+pub(crate) fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
+    ids.iter().copied().map(MemberId).collect()
 }
 
 /// Waits until one of these members is the leader, and returns its position in the slice.
@@ -112,8 +112,8 @@ async fn deposed_leader_answers_all_pending_requests() {
         proposals.push(tokio::spawn(proposal));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let reader = old_leader.handle.clone();
-    let pending_read = tokio::spawn(async move { reader.read_barrier().await });
+    let reader_handle = old_leader.handle.clone();
+    let pending_read = tokio::spawn(async move { reader_handle.read_barrier().await });
     let new_leader = followers[wait_for_leader_position(&followers).await];
     let name = "user-of-the-new-leader";
     new_leader.handle.propose(ADMIN, request_id(999), &add_user(name)).await.unwrap().unwrap();
@@ -124,7 +124,7 @@ async fn deposed_leader_answers_all_pending_requests() {
     let mut answer_variants = BTreeSet::new();
     for (number, proposal) in proposals.into_iter().enumerate() {
         let answer = proposal.await.unwrap();
-        // The variant inside `Ok` or `Err`.
+        // The name of the variant inside `Ok` or `Err`, taken from the `Debug` output.
         let variant_name =
             format!("{answer:?}").split([' ', '(', '{']).nth(1).unwrap_or("").to_string();
         answer_variants.insert(variant_name);
@@ -155,12 +155,12 @@ async fn partitioned_leader_soon_reports_an_unknown_outcome() {
     let old_leader = &members[0];
     old_leader.wait_until_leader().await;
     net.partition(old_leader.id);
-    // Its leader lease is still valid, so it accepts the proposal.
+    // The old leader's Raft leader lease is still valid, so it accepts the proposal.
     let command = add_user("on-its-way");
     let proposal = old_leader.handle.propose(ADMIN, request_id(1), &command);
     let answer = tokio::time::timeout(Duration::from_millis(2_500), proposal).await;
     assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
-    // By now it accepts no proposals, and rejects the next one immediately.
+    // By now the old leader accepts no proposals, and rejects the next one immediately.
     let late_command = add_user("too-late");
     let proposal = old_leader.handle.propose(ADMIN, request_id(2), &late_command);
     let answer = tokio::time::timeout(Duration::from_millis(300), proposal).await;
@@ -196,7 +196,10 @@ async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome
         leadership.wait_for(|role| *role == Leadership::Follower { leader: Some(new_leader.id) });
     let step_down_result = tokio::time::timeout(Duration::from_secs(1), step_down).await;
     step_down_result.expect("the old leader follows the new one").unwrap();
-    assert!(!pending_proposal.is_finished(), "its entry may have reached others");
+    assert!(
+        !pending_proposal.is_finished(),
+        "the outcome is open: the entry may have reached the followers"
+    );
     let answer = pending_proposal.await.unwrap();
     assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
     net.unmute(old_leader.id);
@@ -300,8 +303,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
         let state = joiner.wait_for_applied(index).await;
         assert_eq!(state.history_hash, leader_state.history_hash, "step {failing_step}");
         assert!(state.to_bytes() == leader_state.to_bytes(), "step {failing_step}");
-        // The result does not matter: the member has become a learner, on the first try or a later
-        // one.
+        // Ignore the result: the joiner has become a learner, on the first try or a later one.
         drop(add_learner_task.await);
         joiner.stop().await.unwrap();
     }
@@ -334,16 +336,19 @@ async fn idle_minute_counts_toward_cluster_time_after_a_leader_change() {
     members[0].wait_until_leader().await;
     let started_at_ms = members[0].handle.leader_cluster_ms().unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    // Restart member 3. It then has no memory of that minute, and its log has no record of it.
+    // Restart member 3, so that it loses its in-memory clock. Its log has no record of the idle
+    // minute either.
     let disk = members.remove(2).kill(Crash::Process).await;
     let restarted_member = Member::start(&net, 3, &disk).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     members[0].handle.transfer_leadership(restarted_member.id).await.unwrap();
     restarted_member.wait_until_leader().await;
     let now_ms = restarted_member.handle.leader_cluster_ms().unwrap();
-    assert!(now_ms >= started_at_ms + 63_000, "{} ms were lost", started_at_ms + 63_000 - now_ms);
+    // The idle minute, and the 3 seconds after the restart.
+    let expected_min_ms = started_at_ms + 63_000;
+    assert!(now_ms >= expected_min_ms, "{} ms were lost", expected_min_ms - now_ms);
     assert!(
-        restarted_member.current_state().now_ms() >= started_at_ms + 63_000,
-        "its first entry has that time"
+        restarted_member.current_state().now_ms() >= expected_min_ms,
+        "the new leader's first entry includes the idle time"
     );
 }

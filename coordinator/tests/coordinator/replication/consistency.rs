@@ -33,8 +33,9 @@ async fn start_diverged_cluster(
     let members = start_three_members(&net).await;
     members[0].wait_until_leader().await;
     commit_user(&members[0], "first").await;
-    // Each entry advances the rolling digest by one record. Move it on, so that it does not cover
-    // the corrupted record and only the scan can find that one.
+    // Each entry advances the state's rolling digest by one record. Advance the digest with two
+    // rejected commands, so that it misses the corrupted record. Only the background scan of the
+    // state can then find that record.
     for _ in 0..2 {
         members[0].handle.propose(ADMIN, None, &add_user("first")).await.unwrap().unwrap_err();
     }
@@ -61,9 +62,10 @@ async fn member_with_diverging_replies_stops_within_two_seconds() {
         (error.code(), error.is_data_directory_unusable()),
         (Some(ErrorCode::MembersDiffer), false)
     );
-    eprintln!("found after {detection_time:?}");
-    let alarm = members[0].handle.recent_difference().expect("an alarm");
-    assert!(alarm.contains("replies and events"), "{alarm}");
+    eprintln!("divergence detected after {detection_time:?}");
+    let difference =
+        members[0].handle.recent_difference().expect("the leader reports the difference");
+    assert!(difference.contains("replies and events"), "{difference}");
     commit_user(&members[0], "after").await;
     assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
 }
@@ -87,7 +89,7 @@ async fn divergence_in_an_unused_record_is_detected_within_a_minute() {
         wait_for_fatal_error(members.remove(2), Duration::from_secs(60)).await;
     assert!(matches!(*error, FatalError::StateDiverged { .. }), "{error}");
     assert!(error.to_string().contains("principals"), "{error}");
-    eprintln!("found after {detection_time:?}");
+    eprintln!("divergence detected after {detection_time:?}");
     commit_user(&members[0], "after").await;
     assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
 }
@@ -138,14 +140,15 @@ async fn consistent_members_keep_running_under_load() {
         assert_eq!(difference_count, 0);
         assert!(
             matching_slice_count > 40,
-            "{} has compared {matching_slice_count} slices only",
+            "{} has compared only {matching_slice_count} slices of the state",
             member.id
         );
     }
 }
 
 /// Restarts member 3 from a copy of its disk that predates entries it has acknowledged, and checks
-/// that it stops. With `should_change_leader`, the copy also predates its latest vote.
+/// that the member stops. With `should_change_leader`, the copy also predates the member's latest
+/// vote.
 async fn assert_stale_disk_is_rejected(should_change_leader: bool) {
     let net = TestNetwork::default();
     let mut members = start_three_members(&net).await;

@@ -1,4 +1,5 @@
-//! Members with full disks: they reject new work, keep running on their reserve, and recover.
+//! Members with full disks: they reject new work, keep running on their reserve (disk space that is
+//! set aside for the log), and recover.
 
 use crate::replication::cluster::{start_three_members, wait_for_leader_position};
 use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user};
@@ -41,7 +42,8 @@ async fn wait_until_new_work_is_rejected(member: &Member) {
     timeout(REACTION_TIMEOUT, propose_until_rejected).await.unwrap();
 }
 
-/// Tries to add a user until the leader among `members` accepts it. Returns the time that took.
+/// Tries to add a user until the leader among `members` accepts the command. Returns the elapsed
+/// time.
 async fn wait_until_new_work_is_accepted(members: &[&Member], name: &str) -> Duration {
     let started_at = Instant::now();
     loop {
@@ -89,9 +91,9 @@ async fn single_member_with_a_full_disk_rejects_only_new_work_and_recovers() {
     assert!(member.handle.fatal_error().is_none());
     disk.set_capacity(None);
     let recovery_time = wait_until_new_work_is_accepted(&[&member], "after").await;
-    eprintln!("{acked_count} ends of things on a full disk; back after {recovery_time:?}");
+    eprintln!("{acked_count} commands accepted on a full disk; recovered after {recovery_time:?}");
     tokio::time::sleep(Duration::from_secs(1)).await;
-    // The reserve has been re-created, so it helps again the next time.
+    // The reserve has been re-created, so the member survives a second full disk too.
     fill_disk(&disk);
     wait_until_new_work_is_rejected(&member).await;
     assert!(member.handle.propose(ADMIN, None, &large_hold_command()).await.is_ok());
@@ -122,7 +124,7 @@ async fn burst_larger_than_the_reserve_does_not_stop_the_member() {
     }
     assert!(
         accepted_count > 0 && rejected_count > 0,
-        "{accepted_count} taken, {rejected_count} refused"
+        "{accepted_count} accepted, {rejected_count} rejected"
     );
     assert!(member.handle.fatal_error().is_none());
     disk.set_capacity(None);
@@ -210,6 +212,6 @@ async fn new_work_is_rejected_while_a_majority_of_disks_is_full() {
     }
     let recovery_time =
         wait_until_new_work_is_accepted(&members.iter().collect::<Vec<_>>(), "after").await;
-    eprintln!("back after {recovery_time:?}");
+    eprintln!("recovered after {recovery_time:?}");
     assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
 }

@@ -126,7 +126,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
         let user_count = state.principals.iter().count() as u128 - 1;
         assert!(
             user_count <= proposal_count,
-            "step {failing_step}: {user_count} users, {proposal_count} were asked for"
+            "step {failing_step}: {user_count} users, {proposal_count} were proposed"
         );
         assert_eq!(state.check(), []);
         member.kill(Crash::LoseUnflushed).await;
@@ -146,8 +146,10 @@ async fn cluster_can_be_initialized_only_once() {
     let (index, state) = member.handle.state();
     assert_eq!(state.cluster, Some(ClusterId::from_u128(7)));
     assert_eq!(member.handle.read_barrier().await, Ok(index));
-    // A blank entry, the membership and `LeaderStarted` precede the commands, in any order.
-    assert!(state.membership.has_single_voter() && state.membership.id.0 > LogIndex(0));
+    // The membership has been applied at a nonzero index. A blank entry, the membership and
+    // `LeaderStarted` precede the commands, in any order.
+    let membership_index = state.membership.id.0;
+    assert!(state.membership.has_single_voter() && membership_index > LogIndex(0));
 }
 
 #[tokio::test(start_paused = true)]

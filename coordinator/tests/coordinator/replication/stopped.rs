@@ -1,5 +1,5 @@
-//! Data directories on which a bug in an earlier version stopped the coordinator at every start.
-//! This version must be able to run from them.
+//! Regression tests with data directories on which an earlier version crashed at every start,
+//! because of a bug. This version must be able to run from them.
 
 use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, request_id};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ async fn node_disk_that_shrank_under_a_job_does_not_stop_the_coordinator() {
             .await;
     let member = member.unwrap();
     member.wait_until_leader().await;
-    // The first release stopped at entry 20, which places a second job on the node.
+    // The first release crashed at entry 20, which places a second job on the node.
     let state = member.wait_for_applied(LogIndex(20)).await;
     assert_eq!(state.check(), []);
     let node = &state.nodes[NodeId(0)];

@@ -218,7 +218,7 @@ async fn leader_with_a_stuck_disk_transfers_leadership() {
         .await
         .expect("a new leader");
     let new_leader = followers[leader_position];
-    eprintln!("another member leads after {:?}", started_at.elapsed());
+    eprintln!("a new leader was elected after {:?}", started_at.elapsed());
     new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
     old_leader_gate.open();
     let index = new_leader.handle.read_barrier().await.unwrap();
@@ -242,7 +242,7 @@ async fn leader_with_a_stuck_disk_exits_if_no_member_can_take_over() {
     // The leader exits without waiting for its hung flush.
     let error = wait_result.expect("the leader exits").unwrap_err();
     assert!(matches!(*error, FatalError::StuckDisk(_)), "{error}");
-    eprintln!("ended after {:?}", started_at.elapsed());
+    eprintln!("the leader exited after {:?}", started_at.elapsed());
     assert!(!has_user(&members[0].current_state(), "never"));
     proposal.abort();
 }
@@ -255,7 +255,7 @@ async fn followers_with_slow_disks_start_no_election() {
     let follower_gates = &disks.gates[1..];
     let leader_id = leader.wait_until_leader().await;
     follower_gates.iter().for_each(FlushGate::close);
-    // Few enough to fit into the log's write queue, but more than one flush covers.
+    // These proposals fit into the log's write queue, but need more than one flush.
     let proposals: Vec<_> = (0..50).map(|_| spawn_proposal(leader, "many")).collect();
     // Long enough for a follower that receives no heartbeats to win an election.
     tokio::time::sleep(Duration::from_millis(1_200)).await;

@@ -22,7 +22,7 @@ use yard_coordinator::storage::{Identity, Peer};
 use yard_core::command::{AccessCommand, Actor, ClusterCommand, Command, Rejection, Reply};
 use yard_core::state::State;
 
-/// The administrator that `Cluster::Initialize` creates.
+/// The administrator that `ClusterCommand::Initialize` creates.
 pub(crate) const ADMIN: Actor = Actor::User(PrincipalId(0));
 
 /// The simulated network between members. Clones refer to the same network.
@@ -80,27 +80,34 @@ impl TestNetwork {
         self.0.lock().unwrap().entries_blocked.remove(&member);
     }
 
-    /// Replaces `old` with `new` in all log entries sent to a member, so that its state diverges.
-    pub(crate) fn corrupt_entries(&self, to: MemberId, old: &'static str, new: &'static str) {
-        assert_eq!(old.len(), new.len());
-        self.0.lock().unwrap().corruptions.push((to, old, new));
+    /// Replaces `old_text` with `new_text` in entries sent to a member, so that its state diverges.
+    pub(crate) fn corrupt_entries(
+        &self,
+        recipient: MemberId,
+        old_text: &'static str,
+        new_text: &'static str,
+    ) {
+        assert_eq!(old_text.len(), new_text.len());
+        self.0.lock().unwrap().corruptions.push((recipient, old_text, new_text));
     }
 
-    fn apply_corruptions(&self, to: MemberId, rpc: RpcKind, body: Bytes) -> Bytes {
+    fn apply_corruptions(&self, recipient: MemberId, rpc_kind: RpcKind, body: Bytes) -> Bytes {
         let network = self.0.lock().unwrap();
         let mut bytes = body.to_vec();
-        for (_, old, new) in network.corruptions.iter().filter(|(member, ..)| *member == to) {
+        for (_, old_text, new_text) in
+            network.corruptions.iter().filter(|(member, ..)| *member == recipient)
+        {
             let offsets: Vec<usize> = bytes
-                .windows(old.len())
+                .windows(old_text.len())
                 .enumerate()
-                .filter(|(_, window)| *window == old.as_bytes())
+                .filter(|(_, window)| *window == old_text.as_bytes())
                 .map(|(offset, _)| offset)
                 .collect();
             for offset in offsets {
-                bytes[offset..offset + new.len()].copy_from_slice(new.as_bytes());
+                bytes[offset..offset + new_text.len()].copy_from_slice(new_text.as_bytes());
             }
         }
-        if rpc == RpcKind::Append { bytes.into() } else { body }
+        if rpc_kind == RpcKind::Append { bytes.into() } else { body }
     }
 
     fn is_muted(&self, member: MemberId) -> bool {
@@ -125,15 +132,15 @@ impl Transport for MemberTransport {
         let net = self.net.clone();
         let from = self.member;
         let exchange = async move {
-            let OutboundRpc { to, kind: rpc, lane, body, .. } = request;
+            let OutboundRpc { to, kind, lane, body, .. } = request;
             let unreachable_error = || TransportError::Unreachable(to, "cut off".into());
             tokio::time::sleep(Duration::from_millis(1)).await;
             let handle = net
                 .reachable_handle(from, to)
                 .filter(|_| lane != Lane::Log || net.can_receive_entries(to));
             let handle = handle.filter(|_| !net.is_muted(from)).ok_or_else(unreachable_error)?;
-            let body = net.apply_corruptions(to, rpc, body);
-            let result = handle.handle_rpc(rpc, &body).await;
+            let body = net.apply_corruptions(to, kind, body);
+            let result = handle.handle_rpc(kind, &body).await;
             let response = result.map_err(|error| TransportError::Failed(to, error.to_string()))?;
             // A partition that began in the meantime loses the response.
             let can_respond = net.reachable_handle(from, to).is_some() && !net.is_muted(to);
@@ -225,12 +232,12 @@ impl Member {
     /// Initializes a new cluster with this member as its only voter.
     pub(crate) async fn init_cluster(&self) -> Result<Reply, Rejection> {
         let cluster = ClusterId::from_u128(7);
-        let initialise = ClusterCommand::Initialize {
+        let initialize = ClusterCommand::Initialize {
             cluster,
             admin_name: "root-admin".into(),
             unix_login: None,
         };
-        self.handle.init_cluster(self.peer(), &Command::Cluster(initialise)).await.unwrap()
+        self.handle.init_cluster(self.peer(), &Command::Cluster(initialize)).await.unwrap()
     }
 
     /// Shuts the member down cleanly.
@@ -293,7 +300,8 @@ pub(crate) fn add_user(name: &str) -> Command {
     Command::Access(AccessCommand::AddUser { name: name.into(), unix_login: None, grants: vec![] })
 }
 
-/// A request id that is distinct for each `number`.
+/// A request id that is distinct for each `number`. It is never `None`: the `Option` is the type
+/// that `propose` takes.
 pub(crate) fn request_id(number: u128) -> Option<RequestId> {
     Some(RequestId::from_u128(number + 1))
 }

@@ -18,8 +18,8 @@ use yard_core::command::{
 /// The feature level at which clusters of this version start.
 const CURRENT_LEVEL: FeatureLevel = Build::CURRENT.feature_level_max;
 const NEXT_LEVEL: FeatureLevel = FeatureLevel(CURRENT_LEVEL.0 + 1);
-/// Adding this user stands for the next version's new command. That version encodes it with a
-/// variant number that the current version does not know.
+/// The command that adds this user simulates the next version's new command. That version encodes
+/// it with a variant number that the current version does not know.
 const NEW_COMMAND_USER: &str = "later";
 
 fn is_new_command(command: &Command) -> bool {
@@ -59,12 +59,12 @@ fn next_build() -> Build {
     let required_level = |command: &Command| {
         if is_new_command(command) { NEXT_LEVEL } else { required_level(command) }
     };
-    let commands = CommandCodec {
+    let codec = CommandCodec {
         required_level,
         encode_command: encode_as_next_version,
         decode_entry: decode_as_next_version,
     };
-    Build { version: "9.0.0", feature_level_max: NEXT_LEVEL, codec: commands }
+    Build { version: "9.0.0", feature_level_max: NEXT_LEVEL, codec }
 }
 
 async fn start_member(
@@ -147,7 +147,8 @@ async fn downgrade_after_a_level_raise_stops_the_member_without_data_loss() {
         let current_version = Build::CURRENT.version;
         let expected_message = format!(
             "the cluster is at feature level {NEXT_LEVEL}, and this program supports levels up to \
-             {CURRENT_LEVEL}; this is version {current_version}: install version 9.0.0 or a later one"
+             {CURRENT_LEVEL}; this is version {current_version}: install version 9.0.0 or a \
+             later one"
         );
         assert_eq!(error.to_string(), expected_message);
     }
@@ -174,8 +175,8 @@ async fn entries_of_a_newer_version_stop_the_member() {
     let disk = MemoryDisk::default();
     // A buggy version that forgets to require the new level for its new command.
     let current_required_level = required_level;
-    let commands = CommandCodec { required_level: current_required_level, ..next_build().codec };
-    let buggy_build = Build { codec: commands, ..next_build() };
+    let codec = CommandCodec { required_level: current_required_level, ..next_build().codec };
+    let buggy_build = Build { codec, ..next_build() };
     init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
     let member = start_member(&net, &disk, buggy_build).await.unwrap();
     member.wait_until_leader().await;

@@ -203,8 +203,9 @@ async fn coordinator_keys_can_certify_a_user_whose_revocation_time_is_in_the_fut
     let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let mut admin = cluster.admin();
-    // Each revocation moves the cutoff time forward, until it is in the future, as it would be
-    // after a revocation by a clock that runs ahead.
+    // Each revocation advances the cutoff time before which bob's certificates are invalid. Repeat
+    // it until the cutoff is in the future, as it would be after a revocation by a clock that runs
+    // ahead.
     for _ in 0..30 {
         let request_id = request_id();
         let user = "bob".into();
@@ -212,11 +213,16 @@ async fn coordinator_keys_can_certify_a_user_whose_revocation_time_is_in_the_fut
         admin.users.revoke(request).await.unwrap();
     }
     let bob_id = PrincipalId(1);
-    let bob_certified_from =
+    let bob_with_new_certificate =
         |valid_from_wall_ms| cluster.user(&cluster.issue_certificate(bob_id, valid_from_wall_ms));
-    let error = bob_certified_from(0).users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
+    let error = bob_with_new_certificate(0).users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
+    // The error reports the earliest start of validity that the cluster accepts.
     let valid_from_wall_ms = Refused::read(&error).metadata[VALID_FROM].parse().unwrap();
-    bob_certified_from(valid_from_wall_ms).users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
+    bob_with_new_certificate(valid_from_wall_ms)
+        .users
+        .who_am_i(v1::WhoAmIRequest {})
+        .await
+        .unwrap();
     cluster.stop().await;
 }
 
@@ -361,12 +367,13 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
     let get_request = |node: &str| v1::GetNodeRequest { node: node.into() };
     let node = admin.nodes.get(get_request("n1")).await.unwrap().into_inner().node.unwrap();
     assert!(node.maintenance_until_cluster_ms.is_some_and(|until_ms| until_ms > 0), "{node:?}");
+    // `back` reports that the node has returned from maintenance, and requires `for_ms` to be 0.
     let contradictory_request = v1::MaintenanceRequest { back: true, ..maintenance_request("n1") };
     let error = agent_client.maintenance(contradictory_request).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument, "{error}");
-    let return_request =
+    let end_maintenance_request =
         v1::MaintenanceRequest { back: true, for_ms: 0, ..maintenance_request("n1") };
-    agent_client.maintenance(return_request).await.unwrap();
+    agent_client.maintenance(end_maintenance_request).await.unwrap();
     let node = admin.nodes.get(get_request("n1")).await.unwrap().into_inner().node.unwrap();
     assert_eq!((node.maintenance_until_cluster_ms, node.conditions.len()), (None, 0), "{node:?}");
     // `n2` exists and `n3` does not, but an agent gets the same error for both.
@@ -426,11 +433,9 @@ async fn explanation_hides_jobs_of_other_workspaces() {
     };
     let bobs_constraints = constraints_of(bob.jobs.explain(request).await.unwrap().into_inner());
     let blocking_jobs = find_blocking_jobs(&bobs_constraints).unwrap();
-    assert_eq!(
-        (blocking_jobs.holders.len(), blocking_jobs.hidden.unwrap().jobs),
-        (0, 1),
-        "{blocking_jobs:?}"
-    );
+    let visible_job_count = blocking_jobs.holders.len();
+    let hidden_job_count = blocking_jobs.hidden.unwrap().jobs;
+    assert_eq!((visible_job_count, hidden_job_count), (0, 1), "{blocking_jobs:?}");
     let texts: Vec<&str> =
         bobs_constraints.iter().map(|constraint| constraint.text.as_str()).collect();
     assert!(texts.iter().any(|text| text.contains("1 job that you may not see")), "{texts:?}");

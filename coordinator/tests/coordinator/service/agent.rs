@@ -36,9 +36,9 @@ pub(crate) struct FakeAgent {
     pub(crate) inventory: Inventory,
     lease: LeaseId,
     lease_ms: u64,
-    /// The sequence number of its last report.
+    /// The sequence number of the agent's last report.
     pub(crate) last_report_sequence: u64,
-    /// The fence of the last desired set that it accepted.
+    /// The fence of the last desired set that the agent accepted.
     pub(crate) fence: Fence,
     renewal_tasks: JoinSet<()>,
 }
@@ -167,7 +167,8 @@ impl FakeAgent {
         self.connect_with(cluster, self.hello(SetupId::default())).await
     }
 
-    /// The `Hello` message of an agent that already has this version of its pool's setup.
+    /// The `Hello` message of an agent that already has the version `known_setup` of its pool's
+    /// setup.
     pub(crate) fn hello(&self, known_setup: SetupId) -> ToCoordinator {
         ToCoordinator::Hello(internal::Hello {
             inventory: self.inventory.to_payload().unwrap(),
@@ -198,13 +199,15 @@ impl FakeAgent {
         Report { sequence: Sequence(self.last_report_sequence), assignment: assignment.id, kind }
     }
 
-    /// The reports of a single-node assignment that starts, exits with `cause`, and is reaped.
+    /// The reports of a single-node assignment that starts, exits with `cause`, and is reaped. This
+    /// advances `last_report_sequence`.
     pub(crate) fn reports_for_run(
         &mut self,
         assignment: &DesiredAssignment,
         cause: ExitCause,
     ) -> Vec<Report> {
         assert_eq!(assignment.phase, DesiredPhase::Run);
+        // Each link of the assignment's chain is a range of tasks, and gets its own exit.
         let exit_of_link = |link| Exit { link, cause, overridden_status: None, rank: Some(0) };
         let exits = assignment.chain.0.iter().copied().map(exit_of_link).collect();
         vec![

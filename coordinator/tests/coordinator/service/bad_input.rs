@@ -148,7 +148,8 @@ async fn retried_submit_and_replace_are_recognized_despite_relative_times() {
         ..Default::default()
     };
     let first_response = admin.jobs.submit(request.clone()).await.unwrap().into_inner();
-    let not_before_ms = admin.get_job(first_response.job_id).await.unwrap().not_before_cluster_ms;
+    let not_before_cluster_ms =
+        admin.get_job(first_response.job_id).await.unwrap().not_before_cluster_ms;
     let retry_response = admin.jobs.submit(request.clone()).await.unwrap().into_inner();
     assert_eq!(
         (first_response.job_id, &first_response.canonical_spec),
@@ -157,7 +158,7 @@ async fn retried_submit_and_replace_are_recognized_despite_relative_times() {
     assert!(retry_response.applied_index >= first_response.applied_index);
     assert_eq!(
         admin.get_job(first_response.job_id).await.unwrap().not_before_cluster_ms,
-        not_before_ms
+        not_before_cluster_ms
     );
     let conflicting_request = v1::SubmitRequest {
         spec: "name: a\nnot_before: '+3h'\ncommand: x\n".into(),
@@ -187,7 +188,8 @@ async fn retried_submit_and_replace_are_recognized_despite_relative_times() {
         (first_response.job_id, first_response.job_id)
     );
     assert_eq!(admin.get_job(first_response.job_id).await.unwrap().revision, 1);
-    // With a new request id it is a new request, whose revision is outdated.
+    // With a new request id, the same replacement counts as a new request, whose revision is
+    // outdated.
     let mut stale_request = replace_request;
     stale_request.new.as_mut().unwrap().request_id = request_id();
     let error = admin.jobs.replace(stale_request).await.unwrap_err();
@@ -247,7 +249,7 @@ async fn anonymous_callers_are_limited_in_message_size_and_concurrent_calls() {
                 .await;
         assert_eq!(error.code(), Code::OutOfRange, "{path}: {error}");
     }
-    // Two calls hang, and the third exceeds the limit of this connection.
+    // Two calls hang, and the third exceeds this connection's limit on concurrent calls.
     let calls: Vec<_> = (0..3)
         .map(|_| {
             Box::pin(send_unfinished_request(anonymous_channel.clone(), agent_join_path, vec![0]))
@@ -266,15 +268,15 @@ async fn anonymous_callers_are_limited_in_message_size_and_concurrent_calls() {
 async fn retried_request_creates_one_token() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let join_request = v1::CreateJoinTokenRequest {
+    let join_token_request = v1::CreateJoinTokenRequest {
         request_id: request_id(),
         pool: "default".into(),
         ..Default::default()
     };
     let first_response =
-        admin.nodes.create_join_token(join_request.clone()).await.unwrap().into_inner();
+        admin.nodes.create_join_token(join_token_request.clone()).await.unwrap().into_inner();
     let retry_response =
-        admin.nodes.create_join_token(join_request.clone()).await.unwrap().into_inner();
+        admin.nodes.create_join_token(join_token_request.clone()).await.unwrap().into_inner();
     let token_text = |secret: &Option<v1::Secret>| secret.as_ref().unwrap().text.clone();
     assert_eq!(
         (&first_response.token_id, token_text(&first_response.token)),
@@ -283,23 +285,24 @@ async fn retried_request_creates_one_token() {
     let token = token_text(&first_response.token).parse().unwrap();
     crate::service::agent::join(&cluster, &token, "n1").await.unwrap();
     let conflicting_request =
-        v1::CreateJoinTokenRequest { life_ms: 60_000, ..join_request.clone() };
+        v1::CreateJoinTokenRequest { life_ms: 60_000, ..join_token_request.clone() };
     let error = admin.nodes.create_join_token(conflicting_request).await.unwrap_err();
     assert_eq!(error.code(), Code::AlreadyExists, "{error}");
-    let new_request = v1::CreateJoinTokenRequest { request_id: request_id(), ..join_request };
+    let new_request = v1::CreateJoinTokenRequest { request_id: request_id(), ..join_token_request };
     let new_response = admin.nodes.create_join_token(new_request).await.unwrap().into_inner();
     assert_ne!(
         (&first_response.token_id, token_text(&first_response.token)),
         (&new_response.token_id, token_text(&new_response.token))
     );
-    let login_request = v1::CreateLoginTokenRequest {
+    let login_token_request = v1::CreateLoginTokenRequest {
         request_id: request_id(),
         user: "ada".into(),
         life_ms: 60_000,
     };
     let first_response =
-        admin.users.create_login_token(login_request.clone()).await.unwrap().into_inner();
-    let retry_response = admin.users.create_login_token(login_request).await.unwrap().into_inner();
+        admin.users.create_login_token(login_token_request.clone()).await.unwrap().into_inner();
+    let retry_response =
+        admin.users.create_login_token(login_token_request).await.unwrap().into_inner();
     assert_eq!(token_text(&first_response.token), token_text(&retry_response.token));
     cluster.log_in(&token_text(&retry_response.token).parse().unwrap()).await.unwrap();
     cluster.stop().await;

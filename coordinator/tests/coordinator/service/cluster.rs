@@ -24,8 +24,7 @@ use yard_proto::v1::{self, watch_response};
 use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind, Token, Trust};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
-/// The time after which a test that waits for something fails. A passing test never waits this
-/// long.
+/// How long a test waits for a condition before it fails. A passing test never waits this long.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 static NEXT_REQUEST_NUMBER: AtomicU64 = AtomicU64::new(1);
@@ -63,7 +62,7 @@ impl TestCluster {
         TestCluster::start_with_build(Build::CURRENT).await
     }
 
-    /// Like [`TestCluster::start_jobs`], but as the given program version.
+    /// Like [`TestCluster::start`], but as the given program version.
     pub(crate) async fn start_with_build(build: Build) -> TestCluster {
         let temp_dir = tempfile::tempdir().unwrap();
         let data_dir = temp_dir.path().join("member");
@@ -110,7 +109,7 @@ impl TestCluster {
         self.restart_with_build(Build::CURRENT).await
     }
 
-    /// Like [`TestCluster::restart_agent`], but as the given program version.
+    /// Like [`TestCluster::restart`], but as the given program version.
     pub(crate) async fn restart_with_build(mut self, build: Build) -> TestCluster {
         self.handle.shutdown();
         timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();

@@ -1,5 +1,5 @@
-//! Reading logs and files. The coordinator sends the agent a ticket, and the agent opens a data
-//! stream on which it receives the request and sends the data.
+//! Reading logs and files. The coordinator sends the agent a *data call* with a ticket. The agent
+//! then opens a data stream, on which it receives the request and sends the data.
 
 use crate::service::agent::{ControlStream, FakeAgent};
 use crate::service::cluster::{TEST_TIMEOUT, TestCluster};
@@ -150,9 +150,9 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
     assert_eq!((part.offset, &part.data[..], part.size_bytes), (2, &b"bc"[..], 4));
     assert!(parts.message().await.unwrap().is_none());
 
-    for (kind, message, code) in [
-        (DataErrorKind::NotAllowed, "it leaves its root", Code::PermissionDenied),
-        (DataErrorKind::Busy, "others read too much there", Code::Unavailable),
+    for (kind, message, expected_code) in [
+        (DataErrorKind::NotAllowed, "the path is outside the root", Code::PermissionDenied),
+        (DataErrorKind::Busy, "too many concurrent reads", Code::Unavailable),
     ] {
         let mut reader = admin.clone();
         let read_request = request.clone();
@@ -163,7 +163,7 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
         frame_tx.send(error_message(kind, message)).await.unwrap();
         let mut parts = read_call.await.unwrap().unwrap().into_inner();
         let status = parts.message().await.unwrap_err();
-        assert_eq!((status.code(), status.message()), (code, message));
+        assert_eq!((status.code(), status.message()), (expected_code, message));
     }
     cluster.stop().await;
 }
@@ -247,6 +247,7 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert!(matches!(first_item, Some(v1::watch_response::What::Compacted(_))), "{first_item:?}");
     let get_request = v1::GetJobRequest { job_id: job.job_id };
     let applied_index = admin.jobs.get(get_request).await.unwrap().into_inner().applied_index;
+    // Watch from after the snapshot: `wait_for_state` starts at this response's `applied_index`.
     let watch_start = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
     let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
@@ -258,7 +259,7 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert_eq!((failure.attempt, failure.rank, failure.node.as_str()), (1, Some(0), "n1"));
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    // Skip the data call with which the explanation requested the log's tail. It has timed out.
+    // The `explain` call above sent a data call for the log's tail, which has timed out. Skip it.
     wait_for_data_call(&mut stream).await;
     let call = wait_for_data_call(&mut stream).await;
     let (_frame_tx, data_request, _requests) =
@@ -385,7 +386,7 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
     let call = wait_for_data_call(&mut second_stream).await;
     let (frame_tx, _request, _requests) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
-    frame_tx.send(error_message(DataErrorKind::Busy, "no place")).await.unwrap();
+    frame_tx.send(error_message(DataErrorKind::Busy, "too many streams")).await.unwrap();
     let call = wait_for_data_call(&mut second_stream).await;
     let (frame_tx, data_request, _requests) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
@@ -403,7 +404,7 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     let first_agent = FakeAgent::new(&cluster, "n1").await;
     let second_agent = FakeAgent::new(&cluster, "n2").await;
     let (job, _streams) = start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
-    let log_copy = |job_id, rank, text: &'static str| internal::LogCopy {
+    let replica_piece = |job_id, rank, text: &'static str| internal::LogCopy {
         job_id,
         attempt: 1,
         rank,
@@ -412,22 +413,22 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
         ..internal::LogCopy::default()
     };
     let job_id = job.job_id;
-    let mut refused_positions = Vec::new();
+    let mut refused_indexes = Vec::new();
     for agent in [&first_agent, &second_agent] {
         let copies = vec![
-            log_copy(job_id, 0, "zero\n"),
-            log_copy(job_id, 1, "one\n"),
-            log_copy(job_id + 1, 0, "nobody's\n"),
+            replica_piece(job_id, 0, "zero\n"),
+            replica_piece(job_id, 1, "one\n"),
+            replica_piece(job_id + 1, 0, "nobody's\n"),
         ];
         let request = internal::CopyLogsRequest { copies };
         let response = agent.client(&cluster).copy_logs(request).await.unwrap();
-        refused_positions.push(response.into_inner().refused);
+        refused_indexes.push(response.into_inner().refused);
     }
     // For each node, the copies of the other node's rank and of the unknown job were refused.
-    refused_positions.sort();
-    assert_eq!(refused_positions, [[0, 2], [1, 2]]);
+    refused_indexes.sort();
+    assert_eq!(refused_indexes, [[0, 2], [1, 2]]);
     let too_many_copies =
-        vec![log_copy(job_id, 0, ""); yard_common::limits::LOG_REPLICA_PIECES_MAX + 1];
+        vec![replica_piece(job_id, 0, ""); yard_common::limits::LOG_REPLICA_PIECES_MAX + 1];
     let request = internal::CopyLogsRequest { copies: too_many_copies };
     let status = first_agent.client(&cluster).copy_logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");

@@ -14,16 +14,16 @@ use yard_proto::internal::{self, member_data};
 use yard_proto::v1;
 use yard_proto::v1::volume_service_client::VolumeServiceClient;
 
-/// Connects an agent with this address, which can mount and serve volumes.
+/// Connects an agent that has this address, and that can mount and serve volumes.
 async fn connect_agent(
     cluster: &TestCluster,
     name: &str,
     address: &str,
 ) -> (FakeAgent, ControlStream) {
     let mut agent = FakeAgent::new(cluster, name).await;
-    let capability = |name: &str, detail: &str| Capability {
+    let capability = |name: &str, details: &str| Capability {
         name: name.into(),
-        details: detail.into(),
+        details: details.into(),
         unavailable_reason: None,
     };
     let nfs_port = "7102";
@@ -101,7 +101,8 @@ async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
     let export = &config.exports[0];
     assert_eq!((&*export.directory, export.read_only), ("/srv/data", false));
 
-    // A node that joins is added to the allowed clients, whose adjacent addresses are merged.
+    // A node that joins is added to the allowed clients. Adjacent addresses are merged into one
+    // CIDR block.
     let (_new_agent, _new_stream) = connect_agent(&cluster, "n3", "10.0.0.3").await;
     let updated_config = wait_for_file_server_config(&mut server_stream).await;
     assert_eq!(

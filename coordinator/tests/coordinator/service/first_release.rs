@@ -97,8 +97,8 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     let mut stream = agent.connect_with(&cluster, hello).await;
 
     let unsupported_job_id = submit_job_needing_launch_capability(&cluster).await;
-    // The first release accepts neither `_` in a name nor `retry.healthy`, so it must not receive
-    // them.
+    // The first release accepts neither `_` in a job's name nor `retry.healthy`, so the job file
+    // that its agent receives must have neither.
     let spec = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
     let supported_job = admin.submit(spec).await.unwrap();
     let (desired, details) = stream.wait_for_assignments().await;

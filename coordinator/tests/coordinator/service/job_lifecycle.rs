@@ -205,6 +205,8 @@ async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
     agent.inventory.boot_id = BootId::from_u128(2);
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
+    // The coordinator trusts a new boot id only after a second message, which proves that the first
+    // `Hello` was not delayed.
     stream.send(agent.hello(Default::default())).await;
     let (set_after_reboot, _) = stream.wait_for_assignments().await;
     assert!(set_after_reboot.fence > set_before_reboot.fence);
@@ -229,7 +231,7 @@ async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
     let mut delayed_stream = agent.connect(&cluster).await;
     delayed_stream.expect_welcome().await;
     delayed_stream.close().await;
-    // This write is applied after anything that the delayed stream has proposed.
+    // Use a write as a barrier: it is applied after any command that the delayed stream has caused.
     admin.create_join_token().await;
     agent.inventory.boot_id = current_boot_id;
     let (set_after_hello, _) = agent.connect(&cluster).await.wait_for_assignments().await;
@@ -272,7 +274,7 @@ async fn events_can_be_watched_across_a_restart() {
     let event = loop {
         match events.message().await.unwrap().unwrap().what.unwrap() {
             v1::watch_response::What::Event(event) => break event,
-            // Only reports the watch's position in the log.
+            // A progress message only reports the watch's position in the log.
             v1::watch_response::What::Progress(_) => {}
             v1::watch_response::What::Compacted(compaction) => panic!("{compaction:?}"),
         }
@@ -286,16 +288,21 @@ async fn agent_can_renew_only_its_own_current_lease() {
     let cluster = TestCluster::start().await;
     let agent = FakeAgent::new(&cluster, "n1").await;
     let other_agent = FakeAgent::new(&cluster, "n2").await;
-    let Answer::Ack(ack) = agent.renew(&cluster, 1).await else { panic!("refused") };
+    let current_lease_id = 1;
+    let wrong_lease_id = 2;
+    let Answer::Ack(ack) = agent.renew(&cluster, current_lease_id).await else { panic!("refused") };
     let ack = RenewalAck::from_payload(&ack).unwrap();
     assert_eq!((ack.node, ack.lease, ack.sent_at_ms), (agent.node, LeaseId(1), RENEWAL_SENT_AT_MS));
     assert!(ack.membership.has_single_voter());
-    let Answer::Refusal(refusal) = agent.renew(&cluster, 2).await else { panic!("acked") };
+    let Answer::Refusal(refusal) = agent.renew(&cluster, wrong_lease_id).await else {
+        panic!("acked")
+    };
     let refusal = RenewalRefusal::from_payload(&refusal).unwrap();
     assert_eq!(refusal, RenewalRefusal::OtherLease { current: LeaseId(1) });
-    let renewal =
+    let other_nodes_renewal =
         Renewal { node: other_agent.node, lease: LeaseId(1), sent_at_ms: 1, lease_ms: 3_000 };
-    let request = RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
+    let request =
+        RenewRequest { renewal: other_nodes_renewal.to_payload().unwrap(), interval_ms: 0 };
     let error = agent.client(&cluster).renew(request).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::PermissionDenied);
     cluster.stop().await;
@@ -370,13 +377,13 @@ async fn report_batch_with_many_task_ranges_is_committed_in_parts() {
     stream.expect_welcome().await;
     // Reports for an unknown allocation are acknowledged, but change nothing.
     let assignment = AssignmentId { allocation: AllocationId(77), group: 0 };
-    let exit = |task| Exit {
+    let exit_of_task = |task| Exit {
         link: ChainLink { tasks: TaskRange::one(task), attempt: AttemptNumber(1) },
         cause: ExitCause::Exited(i32::try_from(task % 7).unwrap()),
         overridden_status: None,
         rank: Some(0),
     };
-    let exits: Vec<Exit> = (0..CHAIN_TASKS_MAX).map(exit).collect();
+    let exits: Vec<Exit> = (0..CHAIN_TASKS_MAX).map(exit_of_task).collect();
     let report = |sequence| Report {
         sequence: Sequence(sequence),
         assignment,
@@ -405,7 +412,7 @@ async fn job_watch_reports_when_the_allocation_is_freed() {
     };
     let mut watch = admin.jobs.watch(request).await.unwrap().into_inner();
     let allocation_id = desired.assignments[0].id.allocation.0;
-    let freed_allocation_id = async {
+    let wait_for_freed_allocation = async {
         loop {
             let response = watch.message().await.unwrap().unwrap();
             let Some(v1::watch_response::What::Event(event)) = response.what else { continue };
@@ -415,7 +422,7 @@ async fn job_watch_reports_when_the_allocation_is_freed() {
         }
     };
     assert_eq!(
-        timeout(TEST_TIMEOUT, freed_allocation_id).await.expect("the event arrives"),
+        timeout(TEST_TIMEOUT, wait_for_freed_allocation).await.expect("the event arrives"),
         allocation_id
     );
     cluster.stop().await;
@@ -443,8 +450,9 @@ async fn idle_watch_receives_progress_while_other_jobs_change() {
             admin.submit("name: b\nhold: true\ncommand: 'true'\n").await.unwrap();
         }
     };
+    let next_message = timeout(TEST_TIMEOUT, watch.message());
     let response = tokio::select! {
-        result = timeout(TEST_TIMEOUT, watch.message()) => result.expect("in time").unwrap().unwrap(),
+        result = next_message => result.expect("in time").unwrap().unwrap(),
         () = submit_forever => unreachable!(),
     };
     let Some(v1::watch_response::What::Progress(progress)) = response.what else {

@@ -1,5 +1,5 @@
-//! The feature level: which coordinators block a raise, which may join afterwards, and what users
-//! see.
+//! The feature level: which coordinators block a raise of the level, which coordinators may join
+//! afterwards, and which errors users get.
 
 use crate::service::agent::{FakeAgent, default_inventory};
 use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
@@ -93,9 +93,9 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
     let capability =
         Capability { name: "launch".into(), details: "".into(), unavailable_reason: None };
     let capabilities = Some(Box::from([capability]));
-    let mut node_inventory = default_inventory("n1");
-    node_inventory.capabilities = capabilities.clone();
-    let update = NodeCommand::UpdateInventory { node: NodeId(0), inventory: node_inventory };
+    let mut inventory = default_inventory("n1");
+    inventory.capabilities = capabilities.clone();
+    let update = NodeCommand::UpdateInventory { node: NodeId(0), inventory };
     let level = required_level(&Command::Node(update)).0;
     let earlier_build = Build { feature_level_max: FeatureLevel(level - 1), ..Build::CURRENT };
     let cluster = TestCluster::start_with_build(earlier_build).await.restart().await;
@@ -122,8 +122,8 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_need_a_higher_level_name_it() {
-    let first_build = Build { feature_level_max: FeatureLevel(0), ..Build::CURRENT };
-    let cluster = TestCluster::start_with_build(first_build).await.restart().await;
+    let level_zero_build = Build { feature_level_max: FeatureLevel(0), ..Build::CURRENT };
+    let cluster = TestCluster::start_with_build(level_zero_build).await.restart().await;
     let mut admin = cluster.admin();
     let error = admin.submit("name: train_v2\ncommand: a").await.unwrap_err();
     assert!(error.message().contains("needs feature level 1"), "{error}");

@@ -121,8 +121,8 @@ impl JoinedCoordinator {
 
 fn channel_at(address: SocketAddr, identity: &Identity) -> Channel {
     let tls = ClientTls::new(identity).unwrap();
-    let expected_peer = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
-    channel(&address.to_string(), &tls, expected_peer).unwrap()
+    let expected_server = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
+    channel(&address.to_string(), &tls, expected_server).unwrap()
 }
 
 fn user_at(address: SocketAddr, identity: &Identity) -> UserClients {
@@ -201,7 +201,8 @@ async fn any_coordinator_accepts_writes_and_jobs_survive_the_loss_of_the_leader(
     use v1::MemberRole::{Follower, Leader};
     assert_eq!(roles, [Leader, Follower, Follower]);
     for member in &status.members {
-        assert_eq!((member.unreachable.as_str(), member.leaves), ("", false));
+        let is_being_removed = member.leaves;
+        assert_eq!((member.unreachable.as_str(), is_being_removed), ("", false));
         assert!(member.lag_entries.is_some() && member.flush_p99_us.is_some(), "{member:?}");
         assert!(member.certificate_expires_wall_ms.is_some() && !member.version.is_empty());
     }
@@ -273,9 +274,8 @@ async fn add_users(handle: &Handle, numbers: std::ops::RangeInclusive<u64>) {
     let raft = handle.raft();
     for number in numbers {
         let name = format!("user-{number}");
-        let unix = None;
-        let grants = vec![];
-        let command = Command::Access(AccessCommand::AddUser { name, unix_login: unix, grants });
+        let command =
+            Command::Access(AccessCommand::AddUser { name, unix_login: None, grants: vec![] });
         raft.propose(Actor::User(PrincipalId(0)), None, &command).await.unwrap().unwrap();
     }
 }
@@ -379,19 +379,21 @@ async fn leadership_is_transferred_and_coordinators_are_removed() {
     assert_eq!(response.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 3]);
     // The follower applies the removal after the leader has replied.
     poll_until("the removal", || async {
-        cluster.handle.raft().state().1.has_left(MemberId(2)).then_some(())
+        let (_, state) = cluster.handle.raft().state();
+        state.has_left(MemberId(2)).then_some(())
     })
     .await;
     // The removed coordinator's certificate is rejected from now on.
     for address in [third_coordinator.address.to_string(), cluster.address()] {
         let tls = ClientTls::new(&identity).unwrap();
-        let expected_peer = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
-        let mut client = MemberServiceClient::new(channel(&address, &tls, expected_peer).unwrap());
+        let expected_server = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
+        let mut client =
+            MemberServiceClient::new(channel(&address, &tls, expected_server).unwrap());
         let error = client.read_index(ReadIndexRequest {}).await.unwrap_err();
         assert_eq!(error.code(), Code::Unauthenticated, "{error:?}");
     }
-    // A leader that is asked to remove itself first transfers leadership. The new leader removes
-    // it.
+    // A leader that is asked to remove itself first transfers leadership. The new leader then
+    // performs the removal.
     let remove_third = v1::RemoveMemberRequest { member_id: 3 };
     let error = leader_admin.cluster.remove_member(remove_third).await.unwrap_err();
     let new_leader_address = Refused::read(&error).metadata.get("leader").cloned();
@@ -551,7 +553,7 @@ async fn removed_coordinator_detects_its_removal_and_stops() {
     assert_eq!(error.code(), Some(yard_common::ErrorCode::NotAMember), "{error:?}");
     assert!(error.is_bad_data_dir(), "a restart cannot help");
     assert!(cluster.admin().submit(SMALL_JOB).await.is_ok());
-    // After a restart, it stops again.
+    // After a restart, the removed coordinator stops again.
     third_coordinator.start().await;
     let (_, service_task) = third_coordinator.service.take().unwrap();
     timeout(TEST_TIMEOUT, service_task).await.unwrap().unwrap().unwrap_err();
@@ -562,9 +564,9 @@ async fn requests_from_another_cluster_incarnation_are_rejected() {
     let (cluster, followers) = start_three_coordinators().await;
     let identity = Identity::load(&followers[0].data_dir().join("identity")).unwrap();
     let tls = ClientTls::new(&identity).unwrap();
-    let expected_peer = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
+    let expected_server = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
     let mut client =
-        MemberServiceClient::new(channel(&cluster.address(), &tls, expected_peer).unwrap());
+        MemberServiceClient::new(channel(&cluster.address(), &tls, expected_server).unwrap());
     client.read_index(ReadIndexRequest {}).await.unwrap();
     let other_incarnation: u32 = 7;
     let mut request = tonic::Request::new(ReadIndexRequest {});
@@ -637,8 +639,8 @@ async fn joiner_fetches_the_sealing_key_and_decrypts_secrets_even_if_it_cannot_s
     admin.submit("name: a\ncommand: 'true'\nsecrets: { KEY: hub }\n").await.unwrap();
     let (_, details) = stream.wait_for_assignments().await;
 
-    // A file blocks the key directory. This simulates a coordinator that an earlier version
-    // installed, and whose service may not write there.
+    // A regular file occupies the path of the key directory. This simulates a coordinator that an
+    // earlier version installed, and whose systemd service may not write there.
     let temp_dir = tempfile::tempdir().unwrap();
     std::fs::write(temp_dir.path().join("member-keys"), "").unwrap();
     let mut coordinator_without_key_dir = JoinedCoordinator::join_in(&cluster, temp_dir).await;

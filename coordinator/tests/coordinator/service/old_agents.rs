@@ -50,7 +50,7 @@ async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
     let reports = old_agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(126));
     stream.send_reports(&reports).await;
     admin.wait_for_state(&job, JobState::Failed).await;
-    // An explanation would wait for the logs of a connected agent.
+    // Disconnect the agent, because `explain` would otherwise wait for it to send the log's tail.
     stream.close().await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();

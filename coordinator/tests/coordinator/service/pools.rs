@@ -1,4 +1,5 @@
-//! Pool setup commands, and the status that nodes report.
+//! A pool's setup command, which each of its nodes runs before it gets work, and the status that
+//! nodes report.
 
 use crate::service::agent::FakeAgent;
 use crate::service::cluster::{TestCluster, request_id};
@@ -51,6 +52,7 @@ async fn node_receives_the_setup_once_and_gets_work_after_running_it() {
     assert_eq!(explanation.outlook(), v1::Outlook::Waits);
     let report = SetupReport { id: setup_id, stage: SetupStage::Done, since_wall_ms: 1 };
     agent.inventory.setup = Some(report);
+    // A repeated `Hello` reports the changed inventory.
     stream.send(agent.hello(setup_id)).await;
     let (desired, _) = stream.wait_for_assignments().await;
     assert_eq!(desired.assignments.len(), 1);

@@ -16,11 +16,11 @@ async fn calls_with_unfinished_requests_do_not_block_other_calls() {
     let mut admin = cluster.admin();
     let unfinished_submit =
         || send_unfinished_request(admin.channel.clone(), "/yard.v1.JobService/Submit", vec![0]);
-    let stalled_calls = select_all((0..=USER_CALLS_MAX).map(|_| Box::pin(unfinished_submit())));
+    let unfinished_calls = select_all((0..=USER_CALLS_MAX).map(|_| Box::pin(unfinished_submit())));
     let who_am_i_call = Box::pin(admin.users.who_am_i(v1::WhoAmIRequest {}));
-    match timeout(TEST_TIMEOUT, select(stalled_calls, who_am_i_call))
+    match timeout(TEST_TIMEOUT, select(unfinished_calls, who_am_i_call))
         .await
-        .expect("the stalled calls block no other call")
+        .expect("the unfinished calls block no other call")
     {
         Either::Left(((error, ..), _)) => panic!("{error}"),
         Either::Right((response, _)) => {
