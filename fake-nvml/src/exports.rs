@@ -46,7 +46,7 @@ const TOPOLOGY_MULTIPLE_SWITCHES: c_uint = 20;
 /// Values of `Gpu::row_remap_state`.
 const ROW_REMAP_PENDING: u32 = 1;
 const ROW_REMAP_FAILED: u32 = 2;
-/// How often a blocked call reads the script again.
+/// How often a blocked call rereads the script, the file that describes the fake GPUs.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 // Values that are the same for all fake GPUs.
@@ -65,7 +65,8 @@ const PCIE_GENERATION: c_uint = 5;
 struct LibraryState {
     /// The UUID of each handle; handle 1 is at index 0.
     uuids: Vec<String>,
-    /// XID events that were delivered, or that predate the registration: (UUID, sequence number).
+    /// XID events (NVIDIA driver errors) that were delivered, or that predate the GPU's
+    /// registration for events: (UUID, sequence number).
     consumed_xids: BTreeSet<(String, u32)>,
     /// The GPUs that are registered for events.
     registered_uuids: BTreeSet<String>,
@@ -204,8 +205,9 @@ fn write_field_values(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> Re
     OK
 }
 
-// Exported functions share these helpers, and never call each other: otherwise a copy of the
-// library from which the callee was removed could not be loaded.
+// Exported functions share the helpers below, and never call each other. Tests load copies of the
+// library that lack some exports, and such a copy could not be loaded if a remaining export called
+// a missing one.
 
 fn list_compute_processes(
     device: nvmlDevice_t,

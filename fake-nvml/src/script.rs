@@ -28,7 +28,7 @@ pub struct Gpu {
     pub throttle_reasons: u64,
     /// The current width of the PCIe link, in lanes.
     pub pcie_lanes: u32,
-    /// The NUMA node as which the host sees the GPU's memory; `None` for a discrete GPU.
+    /// The host's NUMA node that represents the GPU's memory; `None` for a discrete GPU.
     pub numa_node: Option<u32>,
     /// Whether every call about this GPU fails with `NVML_ERROR_GPU_IS_LOST`.
     pub is_lost: bool,
@@ -71,12 +71,12 @@ impl Gpu {
     pub fn mig_instances(&self) -> Vec<Gpu> {
         let to_instance = |(index, profile): (usize, &String)| {
             // The memory size is the 10 of a profile such as `1g.10gb`.
-            let gib =
+            let memory_gib =
                 profile.split(['.', 'g']).nth(2).and_then(|digits| digits.parse::<u64>().ok());
             Gpu {
                 uuid: format!("{}-{index}", self.uuid.replacen("GPU", "MIG", 1)),
                 name: format!("{} MIG {profile}", self.name),
-                memory_bytes: gib.unwrap_or(1) << 30,
+                memory_bytes: memory_gib.unwrap_or(1) << 30,
                 used_bytes: 0,
                 mig_profiles: Vec::new(),
                 pids: Vec::new(),
@@ -268,7 +268,7 @@ impl Script {
 /// The line of a script that means that the kernel driver is not loaded.
 const NO_DRIVER_LINE: &str = "#no-driver";
 
-/// Whether the script has the kernel driver loaded.
+/// Whether the kernel driver is loaded, according to the script.
 pub(crate) fn has_driver() -> bool {
     let text =
         script_path_from_env().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
