@@ -9,7 +9,8 @@ use zeroize::Zeroizing;
 /// The size limit of a finding's message. A longer message is truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
-/// The findings of a check, without duplicates.
+/// The results of a pool check, without duplicates. Each *finding* has a subject, such as `quota`,
+/// an outcome and a message.
 #[derive(Debug, Default)]
 pub struct CheckReport(pub(crate) Vec<PoolFinding>);
 
@@ -138,7 +139,8 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Chec
     }
 }
 
-/// The arguments of a create call for each offering, without first-boot data.
+/// Builds the arguments of a sample create call for each of the pool's offerings, with placeholder
+/// first-boot data.
 fn sample_vms(pool: &PoolCheck) -> Vec<NewVm> {
     let settings = &pool.settings;
     let name = generate_machine_name(&pool.name, 0);

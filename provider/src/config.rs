@@ -77,7 +77,8 @@ impl Config {
         config::settings(|root| Config::build(root, Some(driver)))
     }
 
-    /// `default_driver` is used if the file names no driver.
+    /// Builds the configuration from the file's root table. `default_driver` is used if the file
+    /// names no driver.
     fn build(root: &mut Section<'_>, default_driver: Option<&str>) -> Option<Config> {
         let expected_drivers = format!("one of {}", driver_names().collect::<Vec<_>>().join(", "));
         root.describe("How machines are created");
@@ -87,10 +88,10 @@ impl Config {
         root.describe("Data directory, for the service's identity and for local machines");
         let directory = root.path("directory", Path::new(DEFAULT_DIRECTORY));
         if !directory.is_absolute() {
-            let shown = directory.display().to_string();
+            let directory_text = directory.display().to_string();
             root.report_conflict(
                 "directory",
-                &shown,
+                &directory_text,
                 "the path is relative",
                 "write an absolute path",
             );
@@ -104,8 +105,9 @@ impl Config {
             root.duration_ms("call_timeout_ms", DEFAULT_CALL_TIMEOUT_MS, 100..=600_000);
         let registered_driver =
             DRIVERS.iter().find(|(driver_name, _)| Some(*driver_name) == name.as_deref());
-        let Some(&(driver, read_settings)) = registered_driver else {
-            // These tables are not reported as unknown: one of them is probably the intended one.
+        let Some(&(driver_name, read_settings)) = registered_driver else {
+            // Do not report the drivers' tables as unknown keys: one of them probably belongs to
+            // the driver that the operator meant.
             driver_names().chain(["first_boot"]).for_each(|table| root.ignore_key(table));
             let name = name?;
             let fix =
@@ -114,21 +116,23 @@ impl Config {
             return None;
         };
         // The tables of other drivers are refused as unknown: they would have no effect.
-        let settings = root.section(driver, read_settings);
-        let first_boot = if settings.as_ref().is_none_or(|settings| settings.uses_first_boot()) {
-            root.section("first_boot", first_boot::Settings::read)
-        } else {
-            first_boot::Settings::default()
-        };
-        let settings = settings?;
-        let first_boot = first_boot::Settings { cloud: settings.agent_cloud_name(), ..first_boot };
+        let driver_settings = root.section(driver_name, read_settings);
+        let first_boot =
+            if driver_settings.as_ref().is_none_or(|settings| settings.uses_first_boot()) {
+                root.section("first_boot", first_boot::Settings::read)
+            } else {
+                first_boot::Settings::default()
+            };
+        let driver_settings = driver_settings?;
+        let first_boot =
+            first_boot::Settings { cloud: driver_settings.agent_cloud_name(), ..first_boot };
         Some(Config {
             directory,
             coordinators,
             token_file,
             call_timeout_ms,
-            driver_name: driver,
-            driver_settings: settings,
+            driver_name,
+            driver_settings,
             first_boot,
         })
     }

@@ -73,8 +73,8 @@ pub fn validate_pool_name(config: &Config, pool: &str) -> Result<(), String> {
 /// One run of the test.
 pub struct ConformanceTest {
     driver: Arc<dyn Driver>,
-    /// A second instance of the driver. It shares no memory with the first, so it imitates a
-    /// restart of the service.
+    /// A second instance of the driver. It shares no memory with the first, so it simulates a
+    /// restart of the provider service.
     restarted_driver: Arc<dyn Driver>,
     vm: NewVm,
     step_timeout: Duration,
@@ -103,7 +103,8 @@ impl ConformanceTest {
         let listen_error = |error| invalid(format!("cannot listen on loopback: {error}"));
         let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
         listener.set_nonblocking(true).map_err(listen_error)?;
-        let servers = vec![listener.local_addr().map_err(listen_error)?.to_string().into()];
+        let coordinator_addresses =
+            vec![listener.local_addr().map_err(listen_error)?.to_string().into()];
         let name = generate_machine_name("yard-test", rand::random());
         let zone = options.zone.map(Into::into);
         let vm = NewVm {
@@ -112,12 +113,13 @@ impl ConformanceTest {
             offering: Offering { shape: options.shape.into(), zone, fallback_capacity_type: None },
             capacity: if options.is_spot { Capacity::Spot } else { Capacity::Dedicated },
             bootstrap: Bootstrap {
-                coordinator_addresses: servers,
+                coordinator_addresses,
                 vm_image: options.image.map(Into::into),
                 ..Bootstrap::default()
             },
             token: Zeroizing::new(format!("yard-join-{0:032}.{0:064}.{0:064}", 1)),
-            // Drivers return only the end of the console, so the marker is printed again last.
+            // Drivers return only the end of the console output, so `final_message` prints the
+            // marker again at the end of the boot.
             user_data: Zeroizing::new(format!(
                 "#cloud-config\nbootcmd: [echo {BOOT_MARKER}]\nfinal_message: {BOOT_MARKER}\n"
             )),
@@ -289,8 +291,8 @@ impl ConformanceTest {
         require_eventually(names == expected_names, &names)
     }
 
-    /// Runs a step and prints its outcome. Until the step's timeout, retries it after errors that
-    /// the service would retry.
+    /// Runs a step and prints its outcome. Until the step's timeout, retries the step after errors
+    /// that the provider service would retry.
     async fn run_step(
         &self,
         name: &str,

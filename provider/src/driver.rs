@@ -88,7 +88,8 @@ pub trait DriverSettings: Debug + Send + Sync {
     /// If a program or a file is missing; the message names the fix.
     fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError>;
 
-    /// Whether the driver's machines are processes of this host, which must outlive the service.
+    /// Whether the driver's machines are processes of this host. Such processes must outlive the
+    /// provider service.
     fn runs_machines_on_this_host(&self) -> bool;
 
     /// Whether the driver's machines read cloud-init data. If not, `[first_boot]` is refused.
@@ -96,13 +97,14 @@ pub trait DriverSettings: Debug + Send + Sync {
         true
     }
 
-    /// The value of the agent's setting `cloud`, which selects the cloud whose notices it watches.
+    /// The value of the agent's setting `cloud`, which selects the cloud whose notices the agent
+    /// watches.
     fn agent_cloud_name(&self) -> Option<&'static str> {
         None
     }
 
     /// The names of the pools that have their own table in the configuration. `None` if the driver
-    /// passes a pool's name on, so that any name may have an effect.
+    /// passes pool names to an external program, so that any name may have an effect.
     fn pool_tables(&self) -> Option<Vec<&str>> {
         Some(Vec::new())
     }

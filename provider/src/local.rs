@@ -38,6 +38,7 @@ exec \"$0\" agent run --config \"$2\"";
 #[derive(Clone, Debug)]
 struct Settings {
     machines_max: u64,
+    /// The agents' setting `gang_dir`; `None` for `gang` in the data directory.
     gang_dir: Option<PathBuf>,
 }
 
@@ -86,9 +87,13 @@ struct AgentConfig {
     cgroup: String,
     offered_cpus: String,
     offered_memory: String,
+    /// Whether the agent discovers GPUs.
     gpus: bool,
+    /// The number of fake GPUs.
     gpus_fake: u16,
+    /// Whether jobs whose owner has no login run under the agent's Unix account.
     jobs_as_agent: bool,
+    /// Whether jobs get exclusive use of whole CPUs.
     cpus_bound: bool,
 }
 
@@ -137,7 +142,7 @@ impl Driver for LocalDriver {
         let state = vm.state()?;
         if matches!(state, VmState::Stopped { .. }) {
             // Jobs outlive their agent, but the cluster assumes that nothing runs on a stopped
-            // machine. So they are killed.
+            // machine. So kill the jobs.
             clean_up(vm, self.context.kill_jobs).await?;
         }
         Ok(state)
@@ -145,8 +150,8 @@ impl Driver for LocalDriver {
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
         let listed_vms = self.vms.list(cluster)?;
-        // `get` kills the jobs of stopped machines. This covers machines that the cluster does not
-        // know, and whose agent an operator has killed.
+        // Call `get` for its side effect: it kills the jobs of a stopped machine. This also covers
+        // machines that the cluster does not know, and whose agent an operator has killed.
         for vm in listed_vms.iter().filter(|vm| matches!(vm.state, VmState::Stopped { .. })) {
             self.get(&VmKey { cluster, name: vm.name.clone(), zone: None }).await?;
         }
@@ -202,8 +207,8 @@ impl LocalDriver {
             cgroup: format!("yard-local-{name}"),
             offered_cpus: shape.cpus.to_string(),
             offered_memory: Bytes(shape.memory_bytes).to_string(),
-            // Without fake GPUs, GPU discovery is off: every machine would offer the host's real
-            // GPUs.
+            // Without fake GPUs, turn GPU discovery off. Otherwise every machine would offer the
+            // host's real GPUs.
             gpus: shape.gpus > 0,
             gpus_fake: shape.gpus,
             jobs_as_agent: true,

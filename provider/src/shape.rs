@@ -1,4 +1,4 @@
-//! The shapes of the drivers `local` and `qemu`, whose names give their size, such as `2cpu-4gb`.
+//! The shapes of the drivers `local` and `qemu`. A shape's name gives its size, as in `2cpu-4gb`.
 
 use crate::error::invalid;
 use yard_common::Amounts;

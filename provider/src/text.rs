@@ -1,4 +1,5 @@
-//! Redacts tokens from the text of drivers and VMs, and truncates it to fit the cluster's state.
+//! Redacts tokens from driver errors and boot logs, and truncates such text to fit the cluster's
+//! state.
 
 /// A token is one of these prefixes, followed by its id, secret and fingerprint in hexadecimal.
 const TOKEN_PREFIXES: [&str; 4] = ["yard-join-", "yard-login-", "yard-member-", "yard-renew-"];

@@ -58,8 +58,8 @@ impl AwsDriver {
         }
     }
 
-    /// Checks that a `RunInstances` call would be permitted, and returns the message of the
-    /// finding.
+    /// Checks that a `RunInstances` call would be permitted. Returns the message for the check's
+    /// report.
     async fn dry_run_launch(&self, mut form: Form) -> Result<String, ProviderError> {
         form.set("DryRun", true);
         form.0.remove("ClientToken");

@@ -14,7 +14,7 @@ use std::time::Duration;
 use yard_core::provision::ProviderError;
 use yard_runtime::config::Section;
 
-/// How long fetched credentials are cached. AWS rotates those of a role at least five minutes
+/// How long fetched credentials are cached. AWS rotates a role's credentials at least five minutes
 /// before they expire, so cached ones remain valid.
 const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -101,7 +101,7 @@ async fn fetch_role_credential(
         url.set_path(&format!("{}/{role}", url.path()));
         http.request(Method::GET, url).header("x-aws-ec2-metadata-token", &metadata_token)
     };
-    // Without a role, the path lists the name of the instance's role.
+    // With an empty role name, the request returns the name of the instance's role.
     let role = send(role_request("")).await?.body;
     let body = send(role_request(role.trim())).await?.json();
     if body["Code"] != "Success" {

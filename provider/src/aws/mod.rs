@@ -4,9 +4,9 @@
 //! - `request`, `response`: building requests, and parsing responses
 //! - `check`: `yard pool check`
 //!
-//! EC2 chooses the ID of an instance, so the driver finds an instance by its tags, and a client
-//! token makes its creation idempotent. An instance counts as deleted when it is `terminated`, or
-//! when EC2 still does not list it after `visibility_ms`.
+//! EC2 chooses the ID of an instance, so the driver finds an instance by its tags. A client token
+//! makes the creation of an instance idempotent. An instance counts as deleted when it is
+//! `terminated`, or when EC2 still does not list it after the configured `visibility_ms`.
 
 mod check;
 mod credentials;
@@ -90,8 +90,8 @@ struct PostRequest<'a> {
 }
 
 impl AwsDriver {
-    /// The cached credentials. New ones must belong to the configured account: with those of
-    /// another account, every VM would appear to be deleted.
+    /// Returns the cached credentials, or fetches new ones. New ones must belong to the configured
+    /// account: with those of another account, every VM would appear to be deleted.
     async fn credential(&self) -> Result<Credential, ProviderError> {
         let fetch = async {
             let (credential, lifetime) = self.settings.credentials.fetch(&self.http).await?;
@@ -192,7 +192,8 @@ impl AwsDriver {
     }
 
     /// The instances of a machine, terminated ones last. A client token is valid in one zone only,
-    /// so there can be two if the setting `subnets` changed between two create calls.
+    /// so a machine can have two instances if the setting `subnets` changed between two create
+    /// calls.
     async fn find_instances(&self, key: &VmKey) -> Result<Vec<Instance>, ProviderError> {
         let mut instances = self
             .instances_with_tags(&[
@@ -327,21 +328,21 @@ impl Driver for AwsDriver {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         let instance_id = self.instance_id(key).await?;
-        let get_console_output = |latest| {
+        let get_console_output = |latest_flag| {
             self.call(
                 "GetConsoleOutput",
-                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", latest)]),
+                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", latest_flag)]),
             )
         };
-        let mut encoded = match get_console_output("true").await {
+        let mut base64_output = match get_console_output("true").await {
             // Only Nitro instances support `Latest=true`.
             Err(error) if error_code(&error) == "UnsupportedOperation" => {
                 get_console_output("false").await?.output
             }
             result => result?.output,
         };
-        encoded.retain(|c| !c.is_whitespace());
-        let bytes = data_encoding::BASE64.decode(encoded.as_bytes());
+        base64_output.retain(|c| !c.is_whitespace());
+        let bytes = data_encoding::BASE64.decode(base64_output.as_bytes());
         let bytes =
             bytes.map_err(|error| invalid(format!("the console output is not base64: {error}")))?;
         Ok(String::from_utf8_lossy(&bytes).into())

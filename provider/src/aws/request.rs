@@ -141,8 +141,8 @@ fn add_volumes(form: &mut Form, settings: &VmSettings, image: &Image) -> Result<
     Ok(())
 }
 
-/// The type of the interface on each network card. Only the first has an IP address. EFA is the
-/// Elastic Fabric Adapter, AWS's RDMA interface.
+/// The type of the interface on each network card. Only the first interface has an IP address. EFA
+/// is the Elastic Fabric Adapter, AWS's RDMA interface.
 fn interface_types(
     vm: &NewVm,
     settings: &VmSettings,

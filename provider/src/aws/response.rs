@@ -81,7 +81,8 @@ elements! {
     }
 }
 
-/// An error response, `<Response><Errors><Error><Code>`. This type represents each of the levels.
+/// An element of an error response, `<Response><Errors><Error><Code>`. The same type is used for
+/// `Response`, `Errors` and `Error`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct ErrorElement {
@@ -93,14 +94,17 @@ struct ErrorElement {
 
 /// Parses the response to an action, or returns the error that it reports.
 pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, ProviderError> {
-    let unexpected = || response.unexpected_error(action);
-    // Without the check of the root element, any other page would parse as an empty instance list.
+    let unexpected_error = || response.unexpected_error(action);
+    // Check the root element, because any other page, such as a proxy's, would parse as an empty
+    // instance list.
     if response.status.is_success() && response.body.contains(&format!("<{action}Response")) {
-        return quick_xml::de::from_str(&response.body).map_err(|_| unexpected());
+        return quick_xml::de::from_str(&response.body).map_err(|_| unexpected_error());
     }
-    let root: ErrorElement = quick_xml::de::from_str(&response.body).map_err(|_| unexpected())?;
+    let root: ErrorElement =
+        quick_xml::de::from_str(&response.body).map_err(|_| unexpected_error())?;
     let mut levels = std::iter::successors(Some(&root), |level| level.errors.first());
-    let reported_error = levels.find(|level| !level.code.is_empty()).ok_or_else(unexpected)?;
+    let reported_error =
+        levels.find(|level| !level.code.is_empty()).ok_or_else(unexpected_error)?;
     Err(classify_error(&reported_error.code, &reported_error.message, response.error_kind()))
 }
 

@@ -45,9 +45,12 @@ pub(super) struct VmSettings {
     pub(super) subnets: Vec<String>,
     pub(super) security_groups: Vec<String>,
     pub(super) placement_group: Option<String>,
+    /// Whether each network card gets an Elastic Fabric Adapter, AWS's RDMA interface.
     pub(super) efa: bool,
+    /// Whether the capacity reservation is an EC2 Capacity Block.
     pub(super) capacity_block: bool,
     pub(super) launch_template: Option<String>,
+    /// Additional parameters of `RunInstances`.
     pub(super) parameters: Vec<KeyValue>,
 }
 
@@ -56,7 +59,7 @@ impl Settings {
         section.describe("EC2 API of the region");
         let endpoint = section.required("endpoint", "\"https://ec2.REGION.amazonaws.com\"");
         section.describe("Service Quotas API, with which `yard pool check` reads quotas");
-        let quotas =
+        let quotas_endpoint =
             section.optional("quotas_endpoint", "\"https://servicequotas.REGION.amazonaws.com\"");
         let region =
             section.describe("Region of the VMs").required::<String>("region", "\"us-east-1\"");
@@ -86,7 +89,7 @@ impl Settings {
 }
 
 impl VmSettings {
-    /// Overrides these settings with the keys that the table has.
+    /// Overrides these settings with the keys that are set in `section`.
     fn override_from(&mut self, section: &mut Section<'_>) {
         self.common.override_from(section);
         section.describe("Subnets of the VMs, one per zone; pools without --zone use the first");

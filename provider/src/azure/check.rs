@@ -10,7 +10,7 @@ use crate::error::invalid;
 use serde_json::Value;
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
-/// The actions that the provider must be permitted in its resource group.
+/// The actions that the provider needs permission for in its resource group.
 const REQUIRED_ACTIONS: &[&str] = &[
     "Microsoft.Compute/virtualMachines/write",
     "Microsoft.Compute/virtualMachines/delete",
@@ -25,7 +25,7 @@ const REQUIRED_ACTIONS: &[&str] = &[
     "Microsoft.Network/networkInterfaces/delete",
     "Microsoft.Resources/subscriptions/resourceGroups/resources/read",
 ];
-/// The further actions that it needs if VMs get public IP addresses.
+/// The additional actions that the provider needs if VMs get public IP addresses.
 const PUBLIC_ADDRESS_ACTIONS: &[&str] = &[
     "Microsoft.Network/publicIPAddresses/read",
     "Microsoft.Network/publicIPAddresses/write",
@@ -75,7 +75,7 @@ impl AzureDriver {
             check_size(vm, &size, settings, report);
             let quota_names: &[&str] = match vm.capacity {
                 Capacity::Spot => &["lowPriorityCores"],
-                // The reservation itself counts against the quota.
+                // A reservation already counts against the quota, so its VMs need no more.
                 Capacity::Reserved if settings.common.reservation(vm).is_some() => &[],
                 Capacity::Reserved | Capacity::Dedicated => &["cores", size["family"].text()],
             };
@@ -239,13 +239,13 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Chec
 fn role_allows(role: &Value, action: &str) -> bool {
     let action = action.to_lowercase();
     // A pattern has at most one wildcard.
-    let matches = |pattern: &Value| match pattern.text().to_lowercase().split_once('*') {
+    let matches_action = |pattern: &Value| match pattern.text().to_lowercase().split_once('*') {
         Some((prefix, suffix)) => {
             action.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix))
         }
         None => pattern.text().eq_ignore_ascii_case(&action),
     };
-    role["actions"].items().any(matches) && !role["notActions"].items().any(matches)
+    role["actions"].items().any(matches_action) && !role["notActions"].items().any(matches_action)
 }
 
 #[cfg(test)]

@@ -77,8 +77,8 @@ impl DriverSettings for Settings {
 
     fn metadata_host(&self) -> Option<&str> {
         match &self.credentials {
-            settings::CredentialSource::ManagedIdentity { metadata_endpoint: metadata, .. } => {
-                Some(metadata.host())
+            settings::CredentialSource::ManagedIdentity { metadata_endpoint, .. } => {
+                Some(metadata_endpoint.host())
             }
             settings::CredentialSource::ServicePrincipal { .. } => None,
         }
@@ -97,8 +97,9 @@ struct AzureDriver {
     /// The path of the subscription's Compute API, below which are VM sizes, images and quotas.
     compute_path: String,
     size_cache: Cache<Arc<Vec<Value>>>,
-    /// The part name prefixes of deleted VMs whose parts may remain. A new instance of the service
-    /// repeats the delete call, so this set need not survive a crash.
+    /// The name prefixes of the parts (disks, NICs and addresses) that deleted VMs may have left
+    /// behind. A new instance of the service repeats the delete call, so this set need not survive
+    /// a crash.
     deleting_prefixes: Mutex<BTreeSet<String>>,
 }
 
@@ -184,8 +185,8 @@ impl AzureDriver {
             .await
     }
 
-    /// Starts to delete one part that Azure did not delete with its VM. Returns whether there was
-    /// such a part.
+    /// Starts to delete one part whose name has this prefix, and that Azure did not delete with its
+    /// VM. Returns whether there was such a part.
     async fn delete_leftover_part(&self, prefix: &str) -> Result<bool, ProviderError> {
         let filter = format!("substringof('{prefix}', name)");
         let url = self.url(
@@ -250,8 +251,8 @@ impl Driver for AzureDriver {
             return Ok(response::vm_state(&vm));
         }
         let prefix = request::part_name_prefix(key);
-        let is_deleting = self.deleting_prefixes.lock().await.contains(&prefix);
-        if is_deleting && self.delete_leftover_part(&prefix).await? {
+        let may_have_leftover_parts = self.deleting_prefixes.lock().await.contains(&prefix);
+        if may_have_leftover_parts && self.delete_leftover_part(&prefix).await? {
             return Ok(VmState::Deleting);
         }
         self.deleting_prefixes.lock().await.remove(&prefix);

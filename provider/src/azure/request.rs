@@ -68,13 +68,14 @@ pub(super) fn create_vm_body(
         ));
     }
     let has_premium_io = size_capability(size, "PremiumIO") == "True";
-    let default_type = if has_premium_io { "Premium_LRS" } else { "StandardSSD_LRS" };
+    let default_disk_type = if has_premium_io { "Premium_LRS" } else { "StandardSSD_LRS" };
+    let disk_type = common.disk_type.as_deref().unwrap_or(default_disk_type);
     let disk = json!({
         "name": format!("{}-os", part_name_prefix(&vm.key)),
         "createOption": "FromImage",
         "deleteOption": "Delete",
         "diskSizeGB": common.disk_gib(),
-        "managedDisk": {"storageAccountType": common.disk_type.as_deref().unwrap_or(default_type)},
+        "managedDisk": {"storageAccountType": disk_type},
     });
     let identity_json =
         |id: &str| json!({"type": "UserAssigned", "userAssignedIdentities": {id: {}}});
@@ -157,8 +158,8 @@ fn network_profile(
     }))
 }
 
-/// Marks the VM's parts, including those that a patch adds, to be deleted with the VM. By default,
-/// Azure keeps them.
+/// Marks the VM's disks, NICs and addresses, including those that a patch adds, to be deleted with
+/// the VM. By default, Azure keeps them.
 fn set_delete_options(body: &mut Value) {
     let mark_for_deletion =
         |part: &mut Value, pointer| set_default(part, pointer, "deleteOption", "Delete");

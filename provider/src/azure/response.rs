@@ -24,7 +24,8 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
         "OperationNotAllowed" if message.to_lowercase().contains("quota") => {
             ProviderFailureKind::Quota
         }
-        // The first two mean that an earlier request created the VM. The retry will find it.
+        // The first two codes mean that an earlier request created the VM. The retry will find the
+        // VM.
         "PreconditionFailed"
         | "PropertyChangeNotAllowed"
         | "Conflict"
@@ -38,7 +39,7 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
-/// The state of a VM. A VM from a list has no instance view, and so no power state.
+/// The state of a VM. Entries of a VM list have no `instanceView`, and therefore no power state.
 pub(super) fn vm_state(vm: &Value) -> VmState {
     let properties = &vm["properties"];
     let find_status = |code_prefix| {
@@ -106,13 +107,14 @@ mod tests {
             ("Succeeded", "stopped", VmState::Stopped { reclaimed: false }),
             ("Succeeded", "deallocated", VmState::Stopped { reclaimed: true }),
         ] {
-            let view = json!({"statuses": [{"code": format!("PowerState/{power_state}")}]});
-            let vm = json!({
-                "provisioningState": provisioning_state,
-                "priority": "Spot",
-                "instanceView": view,
+            let instance_view =
+                json!({"statuses": [{"code": format!("PowerState/{power_state}")}]});
+            let properties = json!({
+            "provisioningState": provisioning_state,
+            "priority": "Spot",
+            "instanceView": instance_view,
             });
-            assert_eq!(vm_state(&json!({"properties": vm})), expected);
+            assert_eq!(vm_state(&json!({"properties": properties})), expected);
         }
     }
 

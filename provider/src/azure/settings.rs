@@ -130,7 +130,7 @@ fn read_service_principal(section: &mut Section<'_>) -> Option<CredentialSource>
 }
 
 impl VmSettings {
-    /// Overrides these settings with the keys that the table has.
+    /// Overrides these settings with the keys that are set in `section`.
     fn override_from(&mut self, section: &mut Section<'_>) {
         const ID_HINT: &str = "a resource ID, which begins with /subscriptions/";
         self.common.override_from(section);

@@ -20,11 +20,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size limit of a response body. Azure's catalog of one region has several megabytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// A request waits for a pause that ends within this time. Otherwise it fails as throttled.
+/// A request waits out its operation's pause if the pause ends within this time. Otherwise the
+/// request fails as throttled.
 const PAUSE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A longer `Retry-After` is shortened to this.
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
+/// Sends requests to a cloud, and pauses the operations that the cloud has throttled.
 pub(crate) struct HttpClient {
     /// The client for HTTPS, which honors `HTTPS_PROXY`.
     proxied_client: Client,
@@ -35,6 +37,7 @@ pub(crate) struct HttpClient {
     paused_until: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
+/// An HTTP response whose body has been read completely.
 pub(crate) struct Response {
     pub(crate) status: StatusCode,
     pub(crate) body: String,
@@ -93,7 +96,7 @@ impl HttpClient {
         };
         let mut response = request.send().await.map_err(transport_error)?;
         let status = response.status();
-        // In a successful response, the header is the polling interval of an operation.
+        // Ignore `Retry-After` in a successful response, where it only suggests a polling interval.
         if let Some(value) = response.headers().get("retry-after").filter(|_| !status.is_success())
         {
             self.extend_pause(
@@ -129,7 +132,7 @@ impl Response {
     }
 
     /// The error kind that the HTTP status implies, for errors without a more specific code. A
-    /// success status gets here only with an unexpected body.
+    /// success status is an error only if the body is unexpected, and then counts as transient.
     pub(crate) fn error_kind(&self) -> ProviderFailureKind {
         match self.status.as_u16() {
             429 => ProviderFailureKind::Throttled,
@@ -145,8 +148,8 @@ impl Response {
     }
 }
 
-/// Parses a `Retry-After` header, which is a number of seconds or a date. An invalid one gives
-/// zero.
+/// Parses a `Retry-After` header, which is a number of seconds or a date. Returns zero for an
+/// invalid header.
 fn parse_retry_after(value: &str, now: SystemTime) -> Duration {
     let time_until_date = || httpdate::parse_http_date(value).ok()?.duration_since(now).ok();
     let delay = value.parse().ok().map(Duration::from_secs).or_else(time_until_date);

@@ -39,7 +39,7 @@ pub(crate) fn sha256_hex(text: &str) -> String {
     data_encoding::HEXLOWER.encode(hash.as_ref())
 }
 
-/// Reads a file that must be private to its owner, without its byte order mark and surrounding
+/// Reads a file that must be private to its owner. Strips the byte order mark and surrounding
 /// whitespace.
 pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderError> {
     if !path.is_absolute() {

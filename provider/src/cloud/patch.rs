@@ -5,6 +5,7 @@ use serde_json::Value;
 use std::str::FromStr;
 use yard_core::provision::ProviderError;
 
+/// The value of the setting `patch`, in either format.
 #[derive(Clone, Debug)]
 pub(crate) enum Patch {
     /// JSON Patch (RFC 6902).

@@ -9,7 +9,8 @@ use std::time::Duration;
 use yard_core::provision::{ProviderError, ProviderFailureKind};
 use zeroize::Zeroizing;
 
-/// A token is replaced after half of its lifetime, and after this many seconds at the latest.
+/// The longest time for which a token is cached. A token is also replaced after half of its
+/// lifetime.
 const TOKEN_CACHE_SECONDS_MAX: u64 = 3_600;
 
 /// A way to get access tokens.
@@ -23,6 +24,7 @@ pub(crate) trait TokenSource: Send + Sync {
 /// the HTTP status implies.
 pub(crate) type ClassifyError = fn(&Value, ProviderFailureKind) -> ProviderError;
 
+/// Sends authenticated requests to one cloud's API, and caches the access token.
 pub(crate) struct RestClient {
     pub(crate) http: HttpClient,
     token_source: Box<dyn TokenSource>,
@@ -62,7 +64,7 @@ impl RestClient {
                 Some(body) => {
                     request.header("content-type", "application/json").body(body.to_string())
                 }
-                // Without this header, both clouds return 411 (Length Required).
+                // Without `Content-Length`, Azure and Google Cloud return 411 (Length Required).
                 None if method == Method::POST => request.header("content-length", 0),
                 None => request,
             };

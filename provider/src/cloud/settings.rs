@@ -86,8 +86,8 @@ impl Display for KeyValue {
     }
 }
 
-/// Replaces `value` if the table has the key. An empty string clears it. `expected` describes valid
-/// values in error messages.
+/// Replaces `value` if `section` sets `key`. An empty string clears `value`. `expected` describes
+/// valid values in error messages.
 pub(crate) fn override_optional<T: FromStr<Err: Display>>(
     section: &mut Section<'_>,
     key: &'static str,
@@ -114,6 +114,7 @@ pub(crate) struct CommonVmSettings {
     image: Option<String>,
     disk_size: Bytes,
     pub(crate) disk_type: Option<String>,
+    /// The managed identity, instance profile or service account of the VMs.
     pub(crate) identity: Option<String>,
     pub(crate) tags: Vec<KeyValue>,
     pub(crate) public_address: bool,
@@ -135,7 +136,7 @@ impl Default for CommonVmSettings {
 }
 
 impl CommonVmSettings {
-    /// Overrides these settings with the keys that the table has.
+    /// Overrides these settings with the keys that are set in `section`.
     pub(crate) fn override_from(&mut self, section: &mut Section<'_>) {
         section.describe("Image with cloud-init and a GPU driver, for pools without --vm-image");
         override_optional(section, "image", &mut self.image, "the cloud's name for an image");
@@ -227,7 +228,8 @@ impl CommonVmSettings {
     }
 }
 
-/// Settings from a driver's table, which the tables `[DRIVER.pools.NAME]` override.
+/// A driver's default settings, and the settings of each pool that overrides them in a table
+/// `[DRIVER.pools.NAME]` of the configuration file.
 #[derive(Clone, Debug)]
 pub(crate) struct PerPool<T> {
     default: T,
@@ -273,10 +275,11 @@ pub(crate) fn read_polling(
     default_visibility_ms: u64,
 ) -> reconcile::ReconcilerSettings {
     section.describe("How long the cloud may take to show a new VM");
-    let visibility_ms = section.duration_ms("visibility_ms", default_visibility_ms, 0..=3_600_000);
+    let visibility_delay_ms =
+        section.duration_ms("visibility_ms", default_visibility_ms, 0..=3_600_000);
     section.describe("Time between two lists of the cluster's VMs");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
-    reconcile::ReconcilerSettings { visibility_delay_ms: visibility_ms, list_interval_ms }
+    reconcile::ReconcilerSettings { visibility_delay_ms, list_interval_ms }
 }
 
 /// Reads the settings of one kind of credentials.
@@ -301,7 +304,8 @@ pub(crate) fn read_credentials<T>(
         let fix = format!("write {suggestion}");
         section.report_conflict("credentials", &name, "unknown kind of credentials", &fix);
     }
-    // The settings of a misspelled kind are read too, or they would be reported as unknown.
+    // Read the settings of a misspelled kind too, because they would otherwise be reported as
+    // unknown.
     let (_, read_kind) = kinds.iter().find(|(kind_name, _)| Some(*kind_name) == nearest_name)?;
     read_kind(section)
 }

@@ -60,16 +60,13 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
         section.report_conflict("account", account, "invalid account name", &fix);
     }
     section.describe("How long `get` may still miss a new VM");
-    let visibility_ms = section.duration_ms("visibility_ms", 60_000, 0..=3_600_000);
+    let visibility_delay_ms = section.duration_ms("visibility_ms", 60_000, 0..=3_600_000);
     section.describe("Interval between `list` calls");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
     Some(Box::new(CommandDriver {
         program: Program { path: path?, arguments, directory: "/".into() },
         account: account?,
-        polling: reconcile::ReconcilerSettings {
-            visibility_delay_ms: visibility_ms,
-            list_interval_ms,
-        },
+        polling: reconcile::ReconcilerSettings { visibility_delay_ms, list_interval_ms },
     }))
 }
 
@@ -106,7 +103,7 @@ impl DriverSettings for CommandDriver {
 }
 
 impl CommandDriver {
-    /// Runs the program for one request. An error that the program reports takes precedence over
+    /// Runs the program for one request. An error in the program's response takes precedence over
     /// its exit status.
     async fn call<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, ProviderError> {
         let output = self.program.run(&request.to_json()).await?;

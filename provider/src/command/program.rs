@@ -174,8 +174,8 @@ async fn read_stderr_tail(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>)
     bytes.reserve(2 * STDERR_BYTES_MAX);
     while pipe.read_buf(bytes).await? > 0 {
         if bytes.len() > STDERR_BYTES_MAX {
-            // The cut may fall inside a secret token, whose remainder redaction would not
-            // recognize. So the partial word is dropped too.
+            // The truncation may split a secret token, and redaction would not recognize the
+            // remainder. So the partial word is dropped too.
             let cut_offset = bytes.len() - STDERR_BYTES_MAX;
             let is_token_byte = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-.".contains(byte);
             let partial_word_len = bytes[cut_offset..].iter().take_while(is_token_byte).count();

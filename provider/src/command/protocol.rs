@@ -119,7 +119,7 @@ struct Failure {
     message: Box<str>,
 }
 
-/// Lets serde parse an [`ErrorKind`].
+/// Mirrors [`ProviderFailureKind`], so that serde can parse that type.
 #[derive(Deserialize)]
 #[serde(remote = "ErrorKind", rename_all = "snake_case")]
 enum Kind {
@@ -167,7 +167,7 @@ pub(super) struct DescribeResult {
 impl DescribeResult {
     pub(super) fn into_resources(self, shape: &str) -> Result<MachineResources, ProviderError> {
         let mib_max = NODE_BYTES_MAX / MIB;
-        let model_len_min = u64::from(self.gpus > 0);
+        let gpu_model_len_min = u64::from(self.gpus > 0);
         for (key, value, range) in [
             ("`cpus`", self.cpus, 1..=NODE_CPU_MILLI_MAX / 1_000),
             ("`memory_mib`", self.memory_mib, 1..=mib_max),
@@ -177,7 +177,7 @@ impl DescribeResult {
             (
                 "the length of `gpu_model`",
                 self.gpu_model.len() as u64,
-                model_len_min..=NAME_BYTES_MAX as u64,
+                gpu_model_len_min..=NAME_BYTES_MAX as u64,
             ),
         ] {
             if !range.contains(&value) {

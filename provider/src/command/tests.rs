@@ -1,9 +1,11 @@
+//! Tests of the `command` driver, with shell scripts as the operator's program.
+
 use super::*;
 use yard_core::provision::ProviderFailureKind;
 
 /// A driver whose program is a shell script.
-pub(crate) fn script_driver(text: &str) -> Arc<dyn Driver> {
-    let arguments = vec!["-c".into(), text.into()];
+pub(crate) fn script_driver(script: &str) -> Arc<dyn Driver> {
+    let arguments = vec!["-c".into(), script.into()];
     Arc::new(CommandDriver {
         program: Program { path: "/bin/sh".into(), arguments, directory: "/".into() },
         account: "test".into(),

@@ -3,9 +3,9 @@
 //! - `settings`: the operator's additions
 //! - `join.py`: the program that runs in the VM
 //!
-//! All work starts from `bootcmd`, which cloud-init runs at every boot. Its other modules run only
-//! once per VM, even if a reboot interrupts them. The `bootcmd` only writes files to `/run` and
-//! starts a service, so it does not delay the boot.
+//! All work starts from `bootcmd`, which cloud-init runs at every boot. Cloud-init's other modules
+//! run only once per VM, even if a reboot interrupts them. The `bootcmd` only writes files to
+//! `/run` and starts a service, so it does not delay the boot.
 
 mod settings;
 #[cfg(test)]
@@ -94,8 +94,8 @@ pub fn user_data(
     Ok(text)
 }
 
-/// The script without comment lines, and with one space for each level of indentation. That leaves
-/// more of [`USER_DATA_BYTES_MAX`] to the operator.
+/// The join script without comment lines, and with one space for each level of indentation. That
+/// leaves more of [`USER_DATA_BYTES_MAX`] for the operator's additions.
 fn compact_script() -> String {
     let mut compact = String::new();
     for line in JOIN_SCRIPT.lines() {
@@ -133,12 +133,12 @@ fn script_settings_json(
         "agent_toml": settings.agent_toml,
         "cloud": settings.cloud,
     });
-    let mut ascii = Zeroizing::new(String::new());
+    let mut ascii_json = Zeroizing::new(String::new());
     for code_unit in Zeroizing::new(script_settings.to_string()).encode_utf16() {
         match u8::try_from(code_unit) {
-            Ok(byte @ b' '..=b'~') => ascii.push(char::from(byte)),
-            _ => ascii.push_str(&format!("\\u{code_unit:04x}")),
+            Ok(byte @ b' '..=b'~') => ascii_json.push(char::from(byte)),
+            _ => ascii_json.push_str(&format!("\\u{code_unit:04x}")),
         }
     }
-    ascii
+    ascii_json
 }

@@ -20,9 +20,8 @@ const EXIT_NO_RETRY: i32 = 78;
 const RECORDING_PROGRAM: &str = "#!/bin/sh\necho \"${0##*/} $* <$(cat)\" >>\"$CALLS\"\n";
 
 fn bootstrap() -> Bootstrap {
-    let servers = vec!["127.0.0.1:7100".into()];
     Bootstrap {
-        coordinator_addresses: servers,
+        coordinator_addresses: vec!["127.0.0.1:7100".into()],
         program_sha256: [7; 32],
         vm_image: None,
         create_accounts: true,
@@ -39,8 +38,8 @@ fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
 struct Guest(TempDir);
 
 impl Guest {
-    /// A VM that expects to download `program`. Its server returns each of `responses` in turn, and
-    /// then exits.
+    /// A VM that expects to download `program`. A local HTTP server answers its downloads with each
+    /// of `responses` in turn, and then exits.
     fn new(program: &[u8], responses: &[&[u8]]) -> Guest {
         Guest::with_agent_toml(program, responses, "labels = [\"site=Köln\"]\n")
     }
@@ -97,7 +96,10 @@ impl Guest {
     /// Runs the join script, and returns its exit code and console output.
     fn boot(&self) -> (Option<i32>, String) {
         let mut command = Command::new("timeout");
-        command.args(["60", "python3", "-I"]).arg(self.path("join.py")).arg(self.0.path()).arg("0");
+        let timeout_seconds = "60";
+        let relay_delay_seconds = "0";
+        command.args([timeout_seconds, "python3", "-I"]).arg(self.path("join.py"));
+        command.arg(self.0.path()).arg(relay_delay_seconds);
         command.env_clear().env("CALLS", self.path("calls")).stderr(Stdio::inherit());
         command.env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
         let output = command.output().unwrap();
@@ -107,16 +109,17 @@ impl Guest {
 
 #[test]
 fn largest_settings_fit_and_cannot_inject_commands() {
-    let servers =
+    let addresses =
         (1..=5).map(|number| format!("coordinator-{number}.internal.example.org:7100").into());
-    let bootstrap = Bootstrap { coordinator_addresses: servers.collect(), ..bootstrap() };
+    let bootstrap = Bootstrap { coordinator_addresses: addresses.collect(), ..bootstrap() };
     let injection = "\nEND\n$(reboot) \u{2028} `x` '\n";
     let agent_toml = format!("{injection}{}", "#".repeat(AGENT_TOML_BYTES_MAX - injection.len()));
     let settings = Settings { agent_toml, ..Settings::default() };
     let data = user_data("gpu-a", TOKEN, &bootstrap, &settings).unwrap();
     assert_eq!(data, user_data("gpu-a", TOKEN, &bootstrap, &settings).unwrap());
     assert!(data.starts_with("#cloud-config\n") && data.is_ascii());
-    // Only the three here-documents end: the `END` in `agent_toml` is escaped.
+    // `END` appears only as the terminator of the three here-documents: the one in `agent_toml` is
+    // escaped.
     assert_eq!(data.lines().filter(|line| *line == " END").count(), 3);
     let line = data.lines().find(|line| line.contains(TOKEN)).unwrap();
     let script_settings: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -218,7 +221,7 @@ fn a_vm_that_cannot_join_powers_off() {
 fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
     let guest = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF_TOML);
     guest.write("var/lib/yard/joined", "");
-    // The script started long ago, so the power-off would be due.
+    // Pretend that the script started long ago, so that the power-off would be due.
     guest.write("run/yard-first-boot/started", "-1e9");
     // This `systemctl` fails once, which makes the script check for a power-off before it retries.
     guest.write("bin/systemctl", "#!/bin/sh\n[ -e $CALLS ] || { : >$CALLS; exit 1; }\n");

@@ -63,13 +63,13 @@ impl GcpDriver {
             if let Some(reservation) = common.reservation(vm) {
                 // A shared reservation is written as `projects/OWNER/reservations/NAME`.
                 let owner = reservation.split('/').nth(1).unwrap_or(&settings.project);
-                let zone = settings.zone_path(&vm.key);
+                let zone_path = settings.zone_path(&vm.key);
                 let name = base_name(reservation);
                 let path =
-                    format!("projects/{owner}/zones/{}/reservations/{name}", base_name(&zone));
+                    format!("projects/{owner}/zones/{}/reservations/{name}", base_name(&zone_path));
                 report
                     .pass_or_fail("reservation", self.get_cached(&path, cache).await.map(|_| path));
-                // The reservation itself counts against the quotas.
+                // A reservation already counts against the quotas, so its VMs need no more.
                 continue;
             }
             let mut quotas = Vec::new();
@@ -130,20 +130,20 @@ impl GcpDriver {
             }
         });
         report.pass_or_fail("image", image);
-        let region = self.settings.region_path(&vm.key);
+        let region_path = self.settings.region_path(&vm.key);
         for nic in body["networkInterfaces"].items() {
             let path = self
                 .settings
-                .resource_path(&format!("{region}/subnetworks"), nic["subnetwork"].text());
+                .resource_path(&format!("{region_path}/subnetworks"), nic["subnetwork"].text());
             let is_first_use = !cache.contains_key(&path);
             let Some(subnet) = report.value_or_fail("subnet", self.get_cached(&path, cache).await)
             else {
                 continue;
             };
-            if base_name(subnet["region"].text()) == base_name(&region) {
+            if base_name(subnet["region"].text()) == base_name(&region_path) {
                 report.pass("subnet", format!("{path}: {}", subnet["ipCidrRange"].text()))
             } else {
-                report.fail("subnet", format!("{path} is not in {}", base_name(&region)))
+                report.fail("subnet", format!("{path} is not in {}", base_name(&region_path)))
             }
             if is_first_use {
                 let mut required = vec!["compute.subnetworks.use"];
@@ -178,7 +178,7 @@ fn check_quotas(
     let cpus = machine_type["guestCpus"].number();
     let gpus = accelerator["guestAcceleratorCount"].number();
     // Machine types with built-in GPUs need no CPU quota.
-    let (regional, global, per_vm) = if gpus > 0.0 {
+    let (regional_quota, global_quota, per_vm) = if gpus > 0.0 {
         let model = accelerator["guestAcceleratorType"].text().replace("tesla-", "");
         let metric = format!("{}_GPUS", model.replace('-', "_").to_uppercase());
         (find_spot_quota(&metric).or(find_quota(&metric)), find_quota("GPUS_ALL_REGIONS"), gpus)
@@ -188,12 +188,16 @@ fn check_quotas(
             if matches!(&*series, "N1" | "E2") { "CPUS".into() } else { format!("{series}_CPUS") };
         (find_spot_quota("CPUS").or(find_quota(&metric)), find_quota("CPUS_ALL_REGIONS"), cpus)
     };
-    if regional.is_none() {
+    if regional_quota.is_none() {
         let problem = "Compute Engine does not report its regional quota; see the console";
         report.warn("quota", format!("{}: {problem}", vm.offering.shape));
     }
-    // A limit of -1 means that there is none.
-    for quota in regional.into_iter().chain(global).filter(|quota| quota["limit"].number() >= 0.0) {
+    // A limit of -1 means unlimited.
+    for quota in regional_quota
+        .into_iter()
+        .chain(global_quota)
+        .filter(|quota| quota["limit"].number() >= 0.0)
+    {
         let name = quota["metric"].text();
         let limit = quota["limit"].number();
         report.check_quota(

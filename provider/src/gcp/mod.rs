@@ -108,12 +108,13 @@ impl GcpDriver {
     }
 
     async fn machine_type(&self, vm: &NewVm) -> Result<Value, ProviderError> {
-        let zone = self.settings.zone_path(&vm.key);
+        let zone_path = self.settings.zone_path(&vm.key);
         let shape = &vm.offering.shape;
-        let url = self.url(&format!("{zone}/machineTypes/{shape}"), &[]);
+        let url = self.url(&format!("{zone_path}/machineTypes/{shape}"), &[]);
         let machine_type = self.api.get_optional("getting a machine type", url).await?;
-        machine_type
-            .ok_or_else(|| no_capacity(format!("{shape} is not offered in {}", base_name(&zone))))
+        machine_type.ok_or_else(|| {
+            no_capacity(format!("{shape} is not offered in {}", base_name(&zone_path)))
+        })
     }
 
     /// The instance with this name, even if it does not belong to the cluster.
@@ -143,15 +144,16 @@ fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
 #[tonic::async_trait]
 impl Driver for GcpDriver {
     fn account(&self) -> String {
-        // The zone is included: with another default zone, a service instance would not find the
-        // same VMs.
+        // The default zone is part of the account: with another default zone, a service instance
+        // would not find the same VMs.
         format!("gcp:{}/{}", self.settings.project, self.settings.default_zone)
     }
 
     async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
-        let Settings { project, default_zone: zone, .. } = &self.settings;
+        let Settings { project, default_zone, .. } = &self.settings;
         // Try the default zone first, because lists omit custom machine types.
-        let url = self.url(&format!("projects/{project}/zones/{zone}/machineTypes/{shape}"), &[]);
+        let path = format!("projects/{project}/zones/{default_zone}/machineTypes/{shape}");
+        let url = self.url(&path, &[]);
         let mut machine_type = self.api.get_optional("getting a machine type", url).await?;
         if machine_type.is_none() {
             let path = format!("projects/{project}/aggregated/machineTypes");
@@ -238,7 +240,8 @@ impl Driver for GcpDriver {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
-        // Fetch more than is kept, so that a token that spans the cut is still redacted.
+        // Fetch more than the caller keeps, so that a token at the start of the kept part is
+        // complete, and can be redacted.
         let url =
             self.vm_url(key, "serialPort", &[("start", &format!("-{}", 2 * BOOT_LOG_BYTES_MAX))]);
         Ok(self.api.get("reading a serial port", url).await?["contents"].text().into())

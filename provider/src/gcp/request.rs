@@ -81,8 +81,8 @@ pub(super) fn create_vm_body(
     for disk in objects_at(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
         set_default(disk, "", "autoDelete", true);
     }
-    // These VMs cannot be live-migrated. Others keep Google's default, since some machine types
-    // require migration.
+    // Spot VMs, and VMs with accelerators or a placement policy, cannot be live-migrated. Other VMs
+    // keep Google's default, since some machine types require migration.
     let accelerator_count =
         machine_type["accelerators"].items().len() + body["guestAccelerators"].items().len();
     if is_spot || accelerator_count > 0 || vm_settings.placement_policy.is_some() {

@@ -30,6 +30,7 @@ pub(super) struct VmSettings {
     pub(super) common: CommonVmSettings,
     pub(super) subnet: Option<String>,
     pub(super) placement_policy: Option<String>,
+    /// Whether older machine series also use gVNIC, Google's faster alternative to VirtIO.
     pub(super) gvnic: bool,
     pub(super) project_ssh_keys: bool,
     pub(super) os_login: bool,
@@ -98,7 +99,7 @@ impl Settings {
 }
 
 impl VmSettings {
-    /// Overrides these settings with the keys that the table has.
+    /// Overrides these settings with the keys that are set in `section`.
     fn override_from(&mut self, section: &mut Section<'_>) {
         self.common.override_from(section);
         let is_invalid_char =

@@ -7,17 +7,17 @@
 //! DATA/vms/CLUSTER/NAME/       the driver's files, and:
 //!   process                    the pid, start time and boot id of its process
 //!   process.log                the stdout and stderr of that process
-//!   spot                       marker: the exit of its process counts as a reclaim
+//!   spot                       marker: the exit of its process counts as a spot eviction
 //!   created, deleting          markers: creation has finished, deletion has begun
 //! ```
 //!
 //! A driver locks a machine, and then:
 //!
 //! - to **create** it, calls [`LockedVm::begin_create`], and if that returns true, writes its files
-//!   and calls [`LockedVm::start_call`];
+//!   and calls [`LockedVm::start`];
 //! - to **delete** it, calls [`LockedVm::begin_delete`], cleans up, and calls [`LockedVm::remove`];
 //! - to **reboot** it, calls [`LockedVm::check_created`], [`LockedVm::kill`] and
-//!   [`LockedVm::start_call`].
+//!   [`LockedVm::start`].
 //!
 //! **Invariant.** A call can be cancelled or killed at any point, and repeated. A machine never has
 //! two processes, and never a process without a directory.
@@ -66,8 +66,8 @@ pub struct LockedVm {
     lock_file: File,
 }
 
-/// The number of machines below a data directory. It creates nothing, so the directory may belong
-/// to another Unix user.
+/// The number of machines below a data directory. This function creates no files, so the directory
+/// may belong to another Unix user.
 ///
 /// # Errors
 /// If a directory cannot be read.
@@ -120,11 +120,11 @@ impl VmStore {
         let lock_path = cluster_directory.join(format!(".{name}.lock"));
         loop {
             match try_lock(&lock_path).map_err(|error| file_error("lock", &lock_path, &error))? {
-                Some(lock) => {
+                Some(lock_file) => {
                     return Ok(LockedVm {
                         directory: cluster_directory.join(name),
                         lock_path,
-                        lock_file: lock,
+                        lock_file,
                     });
                 }
                 None => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
@@ -132,7 +132,8 @@ impl VmStore {
         }
     }
 
-    /// The machines of a cluster, sorted by name. It takes no lock, so a state may be transitional.
+    /// The machines of a cluster, sorted by name. No lock is taken, so a machine's state may be
+    /// transitional.
     ///
     /// # Errors
     /// If a directory cannot be read.
@@ -189,13 +190,14 @@ impl LockedVm {
             return Ok(false);
         }
         create_directory(&self.directory)?;
-        // An interrupted call may have left a process. It cannot be reused, because it may be about
-        // to exit without running its program.
+        // An interrupted call may have left a process. That process cannot be reused, because it
+        // may be about to exit without running its program.
         self.kill().await?;
         Ok(true)
     }
 
-    /// Records whether this is a spot machine, so that killing its process imitates a reclaim.
+    /// Records whether this is a spot machine, so that killing its process simulates a spot
+    /// eviction.
     pub fn set_capacity(&self, capacity: Capacity) -> Result<(), ProviderError> {
         if capacity == Capacity::Spot { self.write(SPOT_MARKER, b"") } else { Ok(()) }
     }
@@ -326,8 +328,8 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let mut options = OpenOptions::new();
     let file = options.create(true).append(true).mode(files::PRIVATE_MODE).open(path)?;
     match file.try_lock() {
-        // The previous holder removes the file, and a lock on a removed file does not exclude later
-        // calls. So the lock counts only if the path still names this inode.
+        // The previous holder of the lock removes the file, and a lock on a removed file does not
+        // exclude later calls. So the lock counts only if the path still names this inode.
         Ok(()) => {
             let inode = file.metadata()?.ino();
             Ok(fs::metadata(path).is_ok_and(|metadata| metadata.ino() == inode).then_some(file))

@@ -44,12 +44,19 @@ impl Process {
     ) -> Result<Process, ProviderError> {
         let shell = Path::new("/bin/sh");
         let run_error = |error| file_error("run", shell, &error);
-        let mut gate = Command::new(shell);
-        gate.args(["-c", GATE_SCRIPT, "sh"]).args(command).current_dir(directory).process_group(0);
+        let mut gate_command = Command::new(shell);
+        gate_command
+            .args(["-c", GATE_SCRIPT, "sh"])
+            .args(command)
+            .current_dir(directory)
+            .process_group(0);
         // These variables belong to the service's own systemd unit.
-        gate.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("WATCHDOG_PID");
-        gate.stdin(Stdio::piped()).stdout(log.try_clone().map_err(run_error)?).stderr(log);
-        let mut child = gate.spawn().map_err(run_error)?;
+        gate_command
+            .env_remove("NOTIFY_SOCKET")
+            .env_remove("WATCHDOG_USEC")
+            .env_remove("WATCHDOG_PID");
+        gate_command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(run_error)?).stderr(log);
+        let mut child = gate_command.spawn().map_err(run_error)?;
         let exited_error = || transient("the machine's process exited immediately");
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(exited_error)?;
         let start_ticks = read_stat(pid)?.ok_or_else(exited_error)?.start_ticks;
@@ -135,7 +142,8 @@ fn read_stat(pid: i32) -> Result<Option<Stat>, ProviderError> {
     };
     let text = String::from_utf8_lossy(&bytes);
     let parse = || {
-        // The command name, in parentheses, may contain anything. The indexes start after it.
+        // The command name, in parentheses, may contain any character. So these field indexes count
+        // from the first field after the name.
         const THREAD_COUNT_INDEX: usize = 17;
         const START_TICKS_INDEX: usize = 19;
         let (_, after_name) = text.rsplit_once(") ")?;

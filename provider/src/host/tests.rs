@@ -1,3 +1,5 @@
+//! Tests of the machine directories, their locks and their processes.
+
 use super::*;
 
 fn vm_key(cluster: u128, name: &str) -> VmKey {
@@ -108,9 +110,9 @@ async fn a_program_does_not_run_without_its_record() {
     let directory = tempfile::tempdir().unwrap();
     let (reader, writer) = io::pipe().unwrap();
     let log = File::from(std::os::fd::OwnedFd::from(writer));
-    let record = directory.path().join("missing/process");
+    let unwritable_record_path = directory.path().join("missing/process");
     let command = ["echo".into(), "ran".into()];
-    Process::start(&command, directory.path(), log, &record).await.unwrap_err();
+    Process::start(&command, directory.path(), log, &unwritable_record_path).await.unwrap_err();
     assert_eq!(io::read_to_string(reader).unwrap(), "");
 }
 

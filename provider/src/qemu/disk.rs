@@ -39,10 +39,10 @@ pub(super) async fn create(
     if !image.metadata().map_err(|error| unusable_image(error.to_string()))?.is_file() {
         return Err(unusable_image("the path is not a regular file".into()));
     }
-    let info = run(Command::new(QEMU_IMG).args(["info", "--output=json"]).arg(image)).await;
-    let info = serde_json::from_slice::<Info>(&info.map_err(unusable_image)?);
-    let info =
-        info.map_err(|error| unusable_image(format!("unexpected output of qemu-img: {error}")))?;
+    let info_result = run(Command::new(QEMU_IMG).args(["info", "--output=json"]).arg(image)).await;
+    let info_json = info_result.map_err(unusable_image)?;
+    let info = serde_json::from_slice::<Info>(&info_json)
+        .map_err(|error| unusable_image(format!("unexpected output of qemu-img: {error}")))?;
     let mut command = Command::new(QEMU_IMG);
     command.args(["create", "-q", "-f", "qcow2", "-F", &info.format, "-b"]).arg(image).arg(disk);
     let result = run(command.arg(size_bytes.max(info.virtual_size_bytes).to_string())).await;

@@ -48,7 +48,7 @@ const ADDRESS_LOCK_NAME: &str = "-addresses";
 /// The size limit of a console log. A larger one is truncated to its tail when the VM's state is
 /// read.
 const CONSOLE_BYTES_MAX: u64 = 16 << 20;
-/// If QEMU exits within this time, the call fails with its error.
+/// If QEMU exits within this time after its start, the driver call fails with QEMU's error message.
 const STARTUP_WAIT: Duration = Duration::from_millis(300);
 
 /// Reads the table `[qemu]`.
@@ -183,17 +183,15 @@ impl QemuDriver {
     ) -> Result<Network, ProviderError> {
         let VmKey { cluster, name, .. } = &new_vm.key;
         if let Some(bridge) = &self.settings.bridge {
-            let is_loopback = |server: &str| {
-                server.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+            let is_loopback = |address: &str| {
+                address
+                    .parse()
+                    .is_ok_and(|socket_address: SocketAddr| socket_address.ip().is_loopback())
             };
-            return match new_vm
-                .bootstrap
-                .coordinator_addresses
-                .iter()
-                .find(|server| is_loopback(server))
-            {
-                Some(server) => Err(invalid(format!(
-                    "VMs on the bridge {bridge} cannot reach the coordinator at {server}; remove \
+            let coordinator_addresses = &new_vm.bootstrap.coordinator_addresses;
+            return match coordinator_addresses.iter().find(|address| is_loopback(address)) {
+                Some(address) => Err(invalid(format!(
+                    "VMs on the bridge {bridge} cannot reach the coordinator at {address}; remove \
                      qemu.bridge from the provider's configuration"
                 ))),
                 None => Ok(Network::Bridge(bridge.clone())),
@@ -250,7 +248,8 @@ fn qemu_command_line(name: &str, shape: Shape, uses_kvm: bool, network: &Network
          -blockdev vvfat,node-name=seed,dir={SEED_DIRECTORY},label=cidata,read-only=on \
          -device virtio-blk-pci,drive=seed"
     );
-    // With a bridge, the sandbox is off: it would keep QEMU from running its setuid bridge helper.
+    // With a bridge, QEMU's seccomp sandbox is off: it would keep QEMU from running its setuid
+    // bridge helper.
     let sandbox = match network {
         Network::Private { .. } => "-sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny",
         Network::Bridge(_) => "",
@@ -271,8 +270,8 @@ async fn start(vm: &LockedVm) -> Result<(), ProviderError> {
     }
 }
 
-/// Truncates an oversized console log to its tail. QEMU keeps the file open for appending, so it is
-/// rewritten in place.
+/// Truncates an oversized console log to its tail. QEMU keeps the file open for appending, so the
+/// file is rewritten in place.
 fn trim_console(vm: &LockedVm) -> Result<(), ProviderError> {
     let path = vm.directory().join(CONSOLE_FILE);
     if !path.metadata().is_ok_and(|metadata| metadata.len() > CONSOLE_BYTES_MAX) {

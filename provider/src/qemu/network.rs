@@ -46,7 +46,8 @@ impl Network {
         }
     }
 
-    /// The seed's `meta-data`. The first-boot script reads the keys that begin with `yard_`.
+    /// The file `meta-data` of cloud-init's NoCloud seed. The first-boot script reads the keys that
+    /// begin with `yard_`.
     pub(super) fn meta_data(&self, name: &str) -> Value {
         let mut data = json!({"instance-id": name, "local-hostname": name});
         if let Network::Private { address, .. } = self {
@@ -56,7 +57,8 @@ impl Network {
         data
     }
 
-    /// The seed's `network-config`, in version 1, which all of cloud-init's renderers support.
+    /// The file `network-config` of the NoCloud seed, in version 1, which all of cloud-init's
+    /// renderers support.
     pub(super) fn network_config(&self, name: &str) -> Value {
         let interface = |name: &str, mac: &str, subnet: Value| {
             let subnets = [subnet];
@@ -95,7 +97,7 @@ pub(super) fn multicast_group(vm_set_id: &str) -> SocketAddrV4 {
 
 /// An address that is not taken. The search starts at a hash of the name, so that a replacement VM
 /// does not get its predecessor's address, which peers still have in their ARP caches.
-pub(super) fn free_address(name: &str, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
+pub(super) fn free_address(name: &str, taken_addresses: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
     let [high_byte, low_byte, ..] = hash(name);
     let first_host = u16::from_be_bytes([high_byte, low_byte]);
     let hosts = (0..=u16::MAX).map(|step| first_host.wrapping_add(step));
@@ -104,7 +106,7 @@ pub(super) fn free_address(name: &str, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv
     let mut addresses = hosts.map(|[third_octet, fourth_octet]| {
         Ipv4Addr::new(SUBNET_PREFIX[0], SUBNET_PREFIX[1], third_octet, fourth_octet)
     });
-    addresses.find(|address| !taken.contains(address))
+    addresses.find(|address| !taken_addresses.contains(address))
 }
 
 /// The MAC address of the VM `name`: a locally administered unicast address.

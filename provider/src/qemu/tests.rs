@@ -1,4 +1,4 @@
-//! These tests boot no VM. `scripts/demo-pool` does.
+//! Tests of the `qemu` driver that boot no VM. `scripts/demo-pool` boots real ones.
 
 use super::*;
 use yard_core::provision::{Bootstrap, Capacity, Offering, ProviderFailureKind};
@@ -19,14 +19,14 @@ fn qemu_driver(directory: &Path, settings_text: &str) -> QemuDriver {
 }
 
 fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
-    let servers = vec!["127.0.0.1:7100".into()];
+    let coordinator_addresses = vec!["127.0.0.1:7100".into()];
     let vm_image = image.map(Box::from);
     NewVm {
         key: VmKey { cluster: ClusterId::from_u128(1), name: name.into(), zone: None },
         pool: "gpu".into(),
         offering: Offering { shape: shape.into(), zone: None, fallback_capacity_type: None },
         capacity: Capacity::Dedicated,
-        bootstrap: Bootstrap { coordinator_addresses: servers, vm_image, ..Bootstrap::default() },
+        bootstrap: Bootstrap { coordinator_addresses, vm_image, ..Bootstrap::default() },
         token: String::new().into(),
         user_data: String::new().into(),
     }

@@ -36,9 +36,9 @@ pub async fn run(
     context: &DriverContext,
     version: &str,
 ) -> Result<(), ServiceError> {
-    let Config { directory, coordinators, token_file, driver_settings: settings, .. } = config;
+    let Config { directory, coordinators, token_file, driver_settings, .. } = config;
     let service = Service::open(service::Options { directory, coordinators, token_file })?;
-    let driver = settings.open(context);
+    let driver = driver_settings.open(context);
     let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
     let instance = ServiceInstance {
         host: rustix::system::uname().nodename().to_string_lossy().into(),
@@ -56,7 +56,7 @@ pub async fn run(
         call_timeout,
         delete_errors,
     });
-    let reconciler = Reconciler::new(settings.polling_settings());
+    let reconciler = Reconciler::new(driver_settings.polling_settings());
     let list_requested = Notify::new();
     let (session_tx, session_rx) = watch::channel(None);
     tokio::select! {
@@ -70,7 +70,8 @@ pub async fn run(
 async fn answer_queries(service: &Service, caller: &Arc<DriverCaller>, list_requested: &Notify) {
     let mut queries = service.subscribe_to_queries();
     loop {
-        // A query that is missed here gets no answer, and the leader reports that to its client.
+        // If this receiver lags and misses a query, the query gets no answer, and the leader
+        // reports that to its client.
         let Ok(query) = queries.recv().await else { continue };
         let caller = caller.clone();
         if let Ok(VmQuery { cluster }) = VmQuery::from_payload(&query.payload) {
@@ -103,7 +104,8 @@ fn payload_error(error: PayloadError) -> ServiceError {
 }
 
 /// Runs the reconciler: passes it the leader's work, makes the calls that it plans, and reports its
-/// observations. `session_rx` has a value only while this is the active instance.
+/// observations. `session_rx` has a value only while this process is the provider's active
+/// instance.
 async fn reconcile(
     mut reconciler: Reconciler,
     caller: Arc<DriverCaller>,
@@ -143,7 +145,8 @@ async fn reconcile(
             let caller = caller.clone();
             running_calls.spawn(async move { (call.id, caller.call(&call).await) });
         }
-        let wake_at = step.wake_at_ms.map(|wake_ms| started_at + Duration::from_millis(wake_ms));
+        let wake_at =
+            step.wake_at_ms.map(|wake_at_ms| started_at + Duration::from_millis(wake_at_ms));
         tokio::select! {
             changed = session_rx.changed() => match changed {
                 Ok(()) => session_rx.mark_changed(),

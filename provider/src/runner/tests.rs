@@ -1,3 +1,5 @@
+//! Tests of driver calls: timeouts, redaction and truncation.
+
 use super::*;
 use crate::command::tests::script_driver;
 use yard_autoscaler::reconcile::CallId;

@@ -13,11 +13,11 @@ use yard_proto::v1;
 
 /// The most VMs in one answer. If there are more, the answer is marked as incomplete.
 const VMS_MAX: usize = 2_000;
-/// The most failed deletions that are remembered. Beyond that, a new one evicts another.
+/// The most delete errors that are kept. Beyond that, a new error evicts an existing one.
 const DELETE_ERRORS_MAX: usize = 256;
 
-/// The error of the last delete call for each VM, by VM name. It is kept here because a VM that the
-/// cluster does not know has no record in the state.
+/// The error of the last delete call for each VM, by VM name. The errors are kept here because a VM
+/// that the cluster does not know has no record in the state.
 #[derive(Default)]
 pub(super) struct DeleteErrors(Mutex<BTreeMap<Box<str>, Box<str>>>);
 
