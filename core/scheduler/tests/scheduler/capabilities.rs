@@ -33,7 +33,8 @@ fn report_launch(cluster: &mut TestCluster, node: NodeId, unavailable_reason: Op
     );
 }
 
-/// The incapable nodes in a job's explanation: reason, nodes, and whether these are all nodes.
+/// The incapable nodes in a job's explanation, grouped by reason, as `(reason, nodes,
+/// is_everywhere)`.
 fn incapable_nodes(
     cluster: &TestCluster,
     job: JobId,
