@@ -33,7 +33,7 @@ fn cluster_with_one_voter() -> TestCluster {
     cluster
 }
 
-/// Creates a join token for a coordinator, whose id is `number`.
+/// Creates a join token for a coordinator. The token's id is `token_number`.
 fn add_join_token(cluster: &mut TestCluster, token_number: u128) -> TokenId {
     let token = TokenId::from_u128(token_number);
     let add_token = AccessCommand::AddToken {

@@ -36,7 +36,7 @@ fn node_with_running_job() -> (TestCluster, NodeId, JobId, AllocationId) {
     (cluster, node, job, allocation)
 }
 
-/// Whether the node accepts a job with this time limit.
+/// Checks whether the node accepts a job with this time limit.
 fn check_accepts_job(
     cluster: &TestCluster,
     node: NodeId,

@@ -44,6 +44,8 @@ fn cluster_grants(role: Option<Role>) -> Vec<Grant> {
     role.map(|role| Grant { workspace: None, role }).into_iter().collect()
 }
 
+/// A sign-in of the account `subject` at the identity provider, which grants it `role`. A full
+/// subject has the form `ISSUER ID`.
 fn sign_in(subject: &str, name: &str, role: Option<Role>) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
@@ -75,7 +77,7 @@ fn link_subject(user: PrincipalId, subject: &str) -> Command {
     Command::Portal(PortalCommand::LinkSubject(user, subject.into(), RoleSource::Local))
 }
 
-/// Creates a link token: the account that signs in with it is linked to `user`.
+/// The command that creates a link token: the account that signs in with it is linked to `user`.
 fn add_link_token(token_number: u128, user: PrincipalId) -> Command {
     Command::Access(AccessCommand::AddToken {
         token: TokenId::from_u128(token_number),
@@ -122,7 +124,8 @@ pub(crate) fn populate(cluster: &mut TestCluster) {
     let job = cluster.submit(compiled);
     cluster.cancel(job, None);
     let (notification_id, _) = cluster.state.outbox.pending.first().expect("the job was canceled");
-    let acknowledge = PortalCommand::Acknowledge(*notification_id, Some("404".into()));
+    let delivery_failure = Some("404".into());
+    let acknowledge = PortalCommand::Acknowledge(*notification_id, delivery_failure);
     cluster.apply_ok(Actor::User(portal_id), Command::Portal(acknowledge));
 }
 
@@ -212,10 +215,12 @@ fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
         user
     });
     let sign_in_by_name = sign_in("i 1", "early", None);
-    let Command::Portal(PortalCommand::SignIn(proposed)) = &sign_in_by_name else { panic!() };
-    assert!(cluster.state.check_sign_in_name(proposed).is_err());
+    let Command::Portal(PortalCommand::SignIn(sign_in_request)) = &sign_in_by_name else {
+        panic!()
+    };
+    assert!(cluster.state.check_sign_in_name(sign_in_request).is_err());
     assert_eq!(cluster.apply_ok(portal, sign_in_by_name.clone()), Reply::Login(early_user));
-    assert_eq!(cluster.state.check_sign_in_name(proposed), Ok(()));
+    assert_eq!(cluster.state.check_sign_in_name(sign_in_request), Ok(()));
     let newer_commands = [
         link_subject(late_user, "i 2"),
         add_link_token(1, late_user),
@@ -344,7 +349,8 @@ fn notifications_wait_in_the_state_and_repeated_events_are_merged() {
         [NotificationTrigger::Started, NotificationTrigger::Retried, NotificationTrigger::Failed]
     );
     let (notification_id, _) = pending.first().unwrap();
-    let acknowledge = PortalCommand::Acknowledge(*notification_id, Some("404".into()));
+    let delivery_failure = Some("404".into());
+    let acknowledge = PortalCommand::Acknowledge(*notification_id, delivery_failure);
     cluster.apply_ok(portal, Command::Portal(acknowledge));
     assert_eq!(
         (cluster.state.outbox.pending.len(), &*cluster.state.outbox.delivery_failures[job]),

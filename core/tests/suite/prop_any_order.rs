@@ -21,16 +21,19 @@ use yard_core::lease::{LiftPromises, MarkLost};
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::state::Node;
 
+/// An id that no node has.
+const UNKNOWN_NODE: NodeId = NodeId(77);
+
 /// One operation: a byte that selects its kind, and *seeds*, the random bytes from which its fields
 /// are derived.
 type Operation = (u8, [u8; 6]);
 
-/// Picks an element of `existing`, or rarely `absent`.
-fn pick<T: Copy>(existing: &[T], seed: u8, absent: T) -> T {
-    match existing.len() {
-        0 => absent,
-        _ if seed == u8::MAX => absent,
-        len => existing[usize::from(seed) % len],
+/// Picks one of `existing_ids`, or rarely `unknown_id`.
+fn pick<T: Copy>(existing_ids: &[T], seed: u8, unknown_id: T) -> T {
+    match existing_ids.len() {
+        0 => unknown_id,
+        _ if seed == u8::MAX => unknown_id,
+        len => existing_ids[usize::from(seed) % len],
     }
 }
 
@@ -67,7 +70,7 @@ impl Scenario {
 
     fn pick_node(&self, seed: u8) -> NodeId {
         let ids: Vec<_> = self.cluster.state.nodes.iter().map(|(id, _)| id).collect();
-        pick(&ids, seed, NodeId(77))
+        pick(&ids, seed, UNKNOWN_NODE)
     }
 
     fn pick_job(&self, seed: u8) -> JobId {
@@ -85,6 +88,7 @@ impl Scenario {
     fn apply_operation(&mut self, operation: &Operation) {
         // Each kind of command interprets the seeds differently.
         let (selector, seeds) = *operation;
+        // The highest 48 selectors, about a fifth of all, give provisioning commands.
         if selector >= 208 && self.cluster.state.feature_level >= feature::PROVISIONING {
             let (actor, command) =
                 arbitrary::provisioning_command(&self.cluster, first_seeds(seeds));
@@ -108,6 +112,7 @@ impl Scenario {
                 })
             }
             _ => {
+                // Advance the clock. Seeds above 251 would move it close to `u64::MAX`.
                 let elapsed_ms = ordinary_or_extreme(variant_seed.min(251));
                 self.cluster.now_ms = self.cluster.now_ms.saturating_add(elapsed_ms);
                 Command::Cluster(ClusterCommand::Tick)
@@ -165,7 +170,8 @@ impl Scenario {
         let _ = self.cluster.apply(self.cluster.admin_actor(), Some(request_id), submit);
     }
 
-    /// A scheduler plan with one placement and one promise, and sometimes a stop or added nodes.
+    /// A scheduler plan with one placement and one hold (`ResourcePromise`), and sometimes a stop
+    /// or added nodes.
     fn plan_command(&self, seeds: [u8; 5]) -> Command {
         let [job_seed, node_seed, task_seed, gpu_seed, variant_seed] = seeds;
         let job = self.pick_job(job_seed);
@@ -187,7 +193,7 @@ impl Scenario {
             _ => GpuGrant::NONE,
         };
         let assignment_for = |group_index: usize, index: usize| {
-            let node = pick(&node_ids, node_seed.wrapping_add(index as u8), NodeId(77));
+            let node = pick(&node_ids, node_seed.wrapping_add(index as u8), UNKNOWN_NODE);
             AssignmentChoice { node, group_index: group_index as u8, gpus }
         };
         let mut assignments: Vec<_> =
@@ -288,28 +294,28 @@ impl Scenario {
     }
 
     fn job_command(&mut self, seeds: [u8; 4]) -> Command {
-        let [job_seed, kind_seed, first_value, second_value] = seeds;
+        let [job_seed, kind_seed, first_seed, second_seed] = seeds;
         let job = self.pick_job(job_seed);
         let reason = String::new();
         let tasks = kind_seed.is_multiple_of(2).then_some(TaskRange {
-            first: ordinary_or_extreme(first_value) as u32,
-            len: ordinary_or_extreme(second_value) as u32,
+            first: ordinary_or_extreme(first_seed) as u32,
+            len: ordinary_or_extreme(second_seed) as u32,
         });
-        let nearby_task =
-            (kind_seed % 4 == 1).then_some(TaskRange { first: u32::from(first_value % 8), len: 1 });
-        let tasks = nearby_task.or(tasks);
+        let low_index_task =
+            (kind_seed % 4 == 1).then_some(TaskRange { first: u32::from(first_seed % 8), len: 1 });
+        let tasks = low_index_task.or(tasks);
         let adjustment = JobAdjustment {
-            priority: Some(i32::from(first_value) - 100),
-            time_limit_ms: Some(ordinary_or_extreme(second_value)),
-            running_max: second_value.is_multiple_of(3).then_some(u32::from(first_value % 3)),
+            priority: Some(i32::from(first_seed) - 100),
+            time_limit_ms: Some(ordinary_or_extreme(second_seed)),
+            running_max: second_seed.is_multiple_of(3).then_some(u32::from(first_seed % 3)),
         };
         Command::Job(match kind_seed / 4 % 8 {
-            0 if first_value > 200 => JobCommand::Remove(job),
+            0 if first_seed > 200 => JobCommand::Remove(job),
             0 => JobCommand::Cancel { job, tasks, reason },
             1 | 2 => JobCommand::Requeue { job, tasks },
-            3 if first_value < 90 => JobCommand::Hold { job, reason },
+            3 if first_seed < 90 => JobCommand::Hold { job, reason },
             3 | 4 => JobCommand::Release(job),
-            5 if first_value < 90 => JobCommand::Suspend { job, reason },
+            5 if first_seed < 90 => JobCommand::Suspend { job, reason },
             5 | 6 => JobCommand::Resume(job),
             _ => JobCommand::Adjust { job, adjustment },
         })

@@ -1,5 +1,5 @@
 //! Compares an array with a reference of one job per task. Both get the same operations, and each
-//! task must have the same status as its job.
+//! task of the array must have the same status as the task of its separate job.
 
 use crate::support::*;
 use proptest::collection::vec;
@@ -36,7 +36,9 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         5 => (0..TASK_COUNT, vec(0..5u8, 1..5)).prop_map(|(first_task, cause_seeds)| {
             Operation::Run { first_task, cause_seeds }
         }),
-        2 => (0..TASK_COUNT, 1..4u32).prop_map(|(first_task, len)| Operation::Cancel { first_task, len }),
+        2 => (0..TASK_COUNT, 1..4u32).prop_map(|(first_task, len)| {
+            Operation::Cancel { first_task, len }
+        }),
         1 => Just(Operation::Hold),
         1 => Just(Operation::Release),
         2 => (0..400u16).prop_map(|seconds| Operation::Wait { seconds }),
@@ -157,7 +159,7 @@ fn an_array_behaves_like_separate_jobs(
         compiled.retry.user = user_retries;
         compiled.retry.infra = 2;
         let mut array_side = Side::with_array(&compiled);
-        let mut job_side = Side::with_separate_jobs(&compiled);
+        let mut separate_side = Side::with_separate_jobs(&compiled);
         for operation in operations {
             match operation {
                 Operation::Run { first_task, cause_seeds } => {
@@ -168,32 +170,32 @@ fn an_array_behaves_like_separate_jobs(
                     let queued_count = tasks.take_while(is_queued).count();
                     if queued_count > 0 {
                         array_side.run_tasks(first_task, &cause_seeds[..queued_count]);
-                        job_side.run_tasks(first_task, &cause_seeds[..queued_count]);
+                        separate_side.run_tasks(first_task, &cause_seeds[..queued_count]);
                     }
                 }
                 Operation::Cancel { first_task, len } => {
                     let range = TaskRange::between(first_task, (first_task + len).min(TASK_COUNT));
                     let cancel = |job, tasks| JobCommand::Cancel { job, tasks, reason: "".into() };
                     array_side.apply_to_tasks(range, cancel);
-                    job_side.apply_to_tasks(range, cancel);
+                    separate_side.apply_to_tasks(range, cancel);
                 }
                 Operation::Hold => {
                     let hold = |job, _| JobCommand::Hold { job, reason: "".into() };
                     array_side.apply_to_tasks(ALL_TASKS, hold);
-                    job_side.apply_to_tasks(ALL_TASKS, hold);
+                    separate_side.apply_to_tasks(ALL_TASKS, hold);
                 }
                 Operation::Release => {
                     array_side.apply_to_tasks(ALL_TASKS, |job, _| JobCommand::Release(job));
-                    job_side.apply_to_tasks(ALL_TASKS, |job, _| JobCommand::Release(job));
+                    separate_side.apply_to_tasks(ALL_TASKS, |job, _| JobCommand::Release(job));
                 }
                 Operation::Wait { seconds } => {
                     array_side.cluster.advance_time(u64::from(seconds) * 1_000);
-                    job_side.cluster.advance_time(u64::from(seconds) * 1_000);
+                    separate_side.cluster.advance_time(u64::from(seconds) * 1_000);
                 }
             }
             for index in 0..TASK_COUNT {
                 let array_status = array_side.status(index);
-                prop_assert_eq!(array_status, job_side.status(index), "task {}", index);
+                prop_assert_eq!(array_status, separate_side.status(index), "task {}", index);
             }
         }
     }

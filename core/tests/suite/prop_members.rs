@@ -13,7 +13,7 @@ use yard_core::voters::{MembershipStep, MembershipView};
 
 const SECRET_SHA256: [u8; 32] = [3; 32];
 
-/// An operation. Its byte is a seed that selects one of the existing members.
+/// An operation. A `u8` field is a random seed that selects one of the existing members.
 #[derive(Clone, Debug)]
 enum Operation {
     Join,
@@ -229,13 +229,13 @@ impl RaftModel {
                     address,
                     level_max,
                 };
-                let previous_last_id = self.cluster.state.member_last;
+                let highest_id_before = self.cluster.state.member_last;
                 let reply = self.cluster.apply(Actor::Bearer, None, Command::Access(join)).reply;
                 if let Ok(reply) = reply {
                     assert_eq!(
                         reply,
-                        Reply::Member(MemberId(previous_last_id + 1)),
-                        "the id was never used"
+                        Reply::Member(MemberId(highest_id_before + 1)),
+                        "a new member gets an unused id"
                     );
                 }
             }

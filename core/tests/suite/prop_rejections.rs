@@ -1,5 +1,5 @@
 //! Random administrative commands from random actors: a rejected command changes nothing, an
-//! accepted one passes the audit, and none panics.
+//! accepted one passes the audit (`State::check`), and none panics.
 
 use crate::provisioning::arbitrary;
 use crate::support::*;
@@ -203,8 +203,8 @@ fn any_cluster_command() -> impl Strategy<Value = Command> {
         (members(), option::of(members()))
             .prop_map(|(voters, next_voters)| ClusterCommand::SetVoters { voters, next_voters }),
         (0..12u64).prop_map(|id| ClusterCommand::MemberLeft(MemberId(id))),
-        (0..2u64).prop_map(|set_number| ClusterCommand::RotateArbiters {
-            persisted_set_number: set_number
+        (0..2u64).prop_map(|persisted_set_number| {
+            ClusterCommand::RotateArbiters { persisted_set_number }
         }),
         (0..12u64).prop_map(|id| ClusterCommand::AddMember(MemberId(id))),
         (0..12u64).prop_map(|id| ClusterCommand::RemoveMember(MemberId(id))),
@@ -215,11 +215,13 @@ fn any_cluster_command() -> impl Strategy<Value = Command> {
 fn any_node_command() -> impl Strategy<Value = Command> {
     let node = || any_id().prop_map(NodeId);
     prop_oneof![
-        2 => (any_token(), any_secret_sha256(), any_name()).prop_map(|(token, secret_sha256, name)| {
+        2 => (any_token(), any_secret_sha256(), any_name()).prop_map(|join_fields| {
+            let (token, secret_sha256, name) = join_fields;
             let inventory = node_inventory(&name, 2, &["h100"], 1);
             NodeCommand::Join { token, secret_sha256, name, inventory }
         }),
         1 => (node(), any::<u64>()).prop_map(|(node, random_bits)| {
+            // Keep 24 bits: a delay of up to 4.7 hours.
             let delay_ms = random_bits >> 40;
             let schedule = DrainSchedule { delay_ms, grace_ms: None, reason: String::new() };
             NodeCommand::Drain { node, schedule }
@@ -258,10 +260,17 @@ fn any_job_command() -> impl Strategy<Value = Command> {
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
-    prop_oneof![4 => any_access_command(), 4 => any_config_command(), 1 => any_cluster_command(), 2 => any_node_command(), 2 => any_job_command()]
+    prop_oneof![
+        4 => any_access_command(),
+        4 => any_config_command(),
+        1 => any_cluster_command(),
+        2 => any_node_command(),
+        2 => any_job_command(),
+    ]
 }
 
-/// A random actor, or usually `None` for an authorized one, so that enough commands are accepted.
+/// Usually `None`, which stands for an authorized actor, so that enough commands are accepted.
+/// Otherwise a random actor.
 fn any_actor() -> impl Strategy<Value = Option<Actor>> {
     let random_actor = prop_oneof![
         Just(Actor::Leader),
@@ -303,7 +312,8 @@ proptest! {
     #[test]
     fn a_refused_command_changes_nothing(
         steps in vec((any_actor(), any_command(), any::<bool>(), 0..2_000u64), 1..60),
-        // In some cases, provisioning commands replace the steps that have seeds here.
+        // If present, this has an entry for each step. A step whose entry has seeds applies a
+        // provisioning command instead of its own.
         provisioning_seeds in option::weighted(0.3, vec(option::of(any::<[u8; 4]>()), 60)),
     ) {
         let mut cluster = TestCluster::new();

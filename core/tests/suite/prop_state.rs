@@ -27,7 +27,7 @@ enum Operation {
     ChangeNode { node_seed: u8, variant_seed: u8 },
     Provision([u8; 4]),
     Wait { seconds: u16 },
-    Restore { seconds: u16 },
+    Restore { backup_age_s: u16 },
 }
 
 fn any_operation() -> impl Strategy<Value = Operation> {
@@ -49,7 +49,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         }),
         5 => any::<[u8; 4]>().prop_map(Operation::Provision),
         3 => (0..2_000u16).prop_map(|seconds| Operation::Wait { seconds }),
-        1 => (0..2_000u16).prop_map(|seconds| Operation::Restore { seconds }),
+        1 => (0..2_000u16).prop_map(|backup_age_s| Operation::Restore { backup_age_s }),
     ]
 }
 
@@ -145,11 +145,11 @@ impl Scenario {
                 self.try_apply(actor, command);
             }
             Operation::Wait { seconds } => self.cluster.advance_time(u64::from(seconds) * 1_000),
-            Operation::Restore { seconds } => {
+            Operation::Restore { backup_age_s } => {
                 let incarnation = Incarnation(self.cluster.state.incarnation.0 + 1);
                 let restored = ClusterCommand::Restored {
                     incarnation,
-                    backup_age_ms: u64::from(seconds) * 1_000,
+                    backup_age_ms: u64::from(backup_age_s) * 1_000,
                 };
                 self.cluster.apply_ok(Actor::Leader, Command::Cluster(restored));
                 assert!(self.cluster.state.nodes.iter().all(|(_, node)| node.may_skip_reports));
@@ -261,11 +261,10 @@ impl Scenario {
                 let inactive_for_ms = u64::from(seed) * 100;
                 self.cluster.report(node, allocation, ReportKind::Stalled { inactive_for_ms });
             }
-            7 if seed % 3 == 1 => drop(self.cluster.report(
-                node,
-                allocation,
-                checkpoint_report(seed.into(), seed > 170),
-            )),
+            7 if seed % 3 == 1 => {
+                let answers_stop = seed > 170;
+                self.cluster.report(node, allocation, checkpoint_report(seed.into(), answers_stop));
+            }
             7 if seed % 3 == 2 => {
                 drop(self.cluster.report(node, allocation, ReportKind::CheckpointProgress))
             }
@@ -446,7 +445,8 @@ proptest! {
         let mut restored_state = None;
         for (index, operation) in operations.iter().enumerate() {
             if index == snapshot_index.min(operations.len() - 1) {
-                restored_state = Some(State::from_bytes(&scenario.cluster.state.to_bytes()).unwrap());
+                let snapshot = scenario.cluster.state.to_bytes();
+                restored_state = Some(State::from_bytes(&snapshot).unwrap());
             }
             scenario.cluster.command_log = Some(Vec::new());
             scenario.apply_operation(operation);

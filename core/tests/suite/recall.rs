@@ -218,14 +218,14 @@ fn removing_a_pool_from_a_queue_recalls_its_unstarted_tasks_there() {
         Command::Config(ConfigCommand::AddPool("other".into(), PoolConfig::default())),
     );
     let other_pool = cluster.state.pools.find("other").unwrap();
-    let own_pool_config = QueueConfig {
+    let default_pool_config = QueueConfig {
         pools: vec![cluster.pool],
         ..cluster.state.queues[cluster.queue].settings.clone()
     };
-    let other_pool_config = QueueConfig { pools: vec![other_pool], ..own_pool_config.clone() };
+    let other_pool_config = QueueConfig { pools: vec![other_pool], ..default_pool_config.clone() };
     cluster.apply_ok(
         cluster.admin_actor(),
-        Command::Config(ConfigCommand::SetQueue(cluster.queue, own_pool_config)),
+        Command::Config(ConfigCommand::SetQueue(cluster.queue, default_pool_config)),
     );
     assert_eq!(startable_tasks(&cluster, node), 6);
     cluster.apply_ok(
@@ -289,10 +289,10 @@ fn a_gpu_quota_does_not_recall_tasks_without_gpus() {
     let node = cluster.join_node("a", 8, &["h100"; 2]);
     let mut gpu_job = single_task_job();
     gpu_job.shape.groups[0].gpus.count = GpuCount::Whole(1);
-    let grants = [GpuGrant::NONE, GpuGrant::part(0, GPU_PARTS), GpuGrant::part(1, GPU_PARTS)];
+    let gpu_grants = [GpuGrant::NONE, GpuGrant::part(0, GPU_PARTS), GpuGrant::part(1, GPU_PARTS)];
     let compiled_jobs = [single_task_job(), gpu_job.clone(), gpu_job];
     let mut allocations = Vec::new();
-    for (compiled, gpus) in compiled_jobs.into_iter().zip(grants) {
+    for (compiled, gpus) in compiled_jobs.into_iter().zip(gpu_grants) {
         let job = cluster.submit(compiled);
         let assignments = vec![AssignmentChoice { node, group_index: 0, gpus }];
         let placement = Placement { job, tasks: vec![TaskRange::one(0)], assignments };

@@ -33,13 +33,13 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
         "job 0 is not held, so there is nothing to release",
     ));
     let remove_default = ConfigCommand::RemoveQueue(queue);
-    let text = "queue 0 is in use: the cluster always keeps the workspace, pool and queue named \
+    let message = "queue 0 is in use: the cluster always keeps the workspace, pool and queue named \
                 'default'";
-    cases.push((reject_config(&mut cluster, remove_default), text));
+    cases.push((reject_config(&mut cluster, remove_default), message));
     let invalid_name = ConfigCommand::SetSetting("A".into(), None);
-    let text = "name: not a valid name; use 1 to 63 lowercase letters, digits, '-' and single \
+    let message = "name: not a valid name; use 1 to 63 lowercase letters, digits, '-' and single \
                 '_', starting with a letter or digit";
-    cases.push((reject_config(&mut cluster, invalid_name), text));
+    cases.push((reject_config(&mut cluster, invalid_name), message));
 
     let replacement = Box::new(cluster.submission(single_task_job()));
     let replace = JobCommand::Replace { job, revision: 9, replacement };
@@ -47,10 +47,10 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
         reject_job(&mut cluster, replace),
         "job 0 was modified by another request; read it again and retry",
     ));
-    let with_unknown_lease = NodeCommand::ReachableAgain { node, lease: LeaseId(404) };
-    let stale = cluster.apply_refused(Actor::Leader, Command::Node(with_unknown_lease));
+    let stale_command = NodeCommand::ReachableAgain { node, lease: LeaseId(404) };
+    let stale_rejection = cluster.apply_refused(Actor::Leader, Command::Node(stale_command));
     cases.push((
-        stale,
+        stale_rejection,
         "the request is based on an outdated state of node 0; retry with the current state",
     ));
     let assignment = AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE };
@@ -65,22 +65,22 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let redeem_login =
         AccessCommand::RedeemLogin { token: TokenId::from_u128(1), secret_sha256: [0; 32] };
     let bad_token = cluster.apply_refused(Actor::Bearer, Command::Access(redeem_login));
-    let text = "the token is not valid: it is unknown, expired, already used, or for another \
+    let message = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
-    cases.push((bad_token, text));
+    cases.push((bad_token, message));
     let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(20)));
     let level_too_low = cluster.apply_refused(Actor::Leader, raise);
-    let text = "this operation needs feature level 19, but the cluster is at level 18; upgrade \
+    let message = "this operation needs feature level 19, but the cluster is at level 18; upgrade \
                 all coordinators, then run `yard cluster raise-level`";
-    cases.push((level_too_low, text));
+    cases.push((level_too_low, message));
 
     let one_job = QuotaLimits { jobs: Some(1), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(queue), Some(one_job));
     cluster.apply_ok(admin, Command::Config(set_quota));
-    let quota_text = "limit of 1 reached: queue default has the maximum number of unfinished jobs; \
+    let message = "limit of 1 reached: queue default has the maximum number of unfinished jobs; \
                 wait until some finish, or ask an operator to raise the quota: yard queue set \
                 default --jobs-max";
-    cases.push((submit_refused(&mut cluster), quota_text));
+    cases.push((submit_refused(&mut cluster), message));
     let closed_config = QueueConfig { accepts_jobs: false, ..QueueConfig::default() };
     cluster.apply_ok(admin, Command::Config(ConfigCommand::SetQueue(queue, closed_config)));
     cases.push((
@@ -111,8 +111,8 @@ fn submit_refused(cluster: &mut TestCluster) -> Rejection {
 
 #[test]
 fn each_rejection_has_the_expected_message() {
-    for (rejection, text) in rejection_cases() {
-        assert_eq!(rejection.to_string(), text);
+    for (rejection, expected_message) in rejection_cases() {
+        assert_eq!(rejection.to_string(), expected_message);
     }
 }
 
@@ -135,8 +135,11 @@ fn messages_show_names_instead_of_ids() {
         ),
         (Command::Config(ConfigCommand::RemoveQueue(QueueId(404))), "queue 404 does not exist"),
     ];
-    for (command, text) in cases {
-        assert_eq!(cluster.apply_refused(admin, command).describe(&cluster.state), text);
+    for (command, expected_message) in cases {
+        assert_eq!(
+            cluster.apply_refused(admin, command).describe(&cluster.state),
+            expected_message
+        );
     }
 }
 

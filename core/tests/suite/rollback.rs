@@ -47,11 +47,12 @@ fn encoded_tables(state: &State) -> Vec<u8> {
 #[test]
 fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
     let (mut cluster, node, allocation) = corrupted_cluster();
-    let reap = cluster.report_command(node, allocation, yard_core::agent::ReportKind::Reaped);
+    let reaped_report =
+        cluster.report_command(node, allocation, yard_core::agent::ReportKind::Reaped);
     let mut first_replica = cluster.state.clone();
     let mut second_replica = cluster.state.clone();
     let (applied, violation) =
-        apply_with_rollback(&mut first_replica, &cluster, Actor::Node(node), &reap);
+        apply_with_rollback(&mut first_replica, &cluster, Actor::Node(node), &reaped_report);
     assert_eq!(applied.reply, Err(Rejection::BreaksInvariant));
     assert_eq!(
         (applied.events.len(), violation.as_deref()),
@@ -60,7 +61,7 @@ fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
     assert!(encoded_tables(&first_replica) == encoded_tables(&cluster.state));
     assert_eq!(first_replica.applied.0, cluster.state.applied.0 + 1);
     let (second_applied, _) =
-        apply_with_rollback(&mut second_replica, &cluster, Actor::Node(node), &reap);
+        apply_with_rollback(&mut second_replica, &cluster, Actor::Node(node), &reaped_report);
     assert_eq!(second_applied, applied);
     assert_eq!(
         (first_replica.history_hash, first_replica.to_bytes()),
@@ -74,23 +75,24 @@ fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
 #[test]
 fn a_timer_that_breaks_an_invariant_is_postponed_and_rejects_no_command() {
     let (mut cluster, node, allocation) = corrupted_cluster();
-    // Mark the node `Lost`, and let the job's tolerance period expire. Its timer then ends the
-    // attempt, which breaks an invariant of the corrupted state.
+    // Corrupt the job's allocation count, mark the node `Lost`, and let the grace period of
+    // `tolerant` isolation expire. The timer then ends the attempt, which breaks an invariant.
     cluster.state.jobs[JobId(0)].compiled.make_mut().isolation.class =
         yard_core::job::IsolationClass::Tolerant;
     cluster.mark_lost(node);
     cluster.state.jobs[JobId(0)].allocation_count = 0;
     cluster.now_ms += yard_common::limits::TOLERANT_ISOLATION_GRACE_MS + 1;
     let mut state = cluster.state.clone();
-    let hold = Command::Job(JobCommand::Hold { job: JobId(0), reason: String::new() });
+    let hold_command = Command::Job(JobCommand::Hold { job: JobId(0), reason: String::new() });
     let (applied, violation) =
-        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold);
+        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold_command);
     assert!(applied.reply.is_ok() && violation.is_some(), "{applied:?} {violation:?}");
     assert!(
         state.allocations.contains(allocation)
             && state.jobs[JobId(0)].blockers.hold_reason.is_some()
     );
+    // The timer was postponed, so it does not fire again with the next command.
     let (applied, violation) =
-        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold);
+        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold_command);
     assert!(applied.reply.is_ok() && violation.is_none(), "{applied:?} {violation:?}");
 }

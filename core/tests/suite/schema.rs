@@ -1,6 +1,8 @@
 //! The state hashes that coordinators compare must change only with the feature level; otherwise
-//! coordinators of different versions would fail the consistency check. A small sample state is
-//! hashed slice by slice, and compared with the hashes recorded for its schema (docs/adr/0014).
+//! coordinators of different versions would fail the consistency check. The state is hashed in
+//! parts called *slices*, and a *schema* defines the slices of a feature level (docs/adr/0014).
+//! These tests hash a small sample state, and compare the result with the hashes recorded for its
+//! schema.
 //!
 //! `UPDATE=1` records a schema that has no file yet. It never changes an existing file.
 
@@ -129,10 +131,10 @@ fn add_managed_pools(cluster: &mut TestCluster) {
         Some(UnsavedData { bytes: 9, jobs: vec![JobId(0)], reason: "full".into() }),
     );
     cluster.observe(machine_ids[0], |name| Observation::BootLog(name, "panic".into()));
-    let promises = current_promises(cluster);
+    let holds = current_promises(cluster);
     let job = cluster.submit(single_task_job());
     cluster.place(job, TaskRange::one(0), &[nodes[1]]);
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.mark_lost(nodes[1]);
     cluster.observe(machine_ids[2], |machine| Observation::Stopped { machine, reclaimed: true });
     cluster.observe(machine_ids[2], Observation::Deleted);
@@ -151,8 +153,8 @@ fn add_managed_pools(cluster: &mut TestCluster) {
     }
 }
 
-/// The resources that the scheduler has promised to pending tasks. Each plan replaces them, so a
-/// caller commits them again after a placement.
+/// The scheduler's holds for pending tasks. Each plan replaces them, so a caller commits them again
+/// after a placement.
 fn current_promises(cluster: &TestCluster) -> Vec<ResourcePromise> {
     cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect()
 }
@@ -162,18 +164,18 @@ fn current_promises(cluster: &TestCluster) -> Vec<ResourcePromise> {
 fn add_repairs(cluster: &mut TestCluster) {
     let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, 4, &[]));
     let sizing = Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 9 });
-    let promises = current_promises(cluster);
+    let holds = current_promises(cluster);
     let [first_allocation, _] = [0, 1].map(|_| {
         let job = cluster.submit(CompiledJob { sizing, ..gang_of(3, 1) });
         cluster.place(job, TaskRange::one(0), &nodes)
     });
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.mark_lost(nodes[0]);
     cluster.report_reaped(nodes[1], first_allocation);
 }
 
 /// Adds a pool with volumes, and an attempt in it. The state also stores values that are derived
-/// from volume definitions, so these cover each kind of option, and a secret.
+/// from volume definitions, so the definitions cover each kind of option, and a secret.
 fn add_pool_volumes(cluster: &mut TestCluster) {
     let admin = cluster.admin_actor();
     let workspace = cluster.workspace;
@@ -359,9 +361,9 @@ fn add_jobs(cluster: &mut TestCluster) {
         let allocation = cluster.place(missing_path_job, TaskRange::one(0), &[node_a]);
         cluster.run_to_end(node_a, allocation, ExitCause::PrepareFailed(PrepareStep::Workdir));
     }
-    let promise =
+    let hold =
         ResourcePromise { job: pending_array, task: 0, nodes: vec![node_a], starts_at_ms: 9_000 };
-    let plan = Plan { promises: vec![promise], ..Plan::default() };
+    let plan = Plan { promises: vec![hold], ..Plan::default() };
     cluster.apply_ok(Actor::Leader, Command::Plan(plan));
     let mut experiment_submission = cluster.submission(single_task_job());
     experiment_submission.experiment = Some("sweep".into());
@@ -383,9 +385,9 @@ fn add_checkpoints(cluster: &mut TestCluster) {
     cluster.set_only_capability(node, capability::CHECKPOINT);
     let policy = CheckpointPolicy { wait_ms: 120_000, total_wait_ms_max: 600_000 };
     let job = cluster.submit(CompiledJob { checkpoint: Some(policy), ..single_task_job() });
-    let promises = current_promises(cluster);
+    let holds = current_promises(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.report_started(node, allocation, 1);
     let answers_stop = false;
     cluster.report(node, allocation, checkpoint_report(9, answers_stop));
@@ -402,9 +404,9 @@ fn add_images(cluster: &mut TestCluster) {
     let mut compiled = CompiledJob { locality: Some(keys.into()), ..single_task_job() };
     compiled.shape.selector.required_capabilities = Some(vec![capability::IMAGE.into()]);
     let job = cluster.submit(compiled);
-    let promises = current_promises(cluster);
+    let holds = current_promises(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };
     cluster.apply_ok(Actor::Node(node), Command::Node(pin));
     let image = Some("a:1".into());
@@ -475,11 +477,11 @@ fn assert_hashes_match_at(level: FeatureLevel) {
 #[test]
 fn the_sample_state_fills_every_slice_but_the_incarnation() {
     let state = sample_state(FEATURE_LEVEL_MAX);
-    let empty = State::default();
+    let empty_state = State::default();
     // The first slices hold the jobs, and the sample has too few to fill them all.
     let job_slice_count = 64;
     let empty_slices = (job_slice_count..state.schema().slice_count)
-        .filter(|slice| state.slice_hash(*slice) == empty.slice_hash(*slice));
+        .filter(|slice| state.slice_hash(*slice) == empty_state.slice_hash(*slice));
     let empty_slices: Vec<String> = empty_slices.map(slice_name).collect();
     assert_eq!(empty_slices.join(" "), "incarnation");
 }

@@ -30,25 +30,25 @@ fn setup_report(id: SetupId, stage: SetupStage) -> Option<SetupReport> {
     Some(SetupReport { id, stage, since_wall_ms: 7 })
 }
 
-/// Whether the node accepts work. Asserts that the fit check, the node's record and a real
-/// placement agree. If the job is placed, it runs to its end.
+/// Tries to place a new job on the node and to run it to its end. Returns whether the node accepted
+/// the job. Asserts that the fit check, the node's record and the placement agree on that.
 fn try_running_job(cluster: &mut TestCluster, node: NodeId) -> bool {
     let record = &cluster.state.nodes[node];
     let now_ms = cluster.state.now_ms();
-    let fit = check_accepts_work(record, now_ms, None);
-    assert_eq!(fit.is_ok(), record.accepts_work(now_ms));
-    assert!(fit.is_ok() || fit == Err(Unfit::Setup), "{fit:?}");
+    let fit_result = check_accepts_work(record, now_ms, None);
+    assert_eq!(fit_result.is_ok(), record.accepts_work(now_ms));
+    assert!(fit_result.is_ok() || fit_result == Err(Unfit::Setup), "{fit_result:?}");
     let job = cluster.submit(single_task_job());
     let assignment = AssignmentChoice { node, group_index: 0, gpus: whole_gpus([]) };
     let placement =
         Placement { job, tasks: vec![TaskRange::one(0)], assignments: vec![assignment] };
     let placement_result = cluster.try_place(placement);
-    assert_eq!(placement_result.is_ok(), fit.is_ok());
+    assert_eq!(placement_result.is_ok(), fit_result.is_ok());
     if let Ok(allocation) = placement_result {
         cluster.run_to_end(node, allocation, yard_common::ExitCause::Exited(0));
     }
     assert_eq!(cluster.state.check(), []);
-    fit.is_ok()
+    fit_result.is_ok()
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn a_node_accepts_work_only_after_the_current_setup_of_its_pool() {
     let no_setup_id = set_setup(&mut cluster, None);
     assert_eq!((no_setup_id.revision, no_setup_id.has_setup()), (3, false));
     assert!(try_running_job(&mut cluster, node_a) && try_running_job(&mut cluster, node_b));
-    // A report for the first revision does not count when the same command is set again.
+    // A report for the first revision does not count when the same script is set again.
     update_inventory(&mut cluster, node_a, |inventory| {
         inventory.setup = setup_report(first_setup_id, SetupStage::Done)
     });

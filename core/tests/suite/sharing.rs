@@ -10,7 +10,7 @@ use yard_core::job::CompiledJob;
 use yard_core::limits::PREEMPTION_HOLD_MS;
 use yard_core::sharing::*;
 
-/// Whether the job that a plan preempts allows that.
+/// Whether the victim of a preemption is a preemptible job.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VictimKind {
     Preemptible,
@@ -52,8 +52,8 @@ fn commit_preemption(
         cluster.admin_actor(),
         Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)),
     );
-    // Each plan replaces the scheduler's promises, so the last one below repeats them.
-    let promises = cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
+    // Each plan replaces the scheduler's holds, so the last plan below repeats them.
+    let holds = cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
     let node = cluster.join_node("contested", 1, &[]);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);
     let victim_job = cluster.submit(CompiledJob { preemptible, ..single_task_job() });
@@ -71,15 +71,18 @@ fn commit_preemption(
     let decisions = Some(PolicyDecisions { preemptions, ..Default::default() }.into());
     cluster.apply_ok(
         Actor::Leader,
-        Command::Plan(Plan { policy_decisions: decisions, promises, ..Plan::default() }),
+        Command::Plan(Plan { policy_decisions: decisions, promises: holds, ..Plan::default() }),
     );
     (node, victim)
 }
 
 /// Adds a record of every kind in `State::sharing`, for the sample state of `schema.rs`.
 pub(crate) fn populate(cluster: &mut TestCluster) {
-    let (_, victim) = commit_preemption(cluster, VictimKind::Preemptible, 1);
-    cluster.apply_ok(Actor::Leader, Command::Sharing(SharingCommand::MarkIdle(victim, Some(1))));
+    let preemptor_priority = 1;
+    let (_, victim) = commit_preemption(cluster, VictimKind::Preemptible, preemptor_priority);
+    let idle_since_ms = Some(1);
+    let mark_idle = SharingCommand::MarkIdle(victim, idle_since_ms);
+    cluster.apply_ok(Actor::Leader, Command::Sharing(mark_idle));
     let entitlement = Entitlement { weight: 2, gpu_parts: 3, cpu_milli: 4 };
     let reserve = SharingCommand::Reserve(reservation_request("course", 1, cluster).into());
     for command in [SharingCommand::SetEntitlement(WorkspaceId(0), entitlement), reserve] {
@@ -89,13 +92,13 @@ pub(crate) fn populate(cluster: &mut TestCluster) {
 
 #[test]
 fn a_preemption_needs_a_preemptible_victim_of_lower_priority() {
-    for (victim_kind, priority, is_stopped) in [
+    for (victim_kind, preemptor_priority, is_stopped) in [
         (VictimKind::Preemptible, 1, true),
         (VictimKind::NotPreemptible, 1, false),
         (VictimKind::Preemptible, 0, false),
     ] {
         let mut cluster = TestCluster::new();
-        let (_, victim) = commit_preemption(&mut cluster, victim_kind, priority);
+        let (_, victim) = commit_preemption(&mut cluster, victim_kind, preemptor_priority);
         assert_eq!(cluster.state.allocations[victim].stop_cause.is_some(), is_stopped);
     }
 }
@@ -103,7 +106,9 @@ fn a_preemption_needs_a_preemptible_victim_of_lower_priority() {
 #[test]
 fn an_unused_hold_expires_after_the_last_victim_has_stopped() {
     let mut cluster = TestCluster::new();
-    let (node, victim) = commit_preemption(&mut cluster, VictimKind::Preemptible, 1);
+    let preemptor_priority = 1;
+    let (node, victim) =
+        commit_preemption(&mut cluster, VictimKind::Preemptible, preemptor_priority);
     cluster.advance_time(2 * PREEMPTION_HOLD_MS);
     cluster.run_to_end(node, victim, ExitCause::Preempted);
     assert_eq!(cluster.state.sharing.preemptions.len(), 1);

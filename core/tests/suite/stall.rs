@@ -23,7 +23,7 @@ fn stalled_since_ms(cluster: &TestCluster, allocation: AllocationId) -> Option<u
 /// The start of the stall in each `StallChanged` event of the last command. `None` clears a stall.
 fn stall_events(cluster: &TestCluster) -> Vec<Option<u64>> {
     let events = cluster.last_events().iter().filter_map(|event| match event {
-        Event::StallChanged { stalled_since_ms: since_ms, .. } => Some(*since_ms),
+        Event::StallChanged { stalled_since_ms, .. } => Some(*stalled_since_ms),
         _ => None,
     });
     events.collect()
@@ -60,7 +60,7 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are() {
     );
     cluster.advance_time(60_000);
     cluster.report(node_b, allocation, stall_report(600_000));
-    // The gang's stall begins with that of its last node.
+    // The gang's stall begins when the last of its nodes stalls.
     let expected_since_ms = Some(first_report_at_ms + 60_000 - 600_000);
     assert_eq!(
         (stalled_since_ms(&cluster, allocation), stall_events(&cluster)),

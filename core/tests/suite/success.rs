@@ -50,7 +50,7 @@ fn a_stop_of_another_rank_overrides_exit_code_0_of_the_first_rank_in_either_orde
             }
             exits
                 .into_iter()
-                .for_each(|(node, exit)| cluster.report_exited(node, allocation, exit));
+                .for_each(|(node, exit_cause)| cluster.report_exited(node, allocation, exit_cause));
             assert_eq!(
                 task_exit_cause(&cluster, job),
                 Some(stop_cause),
@@ -72,22 +72,23 @@ fn losing_a_node_before_its_exit_overrides_exit_code_0_of_the_first_rank() {
 
 #[test]
 fn ranks_that_exit_because_the_first_rank_has_finished_do_not_change_its_success() {
-    // For ranks that it stopped, an agent reports the cause of the stop: here, the exit of rank 0.
-    for exit in [EXIT_SUCCESS, ExitCause::Exited(1), ExitCause::Signaled(6)] {
+    // For ranks that it stopped, an agent reports the cause of the stop. Here that is the exit of
+    // rank 0, so the other node may report `EXIT_SUCCESS` too.
+    for exit_cause in [EXIT_SUCCESS, ExitCause::Exited(1), ExitCause::Signaled(6)] {
         for first_node_exits_first in [true, false] {
             let (mut cluster, [first_node, other_node], job, allocation) =
                 start_gang(feature::RESULTS, SuccessRule::FirstRank);
-            let mut exits = [(first_node, EXIT_SUCCESS), (other_node, exit)];
+            let mut exits = [(first_node, EXIT_SUCCESS), (other_node, exit_cause)];
             if !first_node_exits_first {
                 exits.reverse();
             }
             exits
                 .into_iter()
-                .for_each(|(node, exit)| cluster.report_exited(node, allocation, exit));
+                .for_each(|(node, exit_cause)| cluster.report_exited(node, allocation, exit_cause));
             assert_eq!(
                 cluster.task_states(job),
                 "0:Succeeded",
-                "{exit}, rank 0 first: {first_node_exits_first}"
+                "{exit_cause}, rank 0 first: {first_node_exits_first}"
             );
         }
     }

@@ -18,7 +18,7 @@ const SMALL_JOB_BYTES: u64 = JOB_RECORD_BYTES + 2;
 fn user_id(actor: Actor) -> PrincipalId {
     match actor {
         Actor::User(user) => user,
-        other => panic!("{other:?} is no user"),
+        other => panic!("{other:?} is not a user"),
     }
 }
 
@@ -102,9 +102,9 @@ fn every_user_has_a_default_quota() {
     let dependencies: Vec<JobId> = (0..DEPENDENCIES_MAX).map(submit_large_job).collect();
     let mut submit_dependent =
         |actor| try_submit(&mut cluster, actor, held_dependent_of(&dependencies), 2);
-    let bytes_per_job =
+    let bytes_per_dependent_job =
         DEPENDENCIES_MAX as u64 * (SPEC_BYTES_MAX as u64 + JOB_RECORD_BYTES) + SMALL_JOB_BYTES;
-    let jobs_within_quota = OWNER_JOB_BYTES_MAX / bytes_per_job;
+    let jobs_within_quota = OWNER_JOB_BYTES_MAX / bytes_per_dependent_job;
     // The large jobs themselves use up the quota of one dependent job.
     for _ in 1..jobs_within_quota {
         submit_dependent(ann).unwrap();
@@ -188,7 +188,10 @@ fn finished_jobs_of_the_user_with_the_most_bytes_are_evicted_first() {
         FINISHED_JOBS_BYTES_MAX,
     );
     cluster.advance_time(1);
-    assert!(cluster.state.jobs.get(bob_job).is_some(), "although it finished first");
+    assert!(
+        cluster.state.jobs.get(bob_job).is_some(),
+        "bob's job stays although it finished first"
+    );
     assert!(
         cluster.state.jobs.get(first_ann_job).is_none()
             && cluster.state.jobs.get(second_ann_job).is_none()
@@ -206,11 +209,11 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
     cluster.cancel(small_job, None);
     // Pretend that a thousand users together have the maximum number of such finished jobs.
     cluster.should_audit = false;
-    let (&(_, finished_at_ms, _), &weight) = cluster.state.past.iter().next().unwrap();
+    let (&(_, finished_at_ms, _), &job_bytes) = cluster.state.past.iter().next().unwrap();
     for index in 0..FINISHED_JOBS_MAX as u32 {
         let owner = PrincipalId(1_000 + index % 1_000);
         let job = JobId(1_000_000 + u64::from(index));
-        cluster.state.past.insert(owner, finished_at_ms, job, weight);
+        cluster.state.past.insert(owner, finished_at_ms, job, job_bytes);
     }
     let large_job = try_submit(&mut cluster, bob, single_task_job(), 200 << 10).unwrap();
     cluster.cancel(large_job, None);
@@ -253,8 +256,9 @@ fn jobs_accepted_before_quotas_stay_even_if_they_exceed_one() {
         Actor::Leader,
         Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::USER_QUOTAS.0))),
     );
-    let usage = |cluster: &TestCluster| cluster.state.holdings.get(QuotaKey::Owner(cluster.admin));
-    assert_eq!((usage(&cluster).jobs, usage(&cluster).job_bytes), (3, 0));
+    let owner_usage =
+        |cluster: &TestCluster| cluster.state.holdings.get(QuotaKey::Owner(cluster.admin));
+    assert_eq!((owner_usage(&cluster).jobs, owner_usage(&cluster).job_bytes), (3, 0));
     let tight_quota =
         QuotaLimits { jobs: Some(1), job_bytes: Some(2_000), ..QuotaLimits::default() };
     set_quota(&mut cluster, owner_scope, tight_quota);
@@ -267,12 +271,12 @@ fn jobs_accepted_before_quotas_stay_even_if_they_exceed_one() {
         revision: 0,
         replacement: Box::new(replacement),
     });
-    assert_eq!(usage(&cluster).job_bytes, 5_000 + JOB_RECORD_BYTES);
+    assert_eq!(owner_usage(&cluster).job_bytes, 5_000 + JOB_RECORD_BYTES);
     for job in jobs {
         cluster.cancel(job, None);
     }
     assert_eq!(
-        (usage(&cluster).jobs, usage(&cluster).job_bytes, cluster.state.past.len()),
+        (owner_usage(&cluster).jobs, owner_usage(&cluster).job_bytes, cluster.state.past.len()),
         (0, 0, 3)
     );
     try_submit(&mut cluster, admin, single_task_job(), 10).unwrap();

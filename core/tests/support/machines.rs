@@ -9,6 +9,9 @@ use yard_core::provision::*;
 
 /// The hash of every machine's secret.
 pub const MACHINE_SECRET_SHA256: [u8; 32] = [3; 32];
+/// The number of CPUs that every machine reports.
+const CPU_COUNT: u64 = 4;
+const FIRST_BOOT_NUMBER: u128 = 1;
 
 /// Settings for up to 8 dedicated machines of the shape `small`: 4 CPUs, 16 GiB and 2 GPUs.
 pub fn default_provisioning(provider: PrincipalId) -> ProvisioningSettings {
@@ -44,7 +47,7 @@ pub fn default_provisioning(provider: PrincipalId) -> ProvisioningSettings {
 }
 
 /// The command that creates a managed pool or, without `should_create`, changes an existing pool.
-/// `initial_count` machines are to be ordered even without jobs.
+/// The pool then orders `initial_count` machines, even without jobs.
 pub fn configure_pool_command(
     pool_name: &str,
     should_create: bool,
@@ -65,14 +68,16 @@ pub fn configure_pool_command(
 /// The inventory of a machine with 4 CPUs and `gpu_count` GPUs. Its capabilities allow checkpoints,
 /// and let it act as an arbiter.
 pub fn machine_inventory(name: &str, gpu_count: usize) -> Inventory {
+    let peer_port = "7101";
     let capabilities =
-        [(capability::CHECKPOINT, ""), (capability::FENCING, ""), (capability::GANG, "7101")];
+        [(capability::CHECKPOINT, ""), (capability::FENCING, ""), (capability::GANG, peer_port)];
     let to_capability = |(name, details): (&str, &str)| Capability {
         name: name.into(),
         details: details.into(),
         unavailable_reason: None,
     };
-    let base_inventory = node_inventory(name, 4, &vec!["h100"; gpu_count], 1);
+    let base_inventory =
+        node_inventory(name, CPU_COUNT, &vec!["h100"; gpu_count], FIRST_BOOT_NUMBER);
     Inventory { capabilities: Some(capabilities.map(to_capability).into()), ..base_inventory }
 }
 
@@ -134,7 +139,8 @@ impl TestCluster {
     /// Orders machines of the pool's first offering.
     #[track_caller]
     pub fn order_machines(&mut self, pool: PoolId, count: u64) -> Vec<MachineId> {
-        let order = self.build_order(pool, 0, count);
+        let offering_index = 0;
+        let order = self.build_order(pool, offering_index, count);
         let first_id = order.last_machine_id.0 + 1;
         self.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         (first_id..first_id + count).map(MachineId).collect()
@@ -160,7 +166,7 @@ impl TestCluster {
             token: *token,
             secret_sha256: MACHINE_SECRET_SHA256,
             name: name.to_string(),
-            inventory: node_inventory(name, 4, &[], 1),
+            inventory: node_inventory(name, CPU_COUNT, &[], FIRST_BOOT_NUMBER),
         })
     }
 

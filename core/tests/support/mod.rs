@@ -1,5 +1,5 @@
 //! A test cluster without I/O: applies commands to a `State` as a coordinator would, and audits the
-//! state after each command. Also has builders of inventories and compiled jobs.
+//! state (`State::check`) after each command. Also has builders of inventories and compiled jobs.
 
 #![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)]
 
@@ -22,8 +22,8 @@ pub const GIB: u64 = 1 << 30;
 /// The initial difference between the wall clock and the cluster time.
 const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
-/// A request to raise the feature level. It lists no supporting coordinators, so it is accepted
-/// only if the state has none.
+/// A request to raise the feature level to `level`. It lists no supporting coordinators, so it is
+/// accepted only if the state has no coordinators.
 pub fn raise_to_level(level: u32) -> FeatureLevelRaise {
     let level = FeatureLevel(level);
     FeatureLevelRaise { level, version: "0.1.0".into(), supported_by: Default::default() }
@@ -81,12 +81,9 @@ impl TestCluster {
         };
         test_cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
         let cluster = ClusterId::from_u128(7);
-        let admin = "root-admin".to_string();
-        let initialize = ClusterCommand::Initialize {
-            cluster,
-            admin_name: admin,
-            unix_login: Some("ada".into()),
-        };
+        let admin_name = "root-admin".to_string();
+        let initialize =
+            ClusterCommand::Initialize { cluster, admin_name, unix_login: Some("ada".into()) };
         test_cluster.apply_ok(Actor::Leader, Command::Cluster(initialize));
         for level_number in 1..=level.0 {
             test_cluster.apply_ok(
@@ -311,7 +308,7 @@ impl TestCluster {
         Command::Report(NodeReport { node, reports })
     }
 
-    /// Takes the sequence number for the node's next report.
+    /// Allocates the sequence number for the node's next report.
     pub fn next_sequence(&mut self, node: NodeId) -> Sequence {
         let sequence = self.last_sequences.entry(node).or_insert(0);
         *sequence += 1;

@@ -50,8 +50,8 @@ pub(crate) enum Weakening {
 }
 
 /// How acks are delivered to the holder. An ack can only extend the holder's deadline, so immediate
-/// delivery of all acks hides no violation. It shrinks the state space, which allows more events of
-/// other kinds.
+/// delivery of all acks hides no violation. Immediate delivery shrinks the state space, so that an
+/// exploration can afford more events of other kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckDelivery {
     Immediate,
@@ -66,7 +66,7 @@ pub(crate) struct MemberState {
     pub(crate) last_ack_age: u8,
     /// The age of the start of its process.
     pub(crate) process_age: u8,
-    /// The age of the application of its current membership.
+    /// The number of steps since it applied its current membership.
     pub(crate) membership_age: u8,
     /// The highest lease that it has promised not to renew, or 0 for none.
     pub(crate) promised_lease: u8,
@@ -90,9 +90,10 @@ pub(crate) struct MemberState {
 /// An entry of the replicated log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Entry {
-    /// A change to the next membership of the world.
+    /// A change to the next entry of `World::memberships`.
     MembershipChange,
-    /// Replaces the lease that is current at this entry, which voids the promises about it.
+    /// Lifts the members' promises: replaces the current lease with a new one, to which they do not
+    /// apply.
     Lift,
     /// Marks the node `Lost` under the lease that is current at this entry. The value is the index
     /// of the membership under which the members promised.
@@ -121,7 +122,7 @@ pub(crate) struct World {
     /// The drift of the members' clocks, in milliseconds per [`STEP_MS`].
     pub(crate) member_drift_ms: i64,
     pub(crate) allows_crashes: bool,
-    /// The maximum number of `Lift` entries in the log.
+    /// The maximum number of `LiftPromises` entries in the log.
     pub(crate) lifts_max: u8,
     pub(crate) ack_delivery: AckDelivery,
     /// Whether disk writes complete, and members apply committed entries, immediately.
@@ -239,23 +240,25 @@ impl World {
         log: &[Entry],
     ) -> (LeaseGrantor, Option<PendingPromise>) {
         let applied = self.apply_log(&log[..usize::from(member_state.applied_len)]);
-        let latest_index =
+        let latest_membership_index =
             self.apply_log(&log[..usize::from(member_state.appended_len)]).membership_index;
         // The indexes of the memberships that the grantor sees as applied and as appended.
         let (applied_membership_index, appended_membership_index) = match self.weakening {
             Some(Weakening::MembershipIgnored) => (0, 0),
-            Some(Weakening::AcksUnderUnappliedMembership) => (latest_index, latest_index),
-            Some(_) | None => (applied.membership_index, latest_index),
+            Some(Weakening::AcksUnderUnappliedMembership) => {
+                (latest_membership_index, latest_membership_index)
+            }
+            Some(_) | None => (applied.membership_index, latest_membership_index),
         };
         let pending_lease = (member_state.promised_lease > member_state.promised_lease_on_disk)
             .then_some(LeaseId(member_state.promised_lease.into()));
-        let initial_index = match pending_lease {
+        let initial_membership_index = match pending_lease {
             Some(_) => member_state.pending_promise_membership,
             // The member applied its current membership after its start.
             None if member_state.membership_age < member_state.process_age => 0,
             None => applied_membership_index,
         };
-        let initial_membership = self.memberships[usize::from(initial_index)].clone();
+        let initial_membership = self.memberships[usize::from(initial_membership_index)].clone();
         let started_at_ms = self.member_clock_ms(member_state.process_age);
         let mut grantor =
             LeaseGrantor::new(MemberId(1), initial_membership, self.member_times(), started_at_ms);
@@ -268,10 +271,12 @@ impl World {
         }
         let pending_promise = pending_lease.map(|lease| {
             grantor.on_lease_applied(NODE, lease);
-            // The member did promise, so its wait had elapsed. A much later time reproduces that.
-            match grantor.on_promise_request(NODE, lease, 2 * self.member_clock_ms(0)) {
+            // The member did promise, so its wait must have elapsed. Request the promise far in the
+            // future, when that is certain.
+            let far_future_at_ms = 2 * self.member_clock_ms(0);
+            match grantor.on_promise_request(NODE, lease, far_future_at_ms) {
                 PromiseResponse::MustPersist(promise) => promise,
-                other => panic!("no intent in {member_state:?}: {other:?}"),
+                other => panic!("no pending promise in {member_state:?}: {other:?}"),
             }
         });
         if pending_lease.is_some_and(|lease| lease != applied.lease) {
@@ -284,7 +289,7 @@ impl World {
         (grantor, pending_promise)
     }
 
-    /// Replays the application of the lease, and the last ack if it is recent.
+    /// Replays that the member applied the lease, and replays its last ack if that has not expired.
     fn replay_lease(&self, grantor: &mut LeaseGrantor, member_state: &MemberState, lease: LeaseId) {
         grantor.on_lease_applied(NODE, lease);
         if member_state.last_ack_age < self.expired_age() {
@@ -366,8 +371,9 @@ impl World {
         vote
     }
 
-    /// Rebuilds the node's automaton. `previous_lease_age` is the age of the last renewal that a
-    /// majority had acknowledged when the node switched from lease 1 to lease 2.
+    /// Rebuilds the node's automaton, which holds the lease with the number `lease`.
+    /// `previous_lease_age` is the age of the last renewal that a majority had acknowledged when
+    /// the node switched from lease 1 to lease 2.
     pub(crate) fn build_holder(
         &self,
         members: &[MemberState; MEMBER_COUNT],

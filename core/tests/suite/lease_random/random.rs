@@ -1,12 +1,13 @@
 //! The random inputs of a schedule: numbers, clocks and network phases.
 
-/// The number of machines. Any subset of them may be the members of the cluster.
+/// The number of machines that can run a coordinator (a *member*). Any subset of them may be the
+/// voters.
 pub(crate) const MACHINE_COUNT: usize = 5;
 /// The minimum initial value of a boot clock. Each clock adds a random offset.
 pub(crate) const CLOCK_OFFSET_MS_MIN: u64 = 10_000_000;
 
 /// Sebastiano Vigna's splitmix64 generator: it is small, and gives the same numbers on every
-/// platform.
+/// platform. The field is the generator's state, initially the seed.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
@@ -33,7 +34,7 @@ impl Random {
     }
 }
 
-/// A boot clock: an offset, and a rate that is off by at most 0.1 %.
+/// A boot clock (`CLOCK_BOOTTIME`): an offset, and a rate that is off by at most 0.1 %.
 #[derive(Clone, Copy)]
 pub(crate) struct Clock {
     offset_ms: u64,
@@ -76,21 +77,22 @@ impl NetworkPhase {
             ..NetworkPhase::default()
         };
         let failure_pattern = random.below(6);
-        for member in 0..MACHINE_COUNT {
-            let mut is_down = |percent| random.chance(percent);
+        for machine_index in 0..MACHINE_COUNT {
+            let mut fails_with_percent = |percent| random.chance(percent);
             match failure_pattern {
                 0 => {}
-                1 => phase.is_down_to_member[member] = true,
-                2 => phase.is_down_from_member[member] = true,
-                3 => phase.is_down_to_leader[member] = is_down(50),
+                1 => phase.is_down_to_member[machine_index] = true,
+                2 => phase.is_down_from_member[machine_index] = true,
+                3 => phase.is_down_to_leader[machine_index] = fails_with_percent(50),
                 4 => {
-                    phase.is_down_to_member[member] = is_down(50);
-                    phase.is_down_from_member[member] = phase.is_down_to_member[member];
+                    phase.is_down_to_member[machine_index] = fails_with_percent(50);
+                    phase.is_down_from_member[machine_index] =
+                        phase.is_down_to_member[machine_index];
                 }
                 _ => {
-                    phase.is_down_to_member[member] = is_down(40);
-                    phase.is_down_from_member[member] = is_down(40);
-                    phase.is_down_to_leader[member] = is_down(20);
+                    phase.is_down_to_member[machine_index] = fails_with_percent(40);
+                    phase.is_down_from_member[machine_index] = fails_with_percent(40);
+                    phase.is_down_to_leader[machine_index] = fails_with_percent(20);
                 }
             }
         }

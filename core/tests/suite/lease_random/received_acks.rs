@@ -26,11 +26,12 @@ impl ReceivedAcks {
         let acked_by = self.acked_by.entry(ack.membership.id).or_default();
         acked_by.insert(ack.member);
         let has_majority = ack.membership.is_majority(|member| acked_by.contains(&member));
-        let previous = self.latest_membership.as_ref();
-        if !has_majority || previous.is_some_and(|previous| previous.id >= ack.membership.id) {
+        let previous_membership = self.latest_membership.as_ref();
+        let is_newer = previous_membership.is_none_or(|previous| previous.id < ack.membership.id);
+        if !has_majority || !is_newer {
             return false;
         }
-        let has_grown = previous.is_some_and(Membership::has_single_voter)
+        let has_grown = previous_membership.is_some_and(Membership::has_single_voter)
             && !ack.membership.has_single_voter();
         self.latest_membership = Some(ack.membership.clone());
         has_grown

@@ -81,13 +81,17 @@ struct Machine {
 /// The situations that occurred in a run.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Summary {
+    /// The node held a valid lease at some time.
     pub(crate) was_held: bool,
+    /// The node was marked `Lost`.
     pub(crate) was_lost: bool,
+    /// The node switched to a new lease after the members' promises were lifted.
     pub(crate) was_lifted: bool,
     pub(crate) restart_count: u64,
     pub(crate) membership_change_count: u64,
     /// A majority acknowledged a renewal after a restart or a membership change.
     pub(crate) was_held_after_fault: bool,
+    /// The node's ranks could still run after its lease was lost.
     pub(crate) has_violation: bool,
     /// The node's acks came from a single-member cluster, and later from a larger one.
     pub(crate) has_cluster_grown: bool,
@@ -248,13 +252,13 @@ impl Run {
         LeaseTimes::new(3_000, RENEW_INTERVAL_MS, KILL_DURATION_MS).unwrap()
     }
 
-    /// Updates the summary. It records a violation unless the holder's ranks are dead when its
-    /// lease is lost, and it never holds that lease again.
+    /// Updates the summary. Safety requires that the holder's ranks are dead when its lease is
+    /// lost, and that it never holds that lease again; anything else is a violation.
     fn update_summary(&mut self) {
         let now_ms = self.node_clock.reading_at(self.now_ms);
-        let fenced_until_ms = self.holder.deadline_ms(DeadlineKind::Fenced);
+        let fenced_deadline_at_ms = self.holder.deadline_ms(DeadlineKind::Fenced);
         self.summary.has_late_fencing |=
-            fenced_until_ms > Some(self.received_acks.latest_kill_at_ms(now_ms));
+            fenced_deadline_at_ms > Some(self.received_acks.latest_kill_at_ms(now_ms));
         if self.holder.may_start(now_ms) {
             self.summary.was_held = true;
             // More than 2 s of the 3 s lease remain only if a renewal of the last second was
@@ -323,10 +327,10 @@ impl Run {
         let times = self.member_times();
         let ignores_membership = self.has_weakening(Weakening::MembershipIgnored);
         let machine = &self.machines[machine_index];
-        let mut now_ms = machine.clock.reading_at(self.now_ms);
+        let mut started_at_ms = machine.clock.reading_at(self.now_ms);
         if self.has_weakening(Weakening::NoRestartWait) && machine.start_count > 0 {
             // Backdate the start, so that the wait after it has already elapsed.
-            now_ms -= CLOCK_OFFSET_MS_MIN / 2;
+            started_at_ms -= CLOCK_OFFSET_MS_MIN / 2;
         }
         let snapshot = apply_log(&self.log[..machine.snapshot_len], &self.memberships);
         let latest_membership_index =
@@ -334,7 +338,7 @@ impl Run {
         let membership_index = if ignores_membership { 0 } else { snapshot.membership_index };
         let membership = self.memberships[membership_index].clone();
         let mut grantor =
-            LeaseGrantor::new(MemberId(machine_index as u64), membership, times, now_ms);
+            LeaseGrantor::new(MemberId(machine_index as u64), membership, times, started_at_ms);
         if !self.has_weakening(Weakening::PromiseForgotten) {
             grantor.load_promises(machine.promises_on_disk.iter().copied());
         }
@@ -436,7 +440,8 @@ impl Run {
         }
     }
 
-    /// Acts as the leader: sends the node its lease, proposes, and requests promises.
+    /// Acts as the leader: sends the node its current lease, proposes the outcome of the vote, and
+    /// requests promises.
     fn act_as_leader(&mut self) {
         let AppliedLog { lease, lost_lease, .. } =
             apply_log(&self.log[..self.committed_len], &self.memberships);
@@ -515,6 +520,7 @@ impl Run {
                     ack.sent_at_ms = self.holder.create_renewal(now_ms).sent_at_ms;
                 }
                 if self.has_weakening(Weakening::OneAck) {
+                    // Each ack names a distinct membership in which its sender is the only voter.
                     let id = MembershipId(LogIndex(100 + ack.member.0));
                     ack.membership = Membership::new(id, [ack.member]);
                 }
@@ -547,9 +553,9 @@ impl Run {
             }
             Event::Promised(mut promise) => {
                 if self.has_weakening(Weakening::MembershipIgnored) {
-                    promise.membership = self.memberships
-                        [apply_log(&self.log, &self.memberships).membership_index]
-                        .id;
+                    let latest_membership_index =
+                        apply_log(&self.log, &self.memberships).membership_index;
+                    promise.membership = self.memberships[latest_membership_index].id;
                 }
                 self.vote.on_promise(&promise);
             }

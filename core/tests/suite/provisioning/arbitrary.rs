@@ -16,7 +16,8 @@ pub(crate) fn add_pools(cluster: &mut TestCluster) {
 }
 
 /// Derives a command about services, pools or machines, and its actor, from random bytes.
-/// `kind_seed` selects the kind of command, and `target_seed` its service, pool or machine.
+/// `kind_seed` selects the kind of command, `target_seed` its service, pool or machine, and the
+/// other two seeds its remaining fields.
 pub(crate) fn provisioning_command(
     cluster: &TestCluster,
     [kind_seed, target_seed, first_seed, second_seed]: [u8; 4],
@@ -24,7 +25,8 @@ pub(crate) fn provisioning_command(
     let state = &cluster.state;
     let pick_index = |len: usize| usize::from(target_seed) % len.max(1);
     let service_entry = state.services.iter().nth(pick_index(state.services.len()));
-    let service = service_entry.map_or(PrincipalId(77), |(id, _)| *id);
+    let unknown_service = PrincipalId(77);
+    let service = service_entry.map_or(unknown_service, |(id, _)| *id);
     let pool =
         state.managed_pools.iter().nth(pick_index(state.managed_pools.len())).map(|(id, _)| *id);
     let live_machines = &state.machine_index.live;
@@ -52,23 +54,16 @@ pub(crate) fn provisioning_command(
             (cluster.admin_actor(), arbitrary_pool_command(service, first_seed, second_seed))
         }
         (3..=5, Some(pool), _) => {
-            let order = cluster.build_order(pool, 0, u64::from(first_seed % 4));
+            let offering_index = 0;
+            let machine_count = u64::from(first_seed % 4);
+            let order = cluster.build_order(pool, offering_index, machine_count);
             as_leader(ProvisionCommand::Order(Box::new(order)))
         }
         (6..=8, _, Some(_)) => (Actor::Bearer, cluster.join_command(machine_id)),
-        (9..=11, _, Some(Machine { node: Some(node), name, evacuation_number, .. })) => {
-            let evacuation = (first_seed > 64)
-                .then_some(Evacuation { number: *evacuation_number, unsaved: None });
-            let boot_id = BootId::from_u128(u128::from(second_seed / 128) + 1);
-            let inventory = Inventory {
-                boot_id,
-                evacuation,
-                ..machine_inventory(name, usize::from(second_seed % 4))
-            };
-            (
-                Actor::Node(*node),
-                Command::Node(NodeCommand::UpdateInventory { node: *node, inventory }),
-            )
+        (9..=11, _, Some(machine @ Machine { node: Some(node), .. })) => {
+            let inventory = arbitrary_inventory(machine, first_seed, second_seed);
+            let update = NodeCommand::UpdateInventory { node: *node, inventory };
+            (Actor::Node(*node), Command::Node(update))
         }
         (12..=17, _, Some(machine)) => {
             let observations = [first_seed, second_seed]
@@ -87,17 +82,25 @@ pub(crate) fn provisioning_command(
             as_admin(ProvisionCommand::DeleteUnknown(service, generate_machine_name("gpu", 99)))
         }
         (21, ..) if first_seed > 128 => as_admin(ProvisionCommand::ConfirmDeleted(machine_id)),
-        (21, ..) => (
-            Actor::Leader,
-            Command::Cluster(ClusterCommand::RotateArbiters {
-                persisted_set_number: state.rolls.number,
-            }),
-        ),
+        (21, ..) => {
+            let persisted_set_number = state.rolls.number;
+            let rotate = ClusterCommand::RotateArbiters { persisted_set_number };
+            (Actor::Leader, Command::Cluster(rotate))
+        }
         (24, Some(pool), _) => {
             as_admin(arbitrary_budget_command(pool, cluster.workspace, first_seed, second_seed))
         }
         _ => as_leader(ProvisionCommand::Drain { machine: machine_id, reason, drain_policy }),
     }
+}
+
+/// A machine's inventory, which may report a new boot, a completed evacuation, or other GPUs.
+fn arbitrary_inventory(machine: &Machine, first_seed: u8, second_seed: u8) -> Inventory {
+    let evacuation = (first_seed > 64)
+        .then_some(Evacuation { number: machine.evacuation_number, unsaved: None });
+    let boot_id = BootId::from_u128(u128::from(second_seed / 128) + 1);
+    let gpu_count = usize::from(second_seed % 4);
+    Inventory { boot_id, evacuation, ..machine_inventory(&machine.name, gpu_count) }
 }
 
 fn arbitrary_pool_command(service: PrincipalId, first_seed: u8, second_seed: u8) -> Command {

@@ -31,11 +31,10 @@ fn cloud_with_two_shapes_in_two_zones() -> CloudFixture {
 fn a_capacity_error_backs_off_one_offering_and_doubles_once_per_round_of_orders() {
     let mut cloud = cloud_with_two_shapes_in_two_zones();
     for expected_s in [30, 60, 120, 240, 480, 900, 900] {
-        let orders = [3, 1].map(|count| cloud.cluster.order_machines(cloud.pool, count));
-        orders
-            .concat()
-            .into_iter()
-            .for_each(|id| fail_creation(&mut cloud, id, ProviderFailureKind::Capacity));
+        let ids_by_order = [3, 1].map(|count| cloud.cluster.order_machines(cloud.pool, count));
+        for id in ids_by_order.concat() {
+            fail_creation(&mut cloud, id, ProviderFailureKind::Capacity);
+        }
         assert_eq!(remaining_backoffs_s(&cloud), [expected_s, 0, 0, 0]);
         let early_order =
             ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, 0, 1)));
@@ -56,7 +55,9 @@ fn a_capacity_error_backs_off_one_offering_and_doubles_once_per_round_of_orders(
 fn a_quota_backs_off_all_zones_of_a_shape_and_initial_machines_are_ordered_again() {
     let mut cloud = cloud_with_two_shapes_in_two_zones();
     let settings = cloud.managed_pool().settings.clone();
-    cloud.cluster.apply_ok(cloud.cluster.admin_actor(), reconfigure_command("gpu", settings, 2));
+    let initial_count = 2;
+    let reconfigure = reconfigure_command("gpu", settings, initial_count);
+    cloud.cluster.apply_ok(cloud.cluster.admin_actor(), reconfigure);
     let ids = cloud.cluster.order_machines(cloud.pool, 3);
     assert_eq!(cloud.managed_pool().initial_remaining, 0);
     fail_creation(&mut cloud, ids[1], ProviderFailureKind::Quota);
@@ -145,6 +146,7 @@ fn repeated_errors_keep_their_last_boot_logs_and_evict_no_other_error() {
         first_error.reason,
         PhaseReason::CreateFailed(provider_error(ProviderFailureKind::Invalid))
     );
+    // The 32 equal errors occupy only three entries, each with a boot log.
     assert_eq!(
         (later_errors.len(), later_errors.iter().map(|entry| entry.count).sum::<u32>()),
         (3, 32)

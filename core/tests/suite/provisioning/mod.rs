@@ -47,7 +47,8 @@ impl CloudFixture {
     fn settings_command(&self, change: impl FnOnce(&mut ProvisioningSettings)) -> Command {
         let mut settings = self.managed_pool().settings.clone();
         change(&mut settings);
-        reconfigure_command("gpu", settings, 0)
+        let initial_count = 0;
+        reconfigure_command("gpu", settings, initial_count)
     }
 
     fn order_machine(&mut self) -> MachineId {
@@ -57,7 +58,8 @@ impl CloudFixture {
     /// Orders a machine, and boots it with 2 GPUs.
     fn add_ready_machine(&mut self) -> (MachineId, NodeId) {
         let id = self.order_machine();
-        (id, self.cluster.boot_machine(id, 2))
+        let gpu_count = 2;
+        (id, self.cluster.boot_machine(id, gpu_count))
     }
 
     fn drain(&mut self, machine: MachineId, drain_policy: RunningJobs) {
@@ -90,9 +92,8 @@ impl CloudFixture {
 
     /// The work that the provider would receive now.
     fn provider_work(&self) -> ProviderWork {
-        provider_work(&self.cluster.state, self.provider, |machine| {
-            machine.token.to_string().into()
-        })
+        let fake_join_token = |machine: &Machine| machine.token.to_string().into();
+        provider_work(&self.cluster.state, self.provider, fake_join_token)
     }
 
     /// Applies a command of the administrator that must be refused, and returns the message.

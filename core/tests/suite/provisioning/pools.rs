@@ -52,15 +52,16 @@ fn a_queue_keeps_its_capacity_order_if_a_change_omits_it() {
 fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
-    let user = cloud.provider;
+    let service = cloud.provider;
     let grants = vec![Grant { workspace: None, role: Role::Admin }];
-    let promote = Command::Access(AccessCommand::SetUser { user, unix_login: None, grants });
-    assert!(cloud.refusal_message(promote).starts_with("service cloud is not a user"));
+    let grant_admin_role =
+        Command::Access(AccessCommand::SetUser { user: service, unix_login: None, grants });
+    assert!(cloud.refusal_message(grant_admin_role).starts_with("service cloud is not a user"));
     let other_provider = Actor::User(cloud.cluster.add_provider("other"));
-    let created = Observation::Created(cloud.machine(id).name.clone());
+    let created_observation = Observation::Created(cloud.machine(id).name.clone());
     let rejection = cloud.cluster.apply_refused(
         other_provider,
-        Command::Provision(ProvisionCommand::Observe(vec![created])),
+        Command::Provision(ProvisionCommand::Observe(vec![created_observation])),
     );
     assert!(matches!(rejection, Rejection::NotAllowed(_)));
     let shape_error =
@@ -93,7 +94,11 @@ fn pools_and_services_are_removed_only_when_they_have_no_machines() {
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), remove_pool);
     assert_eq!(cloud.provider_work().deleted_machines, [cloud.machine(id).name.clone()]);
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), remove_service);
-    assert_ne!(cloud.cluster.add_provider("cloud"), cloud.provider, "old certificates name the id");
+    assert_ne!(
+        cloud.cluster.add_provider("cloud"),
+        cloud.provider,
+        "ids are not reused, since old certificates contain them"
+    );
 }
 
 #[test]
@@ -174,8 +179,9 @@ fn bad_settings_are_refused_with_field_and_value() {
         assert!(message.starts_with(expected), "{message}");
     }
     let should_create = true;
-    let too_many_initial =
-        configure_pool_command("new", should_create, default_provisioning(cloud.provider), 9);
+    let initial_count = 9;
+    let settings = default_provisioning(cloud.provider);
+    let too_many_initial = configure_pool_command("new", should_create, settings, initial_count);
     assert!(cloud.refusal_message(too_many_initial).starts_with("initial: 9 is more than"));
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
@@ -243,6 +249,7 @@ fn auto_amounts_of_an_empty_pool_follow_its_shape() {
     let auto_memory_bytes = |cloud: &CloudFixture| {
         cloud.cluster.state.pools[cloud.pool].amounts_of(&group).memory_bytes
     };
+    // The shape has 16 GiB and 2 GPUs. A job with one GPU gets 15/16 of half of the memory.
     assert_eq!(auto_memory_bytes(&cloud), 15 * GIB / 2);
     let (id, node) = cloud.add_ready_machine();
     cloud.cluster.update_inventory(node, |inventory| inventory.amounts.memory_bytes = 8 * GIB);

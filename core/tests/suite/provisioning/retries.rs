@@ -88,12 +88,12 @@ fn a_manual_eviction_still_uses_a_retry() {
 fn a_reclaim_uses_no_retry_regardless_of_how_it_is_detected() {
     let mut cloud = cloud_with_spot_pool();
     let job = submit_job_without_retries(&mut cloud, 1);
-    for source in ["provider", "lease", "notice", "shutdown"] {
+    for detected_by in ["provider", "lease", "notice", "shutdown"] {
         let (id, node, allocation) = start_on_new_machine(&mut cloud, job);
         let kind = NoticeKind::Gone;
         let name = "Preempt".into();
         let notice = Some(NoticeReport { kind, name, starts_in_ms: 30_000, drain_lead_ms: 60_000 });
-        let warning = match source {
+        let warning = match detected_by {
             "notice" => Some(NodeCommand::SetNotice { node, notice }),
             "shutdown" => Some(NodeCommand::ShuttingDown { node, duration_ms: 30_000 }),
             _ => None,
@@ -101,14 +101,14 @@ fn a_reclaim_uses_no_retry_regardless_of_how_it_is_detected() {
         if let Some(warning) = warning {
             cloud.cluster.apply_ok(Actor::Node(node), Command::Node(warning));
             cloud.cluster.report_exited(node, allocation, ExitCause::PlannedEvent);
-        } else if source == "lease" {
+        } else if detected_by == "lease" {
             cloud.cluster.mark_lost(node);
             assert_requeued_for_free(&cloud, job);
         }
         cloud.report_reclaimed(id);
         assert_requeued_for_free(&cloud, job);
         cloud.cluster.observe(id, Observation::Deleted);
-        assert!(cloud.cluster.state.nodes.is_empty(), "{source}");
+        assert!(cloud.cluster.state.nodes.is_empty(), "{detected_by}");
         // The third early loss opens the circuit breaker, so wait until it allows orders again.
         cloud.cluster.advance_time(yard_core::limits::BREAKER_PAUSE_MS);
     }

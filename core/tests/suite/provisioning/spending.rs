@@ -11,8 +11,8 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// The cost of one machine of the test's shape for one minute, in millionths of the currency.
 const MICROS_PER_MINUTE: u64 = 60_000;
 
-/// The minutes of machine time in each row of the cost table, as `pool/workspace
-/// total=busy+idle+boot`.
+/// The minutes of machine time in each row of the cost table, formatted as `pool/workspace
+/// total=busy+idle+boot`. The workspace is empty for time that is charged to the pool.
 fn cost_rows(cloud: &CloudFixture) -> Vec<String> {
     let state = &cloud.cluster.state;
     let render_row = |(key, cost): (&CostKey, &Cost)| {
@@ -29,7 +29,8 @@ fn total_cost_micros(cloud: &CloudFixture) -> u64 {
     state.costs_at(state.clock).rows_since(UNDATED_DAY).map(|(_, cost)| cost.time.cost_micros).sum()
 }
 
-/// Whether an exhausted budget stops the running jobs.
+/// Values for the `stops_jobs` argument of `set_budget`: whether an exhausted budget stops the
+/// running jobs.
 const STOPS_JOBS: bool = true;
 const KEEPS_JOBS: bool = false;
 
@@ -66,7 +67,7 @@ impl CloudFixture {
     }
 }
 
-/// Waits until midnight UTC.
+/// Advances the clock to the next midnight UTC.
 fn start_new_day(cloud: &mut CloudFixture) {
     // Apply a tick first, so that the state's clock is current.
     cloud.cluster.advance_time(0);
@@ -159,10 +160,10 @@ fn raising_the_feature_level_keeps_the_earlier_cost() {
     let provider = cluster.add_provider("cloud");
     let pool = cluster.add_managed_pool("gpu", default_provisioning(provider));
     let mut cloud = CloudFixture { cluster, provider, pool };
-    let (deleted_machine, _) = cloud.add_ready_machine();
+    let (machine_to_delete, _) = cloud.add_ready_machine();
     cloud.add_ready_machine();
     cloud.cluster.advance_time(10 * MINUTE_MS);
-    cloud.force_delete(deleted_machine, PhaseReason::Operator);
+    cloud.force_delete(machine_to_delete, PhaseReason::Operator);
     assert_eq!(cloud.cluster.state.spending, Spending::default());
     let raise = ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::BUDGETS.0));
     cloud.cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
