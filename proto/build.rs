@@ -72,7 +72,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Rewrites the unary methods to use `src/unary.rs`. Tonic has no option for that.
+/// Rewrites the generated unary methods to call the shared code in `src/unary.rs`. Tonic has no
+/// option for that.
 fn share_unary_code(generated: &str) -> String {
     const CODEC: &str = "tonic_prost::ProstCodec::default()";
     assert!(generated.contains(CODEC), "tonic's generated code has changed");
@@ -93,23 +94,27 @@ fn implement_unary_requests(descriptors: &FileDescriptorSet) -> String {
     let messages = descriptors.file.iter().flat_map(|file| &file.message_type);
     let has_request_id =
         |message: &&DescriptorProto| message.field.iter().any(|field| field.name() == "request_id");
-    let writes: Vec<&str> = messages.filter(has_request_id).map(DescriptorProto::name).collect();
+    let requests_with_id: Vec<&str> =
+        messages.filter(has_request_id).map(DescriptorProto::name).collect();
     let mut code = String::new();
     for service in descriptors.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
             if method.client_streaming() || method.server_streaming() {
                 continue;
             }
-            let request = method.input_type().trim_start_matches(".yard.v1.");
-            let response = method.output_type().trim_start_matches(".yard.v1.");
+            let request_type = method.input_type().trim_start_matches(".yard.v1.");
+            let response_type = method.output_type().trim_start_matches(".yard.v1.");
             let path = format!("/yard.v1.{}/{}", service.name(), method.name());
-            let request_id =
-                if writes.contains(&request) { "Some(&mut self.request_id)" } else { "None" };
+            let request_id_expression = if requests_with_id.contains(&request_type) {
+                "Some(&mut self.request_id)"
+            } else {
+                "None"
+            };
             code += &format!(
-                "impl UnaryRequest for crate::v1::{request} {{
-                    type Response = crate::v1::{response};
+                "impl UnaryRequest for crate::v1::{request_type} {{
+                    type Response = crate::v1::{response_type};
                     const PATH: &str = {path:?};
-                    fn request_id_mut(&mut self) -> Option<&mut Bytes> {{ {request_id} }}
+                    fn request_id_mut(&mut self) -> Option<&mut Bytes> {{ {request_id_expression} }}
                 }}\n"
             );
         }

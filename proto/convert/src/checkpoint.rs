@@ -47,20 +47,22 @@ pub(super) fn with_checkpoint_and_tracker(
     let mut required_capabilities =
         job.compiled.shape.selector.required_capabilities.iter().flatten();
     settings.per_task = required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
-    let can_check_sharing = |assignment: &Assignment| {
+    let can_check_shared_storage = |assignment: &Assignment| {
         let node = state.nodes.get(assignment.node);
         node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT_RESUME))
     };
-    settings.checks_sharing =
-        allocation.assignments.len() > 1 && allocation.assignments.iter().all(can_check_sharing);
+    settings.checks_sharing = allocation.assignments.len() > 1
+        && allocation.assignments.iter().all(can_check_shared_storage);
     // Tasks that report checkpoints form no chains, so only the first task matters.
     let last_checkpoint =
         allocation.chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task));
-    let recorded_at =
+    let last_recorded_at =
         last_checkpoint.map_or(job.submitted_at, |checkpoint| checkpoint.committed_at);
-    // The first incarnation is 1. The number of a later one is the Unix time of its restore.
+    // The first incarnation is 1. The number of a later one is the Unix time of its restore, in
+    // seconds.
     let restored_at_s = u64::from(state.incarnation.0);
-    settings.restored = restored_at_s > 1 && recorded_at.wall_ms / 1_000 <= restored_at_s;
+    let was_cluster_restored = restored_at_s > 1;
+    settings.restored = was_cluster_restored && last_recorded_at.wall_ms / 1_000 <= restored_at_s;
     if let Some(checkpoint) = last_checkpoint {
         settings.resume = Some((checkpoint.uri.clone(), checkpoint.step));
         settings.previous = checkpoint.fallback.clone();

@@ -17,7 +17,7 @@ use yard_proto::v1::{self, limit_scope::What as ScopeKind};
 
 const MIB_BYTES: u128 = 1 << 20;
 
-/// Converts a queue, with its current usage and its quotas.
+/// Converts a queue, with its current usage (`held`) and its quotas (`limit`, `limit_each_owner`).
 #[must_use]
 pub fn queue_to_proto(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
     v1::Queue {
@@ -92,7 +92,8 @@ pub fn queue_config_from_proto(
     })
 }
 
-/// Converts a pool. The caller fills in its setup, provisioning and image status.
+/// Converts a pool. The API calls the resources of its smallest node its `floor`. The caller fills
+/// in its setup, provisioning and image status.
 #[must_use]
 pub fn pool_to_proto(state: &State, id: PoolId, pool: &Pool) -> v1::Pool {
     let mount_to_proto = |mount: &PoolMount| v1::PoolMount {
@@ -140,7 +141,8 @@ pub fn pool_config_from_proto(
     Ok(PoolConfig { volumes: mounts, ..PoolConfig::from_proto(settings) })
 }
 
-/// Converts a workspace, with its current usage and its quota.
+/// Converts a workspace, with its current usage (`held`), its quota (`limit`), and the number of
+/// its experiments, volumes and secrets (`holds`).
 #[must_use]
 pub fn workspace_to_proto(state: &State, id: WorkspaceId, workspace: &Workspace) -> v1::Workspace {
     v1::Workspace {
@@ -168,6 +170,7 @@ pub fn experiment_to_proto(
     }
 }
 
+/// The API calls required mounts `needs`, and volumes `mounts`.
 impl ToProto for PoolConfig {
     type Proto = v1::PoolSettings;
 
@@ -203,7 +206,7 @@ impl FromProto<&v1::PoolSettings> for PoolConfig {
         let fence_ms = settings.fence_ms;
         let isolation = IsolationClass::from_number("isolation", settings.isolation).ok();
         let image = settings.image.clone();
-        let preload = settings.preload.clone().map(|preload| preload.references);
+        let preload_images = settings.preload.clone().map(|images| images.references);
         PoolConfig {
             description,
             lease_ms,
@@ -212,7 +215,7 @@ impl FromProto<&v1::PoolSettings> for PoolConfig {
             fence_ms,
             isolation,
             image,
-            preload_images: preload,
+            preload_images,
             networks: settings
                 .networks
                 .clone()
@@ -264,13 +267,13 @@ impl FromProto<&v1::HolderLimit> for QuotaLimits {
 /// Converts a quota scope, and replaces its id with a name.
 #[must_use]
 pub fn quota_scope_to_proto(state: &State, scope: QuotaScope) -> v1::LimitScope {
-    let kind = match scope {
+    let scope_kind = match scope {
         QuotaScope::Queue(id) => ScopeKind::Queue(queue_name(state, id)),
         QuotaScope::Workspace(id) => ScopeKind::Workspace(workspace_name(state, id)),
         QuotaScope::Owner(id) => ScopeKind::Owner(user_name(state, id)),
         QuotaScope::EachOwner(id) => ScopeKind::EachOwnerInQueue(queue_name(state, id)),
     };
-    v1::LimitScope { what: Some(kind) }
+    v1::LimitScope { what: Some(scope_kind) }
 }
 
 /// Converts the quota scope of a request, and resolves its name.

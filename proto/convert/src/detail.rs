@@ -17,15 +17,15 @@ use yard_core::launch::{self, DataSources, Endpoint, LaunchSpec, MountSpec, Netw
 use yard_core::state::{Allocation, Assignment, Job, SecretName, State};
 use yard_proto::internal::{Desired, Detail, DetailTask, GangNode, PackedGang, TaskParameter};
 
-/// The total size of the details in one message. It leaves space for the largest desired set, and 1
-/// MiB for the encoding overhead.
+/// The maximum total size of the details in one message. It leaves space for the largest desired
+/// set, and 1 MiB for the encoding overhead.
 const DETAILS_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX - PAYLOAD_BYTES_MAX - (1 << 20);
 
 /// A job's spec, parsed once for all of its assignments.
 #[derive(Clone, Debug)]
 pub struct ParsedSpec {
-    /// `None` if this version cannot parse the spec. An agent of the later version that wrote it
-    /// may still be able to run the job.
+    /// `None` if this version cannot parse the spec, because a later version wrote it. An agent of
+    /// that version may still be able to run the job.
     spec: Option<JobSpec>,
     /// The spec as JSON, for older agents that do not read launch specs.
     legacy_json: String,
@@ -58,12 +58,12 @@ pub struct GangLayout {
 impl GangLayout {
     /// Computes the layout of a running attempt.
     #[must_use]
-    pub fn new(state: &State, allocation: &Allocation, parsed: &ParsedSpec) -> GangLayout {
+    pub fn new(state: &State, allocation: &Allocation, parsed_spec: &ParsedSpec) -> GangLayout {
         let shape: &TaskShape = state.shapes.get(allocation.request_shape);
         let rank_ranges = rank_ranges(Some(shape), &allocation.assignments);
         let node_ids: Vec<NodeId> =
             allocation.assignments.iter().map(|assignment| assignment.node).collect();
-        let network = choose_network(state, &node_ids, parsed.spec.as_ref());
+        let network = choose_network(state, &node_ids, parsed_spec.spec.as_ref());
         let nodes = rank_ranges
             .iter()
             .zip(&network.routes)
@@ -94,7 +94,7 @@ pub fn build_detail(
     state: &State,
     node: NodeId,
     id: AssignmentId,
-    parsed: &ParsedSpec,
+    parsed_spec: &ParsedSpec,
     layout: &GangLayout,
 ) -> Option<Detail> {
     let allocation = state.allocations.get(id.allocation)?;
@@ -136,7 +136,7 @@ pub fn build_detail(
         owner: or_empty(owner.map(|owner| &*owner.name)),
         unix_login: or_empty(owner.and_then(|owner| owner.unix_login.as_deref())),
         launch: compile_launch_spec(
-            parsed,
+            parsed_spec,
             &layout.nodes,
             gang_template,
             &sources,
@@ -149,7 +149,7 @@ pub fn build_detail(
         })
         .and_then(|launch| launch.to_payload().ok())
         .unwrap_or_default(),
-        spec: parsed.legacy_json.clone(),
+        spec: parsed_spec.legacy_json.clone(),
         group_name: group_name(shape, assignment.group_index),
         node_rank: u32::try_from(node_rank).ok()?,
         gang: Vec::new(),
@@ -158,19 +158,20 @@ pub fn build_detail(
         gpu_parts_each: assignment.gpus.parts.into(),
         amounts: Some((&assignment.amounts).into()),
         task_count: job.tasks.range().len,
-        tasks: chain_tasks(job, parsed.spec.as_ref(), &allocation.chain),
+        tasks: chain_tasks(job, parsed_spec.spec.as_ref(), &allocation.chain),
         time_limit_ms: job.compiled.time_limit_ms,
         egress: crate::egress::egress_restrictions(state, node, &layout.node_ids),
     })
 }
 
 /// Whether the previous attempt exited with a nonzero code, as ranks do if they cannot reach each
-/// other.
+/// other. The next attempt then runs the preflight check, which tests the network between its
+/// nodes.
 fn previous_attempt_exited_nonzero(job: &Job, chain: &Chain) -> bool {
-    let first_run = chain.0.first().and_then(|link| job.tasks.within(link.tasks).next());
-    let cause = first_run.and_then(|(_, status)| status.cause);
-    // A failed preflight check has another cause, so the attempt after it runs without the check:
-    // some jobs need no network.
+    let first_tasks = chain.0.first().and_then(|link| job.tasks.within(link.tasks).next());
+    let cause = first_tasks.and_then(|(_, status)| status.cause);
+    // A failed preflight check has another exit cause, so the attempt after it runs without the
+    // check. That lets a job that needs no network succeed.
     cause.is_some_and(|cause| matches!(cause, ExitCause::Exited(code) if code != 0))
 }
 
@@ -183,7 +184,7 @@ fn can_run_preflight(gang: &[GangNode]) -> bool {
 /// Compiles the launch spec for one node of the gang. `gang_template` has everything but the nodes.
 /// Returns `None` on failure; the agent then compiles the job's spec itself, and reports the error.
 fn compile_launch_spec(
-    parsed: &ParsedSpec,
+    parsed_spec: &ParsedSpec,
     gang_nodes: &[GangNode],
     gang_template: launch::Gang<'_>,
     sources: &DataSources<'_>,
@@ -197,7 +198,8 @@ fn compile_launch_spec(
     });
     let nodes: Vec<launch::GangNode<'_>> = nodes.collect();
     let gang = launch::Gang { nodes: &nodes, ..gang_template };
-    let launch = parsed.spec.as_ref().and_then(|spec| launch::compile(spec, &gang, sources).ok());
+    let launch =
+        parsed_spec.spec.as_ref().and_then(|spec| launch::compile(spec, &gang, sources).ok());
     launch.map(|launch| LaunchSpec {
         locality: job.compiled.locality.clone(),
         ..launch::with_pool_volumes(launch, pool_volumes)
@@ -216,9 +218,9 @@ fn with_image_pins_and_login(
     image.previous_digest = state.previous_image_digest(id.allocation);
     if let (None, Ok(Reference::Registry(registry_image))) = (&image.login, image.reference.parse())
     {
-        let has_cluster_login =
+        let has_cluster_credentials =
             state.secrets.contains(&SecretName::of_registry(&registry_image.host));
-        image.login = has_cluster_login.then_some(launch::ImageLogin::Cluster);
+        image.login = has_cluster_credentials.then_some(launch::ImageLogin::Cluster);
     }
     launch
 }
@@ -291,10 +293,11 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTa
     let indices = TaskIndices::for_job(&job.compiled);
     let mut entries = Vec::new();
     for link in &chain.0 {
-        for (run, status) in job.tasks.within(link.tasks) {
-            // The ranges of user indices cover the run's positions in order, without gaps.
-            let mut next_position = run.first;
-            for user_range in indices.to_user_ranges(run) {
+        for (status_range, status) in job.tasks.within(link.tasks) {
+            // The ranges of user indices cover the positions of `status_range` in order, without
+            // gaps.
+            let mut next_position = status_range.first;
+            for user_range in indices.to_user_ranges(status_range) {
                 let positions = TaskRange { first: next_position, len: user_range.len };
                 next_position = next_position.saturating_add(user_range.len);
                 let new_entry = |positions: TaskRange, first_user_index: u32| DetailTask {

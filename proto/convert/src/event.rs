@@ -10,8 +10,9 @@ use yard_core::event::Event;
 use yard_core::state::State;
 use yard_proto::v1::{self, event::What as EventBody};
 
-/// Converts an event to the bodies of its messages. An event about tasks gives one per contiguous
-/// range of user indices, an internal event none, and any other event one.
+/// Converts an event to the bodies of its messages: one per contiguous range of user indices (the
+/// task indices that users see) for an event about tasks, none for an internal event, and otherwise
+/// one.
 ///
 /// `state` is the state after the command. Only names and indices are read from it, so a later
 /// state gives the same result for objects that still exist.
@@ -74,12 +75,12 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
                 step: *step,
             })
         }
-        Event::StallChanged { job, task, attempt, stalled_since_ms: since_ms } => {
+        Event::StallChanged { job, task, attempt, stalled_since_ms } => {
             EventBody::Silence(v1::SilenceChanged {
                 job_id: job.0,
                 tasks: single_task_range(job, task),
                 attempt: attempt.0,
-                since_cluster_ms: *since_ms,
+                since_cluster_ms: *stalled_since_ms,
             })
         }
     };

@@ -63,12 +63,14 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         granted_cluster_ms: summary.granted_at_ms,
         nodes_held: first_node_names(state, &summary.nodes),
         nodes_held_count: u32::try_from(summary.nodes.len()).unwrap_or(u32::MAX),
+        // The API calls a stalled attempt "silent".
         silent_attempts: u32::try_from(summary.stalled_since_ms.len()).unwrap_or(u32::MAX),
         silent_cluster_ms: summary.stalled_since_ms.iter().min().copied(),
         cancelled_by: cancellation
             .map_or(String::new(), |cancellation| state.name_of_actor(cancellation.cancelled_by)),
         cancel_reason: cancellation
             .map_or(String::new(), |cancellation| cancellation.reason.to_string()),
+        // How long ranks keep running on a partitioned node.
         cut_off_ms: state.partition_survival_ms(compiled, job.queue),
         checkpoint: crate::checkpoint::latest_checkpoint(job),
         image_digests: image_digests(job),
@@ -96,13 +98,11 @@ fn or_empty(name: Option<&str>) -> String {
     name.unwrap_or_default().to_string()
 }
 
-/// The minimum number of GPUs of one task, in ten-thousandths.
+/// The minimum number of GPUs of one task, in ten-thousandths of a GPU.
 fn gpu_parts_min(compiled: &CompiledJob) -> u64 {
     let group_gpu_parts = |(group_index, group): (usize, &Group)| {
-        group
-            .gpus
-            .parts()
-            .saturating_mul((*compiled.running_node_range(group_index).start()).into())
+        let nodes_min = *compiled.running_node_range(group_index).start();
+        group.gpus.parts().saturating_mul(nodes_min.into())
     };
     compiled.shape.groups.iter().enumerate().map(group_gpu_parts).fold(0, u64::saturating_add)
 }

@@ -4,15 +4,15 @@ pub(crate) use yard_common::limits::*;
 
 // --- Assignments -----------------------------------------------------------------------------
 
-/// The size of a launch spec: the job's commands and variables, and those that its launcher adds.
-/// It is part of an assignment's detail.
+/// The maximum size of a launch spec: the job's commands and variables, and those that its launcher
+/// adds. The launch spec is part of an assignment's `Detail` message.
 pub(crate) const LAUNCH_BYTES_MAX: usize = 1024 * 1024;
 
 // --- Wire ------------------------------------------------------------------------------------
 
-/// The number of nodes that a job's summary lists by name; further ones are only counted.
+/// The maximum number of nodes that a job's summary lists by name; further ones are only counted.
 pub(crate) const SUMMARY_NODES_MAX: usize = 8;
-/// The size of each string that describes a service instance; a longer one is rejected.
+/// The maximum size of each string that describes a service instance; a longer one is rejected.
 pub(crate) const INSTANCE_TEXT_BYTES_MAX: usize = 1_024;
 
 const _: () = assert!(SPEC_BYTES_MAX + LAUNCH_BYTES_MAX < DETAIL_BYTES_MAX);

@@ -10,9 +10,9 @@ const METADATA_KEYS: [&str; 4] = ["yard-allocation", "yard-group", "yard-node", 
 /// Identifies both ends of a gang link, in the call that opens it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkCall {
-    /// The target assignment.
+    /// The assignment at the receiving end of the link.
     pub assignment: AssignmentId,
-    /// The node of the target assignment.
+    /// The node of that assignment.
     pub node: NodeId,
     /// The position of the caller in the gang.
     pub node_rank: u32,

@@ -47,8 +47,8 @@ pub fn machine_to_proto(
     let (reason, error) = machine.reason.as_ref().map(reason_to_proto).unwrap_or_default();
     let display_state = machine_state(state, machine);
     let idle_since_ms = machine.idle_since_ms.filter(|_| display_state == MachineState::Idle);
-    // Without a meter, wall times are derived from cluster time, and so are off by any time during
-    // which no coordinator ran.
+    // A machine's meter records its wall times. Without a meter, they are derived from cluster
+    // time, and so are off by any time during which no coordinator ran.
     let meter = machine.meter.clone().unwrap_or_else(|| Meter {
         ordered_wall_ms: wall_ms(machine.ordered_at_ms, now),
         created_wall_ms: machine.created_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
@@ -154,7 +154,7 @@ pub fn machine_error_to_proto(entry: &PoolError, with_boot_log: bool) -> v1::Mac
 
 /// Converts the reason for a reboot or removal, with the provider's error if it has one.
 pub(crate) fn reason_to_proto(reason: &PhaseReason) -> (MachineReason, Option<v1::ProviderError>) {
-    let kind = match reason {
+    let machine_reason = match reason {
         PhaseReason::CreateFailed(error) => {
             return (MachineReason::CreateFailed, Some(error.to_proto()));
         }
@@ -170,7 +170,7 @@ pub(crate) fn reason_to_proto(reason: &PhaseReason) -> (MachineReason, Option<v1
         PhaseReason::Stopped => MachineReason::Stopped,
         PhaseReason::KeptTooLong => MachineReason::KeptTooLong,
     };
-    (kind, None)
+    (machine_reason, None)
 }
 
 impl ToProto for ProviderError {

@@ -14,20 +14,21 @@ use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// Converts a managed pool at the cluster time `now_ms`, with only the fields that lists have.
-/// Returns `None` if the pool is not managed.
+/// Converts a managed pool at the cluster time `now_ms`. Sets only the fields that a list of pools
+/// includes. Returns `None` if the pool is not managed.
 #[must_use]
 pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
     let pool = state.managed_pools.get(&id)?;
-    let mut counts = BTreeMap::<i32, u32>::new();
+    let mut machine_counts = BTreeMap::<i32, u32>::new();
     let mut hourly_micros = 0_u64;
     for (_, machine) in state.machines_of(id) {
-        *counts.entry(machine_state(state, machine).into()).or_default() += 1;
+        *machine_counts.entry(machine_state(state, machine).into()).or_default() += 1;
         // A machine costs nothing until its VM is created.
         let price = machine.created_at_ms.and(machine.hourly_price_micros);
         hourly_micros = hourly_micros.saturating_add(price.unwrap_or(0));
     }
-    let counts = counts.into_iter().map(|(state, count)| v1::MachineCount { state, count });
+    let machine_counts =
+        machine_counts.into_iter().map(|(state, count)| v1::MachineCount { state, count });
     let instance = state.services.get(&pool.settings.provider).and_then(|service| {
         service.active_instance.as_ref().map(|instance| v1::ProviderInstance {
             host: instance.host.to_string(),
@@ -53,7 +54,7 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
         budget_keys.into_iter().filter_map(|key| budget_to_proto(state, key, state.clock.wall_ms));
     Some(v1::ManagedPool {
         settings: Some(provisioning_to_proto(state, &pool.settings)),
-        machines: counts.collect(),
+        machines: machine_counts.collect(),
         shapes: shapes.map(|(choice, info)| shape_status(state, id, choice, info)).collect(),
         instance,
         backoffs: pool
@@ -114,6 +115,7 @@ fn provisioning_to_proto(state: &State, settings: &ProvisioningSettings) -> v1::
         capacity: settings.capacity_type.to_proto().into(),
         min: settings.machines_min,
         max: settings.machines_max,
+        // In the API, `running` is the policy for running jobs when a machine is drained.
         running: settings.drain_policy.to_proto().into(),
         idle_ms: settings.idle_timeout_ms,
         boot_timeout_ms: settings.boot_timeout_ms,
@@ -141,7 +143,7 @@ pub fn provisioning_from_proto(
             fallback_price_micros: choice.fallback_price_micros,
         })
     };
-    let capacity = Capacity::from_number_or_default("capacity", settings.capacity)?;
+    let capacity_type = Capacity::from_number_or_default("capacity", settings.capacity)?;
     Ok(ProvisioningSettings {
         provider,
         shapes: settings
@@ -150,7 +152,7 @@ pub fn provisioning_from_proto(
             .map(shape_from_proto)
             .collect::<Result<_, ConvertError>>()?,
         zones: settings.zones.iter().map(|zone| zone.as_str().into()).collect(),
-        capacity_type: capacity,
+        capacity_type,
         machines_min: settings.min,
         machines_max: settings.max,
         drain_policy: RunningJobs::from_number_or_default("running", settings.running)?,
@@ -161,7 +163,7 @@ pub fn provisioning_from_proto(
             .map(Into::into),
         create_accounts: settings.create_accounts,
         fallback_capacity_type: Some(Capacity::Dedicated)
-            .filter(|fallback| settings.on_demand_fallback && *fallback != capacity),
+            .filter(|fallback| settings.on_demand_fallback && *fallback != capacity_type),
         unsaved_data_timeout_ms: settings.keep_limit.and_then(|limit| limit.for_ms),
     })
 }

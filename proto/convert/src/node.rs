@@ -11,7 +11,8 @@ use yard_core::command::{Capability, Condition, MissingCapabilityReason, capabil
 use yard_core::state::{Cordon, DrainedGpu, Leftover, Node, Notice, State};
 use yard_proto::v1::{self, NodeCondition};
 
-/// Converts a node, with its assignments, spares, leftovers and capabilities.
+/// Converts a node, with its assignments (`shares`), spares, leftovers and capabilities. A leftover
+/// is an assignment of a finished attempt that still holds resources.
 ///
 /// `heartbeat_age_ms` is the time since its last heartbeat, if this coordinator knows it.
 #[must_use]
@@ -51,16 +52,21 @@ pub fn node_to_proto(
             ..v1::NodeShare::default()
         });
     }
+    // A node that accepts work is reserved for each gang under repair in which it has survived.
     let repairs = state.repairs.iter().filter(|_| node.accepts_work(state.now_ms()));
-    // Only the nodes matter here, so any group index will do for the spares.
-    let repairs =
-        repairs.filter(|(_, repair)| repair.surviving_nodes(0).any(|(survivor, _)| survivor == id));
+    // Only the node ids matter here, so the group index of the spares is arbitrary.
+    let spare_group_index = 0;
+    let repairs = repairs.filter(|(_, repair)| {
+        repair.surviving_nodes(spare_group_index).any(|(survivor, _)| survivor == id)
+    });
     message.reserved_for_job_ids = repairs.map(|(task, _)| task.job.0).collect();
     message.reserved_for_job_ids.dedup();
     message.leftovers = node
         .leftovers
         .iter()
-        .map(|(id, resources)| leftover_to_proto(node, id.allocation, id.group, resources))
+        .map(|(assignment, leftover)| {
+            leftover_to_proto(node, assignment.allocation, assignment.group, leftover)
+        })
         .collect();
     let capability_to_proto = |capability: &Capability| v1::NodeCapability {
         name: capability.name.to_string(),
@@ -192,7 +198,7 @@ fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec
     conditions
 }
 
-/// The encoded size of a node's detailed report, in bytes.
+/// The encoded size of a node's detailed hardware and software report, in bytes.
 #[must_use]
 pub fn node_details_bytes(details: &v1::NodeFacts) -> usize {
     prost::Message::encoded_len(details)

@@ -47,8 +47,8 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
 #[must_use]
 pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
     let work_queue = job.work_queue.as_ref()?;
-    let (recent_items, elapsed_ms) = work_queue
-        .recent_rate(job.finished_at.map_or(now_ms, |finished_at| finished_at.cluster_ms));
+    let end_at_ms = job.finished_at.map_or(now_ms, |finished_at| finished_at.cluster_ms);
+    let (recent_items, elapsed_ms) = work_queue.recent_rate(end_at_ms);
     Some(v1::BatchStatus {
         items: work_queue.item_count,
         done: work_queue.finished_items,

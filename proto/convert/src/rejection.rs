@@ -30,7 +30,7 @@ impl ToProto for Rejection {
     type Proto = Refused;
 
     fn to_proto(&self) -> Refused {
-        let refused = Refused::new(status_code(self), self.code(), self.to_string());
+        let refusal = Refused::new(status_code(self), self.code(), self.to_string());
         match self {
             Rejection::NotFound(object)
             | Rejection::AlreadyExists(object)
@@ -39,19 +39,19 @@ impl ToProto for Rejection {
             | Rejection::QueueClosed(object)
             | Rejection::Revoked(object)
             | Rejection::WrongState(object, _)
-            | Rejection::InUse(object, _) => refused.with("object", object),
+            | Rejection::InUse(object, _) => refusal.with("object", object),
             Rejection::LimitReached { detail, limit } => {
-                refused.with("what", detail.key()).with("limit", limit)
+                refusal.with("what", detail.key()).with("limit", limit)
             }
-            Rejection::InvalidArgument { field, .. } => refused.with("field", field),
+            Rejection::InvalidArgument { field, .. } => refusal.with("field", field),
             Rejection::FeatureLevelTooLow { required, current } => {
-                refused.with("needed", required).with("have", current)
+                refusal.with("needed", required).with("have", current)
             }
-            Rejection::StaleLeader => refused.retry_after(0),
+            Rejection::StaleLeader => refusal.retry_after(0),
             Rejection::NotAllowed(_)
             | Rejection::DoesNotFit(_)
             | Rejection::BadToken
-            | Rejection::BreaksInvariant => refused,
+            | Rejection::BreaksInvariant => refusal,
         }
     }
 }

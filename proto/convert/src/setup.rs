@@ -120,8 +120,8 @@ impl FromProto<internal::SetupId> for SetupId {
 }
 
 /// Builds the setup message for an agent that has the setup `agent_setup_id`. It includes the
-/// script only if the pool's setup differs. The caller fills in the path checks and the feature
-/// level.
+/// script only if the pool's setup differs. The caller fills in the path checks (`looks`) and the
+/// feature level.
 #[must_use]
 pub fn setup_message_for_agent(pool: &Pool, agent_setup_id: SetupId) -> internal::PoolSetup {
     let is_outdated = agent_setup_id != pool.setup_id;
@@ -135,8 +135,8 @@ pub fn setup_message_for_agent(pool: &Pool, agent_setup_id: SetupId) -> internal
     }
 }
 
-/// The default image that a pool's nodes check. Empty if there is none, or if it is a file on one
-/// of the pool's volumes, which only jobs can see.
+/// The default image whose availability a pool's nodes check. Empty if there is none, or if it is a
+/// file on one of the pool's volumes, which only jobs can see.
 #[must_use]
 pub fn image_to_check(pool: &Pool) -> &str {
     let image = pool.settings.image.as_deref().unwrap_or_default();

@@ -75,7 +75,7 @@ pub fn budgets_with_spending(
         .collect()
 }
 
-/// Converts the event of a budget that has reached another level.
+/// Converts the event that a budget's level (ok, warning or exhausted) has changed.
 #[must_use]
 pub fn budget_change_to_proto(state: &State, change: &BudgetChange) -> v1::BudgetChanged {
     v1::BudgetChanged {
@@ -110,6 +110,7 @@ pub fn cost_report(
             && (request.workspace.is_empty() || *key.workspace == *request.workspace)
     };
     let costs = state.costs_at(now);
+    // Old costs lose their date, and are kept as one sum under `UNDATED_DAY`.
     let mut undated_time = MachineTime::default();
     let mut sums: BTreeMap<RowKey<'_>, Cost> = BTreeMap::new();
     for (key, cost) in

@@ -43,19 +43,19 @@ impl TaskIndices {
             return vec![positions];
         }
         let mut user_ranges = Vec::new();
-        let mut range_start: TaskIndex = 0;
+        let mut start_position: TaskIndex = 0;
         for range in &self.user_ranges {
-            // These four values are positions.
-            let range_end = range_start.saturating_add(range.len);
-            let overlap_start = positions.first.max(range_start);
-            let overlap_end = positions.end().min(range_end);
+            // The overlap is in positions, too.
+            let end_position = start_position.saturating_add(range.len);
+            let overlap_start = positions.first.max(start_position);
+            let overlap_end = positions.end().min(end_position);
             if overlap_start < overlap_end {
                 user_ranges.push(TaskRange {
-                    first: range.first + (overlap_start - range_start),
+                    first: range.first + (overlap_start - start_position),
                     len: overlap_end - overlap_start,
                 });
             }
-            range_start = range_end;
+            start_position = end_position;
         }
         user_ranges
     }
@@ -75,19 +75,19 @@ impl TaskIndices {
         }
         // User indices are sorted, so the tasks within a range have consecutive positions.
         let mut positions: Option<TaskRange> = None;
-        let mut range_position: TaskIndex = 0;
+        let mut start_position: TaskIndex = 0;
         for range in &self.user_ranges {
             let overlap_start = user_range.first.max(range.first);
             let overlap_end = user_range.end().min(range.end());
             if overlap_start < overlap_end {
-                let first = range_position + (overlap_start - range.first);
+                let first = start_position + (overlap_start - range.first);
                 let len = overlap_end - overlap_start;
                 positions = Some(match positions {
                     Some(previous) => TaskRange { len: previous.len + len, ..previous },
                     None => TaskRange { first, len },
                 });
             }
-            range_position = range_position.saturating_add(range.len);
+            start_position = start_position.saturating_add(range.len);
         }
         positions
     }

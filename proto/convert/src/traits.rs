@@ -12,7 +12,7 @@ pub trait ToProto {
     fn to_proto(&self) -> Self::Proto;
 }
 
-/// A core type that can be built from any message of type `M`.
+/// A core type that can be built from a message of type `M`, without errors.
 pub trait FromProto<M> {
     /// Converts the message. Limits are not checked here.
     #[must_use]

@@ -8,7 +8,7 @@ use yard_core::state::{Principal, QuotaKey, State};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// Converts a user, with their current usage and their quota.
+/// Converts a user, with their current usage (`held`) and their quota (`limit`).
 #[must_use]
 pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
     v1::User {
@@ -24,7 +24,7 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
         }
         .into(),
         sso_subject: user.sso_subject().unwrap_or_default().into(),
-        sso_needs_link: user.sso.is_some() && user.sso_subject().is_none()
+        sso_needs_link: (user.sso.is_some() && user.sso_subject().is_none())
             || state.has_other_issuer(user),
         held: Some(state.holdings.get(QuotaKey::Owner(id)).to_proto()),
         limit: state.holdings.quota(QuotaScope::Owner(id)).map(ToProto::to_proto),
@@ -34,8 +34,7 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
 fn grant_to_proto(state: &State, grant: &Grant) -> v1::Grant {
     let workspace = grant.workspace.map(|id| match state.workspaces.get(id) {
         Some(workspace) => workspace.name.to_string(),
-        // An empty name means all workspaces, so a grant in a removed workspace is shown with the
-        // id.
+        // An empty name would mean all workspaces, so a removed workspace is shown as its id.
         None => id.to_string(),
     });
     let mut message = v1::Grant { workspace: workspace.unwrap_or_default(), role: 0 };

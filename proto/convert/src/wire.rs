@@ -221,8 +221,8 @@ pub struct ForwardedCommandReply {
     /// The result of applying the command.
     #[n(1)]
     pub outcome: Result<Reply, Rejection>,
-    /// The message of a rejection's detail, whose own encoding holds only the key. Earlier versions
-    /// neither send nor read it.
+    /// The human-readable message of a rejection's `Detail`, whose own encoding holds only a stable
+    /// key. Earlier versions neither send nor read this field.
     #[n(2)]
     rejection_message: Option<String>,
 }
@@ -232,8 +232,8 @@ impl ForwardedCommandReply {
     #[must_use]
     pub fn new(index: LogIndex, mut outcome: Result<Reply, Rejection>) -> ForwardedCommandReply {
         let detail = outcome.as_mut().err().and_then(Rejection::detail_mut);
-        let message = detail.map(|detail| detail.to_string());
-        ForwardedCommandReply { index, outcome, rejection_message: message }
+        let rejection_message = detail.map(|detail| detail.to_string());
+        ForwardedCommandReply { index, outcome, rejection_message }
     }
 
     /// Returns the outcome, with the leader's message restored in a rejection.

@@ -90,10 +90,10 @@ fn every_payload_round_trips() {
     };
     assert_round_trips(&inventory);
     let command = Command::Cluster(ClusterCommand::Tick);
-    let request = Some(RequestId::from_u128(6));
+    let request_id = Some(RequestId::from_u128(6));
     assert_round_trips(&ForwardedCommand {
         actor: Actor::User(PrincipalId(2)),
-        request_id: request,
+        request_id,
         command,
     });
     let not_found = Rejection::NotFound(Object::Job(JobId(9)));
@@ -101,8 +101,8 @@ fn every_payload_round_trips() {
     assert_round_trips(&ForwardedCommandReply::new(LogIndex(5), Ok(Reply::Job(JobId(9)))));
     let leader = LeaderId { term: 2, member: MemberId(1) };
     assert_round_trips(&LeaseSweep { leader, promise_requests: vec![(node, lease)] });
-    let membership = MembershipId(LogIndex(4));
-    let promise = Promise { member: MemberId(2), node, lease, membership };
+    let membership_id = MembershipId(LogIndex(4));
+    let promise = Promise { member: MemberId(2), node, lease, membership: membership_id };
     let votes =
         vec![LeaseVote::Promised(promise), LeaseVote::NotPromised { node, heartbeat_age_ms: 12 }];
     assert_round_trips(&LeaseSweepReply {

@@ -1,5 +1,5 @@
-//! Tests of gRPC errors: each rejection has a status code and an error code, and a client decodes
-//! the refusal that the server sent.
+//! Tests of gRPC errors, which the code calls refusals (`Refused`): each rejection has a status
+//! code and an error code, and a client decodes the refusal that the server sent.
 
 use prost::Message;
 use std::collections::BTreeSet;
@@ -50,14 +50,14 @@ fn every_rejection() -> Vec<(Rejection, Code)> {
 fn every_rejection_reaches_the_client() {
     let mut error_codes = BTreeSet::new();
     for (rejection, status_code) in every_rejection() {
-        let refused = rejection.to_proto();
-        assert_eq!(refused.code, status_code, "{rejection:?}");
-        assert_eq!(refused.reason, rejection.code().to_string());
-        assert_eq!(refused.message, rejection.to_string());
+        let refusal = rejection.to_proto();
+        assert_eq!(refusal.code, status_code, "{rejection:?}");
+        assert_eq!(refusal.reason, rejection.code().to_string());
+        assert_eq!(refusal.message, rejection.to_string());
         error_codes.insert(rejection.code());
-        let status = Status::from(refused.clone());
-        assert_eq!((status.code(), status.message()), (status_code, &*refused.message));
-        assert_eq!(Refused::read(&status), refused);
+        let status = Status::from(refusal.clone());
+        assert_eq!((status.code(), status.message()), (status_code, &*refusal.message));
+        assert_eq!(Refused::read(&status), refusal);
     }
     assert_eq!(error_codes.len(), every_rejection().len(), "each has a code of its own");
     assert!(error_codes.contains(&ErrorCode::Revoked));
@@ -65,8 +65,8 @@ fn every_rejection_reaches_the_client() {
 
 #[test]
 fn metadata_and_retry_delay_reach_the_client() {
-    let refused = Rejection::LimitReached { detail: Detail::from_key("jobs"), limit: 7 }.to_proto();
-    let received = Refused::read(&Status::from(refused.retry_after(1_500)));
+    let refusal = Rejection::LimitReached { detail: Detail::from_key("jobs"), limit: 7 }.to_proto();
+    let received = Refused::read(&Status::from(refusal.retry_after(1_500)));
     assert_eq!(received.metadata["what"], "jobs");
     assert_eq!(received.metadata["limit"], "7");
     assert_eq!(received.retry_after_ms, Some(1_500));
@@ -75,13 +75,13 @@ fn metadata_and_retry_delay_reach_the_client() {
 #[test]
 fn a_conversion_error_names_the_field_or_object() {
     let error = ConvertError::Missing { field: "scope" };
-    let refused = Refused::from(&error);
-    assert_eq!((refused.code, &*refused.reason), (Code::InvalidArgument, "Y2006"));
-    assert_eq!(refused.metadata["field"], "scope");
+    let refusal = Refused::from(&error);
+    assert_eq!((refusal.code, &*refusal.reason), (Code::InvalidArgument, "Y2006"));
+    assert_eq!(refusal.metadata["field"], "scope");
     let error = ConvertError::NoSuch { what: "queue", name: "fast".into() };
-    let refused = Refused::from(&error);
-    assert_eq!((refused.code, &*refused.reason), (Code::NotFound, "Y2001"));
-    assert_eq!(refused.message, "there is no queue \"fast\"");
+    let refusal = Refused::from(&error);
+    assert_eq!((refusal.code, &*refusal.reason), (Code::NotFound, "Y2001"));
+    assert_eq!(refusal.message, "there is no queue \"fast\"");
 }
 
 #[test]
@@ -140,9 +140,9 @@ fn no_refusal_is_too_long_for_a_client() {
     problems.insert(0, v1::Problem { value: "v".repeat(9_000), ..new_problem("Y1003", 90) });
     problems.push(new_problem("Y1002", 91));
     for text in ["short", &"Überlänge ".repeat(2_000)] {
-        let refused = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, text);
+        let refusal = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, text);
         let list = v1::ProblemList { problems: problems.clone(), left_out: 3 };
-        let status = Status::from(Refused { problems: Some(list), ..refused.retry_after(5) });
+        let status = Status::from(Refused { problems: Some(list), ..refusal.retry_after(5) });
         assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
         let received = Refused::read(&status);
         assert_eq!((&*received.reason, received.retry_after_ms), ("Y2006", Some(5)));

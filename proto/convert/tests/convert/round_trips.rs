@@ -139,8 +139,9 @@ proptest! {
 
     #[test]
     fn ids_round_trip(value in any::<u128>()) {
-        let request = RequestId::from_u128(value);
-        prop_assert_eq!(convert::request_id(&convert::request_id_bytes(request)), Ok(request));
+        let request_id = RequestId::from_u128(value);
+        let request_id_bytes = convert::request_id_bytes(request_id);
+        prop_assert_eq!(convert::request_id(&request_id_bytes), Ok(request_id));
         let token = TokenId::from_u128(value);
         prop_assert_eq!(convert::token_id(&convert::token_id_bytes(token)), Ok(token));
         let cluster = ClusterId::from_u128(value);
@@ -188,7 +189,8 @@ proptest! {
     ) {
         let yaml = format!("command: 'true'\narray: '{text}'\n");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
-        let compiled = yard_core::compile::compile(&spec, &yard_core::compile::CompileContext::EMPTY);
+        let context = yard_core::compile::CompileContext::EMPTY;
+        let compiled = yard_core::compile::compile(&spec, &context);
         let indices = TaskIndices::for_job(&compiled);
         // Without gaps, positions equal user indices, and so need not start at 0.
         let first_position = compiled.tasks().first;

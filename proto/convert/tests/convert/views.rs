@@ -43,7 +43,8 @@ impl TestCluster {
         cluster
     }
 
-    /// Builds an assignment's detail with an unpacked gang, and asserts that both forms agree.
+    /// Builds an assignment's detail for an older agent, which needs `gang` instead of
+    /// `packed_gang`. Asserts that both forms agree.
     fn unpacked_detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::Detail> {
         let job = self.state.allocations[id.allocation].job;
         let parsed_spec = ParsedSpec::parse(&self.state.jobs[job]);
@@ -62,8 +63,8 @@ impl TestCluster {
         let leader = LeaderId { term: 1, member: MemberId(1) };
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: 1_800_000_000_000 + self.now_ms };
         let index = LogIndex(self.state.applied.0 + 1);
-        let request = Some(RequestId::from_u128(index.0.into()));
-        let envelope = Envelope { actor, leader, stamp, request_id: request };
+        let request_id = Some(RequestId::from_u128(index.0.into()));
+        let envelope = Envelope { actor, leader, stamp, request_id };
         let applied = self.state.apply(index, &envelope, &command);
         self.last_events = applied.events;
         applied.reply.unwrap_or_else(|rejection| panic!("{command:?} was refused: {rejection}"))
@@ -108,7 +109,7 @@ impl TestCluster {
     fn submit(&mut self, yaml: &str) -> JobId {
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let context = CompileContext::EMPTY;
-        let submit = JobSubmission {
+        let submission = JobSubmission {
             workspace: WorkspaceId(0),
             queue: QueueId(0),
             experiment: Some("digits".into()),
@@ -116,7 +117,7 @@ impl TestCluster {
             compiled: CompiledJob { required_paths: None, ..compile(&spec, &context) },
             spec: spec.to_json().into(),
         };
-        let command = Command::Job(JobCommand::Submit(Box::new(submit)));
+        let command = Command::Job(JobCommand::Submit(Box::new(submission)));
         match self.apply_ok(Actor::User(PrincipalId(0)), command) {
             Reply::Job(job) => job,
             other => panic!("{other:?}"),
@@ -125,10 +126,10 @@ impl TestCluster {
 
     /// Runs and commits one round of the scheduler, and returns the new allocations.
     fn schedule(&mut self) -> Vec<AllocationId> {
-        let policy = SchedulerInputs::default();
+        let inputs = SchedulerInputs::default();
         let view = self.state.clone();
         let cache = &mut Cache::default();
-        let round = plan(cache, &view, self.now_ms, &policy, WorkBudget::UNLIMITED);
+        let round = plan(cache, &view, self.now_ms, &inputs, WorkBudget::UNLIMITED);
         match self.apply_ok(Actor::Leader, Command::Plan(round.plan)) {
             Reply::Planned { placements } => placements.into_iter().map(Result::unwrap).collect(),
             other => panic!("{other:?}"),
@@ -296,11 +297,11 @@ fn details_that_do_not_fit_with_the_desired_set_are_sent_first() {
     let messages =
         yard_convert::detail::desired_set_messages(&desired_set, vec![detail; 5]).unwrap();
     // For each message: whether it lacks the desired set, and the number of its details.
-    let layout: Vec<_> = messages
+    let message_summaries: Vec<_> = messages
         .iter()
         .map(|message| (message.payload.is_empty(), message.details.len()))
         .collect();
-    assert_eq!(layout, [(true, 2), (true, 2), (false, 1)]);
+    assert_eq!(message_summaries, [(true, 2), (true, 2), (false, 1)]);
     let without_details =
         yard_convert::detail::desired_set_messages(&desired_set, Vec::new()).unwrap();
     assert_eq!(without_details.len(), 1);
@@ -335,8 +336,8 @@ fn tasks_are_reported_by_user_index() {
         detail.tasks.iter().map(|task| (task.tasks.unwrap().first, task.shown_first)).collect();
     assert_eq!(tasks, [(0, 0), (1, 8)], "the chain has half of the tasks");
 
-    // The first task of the chain runs while the second waits. It then fails, and is reported with
-    // its exit cause.
+    // The first task of the chain runs while the second waits. The first then fails, and is
+    // reported with its exit cause.
     let chain = cluster.state.allocations[allocation].chain.clone();
     cluster.report(node, allocation, ReportKind::Started(chain.slice(0, 1)));
     let attempts = yard_convert::current_attempts(
