@@ -67,14 +67,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .emit_rerun_if_changed(false)
         .compile_fds(all_descriptors)?;
     for path in ["yard.v1.rs", "yard.internal.v1.rs"].map(|name| out_dir.join(name)) {
-        std::fs::write(&path, share_unary_code(&std::fs::read_to_string(&path)?))?;
+        std::fs::write(&path, use_shared_unary_code(&std::fs::read_to_string(&path)?))?;
     }
     Ok(())
 }
 
 /// Rewrites the generated unary methods to call the shared code in `src/unary.rs`. Tonic has no
 /// option for that.
-fn share_unary_code(generated: &str) -> String {
+fn use_shared_unary_code(generated: &str) -> String {
     const CODEC: &str = "tonic_prost::ProstCodec::default()";
     assert!(generated.contains(CODEC), "tonic's generated code has changed");
     // Each method creates its codec, and then makes one call with it.

@@ -230,7 +230,7 @@ async fn load_or_create_request(
     let scan_options = inventory::Options {
         data_dir: options.data_dir.clone(),
         address: options.node_address.clone(),
-        program: None,
+        yard_executable: None,
         labels: options.labels.clone(),
         fake_gpu_count: options.fake_gpu_count,
         node_name: options.node_name.clone(),
@@ -239,7 +239,7 @@ async fn load_or_create_request(
         memory_reserve: None,
         resource_overrides: options.resource_overrides,
         boot_id_override: None,
-        job_path: crate::driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
+        job_search_path: crate::driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
         peer_port: Err("the agent has not started yet".into()),
         shared_dir: None,
         volume_programs: Vec::new(),
@@ -388,7 +388,7 @@ fn store_identity(
     }
     identity.save(node_files.directory()).map_err(NodeFilesError::from)?;
     let roster = response.members.as_ref().and_then(Roster::from_message).unwrap_or_default();
-    node_files.save_members(&roster.to_file())?;
+    node_files.save_coordinators(&roster.to_file())?;
     node_files.save_inventory(&join_file.inventory)?;
     let node_file = NodeIdentityFile {
         cluster,

@@ -178,7 +178,10 @@ fn kill_round(remaining_assignments: &mut Vec<RemainingAssignment>) -> usize {
         assignment.had_live_shim
             || assignment.orphans.as_ref().is_some_and(Orphans::has_found_processes)
     };
-    remaining_assignments.extract_if(.., RemainingAssignment::kill).filter(had_processes).count()
+    remaining_assignments
+        .extract_if(.., RemainingAssignment::kill_processes)
+        .filter(had_processes)
+        .count()
 }
 
 impl RemainingAssignment {
@@ -187,7 +190,7 @@ impl RemainingAssignment {
     }
 
     /// Kills the shim or, once the shim is dead, its orphans. Returns true if no process remains.
-    fn kill(&mut self) -> bool {
+    fn kill_processes(&mut self) -> bool {
         if is_shim_alive(&self.shim_dir) {
             self.had_live_shim = true;
             if let Some(pid) = shim_pid(&self.shim_dir) {

@@ -89,7 +89,7 @@ pub const ACCOUNT_IDS_MAX: usize = 4_096;
 pub const REPORTS_PER_BATCH_MAX: usize = 64;
 /// Bytes of launch specs and other assignment details that may arrive before their desired set; a
 /// control stream that sends more is closed.
-pub const DETAILS_AHEAD_BYTES_MAX: usize = 128 * 1024 * 1024;
+pub const EARLY_DETAILS_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Concurrent data calls of one user, out of [`DATA_CALLS_MAX`]. A data call is a request for logs,
 /// files or an exec session.
 pub const DATA_CALLS_USER_MAX: usize = 64;

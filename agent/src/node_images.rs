@@ -8,7 +8,7 @@ use yard_agent_images as images;
 use yard_agent_images::{
     BlobPiece, BlobStream, ImageFailure, Images, PeerSource, RegistryCredentials,
 };
-use yard_common::image::{Digest, Reference, Remote};
+use yard_common::image::{Digest, Reference, RegistryImage};
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{FetchBlobRequest, RegistryLoginRequest, TreeSource};
 use yard_runtime::tls::ClientTls;
@@ -33,7 +33,7 @@ pub(crate) async fn pull_shared_image(
 pub(crate) async fn shared_credentials(
     images: &Images,
     cluster: &Cluster,
-    image: &Remote,
+    image: &RegistryImage,
 ) -> Result<Option<RegistryCredentials>, ImageFailure> {
     match images.settings.helper_for(image, None) {
         Some(helper) => helper.fetch_credentials().await.map(Some),

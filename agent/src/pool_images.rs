@@ -107,11 +107,13 @@ impl PoolImagePreloader {
 
     async fn check_image(&self, reference: &Reference) -> Result<(), ImageFailure> {
         let remote = match reference {
-            Reference::File(file) => return images::check_file(&self.images, file).await,
+            Reference::File(file) => {
+                return images::check_image_file_exists(&self.images, file).await;
+            }
             Reference::Registry(remote) => remote,
         };
         let credentials = shared_credentials(&self.images, &self.cluster, remote).await?;
-        match images::check_remote(&self.images, remote, credentials).await {
+        match images::check_registry_has_image(&self.images, remote, credentials).await {
             // The workspaces that use the pool may have access through their own credential
             // helpers.
             Err(ImageFailure { blame: Blame::Credentials, .. })

@@ -29,14 +29,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{mpsc, watch};
-use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_base::node_files::{NodeFiles, NodeFilesError, NodeIdentityFile};
 use yard_common::id::NodeId;
 use yard_runtime::fd_limit;
 use yard_runtime::files::{DirectoryLock, FileError};
 use yard_runtime::identity::{Identity, Principal};
 use yard_runtime::sd_notify::ServiceManager;
-use yard_runtime::shutdown::{Outcome, Signal, Signals, TokioTasks};
+use yard_runtime::shutdown::{Signal, Signals, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::TlsError;
 
 /// How long Tokio tasks may take to stop.
@@ -97,15 +97,15 @@ pub enum ServiceError {
         /// The task's name.
         name: &'static str,
         /// How it exited.
-        outcome: Outcome,
+        outcome: TokioTaskOutcome,
     },
 }
 
-fn describe_outcome(outcome: &Outcome) -> String {
+fn describe_outcome(outcome: &TokioTaskOutcome) -> String {
     match outcome {
-        Outcome::Returned => "exited unexpectedly".into(),
-        Outcome::Panicked(message) => format!("panicked: {message}"),
-        Outcome::Aborted => "was aborted".into(),
+        TokioTaskOutcome::Returned => "exited unexpectedly".into(),
+        TokioTaskOutcome::Panicked(message) => format!("panicked: {message}"),
+        TokioTaskOutcome::Aborted => "was aborted".into(),
     }
 }
 
@@ -178,7 +178,7 @@ impl RunningAgent {
     /// Whether the node currently holds a lease from a majority of the coordinators.
     #[must_use]
     pub fn holds_lease(&self) -> bool {
-        id_if_held_now(&self.shared.lease.borrow()).is_some()
+        lease_id_if_unexpired(&self.shared.lease.borrow()).is_some()
     }
 
     /// Whether the driver, on which all Tokio tasks depend, responds.
@@ -199,8 +199,8 @@ impl RunningAgent {
                 Some(exited_task) = self.maintenance_task.next_finished() => {
                     match exited_task.outcome {
                         // This Tokio task returns normally if there are no cloud notices to watch.
-                        Outcome::Returned => continue,
-                        Outcome::Panicked(_) | Outcome::Aborted => exited_task,
+                        TokioTaskOutcome::Returned => continue,
+                        TokioTaskOutcome::Panicked(_) | TokioTaskOutcome::Aborted => exited_task,
                     }
                 }
             };
@@ -285,7 +285,7 @@ pub struct AgentFailure(FailureCause);
 #[derive(Debug)]
 enum FailureCause {
     Fatal(FatalError),
-    TaskExited { name: &'static str, outcome: Outcome },
+    TaskExited { name: &'static str, outcome: TokioTaskOutcome },
 }
 
 /// Runs an agent until a signal stops it or it fails.

@@ -17,11 +17,12 @@ pub(crate) fn report(args: &ReportArgs) -> Result<u8, Failure> {
         let checkpoint = args.checkpoint.as_deref().zip(args.step);
         result = call::report(Report {
             checkpoint,
-            progress: args.progress,
+            is_making_progress: args.progress,
             wait_for_publish: args.wait,
         })
         .and(result);
     }
-    let to_failure = |ReportError { exit, message, hint }| Failure::new(exit, message, hint);
+    let to_failure =
+        |ReportError { exit_code: exit, message, hint }| Failure::new(exit, message, hint);
     result.map(|()| 0).map_err(to_failure)
 }

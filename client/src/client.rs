@@ -198,16 +198,19 @@ impl Client {
         loop {
             let (address, channel, coordinator_count) = self.current_coordinator()?;
             let status = match timeout(self.shared.try_timeout, call(channel.clone())).await {
-                Ok(Ok(response)) => match self.observe_incarnation(response.metadata()) {
-                    Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
-                    None => {
-                        if self.has_newer_roster(&response) {
-                            self.refresh_roster(channel).await;
+                Ok(Ok(response)) => {
+                    match self.record_incarnation_or_return_stale(response.metadata()) {
+                        Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
+                        None => {
+                            if self.has_newer_roster(&response) {
+                                self.refresh_roster(channel).await;
+                            }
+                            return Ok(response.into_inner());
                         }
-                        return Ok(response.into_inner());
                     }
-                },
-                Ok(Err(status)) => match self.observe_incarnation(status.metadata()) {
+                }
+                Ok(Err(status)) => match self.record_incarnation_or_return_stale(status.metadata())
+                {
                     Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
                     None => status,
                 },
@@ -258,7 +261,7 @@ impl Client {
     /// Records the incarnation of the responding coordinator, and returns `None`, if it is current.
     /// If a later incarnation is known, returns the coordinator's instead: that coordinator is left
     /// over from before a restore, and its response must be ignored.
-    fn observe_incarnation(&self, metadata: &MetadataMap) -> Option<u32> {
+    fn record_incarnation_or_return_stale(&self, metadata: &MetadataMap) -> Option<u32> {
         // The header is absent if no coordinator responded.
         let incarnation = metadata.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
         let mut coordinators = self.lock_coordinators();

@@ -20,7 +20,7 @@ const QUEUE_LEN_MAX: usize = 8;
 /// A bidirectional exec or port-forward stream. It ends with its connection and is not retried,
 /// because a retry would start another process or connection.
 #[derive(Debug)]
-pub struct Visit<In, Out> {
+pub struct InteractiveStream<In, Out> {
     inputs: Inputs<In>,
     outputs: Streaming<Out>,
 }
@@ -39,12 +39,12 @@ pub struct Inputs<In> {
 
 /// The error for sending on an exec or port-forward stream that has closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VisitOver;
+pub struct StreamClosed;
 
 /// The stream of a program that runs next to a rank.
-pub type Exec = Visit<ExecInput, ExecOutput>;
+pub type Exec = InteractiveStream<ExecInput, ExecOutput>;
 /// The stream of a forwarded connection to a port.
-pub type Forward = Visit<ForwardInput, ForwardOutput>;
+pub type Forward = InteractiveStream<ForwardInput, ForwardOutput>;
 
 impl Client {
     /// Runs a program next to a rank. [`Visit::next`] returns its output and exit status, as well
@@ -59,7 +59,7 @@ impl Client {
             async move {
                 let mut client = InteractiveServiceClient::new(channel);
                 let response = client.exec(ReceiverStream::new(receiver)).await?;
-                Ok(response.map(|outputs| Visit::new(sender, outputs)))
+                Ok(response.map(|outputs| InteractiveStream::new(sender, outputs)))
             }
         })
         .await
@@ -76,7 +76,7 @@ impl Client {
             async move {
                 let mut client = InteractiveServiceClient::new(channel);
                 let response = client.forward(ReceiverStream::new(receiver)).await?;
-                Ok(response.map(|outputs| Visit::new(sender, outputs)))
+                Ok(response.map(|outputs| InteractiveStream::new(sender, outputs)))
             }
         })
         .await
@@ -91,10 +91,10 @@ fn queue_starting_with<T>(first_message: T) -> (mpsc::Sender<T>, mpsc::Receiver<
     (sender, receiver)
 }
 
-impl<In, Out> Visit<In, Out> {
-    fn new(queue: mpsc::Sender<In>, outputs: Streaming<Out>) -> Visit<In, Out> {
+impl<In, Out> InteractiveStream<In, Out> {
+    fn new(queue: mpsc::Sender<In>, outputs: Streaming<Out>) -> InteractiveStream<In, Out> {
         let send_credit = Arc::new(Semaphore::new(0));
-        Visit { inputs: Inputs { queue, send_credit }, outputs }
+        InteractiveStream { inputs: Inputs { queue, send_credit }, outputs }
     }
 
     /// A handle for sending on this stream.
@@ -104,7 +104,7 @@ impl<In, Out> Visit<In, Out> {
     }
 }
 
-impl<In, Out> Drop for Visit<In, Out> {
+impl<In, Out> Drop for InteractiveStream<In, Out> {
     fn drop(&mut self) {
         self.inputs.send_credit.close();
     }
@@ -127,18 +127,22 @@ impl<In> Inputs<In> {
         );
     }
 
-    async fn send(&self, message: In) -> Result<(), VisitOver> {
-        self.queue.send(message).await.map_err(|_| VisitOver)
+    async fn send(&self, message: In) -> Result<(), StreamClosed> {
+        self.queue.send(message).await.map_err(|_| StreamClosed)
     }
 
-    async fn send_bytes(&self, bytes: Bytes, to_message: fn(Bytes) -> In) -> Result<(), VisitOver> {
+    async fn send_bytes(
+        &self,
+        bytes: Bytes,
+        to_message: fn(Bytes) -> In,
+    ) -> Result<(), StreamClosed> {
         let mut remaining = bytes;
         while !remaining.is_empty() {
             let chunk = remaining.split_to(remaining.len().min(EXEC_CHUNK_BYTES_MAX));
             self.send_credit
                 .acquire_many(chunk.len() as u32)
                 .await
-                .map_err(|_| VisitOver)?
+                .map_err(|_| StreamClosed)?
                 .forget();
             self.send(to_message(chunk)).await?;
         }
@@ -151,7 +155,7 @@ impl Inputs<ExecInput> {
     ///
     /// # Errors
     /// If the stream has closed.
-    pub async fn write(&self, bytes: Bytes) -> Result<(), VisitOver> {
+    pub async fn write(&self, bytes: Bytes) -> Result<(), StreamClosed> {
         let to_message = |bytes| ExecInput { what: Some(exec_input::What::Stdin(bytes)) };
         self.send_bytes(bytes, to_message).await
     }
@@ -160,7 +164,7 @@ impl Inputs<ExecInput> {
     ///
     /// # Errors
     /// See [`Inputs::write`].
-    pub async fn end(&self) -> Result<(), VisitOver> {
+    pub async fn end(&self) -> Result<(), StreamClosed> {
         self.send(ExecInput { what: Some(exec_input::What::End(ExecInputEnd {})) }).await
     }
 
@@ -168,7 +172,7 @@ impl Inputs<ExecInput> {
     ///
     /// # Errors
     /// See [`Inputs::write`].
-    pub async fn resize(&self, size: TerminalSize) -> Result<(), VisitOver> {
+    pub async fn resize(&self, size: TerminalSize) -> Result<(), StreamClosed> {
         self.send(ExecInput { what: Some(exec_input::What::Size(size)) }).await
     }
 }
@@ -178,7 +182,7 @@ impl Inputs<ForwardInput> {
     ///
     /// # Errors
     /// If the stream has closed.
-    pub async fn write(&self, bytes: Bytes) -> Result<(), VisitOver> {
+    pub async fn write(&self, bytes: Bytes) -> Result<(), StreamClosed> {
         let to_message = |bytes| ForwardInput { what: Some(forward_input::What::Data(bytes)) };
         self.send_bytes(bytes, to_message).await
     }
@@ -187,7 +191,7 @@ impl Inputs<ForwardInput> {
     ///
     /// # Errors
     /// See [`Inputs::write`].
-    pub async fn end(&self) -> Result<(), VisitOver> {
+    pub async fn end(&self) -> Result<(), StreamClosed> {
         self.send(ForwardInput { what: Some(forward_input::What::End(ForwardEnd {})) }).await
     }
 }
@@ -232,3 +236,7 @@ impl Forward {
         }
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{InteractiveStream as Visit, StreamClosed as VisitOver};

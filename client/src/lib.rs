@@ -37,7 +37,7 @@ pub const INVALID_ARGUMENT: tonic::Code = tonic::Code::InvalidArgument;
 pub const UNIMPLEMENTED: tonic::Code = tonic::Code::Unimplemented;
 pub use code::{Upload, UploadInputs};
 pub use error::{ClientError, Refusal};
-pub use exec::{Exec, Forward, Inputs, Visit, VisitOver};
+pub use exec::{Exec, Forward, Inputs, InteractiveStream, StreamClosed};
 pub use files::FileBytes;
 pub use login::{LoggedIn, login, login_at_any};
 pub use logs::{LogItem, Logs};
@@ -55,3 +55,7 @@ pub fn new_request_id() -> RequestId {
     let now_wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
     RequestId::from_u128(now_wall_ms << 80 | rand::random::<u128>() >> 48)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{InteractiveStream as Visit, StreamClosed as VisitOver};

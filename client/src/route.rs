@@ -103,7 +103,7 @@ impl RetryState {
         self.has_any_response = true;
         self.last_errors.insert(address.to_string(), "not the leader".into());
         self.hints_since_backoff += 1;
-        self.start_next_try(self.hints_since_backoff > VOTERS_MAX)
+        self.schedule_next_try(self.hints_since_backoff > VOTERS_MAX)
     }
 
     /// Records a failed try. A backoff is due after as many failures as there are coordinators.
@@ -117,11 +117,11 @@ impl RetryState {
         self.has_any_response |= did_respond;
         self.last_errors.insert(address.to_string(), reason);
         self.failures_since_backoff += 1;
-        self.start_next_try(self.failures_since_backoff >= coordinator_count)
+        self.schedule_next_try(self.failures_since_backoff >= coordinator_count)
     }
 
     /// Returns when to make the next try, and resets the counters if a backoff is due.
-    fn start_next_try(&mut self, should_back_off: bool) -> NextTry {
+    fn schedule_next_try(&mut self, should_back_off: bool) -> NextTry {
         if should_back_off {
             self.hints_since_backoff = 0;
             self.failures_since_backoff = 0;

@@ -88,7 +88,7 @@ impl FileWriter {
         let path = path.into();
         let is_private = is_private(mode);
         let begin = FileBegin { path, is_directory: true, is_private, ..FileBegin::default() };
-        self.put_with_retries(&begin, &mut |_| Ok(Bytes::new())).await
+        self.send_with_retries(&begin, &mut |_| Ok(Bytes::new())).await
     }
 
     /// Writes a file. `id` identifies its content: an interrupted transfer with the same id is
@@ -110,11 +110,11 @@ impl FileWriter {
             id: id.to_vec().into(),
             is_private: is_private(mode),
         };
-        self.put_with_retries(&begin, read).await
+        self.send_with_retries(&begin, read).await
     }
 
     /// Sends a file or directory, and retries transient failures while the transfer makes progress.
-    async fn put_with_retries(
+    async fn send_with_retries(
         &mut self,
         begin: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
@@ -123,7 +123,7 @@ impl FileWriter {
         let mut highest_offset = 0;
         loop {
             let mut resume_offset = 0;
-            let status = match self.try_put(begin, read, &mut resume_offset).await {
+            let status = match self.try_send(begin, read, &mut resume_offset).await {
                 Ok(()) => return Ok(()),
                 Err(TryError::Permanent(error)) => {
                     self.stream = None;
@@ -145,7 +145,7 @@ impl FileWriter {
 
     /// Makes one try to send a file or directory. Sets `resume_offset` to the number of bytes that
     /// the node already has.
-    async fn try_put(
+    async fn try_send(
         &mut self,
         begin: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,

@@ -72,7 +72,7 @@ fn parse_decimal(
         let numerator: u128 = fraction.parse().map_err(|_| AmountError::NotANumber)?;
         let scaled_numerator = u128::from(steps_per_unit) * numerator;
         let denominator = 10u128.pow(fraction.len() as u32);
-        if scaled_numerator % denominator != 0 {
+        if !scaled_numerator.is_multiple_of(denominator) {
             return Err(AmountError::TooFine(step_name));
         }
         let fraction_steps =

@@ -4,9 +4,9 @@
 //! the capabilities that it needs. `yard doctor` uses this table to list what an old agent cannot
 //! do.
 
-/// The description of one capability: a row of [`AGENT_FEATURES`].
+/// The description of one capability: a row of [`KNOWN_CAPABILITIES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AgentFeature {
+pub struct CapabilityInfo {
     /// The name of the capability.
     pub name: &'static str,
     /// The first version in which all agents know the capability. If it is 0.3.0 or later, a job
@@ -36,7 +36,7 @@ macro_rules! capabilities {
         pub const $constant: &str = $name;)*
 
         /// All capabilities with a fixed name, oldest first.
-        pub const AGENT_FEATURES: &[AgentFeature] = &[$(AgentFeature {
+        pub const KNOWN_CAPABILITIES: &[CapabilityInfo] = &[$(CapabilityInfo {
             name: $constant,
             since: $since,
             support: Support::$support,
@@ -118,10 +118,10 @@ mod tests {
     #[test]
     fn names_are_unique_and_versions_ascend() {
         let names: BTreeSet<&str> =
-            AGENT_FEATURES.iter().map(|capability| capability.name).collect();
-        assert_eq!(names.len(), AGENT_FEATURES.len());
+            KNOWN_CAPABILITIES.iter().map(|capability| capability.name).collect();
+        assert_eq!(names.len(), KNOWN_CAPABILITIES.len());
         assert!(
-            AGENT_FEATURES
+            KNOWN_CAPABILITIES
                 .is_sorted_by_key(|capability| version_numbers(capability.since).unwrap())
         );
     }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 /// The error for bytes that cannot be decoded as text, with the position of the problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NoText {
+pub struct TextDecodeError {
     /// The line number, from 1. 0 refers to the whole file.
     pub line: u32,
     /// The column in characters, from 1. 0 refers to the whole file.
@@ -38,7 +38,7 @@ const SAVE_AS_CSV_FIX: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
 ///
 /// # Errors
 /// If the bytes are a known non-text format, or neither UTF-8 nor UTF-16.
-pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
+pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
@@ -50,9 +50,10 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     }
 }
 
-fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
-    let file_error =
-        |message: &str, fix| Err(NoText { line: 0, column: 0, message: message.into(), fix });
+fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
+    let file_error = |message: &str, fix| {
+        Err(TextDecodeError { line: 0, column: 0, message: message.into(), fix })
+    };
     if let Some((_, message, fix)) =
         NON_TEXT_FORMATS.iter().find(|(magic, ..)| bytes.starts_with(magic))
     {
@@ -85,7 +86,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
         "the file is not UTF-8 here: {}",
         escape_invalid_bytes(&[valid_word_prefix, invalid_word_suffix].concat())
     );
-    Err(NoText {
+    Err(TextDecodeError {
         line: one_based(valid_prefix.iter().filter(|byte| **byte == b'\n').count()),
         column: one_based(String::from_utf8_lossy(valid_line_prefix).chars().count()),
         message,
@@ -110,7 +111,10 @@ fn escape_invalid_bytes(word: &[u8]) -> String {
     escaped_word
 }
 
-fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText> {
+fn decode_utf16(
+    bytes: &[u8],
+    to_code_unit: fn([u8; 2]) -> u16,
+) -> Result<Cow<'_, str>, TextDecodeError> {
     let (pairs, odd_byte) = bytes.as_chunks::<2>();
     let decoded = char::decode_utf16(pairs.iter().map(|pair| to_code_unit(*pair)));
     let text: Result<String, _> = decoded.collect();
@@ -118,7 +122,7 @@ fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_
         Ok(text) if odd_byte.is_empty() => {
             Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_string().into())
         }
-        _ => Err(NoText {
+        _ => Err(TextDecodeError {
             line: 0,
             column: 0,
             message: "the file starts as UTF-16, but is not valid UTF-16".into(),

@@ -21,7 +21,7 @@ impl VariableGroup {
         self.rows.iter().flat_map(|(names, _)| names.split(' '))
     }
 
-    fn to_markdown(&self) -> String {
+    fn render_markdown(&self) -> String {
         let rows = self.rows.iter().map(|(names, description)| {
             format!("| {} | {description} |\n", code_list(names.split(' ')))
         });
@@ -35,7 +35,7 @@ impl VariableGroup {
 #[must_use]
 pub fn reference_page() -> String {
     let sections: String =
-        JOB_VARIABLES.iter().chain(TOOL_VARIABLES).map(VariableGroup::to_markdown).collect();
+        JOB_VARIABLES.iter().chain(TOOL_VARIABLES).map(VariableGroup::render_markdown).collect();
     let non_placeholders = code_list(ENVIRONMENT_ONLY.iter().copied());
     format!(
         "# Environment variables\n\n\

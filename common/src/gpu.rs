@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn models_are_named_as_users_ask_for_them() {
+    fn device_names_are_reduced_to_short_model_names() {
         for (name, model) in [
             ("NVIDIA H100 80GB HBM3", "h100"),
             ("NVIDIA A100-SXM4-80GB", "a100"),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_work_across_the_word_boundary() {
+    fn device_sets_hold_positions_in_both_64_bit_halves() {
         let set: DeviceSet = [0, 63, 64, 127].into_iter().collect();
         assert_eq!(set.len(), 4);
         assert_eq!(set.positions().collect::<Vec<_>>(), [0, 63, 64, 127]);

@@ -11,7 +11,7 @@ use std::str::FromStr;
 /// The registry of references that name no host.
 pub const DOCKER_HUB: &str = "docker.io";
 /// The reference with which a job runs without an image, even if its pool has a default image.
-pub const HOST: &str = "host";
+pub const NO_IMAGE: &str = "host";
 const EXAMPLE_FIX: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
 /// Length of a tag, according to the OCI distribution specification.
 const TAG_BYTES_MAX: usize = 128;
@@ -63,14 +63,14 @@ impl fmt::Debug for Digest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reference {
     /// In a registry.
-    Registry(Remote),
+    Registry(RegistryImage),
     /// In a file or directory that the nodes can access.
-    File(Local),
+    File(FileImage),
 }
 
 /// An image in a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remote {
+pub struct RegistryImage {
     /// The registry's host, with its port if the reference has one.
     pub host: String,
     /// The repository's path in the registry.
@@ -83,7 +83,7 @@ pub struct Remote {
 
 /// An image in a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Local {
+pub struct FileImage {
     /// The file format.
     pub format: Format,
     /// The path of the file or directory. The client makes it absolute.
@@ -155,7 +155,7 @@ impl FromStr for Reference {
 }
 
 /// Parses a reference to a file or directory. Returns `None` if the text is not such a reference.
-fn parse_file_image(text: &str) -> Result<Option<Local>, BadReference> {
+fn parse_file_image(text: &str) -> Result<Option<FileImage>, BadReference> {
     let transports = [
         ("docker-archive:", Format::DockerArchive),
         ("oci-archive:", Format::Oci),
@@ -185,7 +185,7 @@ fn parse_file_image(text: &str) -> Result<Option<Local>, BadReference> {
                 format!("write {transport}/path"),
             );
         }
-        return Ok(Some(Local { format, path: path.into(), name }));
+        return Ok(Some(FileImage { format, path: path.into(), name }));
     }
     let has_suffix = |suffixes: &[&str]| suffixes.iter().any(|suffix| text.ends_with(suffix));
     let format = if has_suffix(&[".sqsh", ".squashfs", ".sqfs"]) {
@@ -205,7 +205,7 @@ fn parse_file_image(text: &str) -> Result<Option<Local>, BadReference> {
     } else {
         return Ok(None);
     };
-    Ok(Some(Local { format, path: text.into(), name: None }))
+    Ok(Some(FileImage { format, path: text.into(), name: None }))
 }
 
 /// Whether a word ends in a common top-level domain, and so names a host rather than an image or a
@@ -235,7 +235,7 @@ fn check_is_reference(text: &str) -> Result<(), BadReference> {
         return invalid_reference(
             Defect::LiteralNone,
             "this would refer to a Docker Hub image",
-            format!("for no image, write {HOST}"),
+            format!("for no image, write {NO_IMAGE}"),
         );
     }
     if text.starts_with("sha256:") || text.starts_with("docker-daemon:") {
@@ -250,7 +250,7 @@ fn check_is_reference(text: &str) -> Result<(), BadReference> {
     Ok(())
 }
 
-fn parse_registry_image(text: &str) -> Result<Remote, BadReference> {
+fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
     let text = text.strip_prefix("docker://").unwrap_or(text);
     check_is_reference(text)?;
     let (name, digest) = match text.split_once('@') {
@@ -313,7 +313,7 @@ fn parse_registry_image(text: &str) -> Result<Remote, BadReference> {
         );
     }
     let namespace = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
-    Ok(Remote { host, repository: format!("{namespace}{path}"), tag: tag.into(), digest })
+    Ok(RegistryImage { host, repository: format!("{namespace}{path}"), tag: tag.into(), digest })
 }
 
 /// Normalizes a registry's host name, in any form that users and `docker login` write.
@@ -346,7 +346,7 @@ impl fmt::Display for Reference {
     /// Writes the canonical form, so that references to the same image display identically.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Reference::Registry(Remote { host, repository, tag, digest }) => {
+            Reference::Registry(RegistryImage { host, repository, tag, digest }) => {
                 let separator =
                     if host.contains(['.', ':']) || host == "localhost" { '/' } else { '#' };
                 write!(f, "{host}{separator}{repository}")?;
@@ -355,7 +355,7 @@ impl fmt::Display for Reference {
                     None => write!(f, ":{tag}"),
                 }
             }
-            Reference::File(Local { format, path, name }) => {
+            Reference::File(FileImage { format, path, name }) => {
                 let transport = match format {
                     Format::DockerArchive => "docker-archive:",
                     Format::Oci => "oci:",
@@ -368,12 +368,16 @@ impl fmt::Display for Reference {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{FileImage as Local, NO_IMAGE as HOST, RegistryImage as Remote};
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn references_are_read_as_docker_enroot_and_skopeo_users_write_them() {
+    fn docker_enroot_and_skopeo_notations_are_accepted() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let tag_and_digest = format!("a/b:1@{digest}");
         let canonical_digest = format!("docker.io/a/b@{digest}");

@@ -109,7 +109,7 @@ pub const MAINTENANCE_MS_MAX: u64 = 10 * 60 * 1_000;
 pub const SHIM_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Size of the details that a node receives for one assignment, including the job's spec and the
 /// launch spec.
-pub const DETAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const ASSIGNMENT_DETAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Bytes of one read from a rank's log.
 pub const LOG_READ_BYTES_MAX: usize = 256 * 1024;
 /// Log streams of one attempt on one node that a listing includes.
@@ -130,7 +130,7 @@ pub const LOG_REPLICA_TAIL_BYTES: u64 = 4 * 1024 * 1024;
 /// Log bytes in one replication message.
 pub const LOG_REPLICA_BYTES_MAX: usize = 1024 * 1024;
 /// Log chunks in one replication message; a coordinator rejects more.
-pub const LOG_REPLICA_PIECES_MAX: usize = 1_024;
+pub const LOG_REPLICA_CHUNKS_MAX: usize = 1_024;
 
 // --- Log export (`logs.dir`) ----------------------------------------------------------------
 
@@ -139,9 +139,9 @@ pub const LOG_REPLICA_PIECES_MAX: usize = 1_024;
 pub const LOG_EXPORT_LAG_BYTES_MAX: u64 = 256 << 20;
 /// Bytes that the export process writes at a time. Each chunk is flushed before the next is sent,
 /// so a hung file system ties up at most this much of the node's memory.
-pub const LOG_EXPORT_PIECE_BYTES_MAX: usize = 4 * LOG_READ_BYTES_MAX;
+pub const LOG_EXPORT_CHUNK_BYTES_MAX: usize = 4 * LOG_READ_BYTES_MAX;
 /// Size of one message to the export process.
-pub const LOG_EXPORT_MESSAGE_BYTES_MAX: usize = LOG_EXPORT_PIECE_BYTES_MAX + 16 * 1024;
+pub const LOG_EXPORT_MESSAGE_BYTES_MAX: usize = LOG_EXPORT_CHUNK_BYTES_MAX + 16 * 1024;
 /// Size of a file on the node that records the destination or the progress of a log export.
 pub const LOG_EXPORT_RECORD_BYTES_MAX: usize = 64 * 1024;
 

@@ -28,8 +28,8 @@ pub enum ReplaceError {
 pub(crate) struct Certificate {
     dir: DataDir,
     identity: Mutex<Identity>,
-    server: Arc<ServerTls>,
-    client: Arc<ClientTls>,
+    server_tls: Arc<ServerTls>,
+    client_tls: Arc<ClientTls>,
     peers: Arc<Peers>,
 }
 
@@ -41,7 +41,13 @@ impl Certificate {
         client: Arc<ClientTls>,
         peers: Arc<Peers>,
     ) -> Certificate {
-        Certificate { dir, identity: Mutex::new(identity), server, client, peers }
+        Certificate {
+            dir,
+            identity: Mutex::new(identity),
+            server_tls: server,
+            client_tls: client,
+            peers,
+        }
     }
 
     /// Whether the certificate should be renewed. `jitter` is a random number that spreads out
@@ -77,8 +83,8 @@ impl Certificate {
     }
 
     fn replace(&self, identity: Identity) -> Result<(), ReplaceError> {
-        self.server.replace(&identity)?;
-        self.client.replace(&identity)?;
+        self.server_tls.replace(&identity)?;
+        self.client_tls.replace(&identity)?;
         // Open connections would keep using the old certificate until it expires.
         self.peers.reconnect();
         *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = identity;

@@ -20,7 +20,7 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 
 /// This coordinator's executable, and the downloads of it that are in progress.
 #[derive(Default)]
-pub(crate) struct Program {
+pub(crate) struct ServedExecutable {
     executable: OnceCell<Executable>,
     /// One entry for each download in progress.
     downloads: Mutex<Vec<MachineId>>,
@@ -35,7 +35,7 @@ pub(crate) struct Executable {
     pub(crate) sha256: Hash,
 }
 
-impl Program {
+impl ServedExecutable {
     /// Returns the executable, which is opened and hashed on first use.
     pub(crate) async fn open(&self, env: &dyn Env) -> io::Result<&Executable> {
         self.executable.get_or_try_init(|| run_blocking(env, Executable::open)).await
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn downloads_are_limited_per_machine_and_in_total() {
-        let program = Program::default();
+        let program = ServedExecutable::default();
         let admitted_for_one_machine = (0..=PROGRAM_DOWNLOADS_PER_MACHINE_MAX)
             .filter(|_| program.try_begin_download(MachineId(0)));
         assert_eq!(admitted_for_one_machine.count(), PROGRAM_DOWNLOADS_PER_MACHINE_MAX);

@@ -152,7 +152,7 @@ impl Instances {
     ///
     /// The streams cannot do this themselves: the stream of a frozen instance may be blocked in a
     /// write.
-    pub(crate) fn expire(&self) -> Option<Instant> {
+    pub(crate) fn remove_timed_out(&self) -> Option<Instant> {
         let mut registry = self.lock();
         let now = Instant::now();
         for entries in registry.services.values_mut() {
@@ -192,7 +192,7 @@ impl Instances {
     }
 
     /// All instances of a service except the oldest, in order of arrival.
-    pub(crate) fn standby(&self, service: PrincipalId) -> Vec<ServiceInstance> {
+    pub(crate) fn standby_instances(&self, service: PrincipalId) -> Vec<ServiceInstance> {
         let registry = self.lock();
         let entries = registry.services.get(&service).into_iter().flatten().skip(1);
         entries.map(|entry| entry.instance.clone()).collect()
@@ -221,9 +221,9 @@ mod tests {
         let standby = attach(&instances, "b").unwrap();
         tokio::time::advance(HEARTBEAT_TIMEOUT / 2).await;
         instances.record_heartbeat(SERVICE, standby.serial);
-        tokio::time::sleep_until(instances.expire().unwrap()).await;
+        tokio::time::sleep_until(instances.remove_timed_out().unwrap()).await;
         assert_eq!(instances.oldest(SERVICE).unwrap().serial, frozen.serial);
-        instances.expire();
+        instances.remove_timed_out();
         assert_eq!(instances.oldest(SERVICE).unwrap().serial, standby.serial);
         assert!(matches!(frozen.closed.try_recv(), Ok(CloseReason::Redirect(_))));
         instances.set_accepting(false);

@@ -169,7 +169,7 @@ fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
     tls::endpoint(&options.address).map_err(JoinError::Address)?;
     if options.address.len() > LABEL_BYTES_MAX {
         let address = options.address.clone();
-        return Err(JoinError::Address(ConnectError::Address(address)));
+        return Err(JoinError::Address(ConnectError::InvalidAddress(address)));
     }
     Ok(())
 }
@@ -227,7 +227,7 @@ struct Answer {
 }
 
 /// Why the request to one coordinator failed.
-enum TryError {
+enum ContactError {
     /// No retry can succeed.
     Final(JoinError),
     /// The coordinator refused the request, and reported this incarnation of the cluster.
@@ -263,11 +263,11 @@ async fn try_all_coordinators(
         for address in &options.members {
             match try_coordinator(options, request, address).await {
                 Ok(answer) => return Ok(answer),
-                Err(TryError::Final(error)) => return Err(error.into()),
-                Err(TryError::Refused(incarnation, refusal)) => {
+                Err(ContactError::Final(error)) => return Err(error.into()),
+                Err(ContactError::Refused(incarnation, refusal)) => {
                     refusals.push((incarnation, refusal))
                 }
-                Err(TryError::Transient(text)) => last_error = text,
+                Err(ContactError::Transient(text)) => last_error = text,
             }
         }
         let is_refused_by_all = refusals.len() == options.members.len();
@@ -289,11 +289,11 @@ async fn try_coordinator(
     options: &JoinOptions,
     request: &Request,
     address: &str,
-) -> Result<Answer, TryError> {
+) -> Result<Answer, ContactError> {
     let connection = connect_pinned(address, options.token.fingerprint).await;
     let (channel, tls): (Channel, _) = connection.map_err(|error| match error {
-        BootstrapError::WrongCluster { .. } => TryError::Final(JoinError::Foreign(error)),
-        BootstrapError::Unreachable { .. } => TryError::Transient(error.to_string()),
+        BootstrapError::WrongCluster { .. } => ContactError::Final(JoinError::Foreign(error)),
+        BootstrapError::Unreachable { .. } => ContactError::Transient(error.to_string()),
     })?;
     let message = JoinMemberRequest {
         request_id: convert::request_id_bytes(request.id),
@@ -306,14 +306,14 @@ async fn try_coordinator(
     };
     let mut client = MemberServiceClient::new(channel);
     match timeout(RESPONSE_TIMEOUT, client.join(message)).await {
-        Err(_) => Err(TryError::Transient(format!("{address} does not answer"))),
+        Err(_) => Err(ContactError::Transient(format!("{address} does not answer"))),
         Ok(Ok(response)) => Ok(Answer { response: response.into_inner(), tls }),
         Ok(Err(status)) => Err(classify_status(address, &status)),
     }
 }
 
 /// Classifies a gRPC error as transient or as a refusal.
-fn classify_status(address: &str, status: &Status) -> TryError {
+fn classify_status(address: &str, status: &Status) -> ContactError {
     match status.code() {
         Code::Unavailable
         | Code::DeadlineExceeded
@@ -322,12 +322,12 @@ fn classify_status(address: &str, status: &Status) -> TryError {
         | Code::ResourceExhausted
         | Code::Unknown
         | Code::Internal => {
-            TryError::Transient(format!("{address}: {}: {}", status.code(), status.message()))
+            ContactError::Transient(format!("{address}: {}: {}", status.code(), status.message()))
         }
         _ => {
             let header = status.metadata().get(INCARNATION);
             let incarnation = header.and_then(|header| header.to_str().ok()?.parse().ok());
-            TryError::Refused(
+            ContactError::Refused(
                 Incarnation(incarnation.unwrap_or(0)),
                 Box::new(Refused::read(status)),
             )

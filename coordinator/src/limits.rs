@@ -72,7 +72,7 @@ pub const TICKET_LIFETIME_MS: u64 = 30 * 1_000;
 pub const RELAYS_MAX: usize = 16_384;
 /// How long a control stream may go without a message from the agent before it is closed, in
 /// milliseconds.
-pub const SESSION_IDLE_TIMEOUT_MS: u64 = 15 * 1_000;
+pub const CONTROL_STREAM_IDLE_TIMEOUT_MS: u64 = 15 * 1_000;
 /// Calls of one user that a coordinator handles concurrently; further ones wait.
 pub const USER_CALLS_MAX: usize = 64;
 /// Total bytes of one user's waiting calls; further calls are refused, and may be retried.
@@ -92,7 +92,7 @@ pub const LARGE_FILE_BURST_BYTES: usize = 16 << 20;
 /// longer.
 pub const JOB_FILE_SMALL_BYTES: usize = 8 * 1024;
 /// Recent events that a coordinator keeps for watches; older ones can no longer be watched.
-pub const EVENTS_KEPT_MAX: usize = 65_536;
+pub const RECENT_EVENTS_MAX: usize = 65_536;
 /// Events that a watch reads in one batch, unless a single log entry has more.
 pub const WATCH_EVENTS_MAX: usize = 256;
 /// Jobs that one watch may name.
@@ -114,7 +114,7 @@ pub const LOG_RANKS_MAX: usize = 4_096;
 /// Jobs and nodes that one round of the scheduler examines. The next round continues from there.
 pub const PLAN_WORK_MAX: u64 = 4_000_000;
 /// Users in one listing of fair shares. The response indicates if there are more.
-pub const SHARE_USERS_MAX: usize = 10_000;
+pub const FAIR_SHARE_USERS_MAX: usize = 10_000;
 
 // --- Backups and restores --------------------------------------------------------------------
 

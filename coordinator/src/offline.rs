@@ -65,12 +65,12 @@ pub enum OfflineError {
 struct OfflineMember {
     identity: storage::Identity,
     /// The state and the membership, rebuilt from the snapshot and the log.
-    stored: OfflineState,
+    offline_state: OfflineState,
     /// The position of the last log entry.
     last_position: Position,
 }
 
-async fn open(
+async fn load_offline_member(
     data_dir: &Path,
     env: &Arc<dyn Env>,
     build: Build,
@@ -95,7 +95,7 @@ async fn open(
     let offline_state = offline_state.map_err(OfflineError::State)?;
     match offline_state.last_applied {
         Some(last_position) if offline_state.state.cluster.is_some() => {
-            Ok(OfflineMember { identity: storage_identity, stored: offline_state, last_position })
+            Ok(OfflineMember { identity: storage_identity, offline_state, last_position })
         }
         Some(_) | None => Err(empty_error()),
     }
@@ -111,8 +111,8 @@ pub async fn read_offline_contents(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<RestoreContents, OfflineError> {
-    let OfflineMember { identity, stored: offline_state, last_position } =
-        open(data_dir, &env, build).await?;
+    let OfflineMember { identity, offline_state, last_position } =
+        load_offline_member(data_dir, &env, build).await?;
     let authority = Authority::load(&DataDir::new(data_dir).authority);
     let authority =
         authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
@@ -154,7 +154,8 @@ pub async fn readdress(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<Addresses, OfflineError> {
-    let OfflineMember { identity, stored: offline_state, .. } = open(data_dir, &env, build).await?;
+    let OfflineMember { identity, offline_state, .. } =
+        load_offline_member(data_dir, &env, build).await?;
     let logged_addresses =
         offline_state.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
     let logged_addresses: BTreeMap<MemberId, String> = logged_addresses.collect();
@@ -181,7 +182,7 @@ pub async fn readdress(
     }
     let addresses = Addresses { own_id: identity.member, logged_addresses, overrides };
     let mut id_by_address = BTreeMap::new();
-    for (id, address) in addresses.current() {
+    for (id, address) in addresses.effective() {
         if let Some(other_id) = id_by_address.insert(address.to_string(), id) {
             return Err(OfflineError::DuplicateAddress(other_id, id, address.to_string()));
         }
@@ -205,7 +206,7 @@ pub async fn readdress(
 
 impl Addresses {
     /// The effective address of each coordinator.
-    pub fn current(&self) -> impl Iterator<Item = (MemberId, &str)> {
+    pub fn effective(&self) -> impl Iterator<Item = (MemberId, &str)> {
         self.logged_addresses
             .iter()
             .map(|(id, logged)| (*id, self.overrides.get(id).unwrap_or(logged).as_str()))

@@ -180,10 +180,12 @@ impl Peers {
         purpose: Purpose,
     ) -> Result<(MemberServiceClient<Channel>, Arc<Streams>), ConnectError> {
         let address = &match purpose {
-            Purpose::Search => address.to_string(),
-            Purpose::Control | Purpose::Log | Purpose::Snapshot | Purpose::Work | Purpose::Code => {
-                self.address_changes.effective_address(to, address)
-            }
+            Purpose::AddressProbes => address.to_string(),
+            Purpose::RaftControl
+            | Purpose::RaftLog
+            | Purpose::Snapshot
+            | Purpose::ShortCalls
+            | Purpose::BulkTransfers => self.address_changes.effective_address(to, address),
         };
         let (channel, streams) = self.connections.get_or_open((to, purpose), address, || {
             let env = Arc::clone(&self.env);
@@ -209,7 +211,7 @@ impl Peers {
         call_timeout: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, PeerError> {
-        let pending_call = self.connections.begin_call((to, Purpose::Work));
+        let pending_call = self.connections.begin_call((to, Purpose::ShortCalls));
         let result = self.await_call(to, call_timeout, call).await;
         match &result {
             Err(PeerError::Timeout) => drop(pending_call),
@@ -246,7 +248,7 @@ impl Peers {
         to: MemberId,
         address: &str,
     ) -> Result<LeaderReply<LogIndex>, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
+        let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let call = client.read_index(self.request(ReadIndexRequest {}));
         let response = self.await_tracked_call(to, self.timeouts.leader_search(), call).await?;
         match response.answer.ok_or(PeerError::UnknownResponse)? {
@@ -262,7 +264,7 @@ impl Peers {
         address: &str,
         command: &ForwardedCommand,
     ) -> Result<LeaderReply<ForwardedCommandReply>, PeerError> {
-        let (mut client, streams) = self.connection(to, address, Purpose::Work)?;
+        let (mut client, streams) = self.connection(to, address, Purpose::ShortCalls)?;
         let request = ForwardRequest { payload: command.to_payload()? };
         let call = async {
             let streamed_call = streams
@@ -292,7 +294,7 @@ impl Peers {
         address: &str,
         sweep: &LeaseSweep,
     ) -> Result<LeaseSweepReply, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
+        let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let request = self.request(SweepRequest { payload: sweep.to_payload()? });
         let response = self
             .await_tracked_call(to, self.timeouts.quick_request(), client.sweep(request))
@@ -306,7 +308,7 @@ impl Peers {
         to: MemberId,
         address: &str,
     ) -> Result<AboutResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
+        let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let call = client.about(self.request(AboutRequest::default()));
         self.await_call(to, self.timeouts.quick_request(), call).await
     }
@@ -319,7 +321,7 @@ impl Peers {
         address: &str,
         moves: Vec<MemberMove>,
     ) -> Result<(), PeerError> {
-        let mut client = self.client(to, address, Purpose::Search)?;
+        let mut client = self.client(to, address, Purpose::AddressProbes)?;
         let call = client.about(self.request(AboutRequest { moves }));
         self.await_call(to, self.timeouts.leader_search(), call).await.map(drop)
     }
@@ -331,7 +333,7 @@ impl Peers {
         address: &str,
         request: ReadLogCopyRequest,
     ) -> Result<ReadLogCopyResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
+        let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let call = client.read_log_copy(self.request(request));
         self.await_call(to, self.timeouts.leader_search(), call).await
     }
@@ -344,7 +346,7 @@ impl Peers {
         address: &str,
         request: HoldTreeRequest,
     ) -> Result<HoldTreeResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         // With a file list, the coordinator reads the files that it has, to verify them.
         let call_timeout =
             if request.list.is_empty() { self.timeouts.leader_search() } else { PULL_TIMEOUT };
@@ -358,7 +360,7 @@ impl Peers {
         address: &str,
         pieces: impl Stream<Item = PutPackRequest> + Send + 'static,
     ) -> Result<(), PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call = client.put_pack(self.request(pieces));
         self.await_call(to, PUT_BUNDLE_TIMEOUT, call).await.map(drop)
     }
@@ -370,7 +372,7 @@ impl Peers {
         address: &str,
         request: ReadOutputRequest,
     ) -> Result<ReadOutputResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call = client.read_output(self.request(request));
         self.await_call(to, self.timeouts.leader_search(), call).await
     }
@@ -382,7 +384,7 @@ impl Peers {
         address: &str,
         request: ReadOutputRequest,
     ) -> Result<ReadOutputResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call = client.read_output(self.request(request));
         self.await_call(to, PULL_TIMEOUT, call).await
     }
@@ -394,7 +396,7 @@ impl Peers {
         address: &str,
         after: HistoryCursor,
     ) -> Result<HistoryPage, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call = client.read_history(self.request(after));
         self.await_call(to, PULL_TIMEOUT, call).await
     }
@@ -406,7 +408,7 @@ impl Peers {
         address: &str,
         request: FetchHistoryRequest,
     ) -> Result<FetchHistoryResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         self.await_call(to, PULL_TIMEOUT, client.fetch_history(self.request(request))).await
     }
 
@@ -417,7 +419,7 @@ impl Peers {
         address: &str,
         request: ForwardReadRequest,
     ) -> Result<ForwardReadResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         self.await_call(to, FORWARDED_READ_TIMEOUT, client.forward_read(self.request(request)))
             .await
     }
@@ -431,19 +433,19 @@ impl Peers {
         request: InventoryRequest,
         call_timeout: Duration,
     ) -> Result<Streaming<InventoryPage>, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call = client.inventory(self.request(request));
         self.await_call(to, call_timeout, call).await
     }
 
     /// Asks a coordinator to pull the items that it lacks.
-    pub(crate) async fn repair(
+    pub(crate) async fn request_repair(
         &self,
         to: MemberId,
         address: &str,
         request: RepairRequest,
     ) -> Result<RepairResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Code)?;
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call_timeout =
             if request.in_background { self.timeouts.leader_search() } else { REPAIR_TIMEOUT };
         let call = client.repair(self.request(request));
@@ -457,20 +459,20 @@ impl Peers {
         address: &str,
         from: AllocationId,
     ) -> Result<Page, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
+        let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let call = client.recall(self.request(RecallRequest { from_allocation_id: from.0 }));
         let response = self.await_call(to, self.timeouts.leader_search(), call).await?;
         Ok(Page::from_payload(&response.payload)?)
     }
 
     /// Fetches a sealing key from a coordinator, or sends it one if the request contains the key.
-    pub(crate) async fn sealing_key(
+    pub(crate) async fn fetch_or_send_sealing_key(
         &self,
         to: MemberId,
         address: &str,
         request: SealingKeyRequest,
     ) -> Result<SealingKeyResponse, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
+        let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let call = client.sealing_key(self.request(request));
         self.await_call(to, self.timeouts.leader_search(), call).await
     }
@@ -484,7 +486,7 @@ impl Peers {
         node: NodeId,
         call: DataCall,
     ) -> Result<LeaderReply<bool>, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
+        let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let request = self.request(CallAgentRequest { node_id: node.0, call: Some(call) });
         let response = self
             .await_tracked_call(to, self.timeouts.leader_search(), client.call_agent(request))
@@ -552,8 +554,8 @@ impl Transport for Peers {
     fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let OutboundRpc { to, peer, lane, kind, body, timeout: call_timeout } = rpc;
         let purpose = match lane {
-            Lane::Control => Purpose::Control,
-            Lane::Log => Purpose::Log,
+            Lane::Control => Purpose::RaftControl,
+            Lane::Log => Purpose::RaftLog,
             Lane::Snapshot => Purpose::Snapshot,
         };
         let connection = self.connection(to, &peer.address, purpose);

@@ -15,7 +15,7 @@ use crate::member::attempt_journal;
 use crate::member::attempts::AttemptHistory;
 use crate::member::attempts::journal::AttemptJournal;
 use crate::member::leases::{self, Leases};
-use crate::member::read_index::ReadIndex;
+use crate::member::read_index::ReadIndexHandle;
 use crate::member::recent_events::RecentEvents;
 use crate::member::{Member, catch_up, dispatch, removed_jobs};
 use crate::member::{address_propagation, certificate_renewal};
@@ -45,7 +45,7 @@ use yard_core::command::{Actor, ClusterCommand, Command};
 use yard_core::lease::LeaseTimes;
 use yard_proto::PUBLIC_DESCRIPTORS;
 use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
-use yard_runtime::shutdown::{FinishedTask, Outcome, TokioTasks};
+use yard_runtime::shutdown::{FinishedTask, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::{ClientPolicy, ClientTls, Incoming, ListenerLimits, ServerTls, TlsError};
 
 /// How long a stopping leader waits for its successor to answer the writes forwarded to it.
@@ -166,11 +166,11 @@ pub enum ServeError {
     TaskExited(FinishedTask),
 }
 
-fn outcome_text(outcome: &Outcome) -> String {
+fn outcome_text(outcome: &TokioTaskOutcome) -> String {
     match outcome {
-        Outcome::Returned => "exited unexpectedly".into(),
-        Outcome::Panicked(message) => format!("panicked: {message}"),
-        Outcome::Aborted => "was aborted".into(),
+        TokioTaskOutcome::Returned => "exited unexpectedly".into(),
+        TokioTaskOutcome::Panicked(message) => format!("panicked: {message}"),
+        TokioTaskOutcome::Aborted => "was aborted".into(),
     }
 }
 
@@ -275,7 +275,7 @@ impl Handle {
             Leadership::Follower { leader } => leader.is_some(),
         };
         let mut caught_up_rx = self.member.catch_up.subscribe();
-        let mut leadership = self.member.raft.leadership();
+        let mut leadership = self.member.raft.watch_leadership();
         tokio::select! {
             () = self.member.stop.cancelled() => false,
             result = caught_up_rx.wait_for(|is_done| *is_done) => {
@@ -349,7 +349,7 @@ async fn scrub(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
         () = member.code_bundles.scrub() => {}
-        () = member.outputs.scrub() => {}
+        () = member.output_copies.scrub() => {}
         () = member.log_replicas.scrub() => {}
     }
 }
@@ -365,7 +365,7 @@ async fn bind_listener(
     let local_addr = listener.local_addr().map_err(listen_error)?;
     Ok((
         local_addr,
-        Incoming::new(listener, Arc::clone(tls), ListenerLimits::raise_fd_limit_and_derive()),
+        Incoming::new(listener, Arc::clone(tls), ListenerLimits::after_raising_fd_limit()),
     ))
 }
 
@@ -430,8 +430,12 @@ impl Service {
             &raft_handle,
             &state,
         );
-        let (read_index, read_index_fetcher) =
-            ReadIndex::new(raft_handle.clone(), Arc::clone(&peers), Arc::clone(&env), timeouts);
+        let (read_index, read_index_fetcher) = ReadIndexHandle::new(
+            raft_handle.clone(),
+            Arc::clone(&peers),
+            Arc::clone(&env),
+            timeouts,
+        );
         attempts.resync_with_state(&state);
         let stop = CancellationToken::new();
         let shutdown_requested = CancellationToken::new();
@@ -459,19 +463,19 @@ impl Service {
             instances: Default::default(),
             autoscaler_wakeup: Default::default(),
             sampler_wakeup: Default::default(),
-            program: Default::default(),
+            executable: Default::default(),
             tickets: Default::default(),
             relays: Default::default(),
             log_replicas,
             sealing_keys: SealingKeys::new(options.keys_dir),
             code_bundles,
-            outputs,
+            output_copies: outputs,
             replication: Default::default(),
             job_removed: Default::default(),
             peers,
             authority,
             certificate: Arc::new(certificate),
-            metrics: Default::default(),
+            counters: Default::default(),
             stop: stop.clone(),
         });
         let (reporter, router) = build_router(&member)?;
@@ -519,7 +523,7 @@ impl Service {
         };
         if raft_result.is_none() && failed_task.is_none() {
             tokio::select! {
-                () = hand_over_leadership(&member) => (),
+                () = transfer_leadership_before_stop(&member) => (),
                 outcome = &mut raft_exit => raft_result = Some(outcome),
             }
         }
@@ -574,7 +578,7 @@ where
 
 /// Transfers leadership before a leader stops. Without a successor, the leader commits the current
 /// cluster time instead, because no other coordinator will advance it.
-async fn hand_over_leadership(member: &Member) {
+async fn transfer_leadership_before_stop(member: &Member) {
     let Some(successor) = member.choose_successor().await.filter(|_| member.is_leader()) else {
         if member.is_leader() {
             let tick = Command::Cluster(ClusterCommand::Tick);
@@ -649,7 +653,7 @@ async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,
         reporter = member.peers.wait_for_removal() => {
-            member.raft.fail(FatalError::Removed { by: reporter })
+            member.raft.stop_with_error(FatalError::Removed { reporter })
         }
     }
     stop.cancelled().await;
@@ -657,7 +661,7 @@ async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
 
 /// Keeps the gRPC health status in sync with the coordinator's readiness.
 async fn report_health(member: Arc<Member>, reporter: HealthReporter, stop: CancellationToken) {
-    let mut leadership = member.raft.leadership();
+    let mut leadership = member.raft.watch_leadership();
     let mut caught_up_rx = member.catch_up.subscribe();
     loop {
         leadership.borrow_and_update();

@@ -6,7 +6,7 @@ use crate::job::{
     Array, CheckpointPolicy, CompiledJob, Dependencies, Group, Isolation, IsolationClass,
     NodeSelector, RequestedAmount, RequiredPaths, Sizing, SuccessRule, TaskShape,
 };
-use crate::launch::{self, DataSources, find_launcher, is_needed};
+use crate::launch::{self, DataSources, find_launcher, needs_shared_directory};
 use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
 use crate::retry::{RetryPolicy, RetryRule};
 use yard_common::Bytes;
@@ -295,7 +295,7 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         Some(MpiKind::Mpich | MpiKind::Intel) => Some(capability::PMI),
         Some(MpiKind::Openmpi) | None => None,
     };
-    let for_shared_directory = is_needed(spec).then_some(capability::SHARED);
+    let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED);
     let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
     let fixed_names = for_launcher
         .iter()

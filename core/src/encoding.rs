@@ -43,7 +43,7 @@ impl Write for VecWriter<'_> {
 /// Decodes a list without the spare capacity of the default decoder, which allocates at least four
 /// elements. Most jobs have a list of one group, so with that spare capacity a million jobs would
 /// use more memory after a restart than before.
-pub(crate) fn exact_list<'b, C, T: Decode<'b, C>>(
+pub(crate) fn decode_list_with_exact_capacity<'b, C, T: Decode<'b, C>>(
     decoder: &mut Decoder<'b>,
     context: &mut C,
 ) -> Result<Vec<T>, DecodeError> {

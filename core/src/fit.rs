@@ -128,7 +128,7 @@ impl State {
         node: &Node,
     ) -> Result<(), Unfit> {
         if shape.selector.spot.is_some() && may_use_pool(shape, queue_pools, node.pool) {
-            check_spot(shape, self.purchase_option_of_node(node))?;
+            check_spot(shape, self.capacity_type_of_node(node))?;
         }
         check_selector(shape, queue_pools, node)
     }

@@ -275,7 +275,7 @@ pub const BOOT_LOG_BYTES_MAX: usize = 8 * 1_024;
 pub const PROVIDER_MESSAGE_BYTES_MAX: usize = 1_024;
 /// VMs with the cluster's tag but no machine record that are listed for one service. Only the first
 /// ones by name are kept.
-pub const UNKNOWN_MACHINES_MAX: usize = 256;
+pub const SERVICE_UNKNOWN_VMS_MAX: usize = 256;
 /// Jobs that an [`UnsavedData`](crate::provision::UnsavedData) names. A longer list is rejected.
 pub const UNSAVED_JOBS_MAX: usize = 16;
 /// Distinct errors that a pool keeps; the oldest are dropped first.

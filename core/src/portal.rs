@@ -21,7 +21,7 @@ pub enum PortalCommand {
     SetWebhooks(#[n(0)] Vec<Webhook>),
     /// Removes a notification from the outbox, with the reason if it was not delivered.
     #[n(3)]
-    Acknowledge(#[n(0)] NotificationId, #[n(1)] Option<String>),
+    AcknowledgeNotification(#[n(0)] NotificationId, #[n(1)] Option<String>),
     /// Links a user to an issuer and subject (see [`SignIn::subject`]), in place of any earlier
     /// link.
     #[n(4)]

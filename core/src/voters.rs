@@ -38,17 +38,17 @@ pub struct MembershipView {
 #[must_use]
 pub enum MembershipStep {
     /// The membership is as desired, or no step is possible now.
-    Nothing,
+    NoChange,
     /// Add this member as a learner.
-    Listen(MemberId),
+    AddLearner(MemberId),
     /// Remove this learner.
-    Forget(MemberId),
+    RemoveLearner(MemberId),
     /// Change the voters to this set.
-    Vote(BTreeSet<MemberId>),
+    ChangeVoters(BTreeSet<MemberId>),
     /// Transfer leadership to this member, because the leader is leaving.
-    HandOver(MemberId),
+    TransferLeadership(MemberId),
     /// Delete the record of this member, which has left.
-    Left(MemberId),
+    DeleteRecord(MemberId),
 }
 
 impl MembershipView {
@@ -74,27 +74,27 @@ impl MembershipView {
         // A learner without a record founded the cluster or was added directly to Raft. It is not
         // removed.
         if let Some(id) = self.learners.iter().find(|id| is_leaving(members, **id)) {
-            return MembershipStep::Forget(*id);
+            return MembershipStep::RemoveLearner(*id);
         }
         let is_outside_raft =
             |id: &MemberId| !self.voters.contains(id) && !self.learners.contains(id);
         let mut departed_members =
             members.iter().filter(|(id, member)| member.is_leaving && is_outside_raft(id));
         if let Some((id, _)) = departed_members.next().filter(|_| !self.is_changing) {
-            return MembershipStep::Left(*id);
+            return MembershipStep::DeleteRecord(*id);
         }
         let mut joined_members =
             members.iter().filter(|(_, member)| member.join_record.is_some() && !member.is_leaving);
         if let Some((id, _)) = joined_members.find(|(id, _)| is_outside_raft(id)) {
-            return MembershipStep::Listen(*id);
+            return MembershipStep::AddLearner(*id);
         }
         let desired_voters = self.desired_voters(members);
         if (desired_voters == self.voters && !self.is_changing) || !self.has_quorum(&desired_voters)
         {
-            return MembershipStep::Nothing;
+            return MembershipStep::NoChange;
         }
         if desired_voters.contains(&self.leader) {
-            return MembershipStep::Vote(desired_voters);
+            return MembershipStep::ChangeVoters(desired_voters);
         }
         let can_lead = |id: &&MemberId| {
             self.voters.contains(*id)
@@ -104,7 +104,7 @@ impl MembershipView {
         desired_voters
             .iter()
             .find(can_lead)
-            .map_or(MembershipStep::Nothing, |id| MembershipStep::HandOver(*id))
+            .map_or(MembershipStep::NoChange, |id| MembershipStep::TransferLeadership(*id))
     }
 
     /// The desired set of voters.
@@ -198,7 +198,7 @@ mod tests {
         let view = healthy_view(&[1], &[2]);
         assert_eq!(
             view.next_step(&member_records(&[2, 3], &[], &[])),
-            MembershipStep::Listen(MemberId(3))
+            MembershipStep::AddLearner(MemberId(3))
         );
     }
 
@@ -212,22 +212,23 @@ mod tests {
                 &[],
             ))
         };
-        assert_eq!(next_step(&[1], &[2], &[]), MembershipStep::Nothing);
-        assert_eq!(next_step(&[1], &[2], &[2]), MembershipStep::Vote(ids(&[1, 2])));
-        assert_eq!(next_step(&[1], &[2, 3], &[]), MembershipStep::Vote(ids(&[1, 2, 3])));
-        assert_eq!(next_step(&[1, 2], &[3], &[]), MembershipStep::Vote(ids(&[1, 2, 3])));
-        assert_eq!(next_step(&[1, 2, 3], &[4], &[]), MembershipStep::Nothing);
+        assert_eq!(next_step(&[1], &[2], &[]), MembershipStep::NoChange);
+        assert_eq!(next_step(&[1], &[2], &[2]), MembershipStep::ChangeVoters(ids(&[1, 2])));
+        assert_eq!(next_step(&[1], &[2, 3], &[]), MembershipStep::ChangeVoters(ids(&[1, 2, 3])));
+        assert_eq!(next_step(&[1, 2], &[3], &[]), MembershipStep::ChangeVoters(ids(&[1, 2, 3])));
+        assert_eq!(next_step(&[1, 2, 3], &[4], &[]), MembershipStep::NoChange);
         assert_eq!(
             next_step(&[1, 2, 3], &[4, 5], &[]),
-            MembershipStep::Vote(ids(&[1, 2, 3, 4, 5]))
+            MembershipStep::ChangeVoters(ids(&[1, 2, 3, 4, 5]))
         );
         assert_eq!(
             next_step(&[1, 2, 3, 4], &[], &[]),
-            MembershipStep::Nothing,
+            MembershipStep::NoChange,
             "no voter is demoted"
         );
         let many_learners: Vec<u64> = (2..=12).collect();
-        let MembershipStep::Vote(voters) = next_step(&[1], &many_learners, &many_learners) else {
+        let MembershipStep::ChangeVoters(voters) = next_step(&[1], &many_learners, &many_learners)
+        else {
             panic!("expected a change of the voters")
         };
         assert_eq!(voters.len(), VOTERS_MAX);
@@ -238,24 +239,24 @@ mod tests {
         let records = member_records(&[2, 3], &[], &[]);
         let mut lagging_view = healthy_view(&[1], &[2, 3]);
         lagging_view.caught_up.remove(&MemberId(3));
-        assert_eq!(lagging_view.next_step(&records), MembershipStep::Nothing);
+        assert_eq!(lagging_view.next_step(&records), MembershipStep::NoChange);
         let mut unresponsive_view = healthy_view(&[1], &[2, 3]);
         unresponsive_view.responsive.remove(&MemberId(2));
-        assert_eq!(unresponsive_view.next_step(&records), MembershipStep::Nothing);
+        assert_eq!(unresponsive_view.next_step(&records), MembershipStep::NoChange);
     }
 
     #[test]
     fn a_voter_is_removed_only_if_the_rest_have_a_quorum() {
         let records = member_records(&[2, 3], &[], &[3]);
         let mut view = healthy_view(&[1, 2, 3], &[]);
-        assert_eq!(view.next_step(&records), MembershipStep::Vote(ids(&[1, 2])));
+        assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2])));
         // The leaving voter may also be dead.
         view.responsive.remove(&MemberId(3));
-        assert_eq!(view.next_step(&records), MembershipStep::Vote(ids(&[1, 2])));
+        assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2])));
         assert!(view.has_quorum(&view.voters_without(MemberId(3), &records)));
         // Another voter is dead: the two remaining voters would have no quorum.
         view.responsive = ids(&[1, 3]);
-        assert_eq!(view.next_step(&records), MembershipStep::Nothing);
+        assert_eq!(view.next_step(&records), MembershipStep::NoChange);
         assert!(!view.has_quorum(&view.voters_without(MemberId(3), &records)));
     }
 
@@ -264,7 +265,7 @@ mod tests {
         let mut view = healthy_view(&[1, 2, 3], &[4]);
         view.responsive.remove(&MemberId(3));
         let records = member_records(&[2, 3, 4], &[], &[3]);
-        assert_eq!(view.next_step(&records), MembershipStep::Vote(ids(&[1, 2, 4])));
+        assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2, 4])));
     }
 
     #[test]
@@ -272,9 +273,9 @@ mod tests {
         let records = member_records(&[2, 3], &[], &[1]);
         let mut view = healthy_view(&[1, 2, 3], &[]);
         view.caught_up.remove(&MemberId(2));
-        assert_eq!(view.next_step(&records), MembershipStep::HandOver(MemberId(3)));
+        assert_eq!(view.next_step(&records), MembershipStep::TransferLeadership(MemberId(3)));
         view.responsive = ids(&[1]);
-        assert_eq!(view.next_step(&records), MembershipStep::Nothing, "no member could take over");
+        assert_eq!(view.next_step(&records), MembershipStep::NoChange, "no member could take over");
     }
 
     #[test]
@@ -282,13 +283,13 @@ mod tests {
         let view = healthy_view(&[1], &[2, 3]);
         assert_eq!(
             view.next_step(&member_records(&[2, 3], &[], &[2])),
-            MembershipStep::Forget(MemberId(2))
+            MembershipStep::RemoveLearner(MemberId(2))
         );
         // Member 3 has no record, so it is neither removed nor promoted.
-        assert_eq!(view.next_step(&member_records(&[2], &[], &[])), MembershipStep::Nothing);
+        assert_eq!(view.next_step(&member_records(&[2], &[], &[])), MembershipStep::NoChange);
         assert_eq!(
             view.next_step(&member_records(&[2, 3], &[], &[4])),
-            MembershipStep::Left(MemberId(4))
+            MembershipStep::DeleteRecord(MemberId(4))
         );
     }
 
@@ -298,7 +299,7 @@ mod tests {
         view.is_changing = true;
         assert_eq!(
             view.next_step(&member_records(&[2, 3], &[], &[])),
-            MembershipStep::Vote(ids(&[1, 2, 3]))
+            MembershipStep::ChangeVoters(ids(&[1, 2, 3]))
         );
     }
 }

@@ -151,7 +151,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_bad_error_pages() {
+    fn bad_error_pages_are_reported() {
         let code = ErrorCode::NotFound;
         let good_page = format!("# {code}: {}\n\n## Cause\n\nx\n\n## Remedy\n\ny\n", code.title());
         let problem_count = |text: &str| {
@@ -170,7 +170,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_unused_codes() {
+    fn unused_codes_are_reported() {
         let codes = [ErrorCode::Stale, ErrorCode::StaleLeader];
         let source = File::new("a.rs", "// ErrorCode::Stale\nf(ErrorCode::StaleLeader)\n");
         let findings = to_strings(unused_codes(&codes, &[source]));
@@ -178,7 +178,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_stray_error_pages() {
+    fn stray_error_pages_are_reported() {
         let index = File::new("docs/errors/README.md", "[Y2001](Y2001.md)\n");
         let known_page = File::new("docs/errors/Y2001.md", "");
         let stray_page = File::new("docs/errors/Y9999.md", "");
@@ -193,7 +193,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_unlisted_submodules() {
+    fn unlisted_submodules_are_reported() {
         let parent =
             File::new("core/src/lib.rs", "//! `fit`, [`retry`], `a`\nmod plan; // `plan`\n");
         let empty_file = |path: &str| File::new(path, "");

@@ -110,7 +110,7 @@ mod the_rules_can_fail {
     use super::*;
 
     #[test]
-    fn on_import_cycles() {
+    fn import_cycles_are_reported() {
         let module_a = File::new("x/src/a/mod.rs", "use crate::{\n    b::{c, e},\n    d,\n};\n");
         let module_b =
             File::new("x/src/b.rs", "// crate::a\n#[cfg(test)]\nmod tests {\n crate::a }\n");

@@ -195,7 +195,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_dependencies_on_a_forbidden_layer() {
+    fn dependencies_on_a_forbidden_layer_are_reported() {
         let uses_core = manifest("[dependencies]\nyard-core.workspace = true\n# yard-sim = 1\n");
         assert_eq!(wrong_dependencies("client/sdk", &uses_core).len(), 1);
         assert_eq!(wrong_dependencies("agent/shim", &uses_core).len(), 0);
@@ -206,7 +206,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_runtimes_in_core() {
+    fn async_runtime_in_core_is_reported() {
         let uses_tokio =
             manifest("[target.'cfg(unix)'.dependencies]\ntokio = \"1\"\nminicbor = \"2\"\n");
         assert_eq!(wrong_dependencies("core", &uses_tokio).len(), 1);
@@ -214,7 +214,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_unused_dependencies() {
+    fn unused_dependencies_are_reported() {
         let two_dependencies = manifest("[dependencies]\narc-swap = \"1\"\narc = \"1\"\n");
         assert_eq!(
             unused_dependencies(&two_dependencies, &[&File::new("a.rs", "arc_swap::A")]).len(),
@@ -223,7 +223,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_feature_drift() {
+    fn feature_drift_is_reported() {
         let selector = manifest("[dependencies]\na.workspace = true\n");
         assert!(feature_drift(&selector, &[&selector]).is_empty());
         assert_eq!(feature_drift(&selector, &[]).len(), 1, "only the selector lists it");

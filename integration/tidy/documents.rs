@@ -205,7 +205,7 @@ mod the_rules_can_fail {
     use super::*;
 
     #[test]
-    fn on_dead_links() {
+    fn dead_links_are_reported() {
         let text = "[a](../b.md#part) [c](https://c) [d](#d) [e](e.md)\n```\n[f](f.md)\n```\n";
         let page = File::new("docs/errors/a.md", text);
         let findings = dead_links(&page, |path| path == "docs/b.md");
@@ -214,14 +214,14 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_dead_anchors() {
+    fn dead_anchors_are_reported() {
         let page = File::new("a.md", "## Use `yard run`\n[a](#use-yard-run) [b](a.md#gone)\n");
         let findings = dead_anchors(&page, |_| Some(&page));
         assert_eq!(findings, [Finding::new("a.md", 2, "a.md has no heading #gone")]);
     }
 
     #[test]
-    fn on_dead_paths() {
+    fn dead_paths_are_reported() {
         let text = "`core/src/lib.rs`, `core/src/*.rs`, `core/gone.rs`, `etc/x`, `a/b`\n";
         let page = File::new("README.md", text);
         let findings = dead_paths(&page, &["core".to_string()], |path| path == "core/src/lib.rs");
@@ -230,7 +230,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_misnumbered_or_incomplete_adrs() {
+    fn misnumbered_or_incomplete_adrs_are_reported() {
         let index = File::new("docs/adr/README.md", "(0001-a.md) (0003-b.md)");
         let body = "\n## Context\n## Decision\n## Consequences\n";
         let first = File::new("docs/adr/0001-a.md", &format!("# 0001: A\n{body}"));
@@ -246,7 +246,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_unenforced_invariants() {
+    fn unenforced_invariants_are_reported() {
         let text = "1. **Invariant 1.** a\n   Kept by b.\n2. **Invariant 2.** c\n\nKept by luck.\n";
         let findings = unenforced_invariants(&File::new("ARCHITECTURE.md", text));
         assert_eq!(findings.len(), 1);

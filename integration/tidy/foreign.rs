@@ -30,7 +30,7 @@ fn confined_packages_are_used_only_in_their_directory() {
 }
 
 #[test]
-fn the_rule_can_fail() {
+fn use_outside_the_directory_is_reported() {
     let finding_count =
         |path: &str, text: &str| uses_outside_directory(&File::new(path, text)).len();
     let two_uses = "use openraft::Raft;\nlet a: openraft::LogId = b();\n";

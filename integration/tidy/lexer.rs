@@ -91,7 +91,7 @@ fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, us
         LexState::Code if starts_with("//") => (LexState::LineComment, 2),
         LexState::Code if starts_with("/*") => (LexState::BlockComment(1), 2),
         LexState::Code if starts_with("\"") => (LexState::StringLiteral { is_escaped: false }, 1),
-        LexState::Code => match raw_string_hashes(chars, position) {
+        LexState::Code => match raw_string_hash_count(chars, position) {
             Some(hash_count) => (LexState::RawStringLiteral(hash_count), hash_count + 2),
             None => (LexState::Code, char_literal_len(chars, position).unwrap_or(1)),
         },
@@ -112,7 +112,7 @@ fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, us
             (LexState::StringLiteral { is_escaped: starts_with("\\") }, 1)
         }
         LexState::RawStringLiteral(hash_count)
-            if starts_with("\"") && hashes_after(chars, position) >= hash_count =>
+            if starts_with("\"") && hash_count_after(chars, position) >= hash_count =>
         {
             (LexState::Code, hash_count + 1)
         }
@@ -121,18 +121,18 @@ fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, us
 }
 
 /// The number of consecutive `#` right after `position`.
-fn hashes_after(chars: &[char], position: usize) -> usize {
+fn hash_count_after(chars: &[char], position: usize) -> usize {
     chars[position + 1..].iter().take_while(|c| **c == '#').count()
 }
 
 /// If a raw string starts at `position`, its number of `#`. This matches the `r` of `r"`, `r#"` and
 /// `br"`.
-fn raw_string_hashes(chars: &[char], position: usize) -> Option<usize> {
+fn raw_string_hash_count(chars: &[char], position: usize) -> Option<usize> {
     let continues_identifier = |c: &char| c.is_alphanumeric() && *c != 'b' || *c == '_';
     if chars[position] != 'r' || position > 0 && continues_identifier(&chars[position - 1]) {
         return None;
     }
-    let hash_count = hashes_after(chars, position);
+    let hash_count = hash_count_after(chars, position);
     (chars.get(position + 1 + hash_count) == Some(&'"')).then_some(hash_count)
 }
 

@@ -69,7 +69,7 @@ fn every_limit_is_enforced_and_declared_where_it_is_used() {
 }
 
 #[test]
-fn the_rule_can_fail() {
+fn unenforced_and_misplaced_limits_are_reported() {
     let declarations = "pub const A: u8 = 1;\npub const B: u8 = 2;\npub const C: u8 = 3;\n";
     let limits_file = File::new("common/src/limits.rs", declarations);
     let core_file = File::new("core/src/a.rs", "// B\nlet a = \"B\" + A + NOT_B + C;\n");

@@ -70,7 +70,7 @@ fn the_list_of_mutants_is_complete() {
 }
 
 #[test]
-fn the_rule_can_fail() {
+fn unlisted_and_stale_mutants_are_reported() {
     let list = File::new(
         MUTANT_LIST_FILE,
         "// \"old_one\"\nmutant(\"late_lease\", \"a lease\"),\nmutant(\n\"b_c\",",

@@ -149,47 +149,47 @@ fn missing_module_doc(file: &File) -> Vec<Finding> {
 }
 
 /// Runs a check on every Rust source file.
-fn in_all_sources(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
+fn check_all_sources(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
     repo::rust_files().flat_map(check).collect()
 }
 
 #[test]
 fn no_source_contains_banned_code() {
-    repo::assert_none("Remove these:", &in_all_sources(banned_code));
+    repo::assert_none("Remove these:", &check_all_sources(banned_code));
 }
 
 #[test]
 fn no_test_returns_early() {
     let remedy = "Assert the prerequisite, or mark the test #[ignore = \"needs ...\"]:";
-    repo::assert_none(remedy, &in_all_sources(early_returns));
+    repo::assert_none(remedy, &check_all_sources(early_returns));
 }
 
 #[test]
 fn should_panic_tests_name_their_message() {
-    repo::assert_none("Say which panic is expected:", &in_all_sources(panics_without_message));
+    repo::assert_none("Say which panic is expected:", &check_all_sources(panics_without_message));
 }
 
 #[test]
 fn todo_comments_have_an_owner() {
-    repo::assert_none("Finish these, or name who will:", &in_all_sources(markers_without_owner));
+    repo::assert_none("Finish these, or name who will:", &check_all_sources(markers_without_owner));
 }
 
 #[test]
 fn every_source_has_a_module_doc() {
     let remedy = "Begin with purpose and invariants of the module, as `//!` lines:";
-    repo::assert_none(remedy, &in_all_sources(missing_module_doc));
+    repo::assert_none(remedy, &check_all_sources(missing_module_doc));
 }
 
 #[test]
 fn unsafe_is_confined_and_has_safety_comments() {
     let remedy = "Do without unsafe, or move it to agent/sys:";
-    repo::assert_none(remedy, &in_all_sources(unjustified_unsafe));
+    repo::assert_none(remedy, &check_all_sources(unjustified_unsafe));
 }
 
 #[test]
 fn every_crate_root_sets_the_unsafe_code_lint() {
     let remedy = "Add this line below the module doc of the crate's root:";
-    repo::assert_none(remedy, &in_all_sources(missing_unsafe_lint));
+    repo::assert_none(remedy, &check_all_sources(missing_unsafe_lint));
 }
 
 #[cfg(test)]
@@ -202,7 +202,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_banned_code() {
+    fn banned_code_is_reported() {
         for (banned, _) in BANNED_CODE {
             let findings =
                 run_check(banned_code, "a.rs", &format!("fn a() {{\n    {banned}\n}}\n"));
@@ -214,13 +214,13 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_early_returns() {
+    fn early_returns_are_reported() {
         let body = "fn a() {\n    let Some(b) = c() else { return };\n}\n";
         assert_eq!(run_check(early_returns, "a.rs", &format!("#[test]\n{body}{body}")).len(), 1);
     }
 
     #[test]
-    fn on_panics_without_message() {
+    fn should_panic_without_a_message_is_reported() {
         assert_eq!(
             run_check(panics_without_message, "a.rs", "#[should_panic]\nfn a() {}\n").len(),
             1
@@ -230,20 +230,20 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_markers_without_owner() {
+    fn markers_without_an_owner_are_reported() {
         let source = "// TODO: later\n// TODO(ann): soon\nlet a = \"TODO\"; // mktemp XXXXXX\n";
         assert_eq!(run_check(markers_without_owner, "a.rs", source).len(), 1);
     }
 
     #[test]
-    fn on_missing_module_docs() {
+    fn missing_module_docs_are_reported() {
         assert_eq!(run_check(missing_module_doc, "a.rs", "use b;\n//! Late.\n").len(), 1);
         assert!(run_check(missing_module_doc, "a.rs", "//! Does a.\n").is_empty());
         assert!(run_check(missing_module_doc, "a/tests.rs", "use super::*;\n").is_empty());
     }
 
     #[test]
-    fn on_unsafe() {
+    fn unjustified_unsafe_is_reported() {
         let uncommented = "fn a() {\n    unsafe { b() }\n}\n";
         assert_eq!(run_check(unjustified_unsafe, "core/src/a.rs", uncommented).len(), 1);
         assert_eq!(run_check(unjustified_unsafe, "agent/sys/src/a.rs", uncommented).len(), 1);
@@ -260,7 +260,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_crate_roots() {
+    fn crate_root_without_the_unsafe_lint_is_reported() {
         assert_eq!(run_check(missing_unsafe_lint, "x/src/lib.rs", "pub mod a;\n").len(), 1);
         let deny_only = "#![deny(unsafe_code)]\n";
         assert_eq!(run_check(missing_unsafe_lint, "x/src/lib.rs", deny_only).len(), 1);

@@ -70,7 +70,7 @@ mod the_rules_can_fail {
     use super::*;
 
     #[test]
-    fn on_bad_script_headers() {
+    fn bad_script_headers_are_reported() {
         let finding_count =
             |text: &str| script_header_problems(&File::new("scripts/x", text)).len();
         assert_eq!(finding_count("#!/usr/bin/env bash\n# Does x.\n\nset -euo pipefail\nx\n"), 0);

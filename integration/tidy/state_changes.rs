@@ -5,7 +5,7 @@ use crate::repo::{self, File, Finding};
 
 /// The paths whose code may change a `State`. The scheduler's forecast changes only its private
 /// copy.
-const MAY_CHANGE_STATE: [&str; 3] =
+const STATE_CHANGING_PATHS: [&str; 3] =
     ["core/src/apply/", "core/src/state/", "core/scheduler/src/growth/world.rs"];
 /// The methods that change a table of the state.
 const MUTATING_METHODS: [&str; 6] = ["get_mut", "push", "insert", "remove", "set", "make_mut"];
@@ -14,7 +14,7 @@ const MUTATING_METHODS: [&str; 6] = ["get_mut", "push", "insert", "remove", "set
 /// they corrupt a state to check that the corruption is detected.
 fn forbidden_state_changes(file: &File) -> Vec<Finding> {
     let is_product = file.path.contains("/src/") && !file.name().ends_with("tests.rs");
-    if !is_product || MAY_CHANGE_STATE.iter().any(|prefix| file.path.starts_with(prefix)) {
+    if !is_product || STATE_CHANGING_PATHS.iter().any(|prefix| file.path.starts_with(prefix)) {
         return Vec::new();
     }
     let mut findings = Vec::new();
@@ -61,7 +61,7 @@ fn only_apply_changes_the_state() {
 }
 
 #[test]
-fn the_rule_can_fail() {
+fn state_changes_outside_apply_are_reported() {
     let finding_count =
         |path: &str, text: &str| forbidden_state_changes(&File::new(path, text)).len();
     let mutable_borrow = "fn plan(state: &mut State, other: &mut StateOfPlan) {}\n";

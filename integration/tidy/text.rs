@@ -20,7 +20,7 @@ fn is_code(file: &File) -> bool {
 }
 
 /// Finds code files with more than [`FILE_LINES_MAX`] lines.
-fn too_long(file: &File) -> Vec<Finding> {
+fn excessive_file_length(file: &File) -> Vec<Finding> {
     let line_count = file.text.lines().count();
     if !is_code(file) || line_count <= FILE_LINES_MAX {
         return Vec::new();
@@ -30,7 +30,7 @@ fn too_long(file: &File) -> Vec<Finding> {
 }
 
 /// Finds lines that are too wide. A line with a URL is exempt, because that cannot be wrapped.
-fn too_wide(file: &File) -> Vec<Finding> {
+fn overlong_lines(file: &File) -> Vec<Finding> {
     if !file.has_extension("rs") && !file.text.starts_with("#!") {
         return Vec::new();
     }
@@ -101,12 +101,12 @@ fn check_all_files(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
 #[test]
 fn files_are_within_the_length_limit() {
     let remedy = "Split these files by idea; the soft limit is 500 lines:";
-    repo::assert_none(remedy, &check_all_files(too_long));
+    repo::assert_none(remedy, &check_all_files(excessive_file_length));
 }
 
 #[test]
 fn lines_are_within_the_width_limit() {
-    repo::assert_none("Break these lines:", &check_all_files(too_wide));
+    repo::assert_none("Break these lines:", &check_all_files(overlong_lines));
 }
 
 #[test]
@@ -130,28 +130,35 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_long_files() {
-        assert!(run_check(too_long, "a.rs", &"x\n".repeat(800)).is_empty());
-        assert_eq!(run_check(too_long, "a.rs", &"x\n".repeat(801)).len(), 1);
-        assert!(run_check(too_long, "a.md", &"x\n".repeat(801)).is_empty(), "prose may be long");
+    fn long_files_are_reported() {
+        assert!(run_check(excessive_file_length, "a.rs", &"x\n".repeat(800)).is_empty());
+        assert_eq!(run_check(excessive_file_length, "a.rs", &"x\n".repeat(801)).len(), 1);
+        assert!(
+            run_check(excessive_file_length, "a.md", &"x\n".repeat(801)).is_empty(),
+            "prose may be long"
+        );
         assert_eq!(
-            run_check(too_long, "scripts/x", &format!("#!x\n{}", "x\n".repeat(800))).len(),
+            run_check(excessive_file_length, "scripts/x", &format!("#!x\n{}", "x\n".repeat(800)))
+                .len(),
             1
         );
     }
 
     #[test]
-    fn on_wide_lines() {
+    fn wide_lines_are_reported() {
         let wide_line = "é".repeat(101);
-        assert!(run_check(too_wide, "a.rs", &"é".repeat(100)).is_empty(), "columns, not bytes");
-        let findings = run_check(too_wide, "a.rs", &format!("fine\n{wide_line}\n"));
+        assert!(
+            run_check(overlong_lines, "a.rs", &"é".repeat(100)).is_empty(),
+            "columns, not bytes"
+        );
+        let findings = run_check(overlong_lines, "a.rs", &format!("fine\n{wide_line}\n"));
         assert_eq!(findings, ["a.rs:2: 101 columns, at most 100 are allowed"]);
-        assert!(run_check(too_wide, "a.rs", &format!("// https://{wide_line}")).is_empty());
-        assert!(run_check(too_wide, "a.md", &wide_line).is_empty());
+        assert!(run_check(overlong_lines, "a.rs", &format!("// https://{wide_line}")).is_empty());
+        assert!(run_check(overlong_lines, "a.md", &wide_line).is_empty());
     }
 
     #[test]
-    fn on_white_space() {
+    fn stray_white_space_is_reported() {
         assert!(run_check(stray_white_space, "a.md", "fine\n\nfine\n").is_empty());
         let findings = run_check(stray_white_space, "a.rs", "end \n\tx\nreturn\r\nlast");
         assert_eq!(findings.len(), 4, "{findings:?}");
@@ -159,7 +166,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_private_paths() {
+    fn private_paths_are_reported() {
         let line_with_path = |directory: &str| format!("see `/{directory}/me/x`\n");
         for directory in PRIVATE_ROOT_DIRS {
             assert_eq!(

@@ -85,7 +85,7 @@ fn the_manual_help_and_messages_use_standard_terms() {
 }
 
 #[test]
-fn the_rule_can_fail() {
+fn banned_words_are_reported_only_in_text_for_users() {
     let finding_count = |path: &str, text: &str| banned_words_in_file(&File::new(path, text)).len();
     assert_eq!(finding_count("docs/a.md", "Mend the folder.\nWe recommend the `folder` key.\n"), 2);
     let source = "// a folder\nlet folder = f(\"folder\", \"in {folder} only\", \"a folder\");\n";

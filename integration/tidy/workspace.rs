@@ -82,13 +82,13 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_settings_that_are_not_inherited() {
+    fn settings_that_are_not_inherited_are_reported() {
         let manifest = "edition = \"2021\"\nrust-version.workspace = true\n";
         assert_eq!(finding_count(missing_inherited_settings, "x/Cargo.toml", manifest), 3);
     }
 
     #[test]
-    fn on_private_registries() {
+    fn private_registries_are_reported() {
         let lock_file = format!("source = \"{PUBLIC_REGISTRY}\"\nsource = \"git+https://x\"\n");
         assert_eq!(finding_count(non_public_sources, "Cargo.lock", &lock_file), 1);
         let config = "[source.crates-io]\nreplace-with = \"mine\"\n[registries.mine]\n";

@@ -12,7 +12,7 @@ use yard_common::spec::time::DurationMs;
 use yard_present::output::Tone;
 use yard_present::view::{managed_pool, vm};
 use yard_proto::v1;
-use yard_sdk::retry::{self, Retry};
+use yard_sdk::retry::{self, RetryOptions};
 
 /// The result of an action.
 #[derive(Default, Serialize, JsonSchema)]
@@ -96,7 +96,7 @@ pub(crate) async fn rerun(viewer: Viewer, job_id: u64, body: RerunBody) -> Resul
     let mut new_jobs = Vec::new();
     let result = retry::retry(
         &viewer,
-        &Retry { job: job_id.to_string(), failed: body.only_failed, ..Default::default() },
+        &RetryOptions { job: job_id.to_string(), failed: body.only_failed, ..Default::default() },
         |new_job| new_jobs.push(new_job),
     )
     .await;
@@ -138,7 +138,7 @@ pub(crate) async fn drain(
     let effect_on_jobs =
         deadline.map_or("finish first".into(), |delay| format!("be requeued after {delay}"));
     if !job_ids.is_empty() {
-        viewer.add_warnings([format!("{} will {effect_on_jobs}", vm::jobs(&job_ids))]);
+        viewer.add_warnings([format!("{} will {effect_on_jobs}", vm::describe_jobs(&job_ids))]);
     }
     Ok(success_outcome(&viewer, format!("node {node} accepts no new jobs")))
 }
@@ -194,7 +194,7 @@ pub(crate) async fn resize(
     };
     let settings =
         v1::Provisioning { min, max, running: running_jobs_policy.into(), ..old_settings };
-    let message = format!("pool {pool} is now {}", managed_pool::size(&settings));
+    let message = format!("pool {pool} is now {}", managed_pool::describe_size(&settings));
     viewer
         .client
         .configure_pool(v1::ConfigurePoolRequest {
@@ -204,7 +204,8 @@ pub(crate) async fn resize(
         })
         .await?;
     viewer.add_warnings(
-        managed_pool::no_provider(&managed).map(|(problem, fix)| format!("{problem}; {fix}")),
+        managed_pool::no_provider_problem(&managed)
+            .map(|(problem, fix)| format!("{problem}; {fix}")),
     );
     Ok(success_outcome(&viewer, message))
 }

@@ -375,7 +375,7 @@ impl FromStr for GroupRole {
 /// access the file.
 pub(crate) fn read_secret(path: &Path) -> Result<String, String> {
     let text = files::read_private(path, SECRET_BYTES_MAX)
-        .map_err(|error| yard_sdk::error::chain(&error))?;
+        .map_err(|error| yard_sdk::error::format_error_chain(&error))?;
     Ok(text.trim_start_matches('\u{feff}').trim().into())
 }
 

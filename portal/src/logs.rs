@@ -21,7 +21,7 @@ pub(crate) const WINDOW_LINES_MAX: usize = 500;
 /// The length at which a line is split.
 const LINE_BYTES_MAX: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 256 << 10;
-const SEARCH_BYTES_MAX: usize = 256;
+const SEARCH_TEXT_BYTES_MAX: usize = 256;
 /// How many bytes are read to fill a window that ends at [`LogQuery::end_offset`].
 const LOOKBACK_BYTES: u64 = 128 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -157,7 +157,7 @@ impl Window {
         let build_matcher = || {
             let too_long_error =
                 || WebError::invalid("the search text is too long", "use at most 256 bytes");
-            if query.search_text.len() > SEARCH_BYTES_MAX {
+            if query.search_text.len() > SEARCH_TEXT_BYTES_MAX {
                 return Err(too_long_error());
             }
             AhoCorasick::builder()

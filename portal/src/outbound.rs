@@ -21,7 +21,7 @@ pub(crate) fn new_client() -> Result<Client, String> {
 
 /// The text of an error without its URL, which may contain a secret.
 pub(crate) fn describe_error(error: reqwest::Error) -> String {
-    yard_sdk::error::chain(&error.without_url())
+    yard_sdk::error::format_error_chain(&error.without_url())
 }
 
 /// Sends a request, and parses the response as JSON, whatever its HTTP status.

@@ -13,7 +13,7 @@ pub(crate) const DEFAULT_PAGE_SIZE: u32 = 50;
 const PAGE_SIZE_MAX: u32 = 1_000;
 /// The most calls that one listing of jobs makes. A coordinator scans a limited number of jobs per
 /// call, so a page may be empty even though later ones are not.
-const SCANS_MAX: usize = 16;
+const LIST_CALLS_MAX: usize = 16;
 
 #[derive(Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -45,7 +45,7 @@ impl JobFilter {
         }
         let states: Vec<i32> = state
             .split_terminator(',')
-            .map(inspect::state)
+            .map(inspect::parse_job_state)
             .collect::<std::result::Result<_, _>>()?;
         let has_ended = |&state: &i32| {
             yard_present::view::state::has_ended(&v1::Job { state, ..Default::default() })
@@ -78,11 +78,11 @@ pub(crate) struct JobPage {
     pub(crate) next_key: String,
 }
 
-/// The first page that has matching jobs, or an empty one after [`SCANS_MAX`] calls.
+/// The first page that has matching jobs, or an empty one after [`LIST_CALLS_MAX`] calls.
 pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<JobPage> {
     let mut job_page = JobPage::default();
     let search_text = request.search.to_ascii_lowercase();
-    for _ in 0..SCANS_MAX {
+    for _ in 0..LIST_CALLS_MAX {
         let response = viewer.client.jobs(request.clone()).await?;
         viewer.add_warnings(response.warnings);
         let page = response.page.unwrap_or_default();
@@ -118,7 +118,7 @@ pub(crate) async fn explain(
 ) -> Result<v1::ExplainResponse> {
     let mut response = viewer.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
     if response.explanation.as_ref().is_some_and(|explanation| explanation.failure.is_some()) {
-        yard_sdk::hints::add(viewer, &mut response).await;
+        yard_sdk::hints::add_failure_hint(viewer, &mut response).await;
     }
     Ok(response)
 }

@@ -110,7 +110,7 @@ async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let detail = detail.map(|text| text.lines().take(lines_max).collect::<Vec<_>>().join("; "));
     let name = match explanation.outlook() {
         v1::Outlook::Waits => text::reason(explanation.reason),
-        _ => view::job::why(job, None),
+        _ => view::job::reason_cell(job, None),
     };
     Some(WaitReason {
         name,

@@ -29,7 +29,7 @@ pub(crate) const PROXY_CONNECTIONS_MAX: usize = 3_072;
 const _: () = assert!(PROXY_CONNECTIONS_MAX < CONNECTIONS_MAX);
 const HTTP2_STREAMS_MAX: u32 = 64;
 /// The time limit of a handshake, of the header of a request, and of an idle connection.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum time between two log lines about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -97,10 +97,10 @@ pub(crate) async fn serve(
         tokio::spawn(async move {
             let _guards = (permit, slot);
             let Some(acceptor) = acceptor else {
-                return serve_connection(stream, router, TIMEOUT).await;
+                return serve_connection(stream, router, CONNECTION_TIMEOUT).await;
             };
-            if let Ok(Ok(stream)) = timeout(TIMEOUT, acceptor.accept(stream)).await {
-                serve_connection(stream, router, TIMEOUT).await;
+            if let Ok(Ok(stream)) = timeout(CONNECTION_TIMEOUT, acceptor.accept(stream)).await {
+                serve_connection(stream, router, CONNECTION_TIMEOUT).await;
             }
         });
     }
@@ -179,11 +179,11 @@ async fn serve_connection(
     idle_timeout: Duration,
 ) {
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(TIMEOUT);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(CONNECTION_TIMEOUT);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(TIMEOUT)
+        .keep_alive_interval(CONNECTION_TIMEOUT)
         .max_concurrent_streams(HTTP2_STREAMS_MAX);
     let (request_count_tx, mut request_count_rx) = watch::channel(0);
     let router = router.layer(from_fn(move |request: Request, next: Next| {
@@ -233,7 +233,7 @@ mod tests {
         client.write_all(&[preface, &settings_frame, &headers_frame].concat()).await.unwrap();
         tokio::spawn(serve_connection(server, router, IDLE_TIMEOUT));
         let mut bytes = Vec::new();
-        timeout(TIMEOUT / 2, client.read_to_end(&mut bytes)).await.unwrap().unwrap();
+        timeout(CONNECTION_TIMEOUT / 2, client.read_to_end(&mut bytes)).await.unwrap().unwrap();
         String::from_utf8_lossy(&bytes).into()
     }
 

@@ -53,8 +53,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/logout", post(sign_out))
         .route("/auth/start", get(start_sso))
         .route("/auth/callback", get(finish_sso))
-        .route("/auth/device", post(start_device))
-        .route("/auth/device/token", post(poll_device))
+        .route("/auth/device", post(start_device_flow))
+        .route("/auth/device/token", post(poll_device_flow))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
@@ -215,12 +215,12 @@ async fn finish_sso(
     .await
 }
 
-async fn start_device(State(app): State<Arc<App>>) -> Result<Response> {
+async fn start_device_flow(State(app): State<Arc<App>>) -> Result<Response> {
     let (_, oidc) = require_sso(&app)?;
     Ok(api::json_response(&oidc.start_device_flow().await?))
 }
 
-async fn poll_device(State(app): State<Arc<App>>, device_code: String) -> Result<Response> {
+async fn poll_device_flow(State(app): State<Arc<App>>, device_code: String) -> Result<Response> {
     let (shared, oidc) = require_sso(&app)?;
     let poll_response = match oidc.poll_device_flow(&device_code).await? {
         ProviderResponse::Refused { error, .. } if error == "authorization_pending" => {

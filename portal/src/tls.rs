@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio_rustls::TlsAcceptor;
 use yard_runtime::files;
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// A TLS acceptor, and the files that it was built from.
 pub(crate) struct ReloadingTls {
@@ -36,9 +36,10 @@ impl ReloadingTls {
             ["crt", "key"].map(|extension| directory.join(format!("{host}.{extension}")));
         if !certificate_path.exists() {
             let generated = rcgen::generate_simple_self_signed([host.to_string()])
-                .map_err(|error| chain(&error))?;
+                .map_err(|error| format_error_chain(&error))?;
             let write_file = |path, text: String, mode| {
-                files::write_durably(path, text.as_bytes(), mode).map_err(|error| chain(&error))
+                files::write_durably(path, text.as_bytes(), mode)
+                    .map_err(|error| format_error_chain(&error))
             };
             write_file(&key_path, generated.signing_key.serialize_pem(), files::PRIVATE_MODE)?;
             write_file(&certificate_path, generated.cert.pem(), files::PUBLIC_MODE)?;

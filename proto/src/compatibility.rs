@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 const PUBLISHED_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt");
 
 /// RPCs that are not plain reads and have no request id, each with the reason why it needs none.
-const WITHOUT_REQUEST_ID: [&str; 14] = [
+const RPCS_WITHOUT_REQUEST_ID: [&str; 14] = [
     // The nested `SubmitRequest` has the id.
     "/yard.v1.JobService/Replace",
     // These are idempotent.
@@ -148,7 +148,7 @@ fn published_definitions_are_unchanged() {
 }
 
 #[test]
-fn the_comparison_can_fail() {
+fn renumbering_a_field_is_detected_and_adding_one_is_allowed() {
     let to_set = |lines: &[&str]| lines.iter().map(|line| (*line).to_string()).collect();
     let published: BTreeSet<String> = to_set(&["field a.B 001 c uint32", "message a.B"]);
     let renumbered = to_set(&["field a.B 002 c uint32", "message a.B"]);
@@ -197,7 +197,8 @@ fn every_mutating_rpc_has_a_request_id() {
         let mut messages = files.iter().flat_map(|file| &file.message_type);
         let message = messages.find(|message| message.name() == request_name).unwrap();
         let has_request_id = message.field.iter().any(|field| field.name() == "request_id");
-        let needs_request_id = !is_read_only && !WITHOUT_REQUEST_ID.contains(&rpc.path.as_str());
+        let needs_request_id =
+            !is_read_only && !RPCS_WITHOUT_REQUEST_ID.contains(&rpc.path.as_str());
         assert_eq!(has_request_id, needs_request_id, "{}", rpc.path);
     }
 }

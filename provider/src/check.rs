@@ -120,7 +120,7 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Chec
             Ok(resources) => {
                 let cpus = resources.amounts.cpu_milli / 1_000;
                 let memory_gib = resources.amounts.memory_bytes >> 30;
-                let gpus = match resources.gpus {
+                let gpus = match resources.gpu_count {
                     0 => "no GPU".into(),
                     count => format!("{count} × {}", resources.gpu_model),
                 };

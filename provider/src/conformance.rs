@@ -54,7 +54,7 @@ pub struct Options {
 /// # Errors
 /// If the driver has no table for the pool; the message names the fix.
 pub fn validate_pool_name(config: &Config, pool: &str) -> Result<(), String> {
-    let Some(tables) = config.driver_settings.pool_tables() else { return Ok(()) };
+    let Some(tables) = config.driver_settings.configured_pool_names() else { return Ok(()) };
     if pool == DEFAULT_POOL || tables.contains(&pool) {
         return Ok(());
     }

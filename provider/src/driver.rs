@@ -105,7 +105,7 @@ pub trait DriverSettings: Debug + Send + Sync {
 
     /// The names of the pools that have their own table in the configuration. `None` if the driver
     /// passes pool names to an external program, so that any name may have an effect.
-    fn pool_tables(&self) -> Option<Vec<&str>> {
+    fn configured_pool_names(&self) -> Option<Vec<&str>> {
         Some(Vec::new())
     }
 

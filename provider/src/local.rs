@@ -120,11 +120,11 @@ impl Driver for LocalDriver {
         if !self.admit(&vm).await? {
             return Ok(());
         }
-        if new_vm.bootstrap.create_accounts {
+        if new_vm.bootstrap.should_create_accounts {
             let pool = &*new_vm.pool;
             tracing::warn!(pool, "--create-accounts is ignored: jobs run as the service's account");
         }
-        vm.set_capacity(new_vm.capacity)?;
+        vm.record_capacity_type(new_vm.capacity)?;
         vm.write(
             AGENT_CONFIG_FILE,
             self.agent_config_toml(&vm, &new_vm.key.name, shape)?.as_bytes(),

@@ -65,7 +65,7 @@ impl Shape {
         let memory_bytes = self.memory_bytes;
         MachineResources {
             amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
-            gpus: self.gpus,
+            gpu_count: self.gpus,
             gpu_model: if self.gpus > 0 { "fake".into() } else { "".into() },
             ..MachineResources::default()
         }

@@ -30,11 +30,11 @@ use std::str::FromStr;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 use yard_common::ErrorCode;
-use yard_common::decode::{self, LookAlike, NoText};
+use yard_common::decode::{self, LookAlike, TextDecodeError};
 use yard_common::format_duration;
-use yard_common::spec::problem::{Problem, shown};
+use yard_common::spec::problem::{Problem, escaped_excerpt};
 use yard_common::spec::time::DurationMs;
-use yard_common::spec::tree::{At, Origin};
+use yard_common::spec::tree::{Location, Origin};
 
 /// Why a configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +93,7 @@ pub fn read<T>(
     let bytes = files::read(path, CONFIG_FILE_BYTES_MAX)?;
     let file_name = path.display().to_string();
     let text = decode::text(&bytes).map_err(|error| {
-        let NoText { line, column, message, fix } = error;
+        let TextDecodeError { line, column, message, fix } = error;
         ConfigError::Syntax {
             file: file_name.clone(),
             line,
@@ -189,12 +189,12 @@ fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
 }
 
 /// Converts a byte offset in `text` to a line and a column, both from 1.
-fn position_of(text: &str, offset: usize) -> At {
+fn position_of(text: &str, offset: usize) -> Location {
     let preceding_text = text.get(..offset).unwrap_or(text);
     let line = preceding_text.matches('\n').count() + 1;
     let column = preceding_text.rsplit('\n').next().unwrap_or(preceding_text).chars().count() + 1;
     let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    At { line: to_u32(line), column: to_u32(column), origin: Origin::File }
+    Location { line: to_u32(line), column: to_u32(column), origin: Origin::File }
 }
 
 /// A table of the file. If the table is absent, all its keys have their defaults.
@@ -564,7 +564,7 @@ impl<'a> Section<'a> {
     fn report_problem(
         &mut self,
         code: ErrorCode,
-        position: At,
+        position: Location,
         key: &str,
         value: &str,
         message: &str,
@@ -575,7 +575,7 @@ impl<'a> Section<'a> {
                 code,
                 at: position,
                 field: format!("{}{key}", self.key_prefix),
-                value: shown(value),
+                value: escaped_excerpt(value),
                 message: message.into(),
                 nearest: None,
                 fix: fix.into(),
@@ -601,7 +601,7 @@ impl<'a> Section<'a> {
             self.problems.push(Problem {
                 code: ErrorCode::UnknownField,
                 at: position_of(self.file_text, key.span().start),
-                field: format!("{}{}", self.key_prefix, shown(name)),
+                field: format!("{}{}", self.key_prefix, escaped_excerpt(name)),
                 value: String::new(),
                 message: "there is no such setting".into(),
                 nearest: nearest.map(String::from),

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_fails_keeps_the_old_content() {
+    fn a_failed_write_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("taken");
         std::fs::create_dir(&path).unwrap();

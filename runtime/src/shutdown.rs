@@ -57,12 +57,12 @@ pub struct FinishedTask {
     /// The name of the task.
     pub name: &'static str,
     /// How the task finished.
-    pub outcome: Outcome,
+    pub outcome: TokioTaskOutcome,
 }
 
 /// How a task finished.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum TokioTaskOutcome {
     /// The task returned.
     Returned,
     /// The task panicked, with this message.
@@ -113,7 +113,7 @@ impl TokioTasks {
     /// Waits for the next task to finish. Returns `None` if there are no tasks. Cancel-safe.
     pub async fn next_finished(&mut self) -> Option<FinishedTask> {
         let (id, outcome) = match self.running.join_next_with_id().await? {
-            Ok((id, ())) => (id, Outcome::Returned),
+            Ok((id, ())) => (id, TokioTaskOutcome::Returned),
             Err(error) => (error.id(), outcome_of(error)),
         };
         let name = self.names.remove(&id).expect("every task was given a name");
@@ -138,7 +138,7 @@ impl TokioTasks {
                 }
             };
             match finished_task {
-                Some(FinishedTask { outcome: Outcome::Returned, .. }) => {}
+                Some(FinishedTask { outcome: TokioTaskOutcome::Returned, .. }) => {}
                 Some(finished_task) => failed_tasks.push(finished_task),
                 None => return failed_tasks,
             }
@@ -146,8 +146,8 @@ impl TokioTasks {
     }
 }
 
-fn outcome_of(error: JoinError) -> Outcome {
-    let Ok(payload) = error.try_into_panic() else { return Outcome::Aborted };
+fn outcome_of(error: JoinError) -> TokioTaskOutcome {
+    let Ok(payload) = error.try_into_panic() else { return TokioTaskOutcome::Aborted };
     let message = match payload.downcast::<String>() {
         Ok(text) => *text,
         Err(other_payload) => match other_payload.downcast::<&'static str>() {
@@ -155,7 +155,7 @@ fn outcome_of(error: JoinError) -> Outcome {
             Err(_) => "no message".to_string(),
         },
     };
-    Outcome::Panicked(message)
+    TokioTaskOutcome::Panicked(message)
 }
 
 #[cfg(test)]
@@ -181,7 +181,10 @@ mod tests {
         tasks.spawn("deaf", std::future::pending());
         let failed_tasks = tasks.stop(Duration::from_secs(5)).await;
         assert_eq!(failed_tasks.len(), 1);
-        assert_eq!((failed_tasks[0].name, &failed_tasks[0].outcome), ("deaf", &Outcome::Aborted));
+        assert_eq!(
+            (failed_tasks[0].name, &failed_tasks[0].outcome),
+            ("deaf", &TokioTaskOutcome::Aborted)
+        );
     }
 
     #[tokio::test]
@@ -190,7 +193,7 @@ mod tests {
         tasks.spawn("planner", async { panic!("invariant {}", 7) });
         let finished_task = tasks.next_finished().await.unwrap();
         assert_eq!(finished_task.name, "planner");
-        assert_eq!(finished_task.outcome, Outcome::Panicked("invariant 7".into()));
+        assert_eq!(finished_task.outcome, TokioTaskOutcome::Panicked("invariant 7".into()));
         assert!(tasks.next_finished().await.is_none() && tasks.is_empty());
     }
 

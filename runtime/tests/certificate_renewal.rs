@@ -124,7 +124,7 @@ struct Simulation {
     rng: Rng,
     authority: Authority,
     /// One key for all certificates, since the key does not affect renewal.
-    key: KeyRequest,
+    key_request: KeyRequest,
     coordinators: Vec<Participant>,
     /// The agents and the users.
     clients: Vec<Participant>,
@@ -132,7 +132,7 @@ struct Simulation {
     token_recoveries: u32,
 }
 
-fn issue(
+fn issue_certificate(
     authority: &Authority,
     key: &KeyRequest,
     principal: Principal,
@@ -166,7 +166,7 @@ impl Simulation {
         let mut new_participant = |principal, period_steps| Participant {
             principal,
             machine: Machine::default(),
-            certificate: issue(&authority, &key, principal, START_WALL_MS),
+            certificate: issue_certificate(&authority, &key, principal, START_WALL_MS),
             renewal_random: rng.next_u64(),
             period_steps,
             last_contact_at_ms: START_WALL_MS,
@@ -184,7 +184,7 @@ impl Simulation {
             .chain(users)
             .map(|(principal, period_steps)| new_participant(principal, period_steps))
             .collect();
-        Simulation { rng, authority, key, coordinators, clients, token_recoveries: 0 }
+        Simulation { rng, authority, key_request: key, coordinators, clients, token_recoveries: 0 }
     }
 
     fn step(&mut self, step_number: u64) {
@@ -224,19 +224,21 @@ impl Simulation {
     /// A coordinator renews its certificate if that is due, and root on its machine must be able to
     /// log in.
     fn step_coordinator(&mut self, index: usize, now_ms: u64) {
-        let Simulation { rng, authority, key, coordinators, .. } = self;
+        let Simulation { rng, authority, key_request: key, coordinators, .. } = self;
         let coordinator = &mut coordinators[index];
         if !coordinator.machine.is_on(now_ms) {
             return;
         }
         let clock_ms = coordinator.machine.clock_ms(now_ms);
         if coordinator.certificate.peer.should_reissue(clock_ms, coordinator.renewal_random) {
-            coordinator.certificate = issue(authority, key, coordinator.principal, clock_ms);
+            coordinator.certificate =
+                issue_certificate(authority, key, coordinator.principal, clock_ms);
         } else if coordinator.machine.has_correct_clock(now_ms) && !rng.one_in(10) {
             // Nothing has changed, so the login is checked only occasionally.
             return;
         }
-        let root_certificate = issue(authority, key, Principal::User(PrincipalId(0)), clock_ms);
+        let root_certificate =
+            issue_certificate(authority, key, Principal::User(PrincipalId(0)), clock_ms);
         let can_log_in = can_connect(
             authority.trust(),
             (&root_certificate, clock_ms),
@@ -247,7 +249,7 @@ impl Simulation {
 
     /// An agent checks its certificate, or a user runs a command.
     fn step_client(&mut self, index: usize, now_ms: u64) {
-        let Simulation { authority, key, coordinators, clients, .. } = self;
+        let Simulation { authority, key_request: key, coordinators, clients, .. } = self;
         let client = &mut clients[index];
         let clock_ms = client.machine.clock_ms(now_ms);
         let mut is_served = false;
@@ -268,7 +270,8 @@ impl Simulation {
             }
             is_served = true;
             if should_renew {
-                let renewed_certificate = issue(authority, key, client.principal, server_clock_ms);
+                let renewed_certificate =
+                    issue_certificate(authority, key, client.principal, server_clock_ms);
                 if renewed_certificate.peer.may_replace(&client.certificate.peer, clock_ms) {
                     client.certificate = renewed_certificate;
                 }
@@ -288,7 +291,7 @@ impl Simulation {
             );
             // Recover with a token from a user who still has access, as root on a coordinator
             // always does.
-            client.certificate = issue(authority, key, client.principal, now_ms);
+            client.certificate = issue_certificate(authority, key, client.principal, now_ms);
             self.token_recoveries += 1;
         }
     }

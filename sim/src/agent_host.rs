@@ -37,7 +37,7 @@ pub struct AgentHost {
     pub arbiter_poll: Option<ArbiterPoll>,
     /// The acknowledgment of the latest arbiter terms (see [`crate::arbiters`]), which each hello
     /// carries to the leader.
-    pub terms_receipt: Option<TermsAck>,
+    pub terms_ack: Option<TermsAck>,
     /// The index of the coordinator at the other end of the control stream.
     target_member_index: usize,
     /// Identifies the current control stream. Unique within a run.
@@ -132,7 +132,7 @@ impl World {
                 LeaseTimes::DEFAULT,
             ),
             arbiter_poll: None,
-            terms_receipt: None,
+            terms_ack: None,
             target_member_index,
             stream_id: self.streams_opened,
             is_connected: false,
@@ -247,7 +247,7 @@ impl World {
             fence: host.automaton.persistent_state().fence,
             held_lease,
             cached_inputs: machine.cached_inputs.clone(),
-            terms_receipt: host.terms_receipt.clone(),
+            terms_ack: host.terms_ack.clone(),
         };
         Some((Party::Member(host.target_member_index), hello))
     }

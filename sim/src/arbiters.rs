@@ -22,7 +22,7 @@ impl World {
         let arbiter_set_id = self.members[member_index].state.arbiter_set_id();
         let leadership = self.members[member_index].leadership_mut()?;
         let promises = leadership.requested_promises.get(&node_id).cloned().unwrap_or_default();
-        let receipt = leadership.sessions.get(&machine_index)?.terms_receipt.as_ref();
+        let receipt = leadership.sessions.get(&machine_index)?.terms_ack.as_ref();
         if receipt.is_some_and(|receipt| {
             receipt.arbiter_set == arbiter_set_id && receipt.promises == promises
         }) {
@@ -38,7 +38,7 @@ impl World {
         let machine = &mut self.machines[machine_index];
         let Some(host) = &mut machine.agent else { return };
         let merged_terms = received_terms.merged_with(machine.arbiter_terms.as_ref());
-        host.terms_receipt = Some(received_terms.acknowledgment(&merged_terms));
+        host.terms_ack = Some(received_terms.acknowledgment(&merged_terms));
         machine.arbiter_terms = Some(merged_terms);
     }
 
@@ -58,7 +58,7 @@ impl World {
             return;
         }
         let poll = ArbiterPoll::new(terms, host.lease_holder.lease(), now_ms);
-        let query = Message::ArbiterQuery { question: poll.query, sent_at_ms: now_ms };
+        let query = Message::ArbiterQuery { query: poll.query, sent_at_ms: now_ms };
         let arbiter_indexes: Vec<usize> =
             terms.arbiters.iter().map(|arbiter| arbiter.node.0 as usize).collect();
         host.arbiter_poll = Some(poll);

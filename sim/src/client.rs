@@ -42,7 +42,7 @@ pub struct PendingRequest {
     /// The requested command.
     pub command: Rc<Command>,
     /// How the job's tasks will behave, if the command is a submission.
-    behaviour: Option<JobBehavior>,
+    behavior: Option<JobBehavior>,
     /// The first result, if the request was already answered and is repeated to test idempotency.
     pub first_result: Option<Result<Reply, Rejection>>,
 }
@@ -83,12 +83,8 @@ impl World {
                 RequestId::from_u128(u128::from(high_bits) << 64 | u128::from(low_bits));
             self.requests.insert((Actor::User(client.user), request_id), command.clone());
             let command = Rc::new(command);
-            client.pending_request = Some(PendingRequest {
-                request_id,
-                command,
-                behaviour: behavior,
-                first_result: None,
-            });
+            client.pending_request =
+                Some(PendingRequest { request_id, command, behavior, first_result: None });
         } else if self.clients[client_index].is_awaiting_response {
             let client = &mut self.clients[client_index];
             client.target_member_index = (client.target_member_index + 1) % self.members.len();
@@ -205,7 +201,7 @@ impl World {
     /// id, and its number of tasks if it is an array.
     fn pick_job_to_change(&mut self, known_jobs: &[(JobId, Option<u32>)]) -> (JobId, Option<u32>) {
         let state =
-            self.most_advanced_member().map(|member_index| &self.members[member_index].state);
+            self.most_advanced_member_index().map(|member_index| &self.members[member_index].state);
         let allocations = state.into_iter().flat_map(|state| state.allocations.iter());
         let allocated_ids: BTreeSet<JobId> =
             allocations.map(|(_, allocation)| allocation.job).collect();
@@ -220,7 +216,7 @@ impl World {
 
     /// Whether the jobs submitted so far will probably produce the scenario's number of commands.
     fn has_submitted_enough(&self) -> bool {
-        let Some(member_index) = self.most_advanced_member() else { return true };
+        let Some(member_index) = self.most_advanced_member_index() else { return true };
         let jobs = self.members[member_index].state.jobs.iter();
         let unfinished_task_counts =
             jobs.filter(|(_, job)| !job.state.is_terminal()).map(|(_, job)| {
@@ -235,7 +231,7 @@ impl World {
     /// last fault, to show that they do not starve older jobs. Returns `None` if there is already
     /// one unfinished job of this kind per machine.
     fn low_priority_submission(&mut self) -> Option<(Command, Option<JobBehavior>)> {
-        let jobs = self.members[self.most_advanced_member()?].state.jobs.iter();
+        let jobs = self.members[self.most_advanced_member_index()?].state.jobs.iter();
         let unfinished_new_jobs =
             jobs.filter(|(id, job)| *id >= self.first_job_after_faults && !job.state.is_terminal());
         if unfinished_new_jobs.count() >= self.machines.len() {
@@ -249,7 +245,7 @@ impl World {
     /// Chooses a random operator command. It never uncordons a node that the cluster has cordoned:
     /// the cluster must do that automatically.
     fn choose_operator_command(&mut self) -> Command {
-        if let Some(command) = self.command_to_release_disabled_users_job() {
+        if let Some(command) = self.next_command_for_disabled_users_jobs() {
             return command;
         }
         match self.workload.draw_below(11) {
@@ -257,7 +253,7 @@ impl World {
             0..6 => {
                 let node_id = NodeId(self.workload.draw_below(self.machines.len() as u64) as u32);
                 let state = self
-                    .most_advanced_member()
+                    .most_advanced_member_index()
                     .map(|member_index| &self.members[member_index].state);
                 let node_record = state.and_then(|state| state.nodes.get(node_id));
                 let is_cordoned = node_record.is_some_and(|node| node.is_cordoned);
@@ -290,8 +286,8 @@ impl World {
     /// The next command that frees the held jobs of a disabled user: first enable the user, then
     /// release each job. Held jobs count as unfinished work, so otherwise the clients would stop
     /// submitting and the cluster would be idle during the faults.
-    fn command_to_release_disabled_users_job(&self) -> Option<Command> {
-        let state = &self.members[self.most_advanced_member()?].state;
+    fn next_command_for_disabled_users_jobs(&self) -> Option<Command> {
+        let state = &self.members[self.most_advanced_member_index()?].state;
         let (id, job) = state.jobs.iter().find(|(_, job)| {
             let reason = job.blockers.hold_reason.as_deref();
             !job.state.is_terminal() && reason.is_some_and(|reason| reason.ends_with("disabled"))
@@ -306,7 +302,7 @@ impl World {
     /// The next command that reverts a change by a user or the operator, for the time after the
     /// last fault. The cluster must revert its own changes, such as cordons, automatically.
     fn next_undo_command(&mut self) -> Option<Command> {
-        let member_index = self.most_advanced_member()?;
+        let member_index = self.most_advanced_member_index()?;
         let state = &self.members[member_index].state;
         if let Some((user, _)) = state.principals.iter().find(|(_, user)| user.is_disabled) {
             return Some(Command::Access(AccessCommand::DisableUser { user, is_disabled: false }));
@@ -329,7 +325,7 @@ impl World {
                 return Some(Command::Config(ConfigCommand::SetQueue(id, QueueConfig::default())));
             }
         }
-        if let Some((scope, _)) = state.holdings.quotas().next() {
+        if let Some((scope, _)) = state.quota_table.quotas().next() {
             return Some(Command::Config(ConfigCommand::SetQuota(*scope, None)));
         }
         for (id, job) in state.jobs.iter().filter(|(_, job)| !job.state.is_terminal()) {
@@ -354,7 +350,7 @@ impl World {
         let client = self.clients.iter().find(|client| Actor::User(client.user) == actor);
         let pending = client.and_then(|client| client.pending_request.as_ref());
         let pending = pending.filter(|pending| pending.request_id == request_id);
-        let behavior = pending.and_then(|pending| pending.behaviour);
+        let behavior = pending.and_then(|pending| pending.behavior);
         let behavior = behavior.unwrap_or(JobBehavior {
             run_time_range_ms: (20, 200),
             failure_permille: (0, 0, 0),

@@ -45,7 +45,7 @@ impl Clock {
 
     /// The microseconds that the boot clock counts per second of true time: 1,000,000 without
     /// drift.
-    fn rate_ppm(&self) -> u128 {
+    fn rate_us_per_second(&self) -> u128 {
         (1_000_000 + self.drift_ppm) as u128
     }
 
@@ -53,14 +53,14 @@ impl Clock {
     #[must_use]
     pub fn now_ms(&self, now_us: Micros) -> u64 {
         let uptime_us = u128::from(now_us.saturating_sub(self.booted_at_us));
-        1_000 + (uptime_us * self.rate_ppm() / 1_000_000_000) as u64
+        1_000 + (uptime_us * self.rate_us_per_second() / 1_000_000_000) as u64
     }
 
     /// The earliest true time at which the boot clock reads `reading_ms`.
     #[must_use]
     pub fn true_time_us(&self, reading_ms: u64) -> Micros {
         let scaled_uptime = u128::from(reading_ms.saturating_sub(1_000)) * 1_000_000_000;
-        self.booted_at_us.saturating_add(scaled_uptime.div_ceil(self.rate_ppm()) as u64)
+        self.booted_at_us.saturating_add(scaled_uptime.div_ceil(self.rate_us_per_second()) as u64)
     }
 
     /// The wall clock in milliseconds since 1970.

@@ -21,7 +21,7 @@ impl World {
             let hello = Hello {
                 stream_id: self.streams_opened,
                 sent_batch_count: 0,
-                terms_receipt: None,
+                terms_ack: None,
                 ..hello
             };
             self.machines[machine_index].delayed_hello = Some((recipient, hello));

@@ -58,7 +58,7 @@ impl World {
                 PromiseResponse::MustPersist(pending_promise) => {
                     member.disk.promises.push(pending_promise.record());
                     let promise_count = member.disk.promises.len();
-                    writes.push(PendingWrite::Promise { promise_count, intent: pending_promise });
+                    writes.push(PendingWrite::Promise { promise_count, pending_promise });
                 }
                 PromiseResponse::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
                 PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
@@ -70,7 +70,7 @@ impl World {
         let response =
             Message::LivenessResponse { leader, member: member.id, heartbeat_ages_ms, votes };
         for write in writes {
-            self.start_disk_sync(member_index, write);
+            self.start_flush(member_index, write);
         }
         self.send(Party::Member(member_index), from, response);
     }

@@ -147,7 +147,7 @@ impl World {
     /// If `winner_index` has a pending rival, partitions the new leader and starts the rival's
     /// election, before the voters receive the leader's first entry. Only then can both win the
     /// same term, and random timing alone rarely produces that.
-    pub fn start_rival_of(&mut self, winner_index: usize) {
+    pub fn start_rival_election(&mut self, winner_index: usize) {
         let Some((_, rival_index)) =
             self.rival_candidates.take_if(|(candidate_index, _)| *candidate_index == winner_index)
         else {
@@ -494,7 +494,7 @@ impl World {
 
     /// Adds a coordinator to a cluster that is still below its target size, if growth is due and no
     /// membership change is in progress.
-    pub fn grow_cluster(&mut self) {
+    pub fn grow_cluster_if_due(&mut self) {
         let is_due = self.now_us > self.scenario.grow_at_ms * MS;
         let unused_index =
             self.members.iter().position(|member| !member.is_enrolled && member.start_count == 0);

@@ -54,7 +54,7 @@ pub struct Execution {
     pub ended_at_us: Option<Micros>,
     /// The exit that the shim recorded. `None` while the ranks are running, or if the shim died
     /// with them.
-    pub ending: Option<ObservedExit>,
+    pub exit: Option<ObservedExit>,
     /// Whether the machine was frozen during the execution, and so could not enforce its deadlines.
     pub was_frozen: bool,
 }
@@ -78,9 +78,9 @@ pub struct GroundTruth {
     pub gpu_grants: BTreeMap<(AllocationId, u8, usize), GpuGrant>,
     /// Allocations with a shim that was created after its kill deadline had passed, and so was
     /// killed immediately.
-    pub created_after_deadline: BTreeSet<AllocationId>,
+    pub created_after_kill_deadline: BTreeSet<AllocationId>,
     /// Allocations whose ranks exited early, because the cluster stopped one of their peers.
-    pub exited_early: BTreeSet<AllocationId>,
+    pub exited_after_peer_stopped: BTreeSet<AllocationId>,
     /// Jobs by id.
     pub jobs: BTreeMap<JobId, JobTruth>,
     /// The indexes of the machines on which every preparation fails.
@@ -120,8 +120,8 @@ impl GroundTruth {
             running_execution_indexes: BTreeMap::new(),
             processes: BTreeSet::new(),
             gpu_grants: BTreeMap::new(),
-            created_after_deadline: BTreeSet::new(),
-            exited_early: BTreeSet::new(),
+            created_after_kill_deadline: BTreeSet::new(),
+            exited_after_peer_stopped: BTreeSet::new(),
             jobs: BTreeMap::new(),
             broken_machines: BTreeSet::new(),
             old_agent_machines: BTreeSet::new(),
@@ -194,7 +194,7 @@ impl GroundTruth {
     }
 
     /// The machine index of each assignment that an allocation has or had.
-    pub fn machines_of(&self, id: AllocationId) -> impl Iterator<Item = usize> {
+    pub fn machine_indexes_of(&self, id: AllocationId) -> impl Iterator<Item = usize> {
         let grants = self.gpu_grants.range((id, 0, 0)..=(id, u8::MAX, usize::MAX));
         grants.map(|((_, _, machine_index), _)| *machine_index)
     }
@@ -231,7 +231,7 @@ impl GroundTruth {
             .remove(&(machine_index, id))
             .expect("only what runs can end");
         self.executions[index].ended_at_us = Some(self.now_us);
-        self.executions[index].ending = exit;
+        self.executions[index].exit = exit;
         index
     }
 

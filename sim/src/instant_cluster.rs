@@ -68,7 +68,7 @@ impl InstantCluster {
         actor: Actor,
         command: &Command,
     ) -> Result<Reply, Rejection> {
-        let index = LogIndex(self.state.applied.0 + 1);
+        let index = LogIndex(self.state.applied_index.0 + 1);
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: EPOCH_WALL_MS + self.now_ms };
         let is_submission = matches!(command, Command::Job(JobCommand::Submit(_)));
         let request_id = is_submission.then(|| RequestId::from_u128(index.0.into()));

@@ -37,11 +37,11 @@ pub struct Leadership {
     pub id: LeaderId,
     /// The log index of the leader's first entry, `LeaderStarted`. Once it is applied, so are all
     /// entries of earlier leaders.
-    pub barrier_index: u64,
+    pub first_entry_index: u64,
     /// Whether that entry is applied. The leader proposes nothing else before then.
     pub has_started: bool,
     /// The replication progress of each coordinator, by its index.
-    pub progress: Vec<FollowerProgress>,
+    pub follower_progress: Vec<FollowerProgress>,
     /// The commands that are not yet in a log entry.
     pub queued_proposals: VecDeque<Proposal>,
     /// The log index of each batch that is not applied yet, with the waiter for each of its
@@ -120,10 +120,10 @@ pub struct Session {
     /// When the last hello arrived.
     pub last_hello_at_us: Micros,
     /// The agent's latest acknowledgment of its arbiter terms.
-    pub terms_receipt: Option<TermsAck>,
+    pub terms_ack: Option<TermsAck>,
     /// The boot in which the agent runs. A desired set that was computed before the state knew this
     /// boot names attempts that ended with the reboot, so it must never be sent to this agent.
-    boot: BootId,
+    boot_id: BootId,
 }
 
 impl Session {
@@ -134,8 +134,8 @@ impl Session {
             stream_id: hello.stream_id,
             next_batch_number: 0,
             last_hello_at_us: now_us,
-            terms_receipt: None,
-            boot: hello.inventory.boot_id,
+            terms_ack: None,
+            boot_id: hello.inventory.boot_id,
         }
     }
 }
@@ -146,10 +146,14 @@ impl Leadership {
     pub fn new(id: LeaderId, next_index: u64, member_count: usize) -> Leadership {
         Leadership {
             id,
-            barrier_index: next_index,
+            first_entry_index: next_index,
             has_started: false,
-            progress: vec![
-                FollowerProgress { next_index, match_index: 0, has_responded: false };
+            follower_progress: vec![
+                FollowerProgress {
+                    next_index,
+                    match_index: 0,
+                    has_responded: false
+                };
                 member_count
             ],
             queued_proposals: VecDeque::new(),
@@ -169,7 +173,7 @@ impl Leadership {
 
 impl World {
     /// The envelope for a command that this coordinator proposes now.
-    pub fn envelope(
+    pub fn build_envelope(
         &self,
         member_index: usize,
         leader: LeaderId,
@@ -267,7 +271,8 @@ impl World {
         let mut commands = Vec::with_capacity(count);
         for proposal in proposals {
             waiters.push(proposal.waiter);
-            let envelope = self.envelope(member_index, leader, proposal.actor, proposal.request);
+            let envelope =
+                self.build_envelope(member_index, leader, proposal.actor, proposal.request);
             commands.push((envelope, proposal.command));
         }
         // Register the waiters first: a sole coordinator may apply the entry before it returns from
@@ -337,7 +342,7 @@ impl World {
     ) {
         let member = &mut self.members[member_index];
         let Some(leadership) = member.leadership_mut() else { return };
-        if log_index == leadership.barrier_index {
+        if log_index == leadership.first_entry_index {
             return self.start_leader_work(member_index);
         }
         if !leadership.has_started {
@@ -485,7 +490,7 @@ impl World {
             return;
         };
         let locality = leadership.locality.clone();
-        let chain_len_max = self.scenario.chain_max;
+        let chain_len_max = self.scenario.chain_len_max;
         let scheduler_inputs =
             SchedulerInputs { chain_len_max, locality, ..SchedulerInputs::default() };
         let member = &mut self.members[member_index];
@@ -574,8 +579,8 @@ impl World {
         });
         session.is_confirmed |= hello.confirmed_session_id == Some(session.id);
         session.last_hello_at_us = now_us;
-        session.terms_receipt = hello.terms_receipt.clone();
-        if let Some(terms_ack) = &hello.terms_receipt {
+        session.terms_ack = hello.terms_ack.clone();
+        if let Some(terms_ack) = &hello.terms_ack {
             leadership.detector.on_terms_ack(node, terms_ack.clone());
         }
         if hello.sent_batch_count > session.next_batch_number {
@@ -605,7 +610,7 @@ impl World {
             stream_id,
             last_committed_report,
             terms,
-            desired: desired_set.map(Rc::new),
+            desired_set: desired_set.map(Rc::new),
         };
         self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
     }
@@ -622,7 +627,7 @@ impl World {
             return;
         };
         let stream_id = session.stream_id;
-        let session_boot_id = session.boot;
+        let session_boot_id = session.boot_id;
         let committed_boot_id =
             self.members[member_index].state.nodes.get(node).map(|node| node.inventory.boot_id);
         if committed_boot_id != Some(session_boot_id) {
@@ -633,8 +638,7 @@ impl World {
             let last_committed_report = state.nodes[node].last_report_sequence;
             let terms = self.terms_to_send(member_index, machine_index);
             let desired_set = Some(Rc::new(desired_set));
-            let welcome =
-                Message::Welcome { stream_id, last_committed_report, terms, desired: desired_set };
+            let welcome = Message::Welcome { stream_id, last_committed_report, terms, desired_set };
             self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
         }
     }
@@ -659,7 +663,7 @@ impl World {
         let session = session.filter(|session| session.stream_id == stream_id && is_leader);
         // The reports of a new boot must not be committed before the reboot itself is.
         let session = session
-            .filter(|session| session.is_confirmed || Some(session.boot) == committed_boot_id);
+            .filter(|session| session.is_confirmed || Some(session.boot_id) == committed_boot_id);
         match session {
             Some(session) if session.next_batch_number == batch_number => {
                 session.next_batch_number += 1

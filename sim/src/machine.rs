@@ -261,11 +261,11 @@ impl World {
         let now_ms = machine.clock.now_ms(now_us);
         let mut expired_ids = Vec::new();
         for (id, shim) in &machine.shims {
-            let kill_at_ms = shim.deadline_ms(&lease_deadlines);
+            let kill_at_ms = shim.kill_deadline_ms(&lease_deadlines);
             if shim.enforces_deadline() && now_ms >= kill_at_ms {
                 expired_ids.push(*id);
                 if shim.created_at_ms >= kill_at_ms {
-                    self.truth.created_after_deadline.insert(id.allocation);
+                    self.truth.created_after_kill_deadline.insert(id.allocation);
                 }
             }
         }
@@ -291,7 +291,7 @@ impl World {
         };
         let enforcing_shims = machine.shims.values().filter(|shim| shim.enforces_deadline());
         let Some(next_kill_at_ms) =
-            enforcing_shims.map(|shim| shim.deadline_ms(&lease_deadlines)).min()
+            enforcing_shims.map(|shim| shim.kill_deadline_ms(&lease_deadlines)).min()
         else {
             return;
         };

@@ -103,7 +103,7 @@ impl GroundTruth {
 impl World {
     /// Updates the faults that each machine has now. Call it whenever they may have changed.
     pub fn update_machine_faults(&mut self) {
-        let Some(most_advanced_index) = self.most_advanced_member() else {
+        let Some(most_advanced_index) = self.most_advanced_member_index() else {
             for machine_index in 0..self.machines.len() {
                 let is_unreachable = true;
                 self.truth.set_fault_active(

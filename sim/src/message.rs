@@ -94,7 +94,7 @@ pub enum ShimWork {
     /// The ranks exit because of the stop signal.
     RanksStopped,
     /// The ranks save and exit with 0, because the cluster stopped a peer in their gang.
-    RanksFollowedPeer,
+    RanksExitedAfterPeer,
     /// The current task may have reached its time limit.
     TimeLimitCheck,
     /// The kill has reached the last process.
@@ -111,7 +111,7 @@ pub enum PendingWrite {
     /// The log entries up to and including `last_position`.
     Log { last_position: LogPosition },
     /// A lease promise. `promise_count` is the number of promises on the disk, including this one.
-    Promise { promise_count: usize, intent: PendingPromise },
+    Promise { promise_count: usize, pending_promise: PendingPromise },
 }
 
 /// A scheduled step of fault injection or of the recovery from a fault.
@@ -197,10 +197,10 @@ pub enum Message {
         /// stores them before it obeys the desired set.
         terms: Option<Rc<ArbiterTerms>>,
         /// The desired set, if it is newer than the agent's.
-        desired: Option<Rc<DesiredSet>>,
+        desired_set: Option<Rc<DesiredSet>>,
     },
     /// A node without a lease polls an arbiter.
-    ArbiterQuery { question: VouchQuery, sent_at_ms: u64 },
+    ArbiterQuery { query: VouchQuery, sent_at_ms: u64 },
     /// An arbiter vouches for the node that polled it at `sent_at_ms`.
     Vouch { sent_at_ms: u64 },
     /// A coordinator closes or refuses a control stream.
@@ -215,7 +215,7 @@ pub enum Message {
     /// The maintenance request is committed.
     MaintenanceGranted { stream_id: u64, duration_ms: u64 },
     /// The commands that a deposed leader had queued, which it forwards to the new leader.
-    Forward { commands: Vec<(yard_core::command::Envelope, Command)> },
+    ForwardedCommands { commands: Vec<(yard_core::command::Envelope, Command)> },
 }
 
 /// An agent's status, which it sends when it opens a control stream and then periodically.
@@ -236,5 +236,5 @@ pub struct Hello {
     /// The job inputs in the machine's cache.
     pub cached_inputs: Vec<CacheEntry>,
     /// The acknowledgment of the latest arbiter terms.
-    pub terms_receipt: Option<TermsAck>,
+    pub terms_ack: Option<TermsAck>,
 }

@@ -33,9 +33,9 @@ impl World {
         &mut self,
         observe: impl FnOnce(&World, &mut InvariantSet) -> Option<NameAndDescription>,
     ) {
-        let mut invariants = std::mem::take(&mut self.checks);
+        let mut invariants = std::mem::take(&mut self.invariants);
         let violation = observe(self, &mut invariants);
-        self.checks = invariants;
+        self.invariants = invariants;
         if let Some((rule, description)) = violation {
             self.record_violation(rule, description);
         }
@@ -290,12 +290,7 @@ impl World {
         self.check_invariants(|world, invariants| {
             let state = &world.members[member_index].state;
             invariants.observe(
-                &Observation::Planned {
-                    state,
-                    planned: round_result,
-                    now_ms,
-                    policy: scheduler_inputs,
-                },
+                &Observation::Planned { state, round_result, now_ms, scheduler_inputs },
                 &world.truth,
             )
         });
@@ -349,7 +344,7 @@ impl World {
             machine_index,
             started_at_us: self.now_us,
             ended_at_us: None,
-            ending: None,
+            exit: None,
             was_frozen: false,
         };
         self.write_trace(|_| {
@@ -396,7 +391,7 @@ impl World {
     /// Lets the invariants audit the state of the coordinator that has applied the most entries.
     pub fn audit_latest_state(&mut self) {
         self.check_invariants(|world, invariants| {
-            let state = &world.members[world.most_advanced_member()?].state;
+            let state = &world.members[world.most_advanced_member_index()?].state;
             invariants
                 .observe(&Observation::Audit { state, machines: &world.machines }, &world.truth)
         });
@@ -405,7 +400,7 @@ impl World {
     /// Lets the invariants check the final state of the run.
     pub fn observe_end_of_run(&mut self) {
         self.check_invariants(|world, invariants| {
-            let state = &world.members[world.most_advanced_member()?].state;
+            let state = &world.members[world.most_advanced_member_index()?].state;
             let requests = &world.requests;
             invariants.observe(
                 &Observation::RunFinished { state, requests, members: &world.members },
@@ -467,7 +462,7 @@ impl World {
             commands.push((Actor::Bearer, Command::Node(join)));
         }
         let add_envelope =
-            |(actor, command)| (self.envelope(member_index, leader, actor, None), command);
+            |(actor, command)| (self.build_envelope(member_index, leader, actor, None), command);
         (commands.into_iter().map(add_envelope).collect(), voters)
     }
 }

@@ -22,7 +22,7 @@ pub fn may_have_started(allocation: &Allocation) -> bool {
 
 /// The keys of the current usage totals to which a limit on this quota scope applies.
 pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<Item = QuotaKey> {
-    let keys = state.holdings.iter().map(|(key, _)| *key);
+    let keys = state.quota_table.iter().map(|(key, _)| *key);
     keys.filter(move |key| match (*key, scope) {
         (QuotaKey::Queue(queue), QuotaScope::Queue(limited_id)) => queue == limited_id,
         (QuotaKey::OwnerInQueue(queue, _), QuotaScope::EachOwner(limited_id)) => {
@@ -38,7 +38,7 @@ pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<It
 
 fn is_usage_above_limit(state: &State, scope: QuotaScope, limit: &QuotaLimits) -> bool {
     usage_keys_in_scope(state, scope).any(|key| {
-        let usage = state.holdings.get(key);
+        let usage = state.quota_table.get(key);
         limit.tasks.is_some_and(|max| usage.tasks > max)
             || limit.gpu_parts.is_some_and(|max| usage.gpu_parts > max)
     })

@@ -154,11 +154,11 @@ impl World {
         self.step_down(member_index);
         self.write_trace(|_| format!("member {member_index} campaigns as {vote}"));
         self.members[member_index].role = Role::Candidate(BTreeSet::new());
-        self.start_disk_sync(member_index, PendingWrite::Vote { vote, reply: None });
+        self.start_flush(member_index, PendingWrite::Vote { vote, reply: None });
     }
 
     /// Starts a flush of the member's disk. `on_disk_flushed` gets `write` when it has finished.
-    pub fn start_disk_sync(&mut self, member_index: usize, write: PendingWrite) {
+    pub fn start_flush(&mut self, member_index: usize, write: PendingWrite) {
         let flush_duration_us =
             self.rng.log_uniform(200, 6_000) * self.members[member_index].disk_slowdown_factor;
         let member = &mut self.members[member_index];
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Continues the work that waited for a flush, or stops the member if the flush failed.
-    pub fn on_disk_synced(&mut self, member_index: usize, write: PendingWrite) {
+    pub fn on_disk_flushed(&mut self, member_index: usize, write: PendingWrite) {
         if self.members[member_index].should_fail_flush {
             self.record_coverage("flush of a member failed");
             return self.take_member_down(member_index, StopCause::FlushFailure);
@@ -213,7 +213,7 @@ impl World {
                     }
                 }
             }
-            PendingWrite::Promise { promise_count, intent: pending_promise } => {
+            PendingWrite::Promise { promise_count, pending_promise } => {
                 member.disk.durable.promise_count =
                     member.disk.durable.promise_count.max(promise_count);
                 let _ = member.grantor.confirm_durable(pending_promise);
@@ -286,7 +286,7 @@ impl World {
         }
         self.step_down(member_index);
         let response = Message::VoteResponse { candidate, is_granted: true, vote: candidate };
-        self.start_disk_sync(
+        self.start_flush(
             member_index,
             PendingWrite::Vote { vote: candidate, reply: Some((from, response)) },
         );
@@ -328,14 +328,14 @@ impl World {
             self.record_coverage("two leaders in one term");
         }
         self.stats.elections_won += 1;
-        self.start_rival_of(member_index);
+        self.start_rival_election(member_index);
         self.write_trace(|_| format!("member {member_index} leads as {leader_id}"));
         let member_count = self.members.len();
         let member = &mut self.members[member_index];
         member.role = Role::Leader(Box::new(Leadership::new(leader_id, next_index, member_count)));
         member.leader_hint = Some(member_index);
         let leader_started = Command::Cluster(ClusterCommand::LeaderStarted);
-        let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
+        let envelope = self.build_envelope(member_index, leader_id, Actor::Leader, None);
         self.append_entry(member_index, vec![(envelope, leader_started)], None);
         let heartbeat = Event::LeaderTimer {
             member_index,
@@ -356,8 +356,12 @@ impl World {
         let proposals: Vec<_> = leadership.queued_proposals.drain(..).collect();
         if !proposals.is_empty() && self.rng.chance_permille(500) {
             let stamped_commands = proposals.into_iter().map(|proposal| {
-                let envelope =
-                    self.envelope(member_index, leadership.id, proposal.actor, proposal.request);
+                let envelope = self.build_envelope(
+                    member_index,
+                    leadership.id,
+                    proposal.actor,
+                    proposal.request,
+                );
                 (envelope, proposal.command)
             });
             self.forward_commands(member_index, stamped_commands.collect());
@@ -366,7 +370,7 @@ impl World {
 
     /// Forwards a deposed leader's commands to all other members, since any of them may lead now.
     fn forward_commands(&mut self, member_index: usize, commands: Vec<(Envelope, Command)>) {
-        self.broadcast_to_members(member_index, &Message::Forward { commands });
+        self.broadcast_to_members(member_index, &Message::ForwardedCommands { commands });
     }
 
     /// Appends an entry to a leader's log, starts to replicate it, and returns its index.
@@ -406,7 +410,7 @@ impl World {
         if changes_membership {
             member.grantor.on_membership_appended(membership_id);
         }
-        self.start_disk_sync(member_index, PendingWrite::Log { last_position: position });
+        self.start_flush(member_index, PendingWrite::Log { last_position: position });
         self.replicate_to_all(member_index);
         index
     }
@@ -430,7 +434,7 @@ impl World {
         let base = member.disk.base();
         let Role::Leader(leadership) = &mut member.role else { return };
         let leader = leadership.id;
-        let progress = &mut leadership.progress[follower_index];
+        let progress = &mut leadership.follower_progress[follower_index];
         if is_heartbeat && progress.next_index > progress.match_index + 1 && !progress.has_responded
         {
             // The follower has not responded since the last heartbeat, so the entries in flight are
@@ -474,7 +478,7 @@ impl World {
             self.step_down(member_index);
             self.members[member_index].role = Role::Follower;
             self.members[member_index].matched_index = 0;
-            self.start_disk_sync(member_index, PendingWrite::Vote { vote: leader, reply: None });
+            self.start_flush(member_index, PendingWrite::Vote { vote: leader, reply: None });
         }
         let member = &mut self.members[member_index];
         member.leader_hint = leader_index;
@@ -541,7 +545,7 @@ impl World {
         } else {
             let disk = &self.members[member_index].disk;
             let position = disk.position(matched_index).expect("it was just compared");
-            self.start_disk_sync(member_index, PendingWrite::Log { last_position: position });
+            self.start_flush(member_index, PendingWrite::Log { last_position: position });
         }
         self.apply_committed(member_index);
     }
@@ -596,7 +600,7 @@ impl World {
             member.disk.vote = member.disk.vote.max(vote);
             return self.step_down(member_index);
         }
-        let progress = &mut leadership.progress[follower_index];
+        let progress = &mut leadership.follower_progress[follower_index];
         progress.has_responded = true;
         if is_success {
             progress.match_index = progress.match_index.max(index);
@@ -619,7 +623,7 @@ impl World {
             if voter_index == member_index {
                 Some(member.disk.durable.last_index)
             } else {
-                Some(leadership.progress[voter_index].match_index)
+                Some(leadership.follower_progress[voter_index].match_index)
             }
         };
         // Despite its name, this function works for any ordered value: here, a log index.
@@ -661,7 +665,7 @@ impl World {
                 voters: voters.clone(),
                 next_voters: next_voters.clone(),
             };
-            let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
+            let envelope = self.build_envelope(member_index, leader_id, Actor::Leader, None);
             let command = Command::Cluster(set_voters);
             self.append_entry(member_index, vec![(envelope, command)], Some((voters, next_voters)));
         }
@@ -690,8 +694,9 @@ impl World {
         }
         let member = &self.members[member_index];
         let Role::Leader(leadership) = &member.role else { return None };
-        let is_caught_up =
-            leadership.progress[new_index].match_index + CATCH_UP_LAG_ENTRIES > member.commit_index;
+        let is_caught_up = leadership.follower_progress[new_index].match_index
+            + CATCH_UP_LAG_ENTRIES
+            > member.commit_index;
         if !is_caught_up || old_index == Some(member_index) {
             return None;
         }

@@ -35,7 +35,7 @@ pub struct Scenario {
     /// log.
     pub snapshot_interval_entries: u64,
     /// The most tasks in one chain.
-    pub chain_max: u32,
+    pub chain_len_max: u32,
     /// The number of commands that the run should apply. Clients send new requests until their
     /// earlier ones are likely to produce that many, and faults continue until they are applied.
     pub commands_target: u64,
@@ -102,7 +102,7 @@ impl Scenario {
             outage_max_ms: if stresses_leases { 12_000 } else { outage_max_ms },
             allows_disruptive_elections: rng.chance_permille(300),
             snapshot_interval_entries: rng.pick(&[250, 600, 1_000_000]),
-            chain_max: rng.pick(&[1, 4, 16]),
+            chain_len_max: rng.pick(&[1, 4, 16]),
             commands_target: COMMANDS_MIN,
         }
     }

@@ -98,7 +98,7 @@ impl Shim {
 
     /// The time by which the shim must have killed its ranks under this lease.
     #[must_use]
-    pub fn deadline_ms(&self, lease_deadlines: &LeaseDeadlines) -> u64 {
+    pub fn kill_deadline_ms(&self, lease_deadlines: &LeaseDeadlines) -> u64 {
         lease_deadlines.deadline_ms(self.isolation, self.lease_extra_ms)
     }
 
@@ -314,7 +314,7 @@ impl World {
                 peer_machine_index,
                 peer_id,
                 delay_us,
-                ShimWork::RanksFollowedPeer,
+                ShimWork::RanksExitedAfterPeer,
             );
         }
     }
@@ -387,7 +387,7 @@ impl World {
                     self.start_next_task(machine_index, id);
                 }
             }
-            ShimWork::RanksFinished | ShimWork::RanksStopped | ShimWork::RanksFollowedPeer
+            ShimWork::RanksFinished | ShimWork::RanksStopped | ShimWork::RanksExitedAfterPeer
                 if shim.is_running && !shim.is_dead && shim.generation == shim_generation =>
             {
                 self.exit_running_task(machine_index, id, work);
@@ -420,7 +420,7 @@ impl World {
             ShimWork::PreparationFinished
             | ShimWork::RanksFinished
             | ShimWork::RanksStopped
-            | ShimWork::RanksFollowedPeer
+            | ShimWork::RanksExitedAfterPeer
             | ShimWork::TimeLimitCheck
             | ShimWork::Killed
             | ShimWork::Reaped => {}
@@ -436,8 +436,8 @@ impl World {
         let status = match work {
             ShimWork::RanksStopped if shim.is_timed_out => ExitCause::TimedOut,
             ShimWork::RanksStopped => ExitCause::Signaled(SIGTERM),
-            ShimWork::RanksFollowedPeer => {
-                self.truth.exited_early.insert(id.allocation);
+            ShimWork::RanksExitedAfterPeer => {
+                self.truth.exited_after_peer_stopped.insert(id.allocation);
                 self.record_coverage("gang followed a stopped peer");
                 ExitCause::Exited(0)
             }

@@ -30,7 +30,7 @@ pub struct Workload {
     strict_permille: u64,
     tolerant_permille: u64,
     /// The shortest and the longest run time of any task. Each job draws its own maximum.
-    run_range_ms: (u64, u64),
+    run_time_range_ms: (u64, u64),
     array_len_max: u64,
 }
 
@@ -43,32 +43,31 @@ impl Workload {
         let strict_permille = rng.pick(&[0, 200, 400, 900]);
         let tolerant_permille = rng.pick(&[0, 30, 60]);
         let run_time_range_ms = (20, rng.pick(&[1_500, 4_000, 12_000]));
-        Workload {
-            rng,
-            strict_permille,
-            tolerant_permille,
-            run_range_ms: run_time_range_ms,
-            array_len_max: 24,
-        }
+        Workload { rng, strict_permille, tolerant_permille, run_time_range_ms, array_len_max: 24 }
     }
 
     /// For runs that stress leases: mostly `strict` tasks, which run longer than a lease.
     #[must_use]
     pub fn for_lease_stress(self) -> Workload {
-        Workload { strict_permille: 900, run_range_ms: (6_000, 15_000), ..self }
+        Workload { strict_permille: 900, run_time_range_ms: (6_000, 15_000), ..self }
     }
 
     /// For runs in which the cluster grows: tasks run longer than the fence time, and none is
     /// `strict`. Arrays are short, since their tasks may have to run one after another.
     #[must_use]
     pub fn for_cluster_growth(self) -> Workload {
-        Workload { strict_permille: 0, run_range_ms: (75_000, 95_000), array_len_max: 4, ..self }
+        Workload {
+            strict_permille: 0,
+            run_time_range_ms: (75_000, 95_000),
+            array_len_max: 4,
+            ..self
+        }
     }
 
     /// For runs with long outages: some tasks run long enough for every lease to expire meanwhile.
     #[must_use]
     pub fn with_long_tasks(self) -> Workload {
-        Workload { run_range_ms: (20, 90_000), ..self }
+        Workload { run_time_range_ms: (20, 90_000), ..self }
     }
 
     /// A random job, and how its tasks behave. The job may depend on one of `known_jobs`, which
@@ -91,7 +90,7 @@ impl Workload {
                 Some(Array { tasks, running_max, failures_max, user_indices: Vec::new() });
         } else if kind_percentile < 60 {
             self.make_gang(&mut compiled);
-            make_flexible(&mut compiled, request_number);
+            add_spares_or_elasticity(&mut compiled, request_number);
         }
         self.add_gpu_request(&mut compiled);
         if self.rng.chance_permille(250) {
@@ -123,7 +122,7 @@ impl Workload {
         let failure_permille =
             (error_exit_permille, out_of_memory_permille, prepare_failure_permille);
         let is_program_missing = self.rng.chance_permille(50);
-        let (run_min_ms, workload_max_ms) = self.run_range_ms;
+        let (run_min_ms, workload_max_ms) = self.run_time_range_ms;
         let run_max_ms = self.rng.log_uniform(200, workload_max_ms).max(run_min_ms);
         let behavior = JobBehavior {
             run_time_range_ms: (run_min_ms, run_max_ms),
@@ -375,7 +374,7 @@ impl Workload {
 
 /// Depending on `request_number`, makes one of a gang's nodes a spare, lets the gang grow, does
 /// both, or does neither.
-fn make_flexible(compiled: &mut CompiledJob, request_number: u64) {
+fn add_spares_or_elasticity(compiled: &mut CompiledJob, request_number: u64) {
     let (spares, extra_nodes) = match request_number % 6 {
         2 => (1, 0),
         3 | 4 => (0, 2),

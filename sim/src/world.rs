@@ -100,7 +100,7 @@ pub struct World {
     /// The facts about the machines, independent of any reports.
     pub truth: GroundTruth,
     /// The invariant checkers.
-    pub checks: InvariantSet,
+    pub invariants: InvariantSet,
     /// The first invariant that was violated.
     pub violation: Option<Violation>,
     /// The highest log index that any coordinator has applied.
@@ -128,7 +128,7 @@ pub struct World {
     /// The id of the first job that is submitted after the last fault.
     pub first_job_after_faults: JobId,
     /// In the closing phase: the time since which the cluster has been settled.
-    all_finished_at_us: Option<Micros>,
+    settled_at_us: Option<Micros>,
 }
 
 impl World {
@@ -160,7 +160,7 @@ impl World {
             known_jobs: Vec::new(),
             requests: BTreeMap::new(),
             truth,
-            checks: invariants::all_invariants(),
+            invariants: invariants::all_invariants(),
             violation: None,
             highest_applied_index: 0,
             start_counts_at_last_stamp: Vec::new(),
@@ -174,7 +174,7 @@ impl World {
             last_audit_index: 0,
             last_audit_at_us: 0,
             first_job_after_faults: JobId(0),
-            all_finished_at_us: None,
+            settled_at_us: None,
             rng,
             scenario,
         }
@@ -239,7 +239,7 @@ impl World {
             Event::MessageArrived { from, to, message } => self.deliver_message(from, to, *message),
             Event::DiskFlushed { member_index, start_count, write } => {
                 if is_same_process(member_index, start_count) {
-                    self.on_disk_synced(member_index, *write);
+                    self.on_disk_flushed(member_index, *write);
                 }
             }
             Event::ElectionTimer { member_index, start_count } => {
@@ -359,7 +359,7 @@ impl World {
             Message::Reports { stream_id, batch_number, reports } => {
                 self.on_reports(member_index, sender_index, stream_id, batch_number, reports);
             }
-            Message::Forward { commands } => self.on_forward(member_index, commands),
+            Message::ForwardedCommands { commands } => self.on_forward(member_index, commands),
             Message::MaintenanceRequest { stream_id, duration_ms, ends_window } => {
                 self.on_maintenance_request(
                     member_index,
@@ -419,14 +419,14 @@ impl World {
         let sender_index = index_of(from);
         match message {
             Message::LeaseAck(ack) => self.on_lease_ack(machine_index, &ack),
-            Message::ArbiterQuery { question: query, sent_at_ms } => {
+            Message::ArbiterQuery { query, sent_at_ms } => {
                 self.on_arbiter_query(machine_index, sender_index, query, sent_at_ms)
             }
             Message::Vouch { sent_at_ms } => self.on_vouch(machine_index, sender_index, sent_at_ms),
             Message::SessionOpened { stream_id, session_id } => {
                 self.on_session_opened(machine_index, stream_id, session_id)
             }
-            Message::Welcome { stream_id, last_committed_report, terms, desired: desired_set } => {
+            Message::Welcome { stream_id, last_committed_report, terms, desired_set } => {
                 terms.iter().for_each(|terms| self.on_terms(machine_index, terms));
                 self.on_welcome(
                     machine_index,
@@ -450,7 +450,7 @@ impl World {
 
     /// The index of the running coordinator that has applied the most entries.
     #[must_use]
-    pub fn most_advanced_member(&self) -> Option<usize> {
+    pub fn most_advanced_member_index(&self) -> Option<usize> {
         let running_members = self.members.iter().enumerate().filter(|(_, member)| member.is_up);
         running_members
             .max_by_key(|(_, member)| member.last_applied.index)
@@ -469,7 +469,7 @@ impl World {
         }
         match self.phase {
             Phase::Busy => {
-                self.grow_cluster();
+                self.grow_cluster_if_due();
                 let has_enough_commands =
                     self.stats.commands_applied >= self.scenario.commands_target;
                 let is_overdue = self.now_us > BUSY_PHASE_MAX_US;
@@ -492,10 +492,9 @@ impl World {
             Phase::Closing => {
                 self.heal_all_faults();
                 if let Some(unfinished_work) = self.describe_unsettled_state() {
-                    self.all_finished_at_us = None;
+                    self.settled_at_us = None;
                     self.check_finish_timeout(unfinished_work);
-                } else if *self.all_finished_at_us.get_or_insert(self.now_us) + 3 * SECOND
-                    <= self.now_us
+                } else if *self.settled_at_us.get_or_insert(self.now_us) + 3 * SECOND <= self.now_us
                 {
                     self.observe_end_of_run();
                     self.phase = Phase::Over;
@@ -518,7 +517,7 @@ impl World {
     /// after another, and each may use all its user retries. `None` if no running coordinator has
     /// applied all committed entries yet, as when all were down at the end of the last fault.
     fn estimate_remaining_work_us(&self) -> Option<Micros> {
-        let member_index = self.most_advanced_member()?;
+        let member_index = self.most_advanced_member_index()?;
         if self.members[member_index].last_applied.index < self.highest_applied_index {
             return None;
         }

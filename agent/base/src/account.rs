@@ -100,7 +100,10 @@ pub struct AccountPolicy {
 ///
 /// # Errors
 /// If the account does not exist, or jobs may not run as it.
-pub fn account_of(login: Option<&str>, policy: &AccountPolicy) -> Result<Account, PrepareError> {
+pub fn resolve_account(
+    login: Option<&str>,
+    policy: &AccountPolicy,
+) -> Result<Account, PrepareError> {
     let AccountPolicy { node, allows_agent_account, root_logins, dropped_groups } = policy;
     resolve(
         login,

@@ -66,34 +66,34 @@ struct Field {
     /// The field's offset from the start of the structure.
     offset: u64,
     /// The field's size in bytes.
-    bytes: usize,
+    len: usize,
 }
 
 // The fields of the file header, as named in elf(5): the offset, the entry size and the entry count
 // of the program header table and of the section header table, and the index of the section that
 // holds the section names.
-const E_PHOFF: Field = Field { offset: 32, bytes: 8 };
-const E_PHENTSIZE: Field = Field { offset: 54, bytes: 2 };
-const E_PHNUM: Field = Field { offset: 56, bytes: 2 };
-const E_SHOFF: Field = Field { offset: 40, bytes: 8 };
-const E_SHENTSIZE: Field = Field { offset: 58, bytes: 2 };
-const E_SHNUM: Field = Field { offset: 60, bytes: 2 };
-const E_SHSTRNDX: Field = Field { offset: 62, bytes: 2 };
+const E_PHOFF: Field = Field { offset: 32, len: 8 };
+const E_PHENTSIZE: Field = Field { offset: 54, len: 2 };
+const E_PHNUM: Field = Field { offset: 56, len: 2 };
+const E_SHOFF: Field = Field { offset: 40, len: 8 };
+const E_SHENTSIZE: Field = Field { offset: 58, len: 2 };
+const E_SHNUM: Field = Field { offset: 60, len: 2 };
+const E_SHSTRNDX: Field = Field { offset: 62, len: 2 };
 
 // The fields of a program header, which describes a segment.
-const P_TYPE: Field = Field { offset: 0, bytes: 4 };
-const P_OFFSET: Field = Field { offset: 8, bytes: 8 };
-const P_VADDR: Field = Field { offset: 16, bytes: 8 };
-const P_FILESZ: Field = Field { offset: 32, bytes: 8 };
+const P_TYPE: Field = Field { offset: 0, len: 4 };
+const P_OFFSET: Field = Field { offset: 8, len: 8 };
+const P_VADDR: Field = Field { offset: 16, len: 8 };
+const P_FILESZ: Field = Field { offset: 32, len: 8 };
 
 // The fields of a section header.
-const SH_NAME: Field = Field { offset: 0, bytes: 4 };
-const SH_OFFSET: Field = Field { offset: 24, bytes: 8 };
-const SH_SIZE: Field = Field { offset: 32, bytes: 8 };
+const SH_NAME: Field = Field { offset: 0, len: 4 };
+const SH_OFFSET: Field = Field { offset: 24, len: 8 };
+const SH_SIZE: Field = Field { offset: 32, len: 8 };
 
 // The fields and the size of an entry of the dynamic section.
-const D_TAG: Field = Field { offset: 0, bytes: 8 };
-const D_VAL: Field = Field { offset: 8, bytes: 8 };
+const D_TAG: Field = Field { offset: 0, len: 8 };
+const D_VAL: Field = Field { offset: 8, len: 8 };
 const DYNAMIC_ENTRY_BYTES: u64 = 16;
 
 /// A part of the file that is mapped into memory.
@@ -103,16 +103,14 @@ struct Segment {
     file_offset: u64,
     virtual_address: u64,
     /// The segment's size in the file.
-    bytes: u64,
+    file_bytes: u64,
 }
 
 impl ElfFile {
     /// Reads a little-endian field of the structure that starts at file offset `start`.
     fn read_field(&self, start: u64, field: Field) -> Option<u64> {
         let mut bytes = [0; 8];
-        self.0
-            .read_exact_at(bytes.get_mut(..field.bytes)?, start.checked_add(field.offset)?)
-            .ok()?;
+        self.0.read_exact_at(bytes.get_mut(..field.len)?, start.checked_add(field.offset)?).ok()?;
         Some(u64::from_le_bytes(bytes))
     }
 
@@ -122,7 +120,7 @@ impl ElfFile {
 
     /// Whether the header has the ELF magic number, and declares 64 bits and little-endian.
     fn is_supported(&self) -> bool {
-        let identification = self.read_header_field(Field { offset: 0, bytes: 6 });
+        let identification = self.read_header_field(Field { offset: 0, len: 6 });
         identification == Some(u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"))
     }
 
@@ -155,7 +153,7 @@ impl ElfFile {
         let dynamic_segment = segments.iter().find(|segment| segment.kind == PT_DYNAMIC)?;
         let mut string_offsets = Vec::new();
         let mut string_table_address = None;
-        for index in 0..(dynamic_segment.bytes / DYNAMIC_ENTRY_BYTES).min(TABLE_ENTRIES_MAX) {
+        for index in 0..(dynamic_segment.file_bytes / DYNAMIC_ENTRY_BYTES).min(TABLE_ENTRIES_MAX) {
             let entry_offset =
                 dynamic_segment.file_offset.checked_add(index * DYNAMIC_ENTRY_BYTES)?;
             let value = self.read_field(entry_offset, D_VAL)?;
@@ -171,7 +169,7 @@ impl ElfFile {
         let contains_table = |segment: &&Segment| {
             let offset_in_segment = table_address.checked_sub(segment.virtual_address);
             segment.kind == PT_LOAD
-                && offset_in_segment.is_some_and(|offset| offset < segment.bytes)
+                && offset_in_segment.is_some_and(|offset| offset < segment.file_bytes)
         };
         let segment = segments.iter().find(contains_table)?;
         let table_offset =
@@ -190,7 +188,7 @@ impl ElfFile {
                 kind: self.read_field(entry_offset, P_TYPE)?,
                 file_offset: self.read_field(entry_offset, P_OFFSET)?,
                 virtual_address: self.read_field(entry_offset, P_VADDR)?,
-                bytes: self.read_field(entry_offset, P_FILESZ)?,
+                file_bytes: self.read_field(entry_offset, P_FILESZ)?,
             })
         };
         (0..segment_count.min(TABLE_ENTRIES_MAX)).map(read_segment).collect()

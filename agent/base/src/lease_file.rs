@@ -22,7 +22,7 @@ const GRACE_OFFSET: usize = 56;
 const CHECKSUM_OFFSET: usize = FILE_BYTES - 4;
 /// How many times a read is tried while concurrent writes invalidate the checksum. A write takes
 /// microseconds.
-const READ_TRIES: usize = 1_000;
+const READ_TRIES_MAX: usize = 1_000;
 
 /// An open lease file, for reading or writing.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl LeaseFile {
     /// Reads the deadlines; `None` after a reboot, or before the first renewal.
     #[must_use]
     pub fn read(&self) -> Option<LeaseDeadlines> {
-        for _ in 0..READ_TRIES {
+        for _ in 0..READ_TRIES_MAX {
             let mut bytes = [0; FILE_BYTES];
             match self.file.read_exact_at(&mut bytes, 0) {
                 // A file that is still empty fails here too.
@@ -113,7 +113,7 @@ fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
 }
 
 /// The lease's id, if its strict deadline has not passed.
-pub fn id_if_held_now(lease: &LeaseDeadlines) -> Option<LeaseId> {
+pub fn lease_id_if_unexpired(lease: &LeaseDeadlines) -> Option<LeaseId> {
     (boot_ms() < lease.strict_until_ms).then_some(lease.id)
 }
 

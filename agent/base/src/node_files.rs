@@ -98,13 +98,13 @@ pub struct JoinFile {
 
 /// The addresses of the coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct MembersFile {
+pub struct CoordinatorsFile {
     /// The Raft log index at which this list was current.
     #[n(0)]
     pub log_index: u64,
     /// The id and `host:port` of each coordinator.
     #[n(1)]
-    pub members: Vec<(u64, String)>,
+    pub coordinators: Vec<(u64, String)>,
 }
 
 /// The id of the lease that the node renews. The file is written before the agent applies a desired
@@ -228,12 +228,12 @@ impl NodeFiles {
     }
 
     /// Reads the addresses of the coordinators.
-    pub fn read_members(&self) -> Result<Option<MembersFile>, NodeFilesError> {
+    pub fn read_coordinators(&self) -> Result<Option<CoordinatorsFile>, NodeFilesError> {
         self.read("members")
     }
 
     /// Stores the addresses of the coordinators.
-    pub fn save_members(&self, members: &MembersFile) -> Result<(), NodeFilesError> {
+    pub fn save_coordinators(&self, members: &CoordinatorsFile) -> Result<(), NodeFilesError> {
         self.write("members", members)
     }
 
@@ -345,16 +345,17 @@ mod tests {
     fn a_file_is_read_back_and_damage_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(&directory.path().join("agent")).unwrap();
-        assert_eq!(node_files.read_members().unwrap(), None);
-        let coordinators_file = MembersFile { log_index: 7, members: vec![(3, "a:1".into())] };
-        node_files.save_members(&coordinators_file).unwrap();
-        assert_eq!(node_files.read_members().unwrap(), Some(coordinators_file));
+        assert_eq!(node_files.read_coordinators().unwrap(), None);
+        let coordinators_file =
+            CoordinatorsFile { log_index: 7, coordinators: vec![(3, "a:1".into())] };
+        node_files.save_coordinators(&coordinators_file).unwrap();
+        assert_eq!(node_files.read_coordinators().unwrap(), Some(coordinators_file));
         let path = node_files.directory().join("members");
         let mut bytes = std::fs::read(&path).unwrap();
         let last_index = bytes.len() - 1;
         bytes[last_index] ^= 1;
         std::fs::write(&path, bytes).unwrap();
-        assert!(matches!(node_files.read_members(), Err(NodeFilesError::Damaged(_))));
+        assert!(matches!(node_files.read_coordinators(), Err(NodeFilesError::Damaged(_))));
         node_files.remove_join().unwrap();
     }
 

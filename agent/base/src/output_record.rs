@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 use yard_common::id::MemberId;
-use yard_common::limits::DETAIL_BYTES_MAX;
+use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 use yard_core::agent::AssignmentId;
 use yard_runtime::files::{self, PRIVATE_MODE};
 
@@ -70,7 +70,10 @@ impl OutputRecord {
     /// Reads the record in an attempt's directory; `None` if the attempt is still running, or has
     /// left no files.
     pub fn read(attempt_dir: &Path) -> Option<OutputRecord> {
-        minicbor::decode(&files::read(&attempt_dir.join(FILE_NAME), DETAIL_BYTES_MAX).ok()?).ok()
+        minicbor::decode(
+            &files::read(&attempt_dir.join(FILE_NAME), ASSIGNMENT_DETAIL_BYTES_MAX).ok()?,
+        )
+        .ok()
     }
 
     /// Replaces the record with the result of `change`. The directory is locked meanwhile, since

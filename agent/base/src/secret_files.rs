@@ -34,7 +34,7 @@ const MOUNT_POINTS: [&str; 2] = ["/run", "/dev/shm"];
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of Linux.
 const IN_MEMORY_MAGICS: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 /// How many times creating a directory is tried while its parent keeps being removed.
-const CREATE_TRIES: u32 = 100;
+const CREATE_TRIES_MAX: u32 = 100;
 /// The file in which the agent stores all values.
 const VALUES_FILE: &str = "values";
 /// The directory in which the job finds its secrets.
@@ -93,7 +93,7 @@ fn is_writable_memory_mount(mount_point: &Path) -> bool {
 
 impl SecretDirectory {
     /// The directory for an assignment; `None` if the node has no writable in-memory file system.
-    pub fn of(data_dir: &Path, id: AssignmentId) -> Option<SecretDirectory> {
+    pub fn for_assignment(data_dir: &Path, id: AssignmentId) -> Option<SecretDirectory> {
         let mut usable_directories = agent_directories(data_dir)
             .zip(MOUNT_POINTS)
             .filter(|(_, mount_point)| is_writable_memory_mount(Path::new(mount_point)));
@@ -137,7 +137,7 @@ impl SecretDirectory {
     /// possibly concurrently.
     fn create_directory(&self) -> io::Result<()> {
         let mut create_result = Ok(());
-        for _ in 0..CREATE_TRIES {
+        for _ in 0..CREATE_TRIES_MAX {
             self.0.parent().map_or(Ok(()), create_protected_directory)?;
             create_result = create_protected_directory(&self.0);
             if !create_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
@@ -249,7 +249,7 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         let id = AssignmentId { allocation: AllocationId(57), group: 0 };
         // A node without an in-memory file system reports that, and gets no jobs with secrets.
-        let Some(secret_dir) = SecretDirectory::of(data_dir.path(), id) else {
+        let Some(secret_dir) = SecretDirectory::for_assignment(data_dir.path(), id) else {
             return assert!(!is_supported());
         };
         let values = Secrets(vec![NamedSecret { name: "hub".into(), data: vec![0, 255] }]);
@@ -266,7 +266,10 @@ mod tests {
             directory = openat(&directory, "d", OFlags::DIRECTORY, Mode::empty()).unwrap().into();
         }
         let other_id = AssignmentId { group: 1, ..id };
-        SecretDirectory::of(data_dir.path(), other_id).unwrap().write_values(&values).unwrap();
+        SecretDirectory::for_assignment(data_dir.path(), other_id)
+            .unwrap()
+            .write_values(&values)
+            .unwrap();
         remove(data_dir.path(), id);
         assert!(!secret_dir.0.exists() && secret_dir.0.parent().unwrap().exists());
         sweep(data_dir.path(), |_| false);

@@ -186,7 +186,7 @@ impl Store {
         new_state: &PersistentState,
     ) -> Result<(), StoreError> {
         let mut bytes = Vec::new();
-        push_changes(changes, FINAL_FRAME, &mut self.chain, &mut bytes);
+        append_change_frames(changes, FINAL_FRAME, &mut self.chain, &mut bytes);
         self.growth_bytes += bytes.len() as u64;
         if self.growth_bytes <= self.growth_bytes_max {
             match self.append(&bytes) {
@@ -265,7 +265,7 @@ fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, ChecksumChain) {
     let records = state.records.values().cloned().map(StateChange::RecordUpdated);
     let reports = state.outbox.iter().cloned().map(StateChange::ReportQueued);
     let changes: Vec<StateChange> = records.chain(reports).collect();
-    push_changes(&changes, FINAL_FRAME, &mut chain, &mut bytes);
+    append_change_frames(&changes, FINAL_FRAME, &mut chain, &mut bytes);
     (bytes, chain)
 }
 
@@ -352,7 +352,7 @@ fn flush_parent_directory(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Appends changes as one or more frames, of which the last has the kind `last_kind`.
-fn push_changes(
+fn append_change_frames(
     changes: &[StateChange],
     last_kind: u16,
     chain: &mut ChecksumChain,
@@ -363,8 +363,8 @@ fn push_changes(
         return chain.append_frame(last_kind, &body, bytes);
     }
     let (first_half, second_half) = changes.split_at(changes.len() / 2);
-    push_changes(first_half, CONTINUED_FRAME, chain, bytes);
-    push_changes(second_half, last_kind, chain, bytes);
+    append_change_frames(first_half, CONTINUED_FRAME, chain, bytes);
+    append_change_frames(second_half, last_kind, chain, bytes);
 }
 
 fn encode_cbor(value: &impl minicbor::Encode<()>) -> Vec<u8> {

@@ -57,7 +57,7 @@ pub fn read_message<T: for<'b> Decode<'b, ()>>(
 
 /// A non-blocking connection, with its input and output buffers.
 #[derive(Debug)]
-pub struct Wire {
+pub struct FramedConnection {
     stream: UnixStream,
     /// The size limit of a received message.
     receive_bytes_max: usize,
@@ -65,35 +65,38 @@ pub struct Wire {
     send_bytes_max: usize,
     /// The size limit of `send_queue`.
     send_queue_bytes_max: usize,
-    input: Vec<u8>,
-    output: Vec<u8>,
+    receive_buffer: Vec<u8>,
+    send_queue: Vec<u8>,
 }
 
-impl Wire {
+impl FramedConnection {
     /// Wraps a stream, with the default size limits.
-    pub fn new(stream: UnixStream) -> io::Result<Wire> {
-        Wire::with_receive_limit(stream, SHIM_MESSAGE_BYTES_MAX)
+    pub fn new(stream: UnixStream) -> io::Result<FramedConnection> {
+        FramedConnection::with_receive_limit(stream, SHIM_MESSAGE_BYTES_MAX)
     }
 
     /// Wraps a stream, and limits received messages to `bytes_max` bytes.
-    pub fn with_receive_limit(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
+    pub fn with_receive_limit(
+        stream: UnixStream,
+        bytes_max: usize,
+    ) -> io::Result<FramedConnection> {
         stream.set_nonblocking(true)?;
-        Ok(Wire {
+        Ok(FramedConnection {
             stream,
             receive_bytes_max: bytes_max,
             send_bytes_max: SHIM_MESSAGE_BYTES_MAX,
             send_queue_bytes_max: SHIM_BACKLOG_BYTES_MAX,
-            input: Vec::new(),
-            output: Vec::new(),
+            receive_buffer: Vec::new(),
+            send_queue: Vec::new(),
         })
     }
 
     /// Wraps a stream, and limits messages in both directions to `bytes_max` bytes.
-    pub fn with_limit(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
-        Ok(Wire {
+    pub fn with_limit(stream: UnixStream, bytes_max: usize) -> io::Result<FramedConnection> {
+        Ok(FramedConnection {
             send_bytes_max: bytes_max,
             send_queue_bytes_max: 2 * bytes_max,
-            ..Wire::with_receive_limit(stream, bytes_max)?
+            ..FramedConnection::with_receive_limit(stream, bytes_max)?
         })
     }
 
@@ -104,12 +107,12 @@ impl Wire {
 
     /// Whether queued bytes are waiting to be sent.
     pub fn has_pending_output(&self) -> bool {
-        !self.output.is_empty()
+        !self.send_queue.is_empty()
     }
 
     /// Whether an incomplete message has been received.
     pub fn has_partial_message(&self) -> bool {
-        !self.input.is_empty()
+        !self.receive_buffer.is_empty()
     }
 
     /// Queues a message, and sends as much as the socket accepts.
@@ -124,10 +127,10 @@ impl Wire {
         if frame.len() > self.send_bytes_max + PREFIX_BYTES {
             return Err(WireError::TooLong(frame.len() - PREFIX_BYTES));
         }
-        if self.output.len() + frame.len() > self.send_queue_bytes_max {
+        if self.send_queue.len() + frame.len() > self.send_queue_bytes_max {
             return Err(WireError::SendQueueFull);
         }
-        self.output.extend_from_slice(&frame);
+        self.send_queue.extend_from_slice(&frame);
         Ok(())
     }
 
@@ -135,10 +138,10 @@ impl Wire {
     pub fn flush(&mut self) -> Result<(), WireError> {
         let mut sent_bytes = 0;
         let result = loop {
-            if sent_bytes == self.output.len() {
+            if sent_bytes == self.send_queue.len() {
                 break Ok(());
             }
-            match self.stream.write(&self.output[sent_bytes..]) {
+            match self.stream.write(&self.send_queue[sent_bytes..]) {
                 Ok(0) => break Err(WireError::Closed),
                 Ok(count) => sent_bytes += count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break Ok(()),
@@ -146,7 +149,7 @@ impl Wire {
                 Err(error) => break Err(error.into()),
             }
         };
-        self.output.drain(..sent_bytes);
+        self.send_queue.drain(..sent_bytes);
         result
     }
 
@@ -157,13 +160,13 @@ impl Wire {
         let mut close_error = None;
         let mut chunk = [0; 16 * 1024];
         // Limit the read, so that a peer that never stops sending cannot starve the event loop.
-        while self.input.len() <= self.receive_bytes_max + PREFIX_BYTES {
+        while self.receive_buffer.len() <= self.receive_bytes_max + PREFIX_BYTES {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {
                     close_error = Some(WireError::Closed);
                     break;
                 }
-                Ok(count) => self.input.extend_from_slice(&chunk[..count]),
+                Ok(count) => self.receive_buffer.extend_from_slice(&chunk[..count]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
@@ -174,23 +177,23 @@ impl Wire {
         }
         let mut messages = Vec::new();
         let mut offset = 0;
-        while let Some(prefix) = self.input.get(offset..offset + PREFIX_BYTES) {
+        while let Some(prefix) = self.receive_buffer.get(offset..offset + PREFIX_BYTES) {
             let len = u32::from_le_bytes([prefix[0], prefix[1], prefix[2], prefix[3]]) as usize;
             if len > self.receive_bytes_max {
                 return Err(WireError::TooLong(len));
             }
             let body_start = offset + PREFIX_BYTES;
-            let Some(body) = self.input.get(body_start..body_start + len) else { break };
+            let Some(body) = self.receive_buffer.get(body_start..body_start + len) else { break };
             if let Ok(message) = minicbor::decode(body) {
                 messages.push(message);
             }
             offset = body_start + len;
         }
-        self.input.drain(..offset);
-        if self.input.is_empty() {
+        self.receive_buffer.drain(..offset);
+        if self.receive_buffer.is_empty() {
             // Free the buffer: a process may have a thousand connections that each once received a
             // long message.
-            self.input = Vec::new();
+            self.receive_buffer = Vec::new();
         }
         match close_error {
             Some(close_error) if messages.is_empty() => Err(close_error),
@@ -230,9 +233,9 @@ pub fn short_socket_path(directory: &impl AsFd, name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn connected_pair() -> (Wire, Wire) {
+    fn connected_pair() -> (FramedConnection, FramedConnection) {
         let (first, second) = UnixStream::pair().unwrap();
-        (Wire::new(first).unwrap(), Wire::new(second).unwrap())
+        (FramedConnection::new(first).unwrap(), FramedConnection::new(second).unwrap())
     }
 
     #[test]

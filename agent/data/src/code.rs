@@ -18,7 +18,7 @@ use yard_common::limits::{
     CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX, EVACUATED_FILES_MAX,
 };
 use yard_runtime::archive::{
-    Entry, Kind, Manifest, ManifestError, build_manifest, hash_file, unpack, write_contents,
+    Entry, EntryKind, Manifest, ManifestError, build_manifest, hash_file, unpack, write_contents,
 };
 use yard_runtime::download::make_target_relative;
 
@@ -92,7 +92,7 @@ fn pack_to_stdout(
 fn with_relative_links(manifest: &Manifest, root: &Path) -> Result<Manifest, ManifestError> {
     let mut entries = manifest.entries().to_vec();
     for Entry { path, kind } in &mut entries {
-        let Kind::Link(target) = kind else { continue };
+        let EntryKind::Link(target) = kind else { continue };
         let link_directory = Path::new(OsStr::from_bytes(path)).parent().unwrap_or(Path::new(""));
         if let Some(relative_target) =
             make_target_relative(root, link_directory, OsStr::from_bytes(target).as_ref())

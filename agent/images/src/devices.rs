@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 /// The default patterns, as in the `imex`, `gdrcopy` and `gds` modes of NVIDIA's container toolkit.
-pub(crate) const GPU_DEVICES: [&str; 3] =
+pub(crate) const DEFAULT_GPU_DEVICE_PATTERNS: [&str; 3] =
     ["/dev/nvidia-caps-imex-channels", "/dev/gdrdrv", "/dev/nvidia-fs*"];
 /// The entries that every container already has in `/dev`.
 const STANDARD_DEVICES: [&str; 13] = [
@@ -56,7 +56,7 @@ fn is_reserved(path: &str) -> bool {
 impl DevicePattern {
     /// Whether the pattern names devices that only jobs with GPUs get.
     fn is_for_gpus(&self) -> bool {
-        self.0.starts_with("/dev/nvidia") || GPU_DEVICES.contains(&&*self.0)
+        self.0.starts_with("/dev/nvidia") || DEFAULT_GPU_DEVICE_PATTERNS.contains(&&*self.0)
     }
 
     fn expand(&self, dev_directory: &Path) -> Vec<PathBuf> {
@@ -105,7 +105,7 @@ mod tests {
 
     /// The names that match in a mock `/dev`, separated by spaces. Its devices are links to
     /// `/dev/null`.
-    fn matches(patterns: &[&str], has_gpus: bool) -> String {
+    fn matching_names(patterns: &[&str], has_gpus: bool) -> String {
         let dev = tempfile::tempdir().unwrap();
         for name in ["nvidia0", "nvidia-fs0", "nvidia-fs1", "gdrdrv", "xpmem", "null"] {
             symlink("/dev/null", dev.path().join(name)).unwrap();
@@ -121,17 +121,17 @@ mod tests {
     fn gpu_jobs_get_imex_gdrcopy_and_gds_by_default() {
         let expected = "gdrdrv nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1";
         let has_gpus = true;
-        assert_eq!(matches(&GPU_DEVICES, has_gpus), expected);
+        assert_eq!(matching_names(&DEFAULT_GPU_DEVICE_PATTERNS, has_gpus), expected);
         let has_gpus = false;
-        assert_eq!(matches(&GPU_DEVICES, has_gpus), "");
-        assert_eq!(matches(&["/dev/xpmem", "/dev/absent", "/dev/xp*"], has_gpus), "xpmem");
+        assert_eq!(matching_names(&DEFAULT_GPU_DEVICE_PATTERNS, has_gpus), "");
+        assert_eq!(matching_names(&["/dev/xpmem", "/dev/absent", "/dev/xp*"], has_gpus), "xpmem");
     }
 
     #[test]
     fn a_wildcard_exposes_no_gpu_and_replaces_no_standard_device() {
         let has_gpus = true;
         assert_eq!(
-            matches(&["/dev/n*"], has_gpus),
+            matching_names(&["/dev/n*"], has_gpus),
             "nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1"
         );
         for invalid_pattern in

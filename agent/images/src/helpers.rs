@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::timeout;
 use yard_common::format_duration;
-use yard_common::image::{DOCKER_HUB, Remote, registry_host};
+use yard_common::image::{DOCKER_HUB, RegistryImage, registry_host};
 use yard_runtime::config::Section;
 
 /// The length limit of a helper's `workspaces` and `env` lists.
@@ -81,7 +81,7 @@ struct Variable {
 /// workspace.
 pub(crate) fn select_helper<'a>(
     helpers: &'a [CredentialHelper],
-    image: &Remote,
+    image: &RegistryImage,
     workspace: Option<&str>,
 ) -> Option<&'a CredentialHelper> {
     let names_workspace = |helper: &CredentialHelper| {
@@ -120,7 +120,7 @@ impl CredentialHelper {
     }
 
     /// Whether the helper's scope includes the registry and repository of an image.
-    pub(crate) fn covers(&self, image: &Remote) -> bool {
+    pub(crate) fn covers(&self, image: &RegistryImage) -> bool {
         self.scope.covers(image)
     }
 
@@ -248,7 +248,7 @@ fn masked_error_message(output: &[u8], env: &[Variable]) -> Option<String> {
 }
 
 impl RegistryScope {
-    fn covers(&self, image: &Remote) -> bool {
+    fn covers(&self, image: &RegistryImage) -> bool {
         let rest = image.repository.strip_prefix(&self.path);
         let is_below = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
         image.host == self.host && (self.path.is_empty() || is_below)

@@ -40,7 +40,7 @@ const QUEUED_CHUNKS_MAX: usize = 16;
 pub(crate) struct FetchStates {
     by_key: Mutex<BTreeMap<String, Weak<FetchState>>>,
     /// Limits concurrent downloads per source, so that a slow source delays no other.
-    semaphores: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    semaphores_by_source: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
 /// The state that concurrent pulls of one blob share.
@@ -90,7 +90,7 @@ struct TrackedLayers {
     /// The part of `total_bytes` that was already on the node.
     cached_bytes: u64,
     /// The layers that are being fetched.
-    missing: Vec<Arc<FetchState>>,
+    missing_layers: Vec<Arc<FetchState>>,
 }
 
 impl PullProgress {
@@ -102,13 +102,12 @@ impl PullProgress {
         cached_bytes: u64,
         missing_layers: Vec<Arc<FetchState>>,
     ) {
-        *lock(&self.layers) = TrackedLayers { total_bytes, cached_bytes, missing: missing_layers };
+        *lock(&self.layers) = TrackedLayers { total_bytes, cached_bytes, missing_layers };
     }
 
     /// The completed and the total bytes.
-    pub(crate) fn completed_and_total(&self) -> (u64, u64) {
-        let TrackedLayers { total_bytes, cached_bytes, missing: missing_layers } =
-            &*lock(&self.layers);
+    pub(crate) fn completed_and_total_bytes(&self) -> (u64, u64) {
+        let TrackedLayers { total_bytes, cached_bytes, missing_layers } = &*lock(&self.layers);
         let unpacked_bytes =
             missing_layers.iter().map(|layer| layer.unpacked_bytes.load(Ordering::Relaxed));
         let completed_bytes = unpacked_bytes.fold(*cached_bytes, u64::saturating_add);
@@ -148,10 +147,13 @@ pub(crate) async fn fetch_layer(
     let images = source.images();
     let _fetch_guard = fetch_state.fetch_lock.lock().await;
     let new_semaphore = || Semaphore::new(CONCURRENT_IMAGE_LAYERS_MAX);
-    let _permit =
-        get_or_create_shared(&images.fetch_states.semaphores, source.cache_scope(), new_semaphore)
-            .acquire_owned()
-            .await;
+    let _permit = get_or_create_shared(
+        &images.fetch_states.semaphores_by_source,
+        source.cache_scope(),
+        new_semaphore,
+    )
+    .acquire_owned()
+    .await;
     let store = images.store.clone();
     let key = source.cache_key(BlobRole::Layer, blob.digest);
     let entry = Arc::new(run_blocking(move || Ok(store.lock_entry(&key)?)).await?);
@@ -226,7 +228,7 @@ async fn download_and_unpack(
     let mut unpacking = std::pin::pin!(run_blocking(move || {
         let outcome = unpack_and_verify(tail_reader, &destination, digest)?;
         if matches!(outcome, LayerOutcome::Complete) {
-            worker_entry.finish(Some(&destination), should_keep_blob)?;
+            worker_entry.mark_complete(Some(&destination), should_keep_blob)?;
         }
         Ok(outcome)
     }));
@@ -282,7 +284,7 @@ async fn download_once(
         if data.is_empty() {
             continue;
         }
-        total_bytes = blob.size.or(stream.size()).unwrap_or(0);
+        total_bytes = blob.size.or(stream.total_bytes()).unwrap_or(0);
         let file = Arc::clone(file);
         let directory = directory.to_path_buf();
         let offset = downloaded_bytes;

@@ -24,11 +24,11 @@
 #![forbid(unsafe_code)]
 
 mod compression;
+mod credentials;
 mod devices;
 mod helpers;
 mod layer;
 mod limits;
-mod login;
 mod manifest;
 mod operator;
 mod preload;
@@ -42,11 +42,12 @@ mod source;
 mod store;
 mod unpack;
 
+pub use credentials::{RegistryCredentials, check_credentials};
 pub use helpers::CredentialHelper;
-pub use login::{RegistryCredentials, check_credentials};
 pub use manifest::ImageConfig;
 pub use operator::{
-    ImageInfo, check_file, check_remote, list_images, pull_for_all_jobs, remove_image,
+    ImageInfo, check_image_file_exists, check_registry_has_image, list_images, pull_for_all_jobs,
+    remove_image,
 };
 pub use pull::ImagePull;
 pub(crate) use pulled::PulledImage;
@@ -83,9 +84,9 @@ pub struct Images {
     readers: ReaderPool,
     fetch_states: FetchStates,
     /// The progress of each assignment's pull.
-    pull_progress: Mutex<BTreeMap<AssignmentId, Weak<PullProgress>>>,
+    progress_by_assignment: Mutex<BTreeMap<AssignmentId, Weak<PullProgress>>>,
     /// For each running pull without an assignment, the keys of the cache entries that it uses.
-    claimed_keys: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
+    claimed_keys_by_pull: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
     preload_list: PreloadList,
     /// The default image of the pool, or empty if it has none.
     default_image: watch::Sender<String>,
@@ -109,8 +110,8 @@ impl Images {
             records: Records::new(paths),
             readers: ReaderPool::new(program, cgroups),
             fetch_states: FetchStates::default(),
-            pull_progress: Mutex::default(),
-            claimed_keys: Mutex::default(),
+            progress_by_assignment: Mutex::default(),
+            claimed_keys_by_pull: Mutex::default(),
             preload_list: PreloadList::new(paths),
             default_image: watch::Sender::default(),
         })
@@ -139,7 +140,7 @@ impl Images {
 
     /// The completed and total bytes of an assignment's pull, or `None` if it is not pulling.
     pub fn pull_progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
-        Some(lock(&self.pull_progress).get(&id)?.upgrade()?.completed_and_total())
+        Some(lock(&self.progress_by_assignment).get(&id)?.upgrade()?.completed_and_total_bytes())
     }
 }
 

@@ -187,7 +187,7 @@ impl Platform {
     }
 }
 
-fn platform_mismatch<'a>(
+fn platform_mismatch_failure<'a>(
     platforms: impl Iterator<Item = &'a Platform>,
     architecture: &str,
 ) -> ImageFailure {
@@ -234,7 +234,7 @@ fn select_by_platform(manifests: &[Descriptor], architecture: &str) -> Result<Bl
     };
     let chosen = manifests.iter().filter(is_compatible).min_by_key(variant);
     let platforms = manifests.iter().filter_map(|manifest| manifest.platform.as_ref());
-    chosen.ok_or_else(|| platform_mismatch(platforms, architecture))?.to_blob()
+    chosen.ok_or_else(|| platform_mismatch_failure(platforms, architecture))?.to_blob()
 }
 
 /// Returns the layers unchanged if their number is within the limit.
@@ -251,7 +251,7 @@ fn check_layer_count(layers: Vec<Blob>) -> Result<Vec<Blob>, ImageFailure> {
 pub(crate) fn parse_config(bytes: &[u8], architecture: &str) -> Result<ImageConfig, ImageFailure> {
     let file: ConfigFile = parse_json("configuration", bytes)?;
     if !file.platform.runs_on(architecture) {
-        return Err(platform_mismatch([&file.platform].into_iter(), architecture));
+        return Err(platform_mismatch_failure([&file.platform].into_iter(), architecture));
     }
     let RunConfig { env, working_dir, entrypoint, user } = file.config.unwrap_or_default();
     let config_strings = || env.iter().chain(&entrypoint).flatten().chain(&working_dir);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_are_read_as_old_docker_new_docker_and_crane_write_them() {
+    fn archives_of_old_docker_new_docker_and_crane_are_parsed() {
         let config_hex = test_digest(1).hex();
         let layer_hex = test_digest(2).hex();
         let config = json_bytes(&json!({"rootfs": {"diff_ids": [test_digest(9).to_string()]}}));

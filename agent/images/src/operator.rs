@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::interval;
 use yard_agent_base::cache;
-use yard_common::image::{Digest, Local, Reference, Remote};
+use yard_common::image::{Digest, FileImage, Reference, RegistryImage};
 use yard_core::launch::PullPolicy;
 use yard_core::locality::LocalityKey;
 
@@ -43,7 +43,7 @@ pub struct ImageInfo {
 /// receives the completed and the total bytes.
 pub async fn pull_for_all_jobs(
     images: &Arc<Images>,
-    remote: Remote,
+    remote: RegistryImage,
     credentials: Option<RegistryCredentials>,
     report_progress: impl Fn(u64, u64),
 ) -> Result<Digest, ImageFailure> {
@@ -60,7 +60,7 @@ pub async fn pull_for_all_jobs(
         tokio::select! {
             result = &mut pulling => break result?,
             _ = ticks.tick() => {
-                let (completed_bytes, total_bytes) = progress.completed_and_total();
+                let (completed_bytes, total_bytes) = progress.completed_and_total_bytes();
                 report_progress(completed_bytes, total_bytes);
             }
         }
@@ -77,9 +77,9 @@ pub async fn pull_for_all_jobs(
 ///
 /// # Errors
 /// If the registry lacks the image, rejects the credentials or does not respond.
-pub async fn check_remote(
+pub async fn check_registry_has_image(
     images: &Arc<Images>,
-    remote: &Remote,
+    remote: &RegistryImage,
     credentials: Option<RegistryCredentials>,
 ) -> Result<(), ImageFailure> {
     let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
@@ -99,7 +99,10 @@ pub async fn check_remote(
 ///
 /// # Errors
 /// If the file is missing, or its storage fails.
-pub async fn check_file(images: &Images, file: &Local) -> Result<(), ImageFailure> {
+pub async fn check_image_file_exists(
+    images: &Images,
+    file: &FileImage,
+) -> Result<(), ImageFailure> {
     let replies = images
         .readers
         .send_request(&file_reader_setup(None), &ReaderRequest::CheckFileExists(file.path.clone()))
@@ -123,7 +126,7 @@ impl Images {
         // Read the pulls' keys before the records: a pull that finishes in between has written its
         // record.
         let keys_by_pull: Vec<_> =
-            lock(&self.claimed_keys).iter().filter_map(Weak::upgrade).collect();
+            lock(&self.claimed_keys_by_pull).iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> =
             keys_by_pull.iter().flat_map(|keys| lock(keys).clone()).collect();
         let preloaded_references = self.preload_list.qualified_references();

@@ -15,9 +15,9 @@ const LOG_TARGET: &str = "yard_agent::images::wanted";
 pub(crate) struct PreloadList {
     file: PathBuf,
     /// The list that the previous agent saved.
-    saved: Vec<String>,
+    saved_references: Vec<String>,
     /// The list that this agent has received, if any.
-    received: watch::Sender<Option<Vec<String>>>,
+    received_references: watch::Sender<Option<Vec<String>>>,
 }
 
 impl PreloadList {
@@ -25,12 +25,12 @@ impl PreloadList {
         let file = paths.images().join("wanted");
         let text = fs::read_to_string(&file).unwrap_or_default();
         let saved_references = text.lines().map(String::from).collect();
-        PreloadList { file, saved: saved_references, received: watch::Sender::default() }
+        PreloadList { file, saved_references, received_references: watch::Sender::default() }
     }
 
     /// Replaces the list.
     pub(crate) fn set(&self, references: Vec<String>) {
-        if self.current() != references {
+        if self.current_references() != references {
             let create_result = self.file.parent().map_or(Ok(()), fs::create_dir_all);
             if let Err(error) =
                 create_result.and_then(|()| fs::write(&self.file, references.join("\n")))
@@ -43,22 +43,22 @@ impl PreloadList {
             }
         }
         let references = Some(references);
-        self.received
+        self.received_references
             .send_if_modified(|current| std::mem::replace(current, references) != *current);
     }
 
     /// Subscribes to the received list.
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Vec<String>>> {
-        self.received.subscribe()
+        self.received_references.subscribe()
     }
 
-    fn current(&self) -> Vec<String> {
-        self.received.borrow().as_ref().unwrap_or(&self.saved).clone()
+    fn current_references(&self) -> Vec<String> {
+        self.received_references.borrow().as_ref().unwrap_or(&self.saved_references).clone()
     }
 
     /// The fully qualified references, in the form that image records use.
     pub(crate) fn qualified_references(&self) -> Vec<String> {
         let qualify = |text: String| Some(text.parse::<Reference>().ok()?.to_string());
-        self.current().into_iter().filter_map(qualify).collect()
+        self.current_references().into_iter().filter_map(qualify).collect()
     }
 }

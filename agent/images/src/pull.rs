@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use yard_agent_base::disk;
 use yard_agent_sys::Identity;
-use yard_common::image::{Digest, Format, Local, Reference, Remote};
+use yard_common::image::{Digest, FileImage, Format, Reference, RegistryImage};
 use yard_core::agent::AssignmentId;
 use yard_core::launch::PullPolicy;
 use yard_runtime::digest::Sha256;
@@ -39,7 +39,7 @@ pub struct ImagePull<'a> {
     file_stamp: String,
     /// For a squashfs file: keeps the shared state with the file's digest alive, so that concurrent
     /// pulls need not hash the file again before the digest is recorded.
-    hash_state: Option<Arc<FetchState>>,
+    file_hash_state: Option<Arc<FetchState>>,
     /// Whether peers must be bypassed: they are waiting for this node to resolve the image, so they
     /// have nothing to serve yet.
     should_bypass_peers: bool,
@@ -98,7 +98,7 @@ impl<'a> ImagePull<'a> {
             claimed_keys: Arc::default(),
             progress,
             file_stamp: String::new(),
-            hash_state: None,
+            file_hash_state: None,
             should_bypass_peers: false,
             document_keys: Vec::new(),
             is_unconfirmed: false,
@@ -110,7 +110,7 @@ impl<'a> ImagePull<'a> {
     /// Makes this the pull of an assignment, which lists the cache entries that it uses in
     /// `claims_file`.
     pub fn for_assignment(self, id: AssignmentId, claims_file: PathBuf) -> ImagePull<'a> {
-        let mut pull_progress = lock(&self.source.images().pull_progress);
+        let mut pull_progress = lock(&self.source.images().progress_by_assignment);
         pull_progress.retain(|_, progress| progress.strong_count() > 0);
         pull_progress.insert(id, Arc::downgrade(&self.progress));
         drop(pull_progress);
@@ -120,7 +120,7 @@ impl<'a> ImagePull<'a> {
     /// Makes this a pull for an operator or a pool. Its finished layers are protected from eviction
     /// while the others download.
     pub(crate) fn for_node(self) -> ImagePull<'a> {
-        let mut keys_by_pull = lock(&self.source.images().claimed_keys);
+        let mut keys_by_pull = lock(&self.source.images().claimed_keys_by_pull);
         keys_by_pull.retain(|keys| keys.strong_count() > 0);
         keys_by_pull.push(Arc::downgrade(&self.claimed_keys));
         drop(keys_by_pull);
@@ -129,7 +129,7 @@ impl<'a> ImagePull<'a> {
 
     /// Pins the reference to `digest`, an earlier resolution of its tag, if the node's record for
     /// the tag has another digest. The pull then does not overwrite that newer record.
-    pub fn pin_digest(&mut self, digest: Digest) {
+    pub fn pin_digest_if_tag_moved(&mut self, digest: Digest) {
         let has_tag_moved = self.read_record().is_some_and(|record| record.image.digest != digest);
         if has_tag_moved && let Reference::Registry(remote) = &mut self.source.reference {
             remote.digest = Some(digest);
@@ -221,7 +221,7 @@ impl<'a> ImagePull<'a> {
     /// does not confirm the access, so no grant is recorded for other jobs.
     pub async fn reuse_previous_digest(&mut self, digest: Digest) {
         self.is_unconfirmed = self.is_cached(digest).await;
-        self.pin_digest(digest);
+        self.pin_digest_if_tag_moved(digest);
     }
 
     /// Whether the node has all of an image. Contacts neither the registry nor another node.
@@ -241,10 +241,10 @@ impl<'a> ImagePull<'a> {
             && layers.iter().all(|layer| is_stored(BlobRole::Layer, layer))
     }
 
-    async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, ImageFailure> {
+    async fn resolve_remote(&mut self, remote: &RegistryImage) -> Result<Digest, ImageFailure> {
         let policy = self.source.requester.pull_policy;
         if policy == PullPolicy::Never
-            && let Some(digest) = self.previously_granted(remote).await?
+            && let Some(digest) = self.previously_granted_digest(remote).await?
         {
             return Ok(digest);
         }
@@ -282,7 +282,7 @@ impl<'a> ImagePull<'a> {
     /// Falls back to the node's cached copy, if the failure and the pull policy allow that.
     async fn fall_back_to_cache(
         &mut self,
-        remote: &Remote,
+        remote: &RegistryImage,
         failure: &ImageFailure,
     ) -> Result<Option<Digest>, ImageFailure> {
         if (failure.blame, self.source.requester.pull_policy)
@@ -290,7 +290,7 @@ impl<'a> ImagePull<'a> {
         {
             return Ok(None);
         }
-        let cached_digest = self.previously_granted(remote).await?;
+        let cached_digest = self.previously_granted_digest(remote).await?;
         self.is_unconfirmed = cached_digest.is_some();
         self.note = cached_digest.map(|_| format!("{}; using the node's copy", failure.message));
         Ok(cached_digest)
@@ -301,7 +301,7 @@ impl<'a> ImagePull<'a> {
     /// nodes have cached.
     async fn verify_access(
         &mut self,
-        remote: &Remote,
+        remote: &RegistryImage,
         digest: Digest,
     ) -> Result<Digest, ImageFailure> {
         if self.read_record().is_some_and(|record| record.image.digest == digest) {
@@ -332,7 +332,10 @@ impl<'a> ImagePull<'a> {
 
     /// The digest of a fully cached image that the registry last granted to this requester, or to
     /// credentials that all jobs may use.
-    async fn previously_granted(&self, remote: &Remote) -> Result<Option<Digest>, ImageFailure> {
+    async fn previously_granted_digest(
+        &self,
+        remote: &RegistryImage,
+    ) -> Result<Option<Digest>, ImageFailure> {
         let images = Arc::clone(self.source.images());
         let remote = remote.clone();
         let grantee_names: Vec<String> = self.source.requester.grantee_names().cloned().collect();
@@ -363,7 +366,7 @@ impl<'a> ImagePull<'a> {
         .await
     }
 
-    async fn resolve_file(&mut self, file: &Local) -> Result<Digest, ImageFailure> {
+    async fn resolve_file(&mut self, file: &FileImage) -> Result<Digest, ImageFailure> {
         self.file_stamp =
             self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?;
         if let Some(record) =
@@ -377,7 +380,7 @@ impl<'a> ImagePull<'a> {
                 let hash_key =
                     format!("{} {} {}", self.source.cache_scope(), self.file_stamp, file.path);
                 let fetch_state = self.source.images().fetch_states.get_or_create(&hash_key);
-                self.hash_state = Some(Arc::clone(&fetch_state));
+                self.file_hash_state = Some(Arc::clone(&fetch_state));
                 let request = ReaderRequest::HashFile(file.path.clone());
                 fetch_state.digest.get_or_try_init(|| self.request_digest(&request)).await.copied()
             }
@@ -396,7 +399,7 @@ impl<'a> ImagePull<'a> {
     /// Selects the requested image from the `manifest.json` of a `docker save` archive.
     async fn read_archive_image(
         &self,
-        file: &Local,
+        file: &FileImage,
     ) -> Result<manifest::ArchiveImage, ImageFailure> {
         let request = ReaderRequest::ReadFile(file.path.clone(), Some("manifest.json".into()));
         manifest::select_in_archive(
@@ -527,7 +530,7 @@ impl<'a> ImagePull<'a> {
             entry.clear(keeps_old_blob)?;
             entry.open_blob()?.write_all(&bytes)?;
             let keeps_new_blob = true;
-            Ok(entry.finish(None, keeps_new_blob).map(|()| bytes)?)
+            Ok(entry.mark_complete(None, keeps_new_blob).map(|()| bytes)?)
         })
         .await
     }
@@ -624,7 +627,11 @@ impl<'a> ImagePull<'a> {
 
     /// Unpacks a squashfs as the job's user, so that neither the kernel nor a process of root
     /// parses a user's file.
-    async fn unsquash(&self, file: &Local, digest: Digest) -> Result<PulledImage, ImageFailure> {
+    async fn unsquash(
+        &self,
+        file: &FileImage,
+        digest: Digest,
+    ) -> Result<PulledImage, ImageFailure> {
         let images = self.source.images();
         let key = self.source.cache_key(BlobRole::Layer, digest);
         let fetch_state = images.fetch_states.get_or_create(&key);
@@ -654,7 +661,7 @@ impl<'a> ImagePull<'a> {
         if let Some((entry, unpack_directory)) = run_blocking(prepare).await? {
             let unpack_result = self.unsquash_into(file, &unpack_directory).await;
             let finish = move || match unpack_result {
-                Ok(()) => Ok(entry.finish(Some(&unpack_directory), keeps_blob)?),
+                Ok(()) => Ok(entry.mark_complete(Some(&unpack_directory), keeps_blob)?),
                 Err(failure) => {
                     entry.discard();
                     Err(failure)
@@ -675,15 +682,19 @@ impl<'a> ImagePull<'a> {
 
     async fn unsquash_into(
         &self,
-        file: &Local,
+        file: &FileImage,
         unpack_directory: &std::path::Path,
     ) -> Result<(), ImageFailure> {
         let readers = &self.source.images().readers;
         let request = ReaderRequest::Unsquash(file.path.clone());
         let mut replies = readers
-            .send_request_in(unpack_directory, self.source.reader_setup().await?, &request)
+            .send_request_in_directory(
+                unpack_directory,
+                self.source.reader_setup().await?,
+                &request,
+            )
             .await?;
-        while replies.next().await?.is_some() {
+        while replies.next_bytes().await?.is_some() {
             if disk::shortage(unpack_directory).is_some() {
                 return Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into());
             }
@@ -739,7 +750,9 @@ mod tests {
             let entry = source.images().store.lock_entry(&source.cache_key(role, digest)).unwrap();
             entry.open_blob().unwrap().write_all(content.to_string().as_bytes()).unwrap();
             let keeps_blob = true;
-            entry.finish(Some(&entry.create_unpack_directory().unwrap()), keeps_blob).unwrap();
+            entry
+                .mark_complete(Some(&entry.create_unpack_directory().unwrap()), keeps_blob)
+                .unwrap();
         }
     }
 

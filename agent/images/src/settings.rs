@@ -1,9 +1,9 @@
 //! The `[images]` section of an agent's configuration.
 
-use crate::devices::{self, DevicePattern, GPU_DEVICES};
+use crate::devices::{self, DEFAULT_GPU_DEVICE_PATTERNS, DevicePattern};
 use crate::helpers::{self, CredentialHelper};
 use std::path::{Path, PathBuf};
-use yard_common::image::{Remote, registry_host};
+use yard_common::image::{RegistryImage, registry_host};
 use yard_common::spec::text::AbsPath;
 use yard_runtime::config::Section;
 
@@ -42,7 +42,10 @@ impl Default for Settings {
             no_proxy: None,
             plain_http_hosts: Vec::new(),
             cdi_dirs: DEFAULT_CDI_DIRECTORIES.map(String::from).into(),
-            device_patterns: GPU_DEVICES.iter().filter_map(|path| path.parse().ok()).collect(),
+            device_patterns: DEFAULT_GPU_DEVICE_PATTERNS
+                .iter()
+                .filter_map(|path| path.parse().ok())
+                .collect(),
             helpers: Vec::new(),
         }
     }
@@ -92,13 +95,17 @@ impl Settings {
     /// The credential helper for an image and a workspace. If `workspace` is `None`, only a helper
     /// that serves all workspaces is returned.
     #[must_use]
-    pub fn helper_for(&self, image: &Remote, workspace: Option<&str>) -> Option<&CredentialHelper> {
+    pub fn helper_for(
+        &self,
+        image: &RegistryImage,
+        workspace: Option<&str>,
+    ) -> Option<&CredentialHelper> {
         helpers::select_helper(&self.helpers, image, workspace)
     }
 
     /// Whether some workspace has a credential helper for an image.
     #[must_use]
-    pub fn has_helper(&self, image: &Remote) -> bool {
+    pub fn has_helper(&self, image: &RegistryImage) -> bool {
         self.helpers.iter().any(|helper| helper.covers(image))
     }
 

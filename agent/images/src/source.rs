@@ -110,7 +110,7 @@ pub(crate) struct Source<'a> {
     reader_setup: OnceCell<ReaderSetup>,
     /// Whether peer downloads are off, because there is no peer, the peer has failed, or the image
     /// is a file.
-    peers_disabled: AtomicBool,
+    are_peers_disabled: AtomicBool,
 }
 
 /// The role of a blob in an image.
@@ -164,13 +164,7 @@ impl<'a> Source<'a> {
     ) -> Self {
         let are_peers_disabled =
             AtomicBool::new(requester.peer.is_none() || !is_remote(&reference));
-        Source {
-            images,
-            reference,
-            requester,
-            reader_setup: OnceCell::new(),
-            peers_disabled: are_peers_disabled,
-        }
+        Source { images, reference, requester, reader_setup: OnceCell::new(), are_peers_disabled }
     }
 
     pub(crate) fn images(&self) -> &'a Arc<Images> {
@@ -296,12 +290,12 @@ impl<'a> Source<'a> {
 
     /// The peer to download from, unless peer downloads are off.
     pub(crate) fn usable_peer(&self) -> Option<&PeerSource> {
-        self.requester.peer.as_ref().filter(|_| !self.peers_disabled.load(Ordering::Relaxed))
+        self.requester.peer.as_ref().filter(|_| !self.are_peers_disabled.load(Ordering::Relaxed))
     }
 
     /// Disables peer downloads, so that all remaining blobs come from the registry.
     pub(crate) fn disable_peers(&self, reason: &str) {
-        if !self.peers_disabled.swap(true, Ordering::Relaxed) {
+        if !self.are_peers_disabled.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 target: LOG_TARGET,
                 image = %self.reference,
@@ -317,7 +311,7 @@ impl<'a> Source<'a> {
         stream: &mut OpenBlob,
     ) -> Result<Option<Bytes>, ImageFailure> {
         match stream {
-            OpenBlob::Reader(replies) => Ok(replies.next().await?.map(Bytes::from)),
+            OpenBlob::Reader(replies) => Ok(replies.next_bytes().await?.map(Bytes::from)),
             OpenBlob::Peer(pieces, total_size) => {
                 let received = match timeout(PEER_TIMEOUT, pieces.next()).await {
                     Ok(message) => message.transpose(),
@@ -339,10 +333,10 @@ impl<'a> Source<'a> {
 impl OpenBlob {
     /// The blob's total size in bytes, if the source has reported it. The size arrives with the
     /// first bytes.
-    pub(crate) fn size(&self) -> Option<u64> {
+    pub(crate) fn total_bytes(&self) -> Option<u64> {
         match self {
             OpenBlob::Peer(_, size) => *size,
-            OpenBlob::Reader(replies) => replies.size,
+            OpenBlob::Reader(replies) => replies.total_bytes,
         }
     }
 }

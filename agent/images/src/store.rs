@@ -48,7 +48,7 @@ pub(crate) struct LockedEntry {
     path: PathBuf,
     boot_id: String,
     /// The entry's directory, on which the file lock is held.
-    lock: File,
+    locked_directory: File,
 }
 
 /// The cache key of a blob. `scope` identifies the blob's source, such as its registry.
@@ -60,7 +60,7 @@ pub(crate) fn cache_key(scope: &str, digest: Digest) -> String {
 }
 
 /// The directory that contains all entries.
-pub(crate) fn directory(paths: &Paths) -> PathBuf {
+pub(crate) fn store_directory(paths: &Paths) -> PathBuf {
     paths.cache().join(CacheKind::Images.name()).join("0")
 }
 
@@ -69,7 +69,7 @@ impl Store {
         // The fallback is unused in practice: an agent that cannot read the boot id does not start.
         let boot_id =
             process::boot_id().map_or_else(|_| "boot".into(), |boot_id| boot_id.to_string());
-        Store { directory: directory(paths), boot_id, marker_rewrite_lock: Arc::default() }
+        Store { directory: store_directory(paths), boot_id, marker_rewrite_lock: Arc::default() }
     }
 
     pub(crate) fn entry_path(&self, key: &str) -> PathBuf {
@@ -122,11 +122,7 @@ impl Store {
             // The entry may have been evicted while this thread waited for the lock.
             let locked_inode = locked_directory.metadata()?.ino();
             if path.metadata().is_ok_and(|current| current.ino() == locked_inode) {
-                return Ok(LockedEntry {
-                    path,
-                    boot_id: self.boot_id.clone(),
-                    lock: locked_directory,
-                });
+                return Ok(LockedEntry { path, boot_id: self.boot_id.clone(), locked_directory });
             }
         }
     }
@@ -189,7 +185,7 @@ impl LockedEntry {
 
     /// Marks the entry complete and unlocks it. For a layer, `unpack_directory` holds its files.
     /// The downloaded blob is removed unless `keeps_blob` is set.
-    pub(crate) fn finish(
+    pub(crate) fn mark_complete(
         &self,
         unpack_directory: Option<&Path>,
         keeps_blob: bool,
@@ -201,7 +197,7 @@ impl LockedEntry {
             let _ = fs::remove_file(self.path.join(BLOB_FILE));
         }
         write_marker(&self.path, &self.boot_id)?;
-        self.lock.unlock()
+        self.locked_directory.unlock()
     }
 }
 
@@ -268,7 +264,9 @@ mod tests {
             let entry = store.lock_entry(key).unwrap();
             assert!(!entry.is_complete());
             let keeps_blob = true;
-            entry.finish(Some(&entry.create_unpack_directory().unwrap()), keeps_blob).unwrap();
+            entry
+                .mark_complete(Some(&entry.create_unpack_directory().unwrap()), keeps_blob)
+                .unwrap();
         }
         store.flush(&keys[..1]).unwrap();
         assert!(store.touch_if_complete(&keys[0]) && store.touch_if_complete(&keys[1]));

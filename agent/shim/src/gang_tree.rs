@@ -4,6 +4,6 @@
 pub(crate) const FAN_OUT: u32 = 32;
 
 /// The node rank of a node's parent in the tree; `None` for the root, node 0.
-pub fn parent(node_rank: u32) -> Option<u32> {
+pub fn parent_node_rank(node_rank: u32) -> Option<u32> {
     Some(node_rank.checked_sub(1)? / FAN_OUT)
 }

@@ -18,10 +18,10 @@
 
 pub mod checkpoints;
 pub mod exec_client;
-mod gang;
 pub mod gang_tree;
 pub mod launch;
 mod limits;
+mod local_gang;
 pub mod log_export;
 pub mod metric_reader;
 pub mod network_check;

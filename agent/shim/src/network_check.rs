@@ -23,12 +23,12 @@ const START_SKEW_MAX: Duration = Duration::from_secs(5);
 /// The pause before a refused connection is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node sends test data to the next node, to measure the bandwidth.
-const MEASURE_DURATION: Duration = Duration::from_millis(300);
+const BANDWIDTH_TEST_DURATION: Duration = Duration::from_millis(300);
 /// The size of each write of test data.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// A connection starts with a `u32`: the sender's node rank, or a tag. After this tag, test data
 /// follows.
-const TAG_DATA: u32 = u32::MAX;
+const TAG_TEST_DATA: u32 = u32::MAX;
 /// After this tag, a measured bandwidth and the sender's node rank follow.
 const TAG_BANDWIDTH: u32 = u32::MAX - 1;
 /// The most unreachable nodes that are listed by name. Further ones are only counted.
@@ -240,7 +240,7 @@ fn read_message(mut stream: TcpStream) -> Option<PeerMessage> {
     stream.set_read_timeout(Some(IO_TIMEOUT)).ok()?;
     stream.read_exact(&mut header).ok()?;
     match u32::from_le_bytes(header) {
-        TAG_DATA => {
+        TAG_TEST_DATA => {
             io::copy(&mut stream, &mut io::sink()).ok()?;
             Some(PeerMessage::TestData)
         }
@@ -261,11 +261,11 @@ fn send_test_data(receiver: &NodeEndpoint) -> io::Result<u64> {
     let mut stream = connect(receiver)?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
-    stream.write_all(&TAG_DATA.to_le_bytes())?;
+    stream.write_all(&TAG_TEST_DATA.to_le_bytes())?;
     let started_at = Instant::now();
     let chunk = vec![0; CHUNK_BYTES];
     let mut sent_bytes = 0;
-    while started_at.elapsed() < MEASURE_DURATION {
+    while started_at.elapsed() < BANDWIDTH_TEST_DURATION {
         sent_bytes += stream.write(&chunk)?;
     }
     // The receiver closes the connection once it has read all data.

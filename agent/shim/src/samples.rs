@@ -9,7 +9,7 @@ mod processes;
 mod sockets;
 
 use crate::launch::{ShimInput, assignment_marker};
-use crate::limits::{DETAIL_BYTES_MAX, SAMPLED_ASSIGNMENTS_MAX};
+use crate::limits::{ASSIGNMENT_DETAIL_BYTES_MAX, SAMPLED_ASSIGNMENTS_MAX};
 use processes::ProcessRanks;
 use sockets::TrafficCounter;
 use std::collections::BTreeMap;
@@ -39,9 +39,9 @@ const SAMPLE_INTERVAL_MS: u64 = 5_000;
 const SHORT_SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// TCP traffic is sampled once an assignment has been idle for this long, or for half of its stall
 /// threshold if that is shorter.
-const TRAFFIC_AFTER_IDLE_MS: u64 = 30_000;
+const TRAFFIC_SAMPLING_IDLE_THRESHOLD_MS: u64 = 30_000;
 /// TCP traffic is sampled for this long after a usage query.
-const TRAFFIC_AFTER_QUERY_MS: u64 = 15_000;
+const TRAFFIC_SAMPLING_AFTER_QUERY_MS: u64 = 15_000;
 /// The stall threshold that idle timers use if the job sets none.
 const DEFAULT_STALL_THRESHOLD_MS: u64 = 600_000;
 
@@ -277,7 +277,8 @@ impl UsageSampler {
 
     fn was_queried_recently(&self, now_ms: u64) -> bool {
         let last_query_at_ms = self.state.last_query_at_ms.load(Ordering::Relaxed);
-        last_query_at_ms > 0 && now_ms.saturating_sub(last_query_at_ms) < TRAFFIC_AFTER_QUERY_MS
+        last_query_at_ms > 0
+            && now_ms.saturating_sub(last_query_at_ms) < TRAFFIC_SAMPLING_AFTER_QUERY_MS
     }
 
     fn lock_histories(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, SampleHistory>> {
@@ -335,7 +336,9 @@ impl SampleHistory {
         };
         let process_sample = process_ranks.sample(&pids);
         let half_threshold_ms = info.stall_threshold_ms.unwrap_or(DEFAULT_STALL_THRESHOLD_MS) / 2;
-        if was_queried_recently || idle_ms >= half_threshold_ms.min(TRAFFIC_AFTER_IDLE_MS) {
+        if was_queried_recently
+            || idle_ms >= half_threshold_ms.min(TRAFFIC_SAMPLING_IDLE_THRESHOLD_MS)
+        {
             traffic.sample(&process_sample.pids_with_ranks, node_sample.bytes_by_socket_inode());
         } else {
             traffic.pause();
@@ -357,12 +360,12 @@ impl SampleHistory {
             activity.net_bytes = traffic.rank_bytes(*rank);
         }
         add_log_bytes(paths, &info, &mut sample);
-        SampleHistory::from_sample(info, (process_ranks, traffic), sample, old_history)
+        SampleHistory::append_sample(info, (process_ranks, traffic), sample, old_history)
     }
 
     /// Appends a sample to `old_history`, if there is one, and updates the idle timers. A new task
     /// of the chain starts with new timers.
-    fn from_sample(
+    fn append_sample(
         info: Arc<AssignmentInfo>,
         (process_ranks, traffic): (ProcessRanks, TrafficCounter),
         sample: Sample,
@@ -460,7 +463,8 @@ fn rates_between(earlier: &Sample, later: &Sample) -> Option<UsageRates> {
 
 fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
     let bytes =
-        files::read(&paths.shim_dir(id).join(SHIM_INPUT_FILE), 2 * DETAIL_BYTES_MAX).ok()?;
+        files::read(&paths.shim_dir(id).join(SHIM_INPUT_FILE), 2 * ASSIGNMENT_DETAIL_BYTES_MAX)
+            .ok()?;
     let shim_input = ShimInput::from_bytes(&bytes).ok()?;
     let assignment = &shim_input.assignment;
     Some(AssignmentInfo {

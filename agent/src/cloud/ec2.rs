@@ -6,7 +6,7 @@ use super::metadata::{
 };
 use hyper::{Method, StatusCode};
 use serde_json::Value;
-use yard_common::spec::time::read_rfc3339;
+use yard_common::spec::time::rfc3339_to_wall_ms;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 
 const TOKEN_PATH: &str = "/latest/api/token";
@@ -37,7 +37,8 @@ impl Ec2 {
         }
         let mut events = Vec::new();
         if let Some(response) = self.fetch_item(service, REBALANCE_PATH).await? {
-            let notice_wall_ms = response.json()?["noticeTime"].as_str().and_then(read_rfc3339);
+            let notice_wall_ms =
+                response.json()?["noticeTime"].as_str().and_then(rfc3339_to_wall_ms);
             if notice_wall_ms
                 .is_some_and(|notice_wall_ms| response.age_ms(notice_wall_ms) <= NOTICE_EXPIRY_MS)
             {
@@ -95,7 +96,7 @@ fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent
     let action = document["action"]
         .as_str()
         .ok_or(MetadataError::InvalidResponse("the action field is missing"))?;
-    let start_wall_ms = document["time"].as_str().and_then(read_rfc3339);
+    let start_wall_ms = document["time"].as_str().and_then(rfc3339_to_wall_ms);
     // A hibernated VM is not gone: its processes resume when it wakes. And without a time, an
     // unreachable VM must not be presumed dead.
     let is_gone = matches!(action, "terminate" | "stop") && start_wall_ms.is_some();

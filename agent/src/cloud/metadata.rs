@@ -14,7 +14,7 @@ use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use yard_agent_sys::{boot_ms, wall_ms};
-use yard_common::spec::time::read_rfc3339;
+use yard_common::spec::time::rfc3339_to_wall_ms;
 
 /// The default timeout of a request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -152,5 +152,5 @@ pub(super) fn parse_http_date(text: &str) -> Option<u64> {
     let fields: Vec<&str> = text.rsplit(',').next()?.split_whitespace().collect();
     let [day, month, year, time, "GMT"] = fields[..] else { return None };
     let month = MONTHS.iter().position(|name| *name == month)? + 1;
-    read_rfc3339(&format!("{year}-{month:02}-{day:0>2}T{time}Z"))
+    rfc3339_to_wall_ms(&format!("{year}-{month:02}-{day:0>2}T{time}Z"))
 }

@@ -33,7 +33,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use yard_agent_sys::boot_ms;
 use yard_core::agent::LeaseDeadlines;
-use yard_core::notice::{NoticeReport, PlannedEvent, respond};
+use yard_core::notice::{NoticeReport, PlannedEvent, derive_response};
 use yard_runtime::shutdown::CancellationToken;
 
 /// The polling interval. The shortest notice period is 30 seconds.
@@ -143,7 +143,7 @@ pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSe
     };
     let now_ms = boot_ms();
     let polled_at_ms = now_ms;
-    let notice = respond(&events, polled_at_ms, settings.drain_lead_ms, now_ms).notice;
+    let notice = derive_response(&events, polled_at_ms, settings.drain_lead_ms, now_ms).notice;
     if let Some(notice) = notice.filter(NoticeReport::stops_jobs_now)
         && let Err(error) = maintenance::request_maintenance(
             cluster,

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use yard_agent_sys::boot_ms;
 use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
-use yard_core::notice::{NoticeReport, NoticeResponse, needs_report, respond};
+use yard_core::notice::{NoticeReport, NoticeResponse, derive_response, needs_report};
 
 /// How often events are re-evaluated even without a new poll result, because the response depends
 /// on the time until they start.
@@ -71,7 +71,7 @@ impl<'a> NoticeRelay<'a> {
             };
             let now_ms = boot_ms();
             let NoticeResponse { notice, freeze_duration_ms, approval_ids } =
-                respond(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
+                derive_response(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
             if let Some(freeze_duration_ms) = freeze_duration_ms {
                 self.extend_lease(freeze_duration_ms).await;
             }

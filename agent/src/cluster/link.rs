@@ -158,7 +158,7 @@ where
 {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
-        for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
+        for address in cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
             let reason = match direct_client(
                 address,
                 &cluster.tls,

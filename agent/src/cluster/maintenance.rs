@@ -87,7 +87,7 @@ pub(crate) async fn request_maintenance(
     let mut last_error = MaintenanceError::NoCoordinator;
     let retry_loop = async {
         loop {
-            for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
+            for address in cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
                 match send_to_coordinator(cluster, address, request_id, action).await {
                     Ok(()) => return,
                     // An "unsupported" error is more informative than an unreachable coordinator.

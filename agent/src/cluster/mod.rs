@@ -19,7 +19,7 @@ pub(crate) struct Cluster {
     /// The name of this node.
     pub(crate) node_name: String,
     pub(crate) tls: Arc<ClientTls>,
-    pub(crate) rosters: RosterStore,
+    pub(crate) roster_store: RosterStore,
     pub(crate) connections: Arc<Connections>,
     /// The lease duration of the node's pool, according to the leader; 0 until it is known.
     pub(crate) lease_duration_ms: watch::Sender<u64>,
@@ -39,7 +39,7 @@ impl Cluster {
         Arc::new(Cluster {
             node_name,
             tls,
-            rosters: roster_store,
+            roster_store,
             connections,
             lease_duration_ms: watch::Sender::new(0),
             control_client: watch::Sender::new(None),
@@ -58,7 +58,7 @@ impl Cluster {
     /// `address` is directly reachable, or if no other coordinator is.
     pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
         let unreachable = self.connections.pacing.unreachable.borrow();
-        let roster_rx = self.rosters.subscribe();
+        let roster_rx = self.roster_store.subscribe();
         // The addresses in the agent's configuration are not candidates: one may be another name
         // for the unreachable coordinator.
         let roster = roster_rx.borrow();

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_ends_when_the_lease_or_the_control_stream_needs_the_coordinator() {
+    async fn a_pause_ends_early_if_it_is_resumed_or_a_majority_needs_the_coordinator() {
         for (address, pause_if_unreachable_s, pause_if_resumed_s) in
             [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)]
         {

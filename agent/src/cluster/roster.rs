@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 use tokio::sync::watch;
-use yard_agent_base::node_files::{MembersFile, NodeFiles, NodeFilesError};
+use yard_agent_base::node_files::{CoordinatorsFile, NodeFiles, NodeFilesError};
 use yard_common::id::MemberId;
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_proto::internal::Members;
@@ -44,14 +44,14 @@ impl Roster {
         Some(Roster { log_index: message.index, members })
     }
 
-    pub(crate) fn to_file(&self) -> MembersFile {
+    pub(crate) fn to_file(&self) -> CoordinatorsFile {
         let members = self.members.iter().map(|(id, address)| (id.0, address.clone())).collect();
-        MembersFile { log_index: self.log_index, members }
+        CoordinatorsFile { log_index: self.log_index, coordinators: members }
     }
 
-    fn from_file(file: MembersFile) -> Roster {
+    fn from_file(file: CoordinatorsFile) -> Roster {
         let members =
-            file.members.into_iter().map(|(id, address)| (MemberId(id), address)).collect();
+            file.coordinators.into_iter().map(|(id, address)| (MemberId(id), address)).collect();
         Roster { log_index: file.log_index, members }
     }
 
@@ -100,7 +100,8 @@ impl RosterStore {
         node_files: NodeFiles,
         seeds: Vec<String>,
     ) -> Result<RosterStore, NodeFilesError> {
-        let stored_roster = node_files.read_members()?.map(Roster::from_file).unwrap_or_default();
+        let stored_roster =
+            node_files.read_coordinators()?.map(Roster::from_file).unwrap_or_default();
         Ok(RosterStore {
             newest: watch::Sender::new(stored_roster.with_effective_addresses(&seeds)),
             node_files,
@@ -148,7 +149,7 @@ impl RosterStore {
         let node_files = self.node_files.clone();
         let file = received_roster.to_file();
         self.newest.send_replace(received_roster.with_effective_addresses(&self.seeds));
-        let save_task = tokio::task::spawn_blocking(move || node_files.save_members(&file));
+        let save_task = tokio::task::spawn_blocking(move || node_files.save_coordinators(&file));
         save_task.await.expect("writing a file does not panic")
     }
 
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_older_list_never_replaces_a_newer_one() {
+    async fn an_older_roster_never_replaces_a_newer_one() {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(directory.path()).unwrap();
         let seeds = vec!["a:1".to_string(), "s:9".to_string()];
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_lists_are_rejected() {
+    fn invalid_rosters_are_rejected() {
         let too_long_address = "x".repeat(ADDRESS_BYTES_MAX + 1);
         let too_many_members: Vec<(u64, &str)> =
             (0..=MEMBERS_MAX as u64).map(|id| (id, "a:1")).collect();

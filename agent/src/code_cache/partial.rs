@@ -144,7 +144,7 @@ impl Drop for PartialBundle<'_> {
 mod tests {
     use super::*;
     use yard_agent_base::paths::Paths;
-    use yard_runtime::archive::{Content, Entry, Kind, Manifest};
+    use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 
     fn piece(data: &[u8]) -> TreePiece {
         TreePiece { data: data.to_vec().into(), ..TreePiece::default() }
@@ -155,8 +155,8 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let code_cache = CodeCache::new(&Paths::new(temp_dir.path()));
         code_cache.create_directory().unwrap();
-        let content = Content { sha256: Manifest::hash_of(b"data"), len: 4 };
-        let kind = Kind::File { content, executable: false };
+        let content = ContentId { sha256: Manifest::hash_of(b"data"), len: 4 };
+        let kind = EntryKind::File { content, executable: false };
         let manifest_bytes =
             Manifest::new(vec![Entry { path: b"a".to_vec(), kind }]).unwrap().to_bytes();
         let bundle_hash = Manifest::hash_of(&manifest_bytes);

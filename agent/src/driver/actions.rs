@@ -5,7 +5,7 @@ use super::event_loop::EventLoop;
 use super::handle::{DriverError, ReleasedAssignment};
 use super::orphans::Orphans;
 use super::shims::{ShimHandle, create_shim_directory};
-use crate::limits::{DETAIL_BYTES_MAX, RELEASED_ASSIGNMENTS_MAX};
+use crate::limits::{ASSIGNMENT_DETAIL_BYTES_MAX, RELEASED_ASSIGNMENTS_MAX};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -324,7 +324,7 @@ impl EventLoop {
             let _ = shim.connect();
             return;
         }
-        shim.reap();
+        shim.reap_shim_process();
         shim.is_disconnected = false;
         shim.is_dead = true;
         // Stuck processes are detected again, as orphans.
@@ -429,9 +429,9 @@ impl EventLoop {
 
 fn write_shim_input(directory: &Path, shim_input: &ShimInput) -> std::io::Result<()> {
     let bytes = shim_input.to_bytes();
-    if bytes.len() > DETAIL_BYTES_MAX {
+    if bytes.len() > ASSIGNMENT_DETAIL_BYTES_MAX {
         let message = format!(
-            "the assignment details take {} bytes; the limit is {DETAIL_BYTES_MAX}",
+            "the assignment details take {} bytes; the limit is {ASSIGNMENT_DETAIL_BYTES_MAX}",
             bytes.len()
         );
         return Err(std::io::Error::other(message));

@@ -42,7 +42,7 @@ const POLL_INTERVAL_MS: u64 = 5;
 /// How long a new agent waits for the previous one to release the directory lock.
 const LOCK_TIMEOUT_MS: u64 = 2_000;
 /// The longest single wait for events while a timer is pending.
-const POLL_TIMEOUT_MS: u64 = 60_000;
+const WAIT_MS_MAX: u64 = 60_000;
 
 /// The state of the driver's thread.
 pub(super) struct EventLoop {
@@ -217,7 +217,7 @@ impl EventLoop {
             self.receive_from_shims();
             self.enforce_disk_quotas();
             self.poll_background_work()?;
-            self.kill_unresponsive();
+            self.complete_overdue_kills();
             let should_continue = self.handle_requests()?;
             if !should_continue {
                 return Ok(());
@@ -300,7 +300,7 @@ impl EventLoop {
     fn send_durable_exit_counts(&mut self) {
         for (id, record) in &self.automaton.persistent_state().records {
             if let Some(shim) = self.shims.get_mut(id) {
-                shim.send_durable_exits(record.exited_count);
+                shim.send_durable_exit_count(record.exited_count);
             }
         }
     }
@@ -310,7 +310,7 @@ impl EventLoop {
         let now_ms = sys::boot_ms();
         let needs_polling = !self.orphans.is_empty()
             || !self.exiting_shims.is_empty()
-            || self.standby_shims.has_exiting()
+            || self.standby_shims.has_exiting_shims()
             || self.shims.values().any(|shim| shim.is_disconnected);
         let poll_at_ms = needs_polling.then_some(now_ms + POLL_INTERVAL_MS);
         let kill_check_at_ms = self.shims.values().filter_map(ShimHandle::kill_check_at_ms).min();
@@ -322,7 +322,7 @@ impl EventLoop {
         ];
         let wake_at_ms = due_times.into_iter().flatten().min();
         let timeout = wake_at_ms.map_or(PollTimeout::NONE, |at_ms| {
-            let wait_ms = at_ms.saturating_sub(now_ms).min(POLL_TIMEOUT_MS);
+            let wait_ms = at_ms.saturating_sub(now_ms).min(WAIT_MS_MAX);
             PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)
         });
         let mut fds = vec![
@@ -394,7 +394,7 @@ impl EventLoop {
                     self.inputs.push_back(Input::Stall { id, position, report });
                 }
                 Ok(Request::PreflightResult(id, result)) => self.on_preflight_result(id, result),
-                Ok(Request::StageSlow(id, stage, started_wall_ms)) => {
+                Ok(Request::SlowStage(id, stage, started_wall_ms)) => {
                     self.on_slow_stage(id, stage, started_wall_ms);
                 }
                 Ok(Request::FetchResult(id, result)) => self.on_fetch_result(id, result),

@@ -1,7 +1,7 @@
 //! Starts the driver, and defines the handle through which the rest of the agent calls it.
 
-use super::check::{HealthCheckOptions, StartFailure};
 use super::event_loop::EventLoop;
+use super::health_checks::{HealthCheckOptions, StartFailure};
 use super::stages::StagingOptions;
 use super::trash::CleanupFailure;
 use crate::limits::DRIVER_QUEUE_LEN_MAX;
@@ -169,7 +169,7 @@ pub(super) enum Request {
     /// The result of a preflight check.
     PreflightResult(AssignmentId, Result<(), StartFailure>),
     /// The named stage is slow; it started at this time, in UTC milliseconds.
-    StageSlow(AssignmentId, &'static str, u64),
+    SlowStage(AssignmentId, &'static str, u64),
     /// The stages have fetched everything that an assignment needs, or one has failed.
     FetchResult(AssignmentId, Result<(), StartFailure>),
     /// The stages have finished saving; the messages describe the data that could not be saved.
@@ -192,7 +192,7 @@ pub struct DriverHandle {
     wake_tx: UnixStream,
     thread: Option<JoinHandle<()>>,
     result_rx: Option<oneshot::Receiver<Result<(), DriverError>>>,
-    recovered: RecoveredState,
+    recovered_state: RecoveredState,
     cleanup_failure_rx: watch::Receiver<Option<CleanupFailure>>,
 }
 
@@ -235,7 +235,7 @@ impl Driver {
             wake_tx,
             thread: Some(thread),
             result_rx: Some(result_rx),
-            recovered: recovered_state,
+            recovered_state,
             cleanup_failure_rx,
         })
     }
@@ -253,13 +253,13 @@ impl DriverHandle {
     /// The fence of the last desired set that was applied before this driver started.
     #[must_use]
     pub fn recovered_fence(&self) -> Fence {
-        self.recovered.fence
+        self.recovered_state.fence
     }
 
     /// The end of the maintenance window found at startup, by the boot clock; 0 if there was none.
     #[must_use]
     pub fn recovered_maintenance_until_ms(&self) -> u64 {
-        self.recovered.maintenance_until_ms
+        self.recovered_state.maintenance_until_ms
     }
 
     async fn send(&self, request: Request) -> Result<(), DriverError> {
@@ -356,7 +356,7 @@ impl DriverHandle {
         stage: &'static str,
         started_wall_ms: u64,
     ) -> Result<(), DriverError> {
-        self.send(Request::StageSlow(id, stage, started_wall_ms)).await
+        self.send(Request::SlowStage(id, stage, started_wall_ms)).await
     }
 
     /// Reports that the stages have fetched everything that an assignment needs, or that one

@@ -16,12 +16,12 @@
 mod actions;
 mod admission;
 mod adopt;
-mod check;
 mod clean;
 mod cpus;
 mod disk_quota;
 mod event_loop;
 mod handle;
+mod health_checks;
 mod orphans;
 mod shims;
 mod stages;
@@ -29,10 +29,10 @@ mod standby;
 mod trash;
 mod unresponsive;
 
-pub use check::{HealthCheckOptions, HealthCheckRequest, PreflightRequest, StartFailure};
 pub use handle::{
     AssignmentStatus, Driver, DriverError, DriverHandle, DriverOptions, ReleasedAssignment,
 };
+pub use health_checks::{HealthCheckOptions, HealthCheckRequest, PreflightRequest, StartFailure};
 pub(crate) use orphans::Orphans;
 pub use stages::{StageRequest, StagingOptions};
 pub use trash::CleanupFailure;

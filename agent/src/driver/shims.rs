@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use yard_agent_base::shim_dir::{AGENT_SOCKET, LOCK_FILE, LOG_FILE};
-use yard_agent_base::wire::{Wire, WireError, short_socket_path};
+use yard_agent_base::wire::{FramedConnection, WireError, short_socket_path};
 use yard_agent_shim::shim::assign_standby;
 use yard_agent_shim::shim::message::{FromShim, ToShim};
 use yard_agent_sys::boot_ms;
@@ -23,7 +23,7 @@ use yard_core::agent::{AssignmentId, Permit};
 pub(super) struct ShimHandle {
     directory: PathBuf,
     /// The connection to the shim; `None` while there is none.
-    wire: Option<Wire>,
+    wire: Option<FramedConnection>,
     /// The shim's process, if this agent started it and has not reaped it.
     child: Option<Child>,
     /// Whether the connection is lost, and it is not known yet whether the shim is alive.
@@ -51,7 +51,7 @@ pub(super) struct ShimHandle {
     /// released.
     is_reaped: bool,
     /// The number of task exits that the agent has persisted, as last sent to the shim.
-    pub(super) durable_exits: u32,
+    pub(super) durable_exit_count: u32,
     /// A description of the processes that were killed but have not exited.
     pub(super) stuck_processes: Option<String>,
     /// The slow prepare step in progress, and its start time in UTC milliseconds.
@@ -76,7 +76,7 @@ impl ShimHandle {
             permit: None,
             kill_progress: None,
             is_reaped: false,
-            durable_exits: 0,
+            durable_exit_count: 0,
             stuck_processes: None,
             preparing_step: None,
         }
@@ -144,7 +144,7 @@ impl ShimHandle {
         self.permit = placeholder.permit;
         self.is_stop_requested = placeholder.is_stop_requested;
         self.is_kill_requested = placeholder.is_kill_requested;
-        self.durable_exits = placeholder.durable_exits;
+        self.durable_exit_count = placeholder.durable_exit_count;
         self.resend_commands();
     }
 
@@ -153,7 +153,7 @@ impl ShimHandle {
         &self.directory
     }
 
-    pub(super) fn wire(&self) -> Option<&Wire> {
+    pub(super) fn wire(&self) -> Option<&FramedConnection> {
         self.wire.as_ref()
     }
 
@@ -195,7 +195,7 @@ impl ShimHandle {
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let directory = File::open(&self.directory)?;
         let stream = UnixStream::connect(short_socket_path(&directory, AGENT_SOCKET))?;
-        self.wire = Some(Wire::new(stream)?);
+        self.wire = Some(FramedConnection::new(stream)?);
         self.is_disconnected = false;
         self.resend_commands();
         Ok(())
@@ -269,9 +269,9 @@ impl ShimHandle {
         }
     }
 
-    pub(super) fn send_durable_exits(&mut self, durable_exit_count: u32) {
-        if durable_exit_count > self.durable_exits {
-            self.durable_exits = durable_exit_count;
+    pub(super) fn send_durable_exit_count(&mut self, durable_exit_count: u32) {
+        if durable_exit_count > self.durable_exit_count {
+            self.durable_exit_count = durable_exit_count;
             self.send(&ToShim::ExitsSaved(durable_exit_count));
         }
     }
@@ -324,7 +324,7 @@ impl ShimHandle {
             self.permit.clone().map(ToShim::Permit),
             self.is_stop_requested.then_some(ToShim::SignalStop),
             self.is_kill_requested.then_some(ToShim::Kill),
-            (self.durable_exits > 0).then_some(ToShim::ExitsSaved(self.durable_exits)),
+            (self.durable_exit_count > 0).then_some(ToShim::ExitsSaved(self.durable_exit_count)),
             self.time_limit_ms.map(|limit_ms| ToShim::TimeLimit(Some(limit_ms))),
             Some(ToShim::LeaseChanged),
         ];
@@ -334,7 +334,7 @@ impl ShimHandle {
     }
 
     /// Reaps the shim's own process if it has exited.
-    pub(super) fn reap(&mut self) {
+    pub(super) fn reap_shim_process(&mut self) {
         if let Some(child) = &mut self.child
             && matches!(child.try_wait(), Ok(Some(_)))
         {
@@ -374,12 +374,12 @@ mod tests {
     fn no_kill_is_tracked_after_all_processes_are_reaped() {
         let (agent_socket, shim_socket) = UnixStream::pair().unwrap();
         let mut shim = ShimHandle {
-            wire: Some(Wire::new(agent_socket).unwrap()),
+            wire: Some(FramedConnection::new(agent_socket).unwrap()),
             ..ShimHandle::new("/none".into())
         };
         shim.send_quota_exceeded();
         assert!(shim.kill_check_at_ms().is_some());
-        Wire::new(shim_socket).unwrap().send(&FromShim::Reaped).unwrap();
+        FramedConnection::new(shim_socket).unwrap().send(&FromShim::Reaped).unwrap();
         assert_eq!(shim.receive(), [FromShim::Reaped]);
         // The job's files still exceed the quota after its processes have exited.
         shim.send_quota_exceeded();

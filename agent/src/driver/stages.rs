@@ -7,8 +7,8 @@
 //! saved data wait for `Reaped`. None of this state is persisted: the shims replay their events to
 //! the next agent.
 
-use super::check::StartFailure;
 use super::event_loop::EventLoop;
+use super::health_checks::StartFailure;
 use super::shims::ShimHandle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;

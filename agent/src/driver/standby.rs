@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use yard_agent_base::cgroup::{Cgroup, CgroupSupport};
 use yard_agent_base::paths::assignment_tag;
-use yard_agent_base::wire::{Wire, WireError};
+use yard_agent_base::wire::{FramedConnection, WireError};
 use yard_agent_shim::shim::SHIMS_CGROUP;
 use yard_agent_shim::shim::message::FromShim;
 use yard_agent_sys as sys;
@@ -29,7 +29,7 @@ const CGROUP_PREFIX: &str = "ready-";
 /// A shim process, which may still be starting.
 #[derive(Debug)]
 pub(super) struct ShimProcess {
-    pub(super) wire: Wire,
+    pub(super) wire: FramedConnection,
     pub(super) child: Child,
     /// Whether it was started as a standby shim.
     pub(super) was_standby: bool,
@@ -63,15 +63,15 @@ impl StandbyShim {
 pub(super) struct StandbyShims {
     program: PathBuf,
     cgroups: CgroupSupport,
-    idle: Vec<StandbyShim>,
+    idle_shims: Vec<StandbyShim>,
     /// The number of standby shims to maintain.
-    target_len: usize,
+    target_count: usize,
     /// The earliest time at which another standby shim may be started, by the boot clock.
     next_start_at_ms: u64,
     /// A counter that makes cgroup names unique.
     name_counter: u64,
     /// Discarded shims that must still be reaped, with their cgroups.
-    exiting: Vec<(Child, Cgroup)>,
+    exiting_shims: Vec<(Child, Cgroup)>,
 }
 
 impl StandbyShims {
@@ -81,28 +81,28 @@ impl StandbyShims {
         StandbyShims {
             program: program.to_path_buf(),
             cgroups: cgroups.clone(),
-            idle: Vec::new(),
-            target_len: standby_shim_count(),
+            idle_shims: Vec::new(),
+            target_count: standby_shim_count(),
             next_start_at_ms: 0,
             name_counter: 0,
-            exiting: Vec::new(),
+            exiting_shims: Vec::new(),
         }
     }
 
     /// Whether any discarded shim must still be reaped.
-    pub(super) fn has_exiting(&self) -> bool {
-        !self.exiting.is_empty()
+    pub(super) fn has_exiting_shims(&self) -> bool {
+        !self.exiting_shims.is_empty()
     }
 
     /// When the next standby shim is due to start, if one is missing.
     pub(super) fn start_due_at_ms(&self) -> Option<u64> {
-        (self.idle.len() < self.target_len).then_some(self.next_start_at_ms)
+        (self.idle_shims.len() < self.target_count).then_some(self.next_start_at_ms)
     }
 
     /// Reaps discarded shims, and starts a new one if it is due.
     pub(super) fn refill(&mut self) {
         let exited_shims = self
-            .exiting
+            .exiting_shims
             .extract_if(.., |(child, _)| matches!(child.try_wait(), Ok(Some(_)) | Err(_)));
         for (_, cgroup) in exited_shims {
             cgroup.remove();
@@ -115,7 +115,7 @@ impl StandbyShims {
         let cgroup_name = format!("{CGROUP_PREFIX}{}-{}", std::process::id(), self.name_counter);
         match self.start_standby(&cgroup_name) {
             Ok(standby) => {
-                self.idle.push(standby);
+                self.idle_shims.push(standby);
                 self.next_start_at_ms = now_ms + START_DELAY_MS;
             }
             Err(error) => {
@@ -145,7 +145,7 @@ impl StandbyShims {
         self.next_start_at_ms = self.next_start_at_ms.max(sys::boot_ms() + START_DELAY_MS);
         let assignment_cgroup = self.cgroups.cgroup_named(&assignment_tag(id));
         while let Some(index) = self.poll_for_ready_shim() {
-            let StandbyShim { process, cgroup, .. } = self.idle.remove(index);
+            let StandbyShim { process, cgroup, .. } = self.idle_shims.remove(index);
             match cgroup.rename_v1(&assignment_cgroup) {
                 Ok(()) => return Ok(process),
                 Err(error) => self.discard(process, cgroup, &error),
@@ -160,13 +160,13 @@ impl StandbyShims {
     /// The index of the first ready shim. Discards the shims that have exited.
     fn poll_for_ready_shim(&mut self) -> Option<usize> {
         let mut index = 0;
-        while let Some(standby) = self.idle.get_mut(index) {
+        while let Some(standby) = self.idle_shims.get_mut(index) {
             if let Err(error) = standby.poll_readiness() {
-                let StandbyShim { process, cgroup, .. } = self.idle.remove(index);
+                let StandbyShim { process, cgroup, .. } = self.idle_shims.remove(index);
                 self.discard(process, cgroup, &error);
                 continue;
             }
-            if self.idle[index].is_ready {
+            if self.idle_shims[index].is_ready {
                 return Some(index);
             }
             index += 1;
@@ -192,15 +192,15 @@ impl StandbyShims {
     /// Discards a shim. It exits when its connection is closed.
     fn discard(&mut self, process: ShimProcess, cgroup: Cgroup, error: &dyn std::fmt::Display) {
         tracing::warn!(%error, "lost a standby shim");
-        self.exiting.push((process.child, cgroup));
+        self.exiting_shims.push((process.child, cgroup));
     }
 }
 
 impl Drop for StandbyShims {
     /// Kills the standby shims, which have no work to lose.
     fn drop(&mut self) {
-        let idle_shims = self.idle.drain(..).map(|shim| (shim.process.child, shim.cgroup));
-        for (mut child, cgroup) in idle_shims.chain(self.exiting.drain(..)) {
+        let idle_shims = self.idle_shims.drain(..).map(|shim| (shim.process.child, shim.cgroup));
+        for (mut child, cgroup) in idle_shims.chain(self.exiting_shims.drain(..)) {
             // These calls fail only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
@@ -224,5 +224,5 @@ fn spawn_shim<'a>(
         .stdin(Stdio::from(OwnedFd::from(shim_socket)))
         .stdout(Stdio::null())
         .spawn()?;
-    Ok(ShimProcess { wire: Wire::new(agent_socket)?, child, was_standby })
+    Ok(ShimProcess { wire: FramedConnection::new(agent_socket)?, child, was_standby })
 }

@@ -74,7 +74,7 @@ impl Sweeper {
             trash_directory,
             status_tx,
             wake_rx,
-            quarantined: BTreeMap::new(),
+            quarantined_entries: BTreeMap::new(),
             failed_entries: BTreeMap::new(),
             is_sweep_pending: true,
             retry_at: None,
@@ -144,7 +144,7 @@ struct Supervisor {
     status_tx: watch::Sender<Option<CleanupFailure>>,
     wake_rx: UnixStream,
     /// The quarantined entries, with the reasons.
-    quarantined: BTreeMap<String, String>,
+    quarantined_entries: BTreeMap<String, String>,
     /// The entries that the last sweep could not remove, with the reasons.
     failed_entries: BTreeMap<String, String>,
     /// Whether the trash may have new entries.
@@ -157,7 +157,7 @@ struct Supervisor {
 impl Supervisor {
     fn run(mut self) {
         for name in self.names_with_suffix(QUARANTINE_SUFFIX) {
-            self.quarantined.insert(name, INTERRUPTED_REASON.into());
+            self.quarantined_entries.insert(name, INTERRUPTED_REASON.into());
         }
         self.mark_interrupted();
         self.quarantine_in_progress(INTERRUPTED_REASON);
@@ -180,8 +180,8 @@ impl Supervisor {
         self.retry_at = None;
         let names: BTreeSet<String> = self.entry_names().collect();
         // An operator may have removed quarantined entries manually.
-        self.quarantined.retain(|name, _| names.contains(name));
-        if !self.quarantined.is_empty() {
+        self.quarantined_entries.retain(|name, _| names.contains(name));
+        if !self.quarantined_entries.is_empty() {
             self.schedule_retry();
         }
         if !names.iter().any(|name| is_pending_removal(name)) {
@@ -359,7 +359,7 @@ impl Supervisor {
                 why = reason,
                 "set aside leftover job files that cannot be removed"
             );
-            self.quarantined.insert(quarantined_name, reason.into());
+            self.quarantined_entries.insert(quarantined_name, reason.into());
             count += 1;
         }
         count
@@ -377,7 +377,7 @@ impl Supervisor {
 
     /// Returns the quarantined entries to the normal sweep.
     fn clear_quarantine(&mut self) {
-        self.quarantined.clear();
+        self.quarantined_entries.clear();
         for name in self.names_with_suffix(QUARANTINE_SUFFIX) {
             let _ = rename(
                 self.trash_directory.join(&name),
@@ -402,7 +402,7 @@ impl Supervisor {
         let external_failures =
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failures =
-            external_failures.iter().chain(&self.quarantined).chain(&self.failed_entries);
+            external_failures.iter().chain(&self.quarantined_entries).chain(&self.failed_entries);
         let summary = failures.clone().next().map(|(name, reason)| {
             let others_note = match failures.count() {
                 1 => String::new(),

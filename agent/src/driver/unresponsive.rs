@@ -79,7 +79,7 @@ impl KillProgress {
 
 impl EventLoop {
     /// Completes the kills that shims have not completed in time.
-    pub(super) fn kill_unresponsive(&mut self) {
+    pub(super) fn complete_overdue_kills(&mut self) {
         let now_ms = sys::boot_ms();
         let due_kills = self.shims.iter_mut().filter_map(|(id, shim)| {
             let target = shim.poll_kill(now_ms)?;

@@ -208,7 +208,7 @@ enum ServerProcess {
     /// same pid.
     Adopted {
         pid: i32,
-        start_time: u64,
+        start_ticks: u64,
     },
 }
 
@@ -218,7 +218,7 @@ impl ServerProcess {
         match self {
             ServerProcess::Stopped => std::future::pending().await,
             ServerProcess::Child(child) => drop(child.wait().await),
-            ServerProcess::Adopted { pid, start_time: start_ticks } => {
+            ServerProcess::Adopted { pid, start_ticks } => {
                 while process::is_running(*pid, *start_ticks) {
                     sleep(ADOPTED_POLL_INTERVAL).await;
                 }
@@ -332,7 +332,7 @@ impl Supervisor {
         self.last_failure = None;
         self.exports = Vec::new();
         self.is_restart_pending = false;
-        self.publish(Vec::new());
+        self.publish_statuses(Vec::new());
     }
 
     async fn stop_server(&mut self) {
@@ -356,7 +356,7 @@ impl Supervisor {
         let pid = self.server.find_pid();
         if let (ServerProcess::Stopped, Some(pid)) = (&self.server_process, pid) {
             let start_ticks = process::stat(pid).map_or(0, |stat| stat.start_ticks);
-            self.server_process = ServerProcess::Adopted { pid, start_time: start_ticks };
+            self.server_process = ServerProcess::Adopted { pid, start_ticks };
             self.last_failure = None;
         }
         let mut states = Vec::new();
@@ -375,7 +375,7 @@ impl Supervisor {
             .map(|(export, state)| self.export_status(export, state))
             .collect();
         let is_none_starting = statuses.iter().all(|status| !status.starts);
-        self.publish(statuses);
+        self.publish_statuses(statuses);
         is_none_starting
     }
 
@@ -436,7 +436,7 @@ impl Supervisor {
             self.port,
         );
         let has_config_changed = self.server.write_config(&new_config)?;
-        self.server.rotate_log();
+        self.server.rotate_log_if_large();
         let now = Instant::now();
         // Retry rejected exports: another file system may have been mounted there.
         let has_rejected_export = states
@@ -504,7 +504,7 @@ impl Supervisor {
     }
 
     /// Publishes the statuses if they changed. An unchanged problem keeps its start time.
-    fn publish(&self, mut statuses: Vec<v1::ServedDirectory>) {
+    fn publish_statuses(&self, mut statuses: Vec<v1::ServedDirectory>) {
         self.status_tx.send_if_modified(|published_statuses| {
             for status in &mut statuses {
                 let previous =

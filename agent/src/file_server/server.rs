@@ -167,7 +167,7 @@ impl NfsServer {
     }
 
     /// Rotates a large log. Renaming suffices, since the server reopens the file for each line.
-    pub(super) fn rotate_log(&self) {
+    pub(super) fn rotate_log_if_large(&self) {
         let log_path = self.state_file("log");
         if fs::metadata(&log_path).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX) {
             let _ = fs::rename(&log_path, log_path.with_extension("old"));

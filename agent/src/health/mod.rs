@@ -13,7 +13,7 @@
 //! threads, and its GPUs are reported as unresponsive. A check that hangs has failed, and is
 //! killed. While a GPU awaits a reset, NVML is loaded only for the duration of each round.
 
-pub(crate) mod command;
+pub(crate) mod custom_check;
 mod job_processes;
 mod kmsg;
 mod nvml;
@@ -59,9 +59,9 @@ pub struct Options {
     /// Whether GPUs are checked before each job that uses them.
     pub checks_gpus_before_jobs: bool,
     /// Overrides of the built-in XID rules.
-    pub xid_rules: XidOverrides,
+    pub xid_overrides: XidOverrides,
     /// The custom health check: a program and its arguments. Empty if there is none.
-    pub command: Vec<String>,
+    pub custom_check_argv: Vec<String>,
     /// The path of the kernel log.
     pub kmsg_path: PathBuf,
     /// The directory with the GPU driver's device files.
@@ -77,8 +77,8 @@ impl Default for Options {
             probe_interval: Duration::from_secs(10),
             hang_timeout: Duration::from_millis(crate::limits::GPU_PROBE_TIMEOUT_MS),
             checks_gpus_before_jobs: true,
-            xid_rules: XidOverrides::default(),
-            command: Vec::new(),
+            xid_overrides: XidOverrides::default(),
+            custom_check_argv: Vec::new(),
             kmsg_path: PathBuf::from("/dev/kmsg"),
             dev_dir: PathBuf::from("/dev"),
             nvidia_modprobe: PathBuf::from("nvidia-modprobe"),

@@ -148,7 +148,7 @@ pub(super) fn scan_gpus(
             }
             Err(error) => match uuids_by_index.get(&index) {
                 Some(uuid) => scan.readings.push(GpuReading {
-                    response: query_status_of(&error),
+                    response: driver_response_for(&error),
                     ..GpuReading::healthy(uuid, 0)
                 }),
                 // A GPU that never responded has no known UUID, and was never allocated.
@@ -175,7 +175,7 @@ pub(super) fn scan_gpus(
     Ok(scan)
 }
 
-fn query_status_of(error: &NvmlError) -> DriverResponse {
+fn driver_response_for(error: &NvmlError) -> DriverResponse {
     match error {
         NvmlError::GpuLost => DriverResponse::Lost,
         other => DriverResponse::Failed(other.to_string()),
@@ -237,10 +237,10 @@ fn scan_gpu(
         let mut instance_reading = take_reading(&instance, &instance_uuid, job_processes)?;
         // Errors, throttling and the PCIe link belong to the whole GPU.
         let gpu_reading = take_reading(device, &uuid, job_processes)?;
-        instance_reading.uncorrected_errors = gpu_reading.uncorrected_errors;
+        instance_reading.uncorrected_error_count = gpu_reading.uncorrected_error_count;
         instance_reading.is_repair_pending = gpu_reading.is_repair_pending;
         instance_reading.has_repair_failed = gpu_reading.has_repair_failed;
-        instance_reading.recovery = gpu_reading.recovery;
+        instance_reading.recovery_action = gpu_reading.recovery_action;
         instance_reading.link = gpu_reading.link;
         instance_reading.throttle_reason = gpu_reading.throttle_reason;
         instance_reading.is_system_memory |= gpu_reading.is_system_memory;
@@ -313,7 +313,7 @@ fn take_reading(
     reading.is_system_memory = device.numa_node_id().is_ok();
     let uncorrected_errors =
         device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
-    reading.uncorrected_errors = ignore_error_unless_lost(uncorrected_errors)?.unwrap_or(0);
+    reading.uncorrected_error_count = ignore_error_unless_lost(uncorrected_errors)?.unwrap_or(0);
     // GPUs before Ampere retire pages; later ones remap rows.
     let has_pending_retirement =
         ignore_error_unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
@@ -327,7 +327,7 @@ fn take_reading(
     )?;
     reading.is_repair_pending = has_pending_retirement || pending_remaps > 0;
     reading.has_repair_failed = failed_remaps > 0;
-    reading.recovery = RecoveryAction::from_nvml(recovery_action);
+    reading.recovery_action = RecoveryAction::from_nvml(recovery_action);
     let width = ignore_error_unless_lost(device.current_pcie_link_width())?;
     let width_max = ignore_error_unless_lost(device.max_pcie_link_width())?;
     if let (Some(width), Some(width_max)) = (width, width_max) {

@@ -1,7 +1,7 @@
 //! Health checks before a job starts: its GPUs must be present, healthy and not used by other
 //! processes, and the custom health check must pass.
 
-use super::command::CustomCheck;
+use super::custom_check::CustomCheck;
 use super::probe::ProbeClient;
 use crate::driver::{PreflightRequest, StartFailure};
 use crate::inventory::GpuDetection;
@@ -141,7 +141,8 @@ mod tests {
         );
         assert!(first_problem(&readings, &exclusive_request(&["c"])).is_some());
         let recovery = RecoveryAction::DrainAndReset;
-        let reset_readings = [GpuReading { recovery, ..GpuReading::healthy("a", 80 << 30) }];
+        let reset_readings =
+            [GpuReading { recovery_action: recovery, ..GpuReading::healthy("a", 80 << 30) }];
         assert!(
             first_problem(&reset_readings, &shared_request(&["a"]))
                 .unwrap()

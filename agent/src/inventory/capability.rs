@@ -16,7 +16,7 @@ use yard_agent_base::secret_files;
 use yard_agent_data::packages;
 use yard_agent_shim::prepare::namespaces_are_possible;
 use yard_agent_volumes::mounts::KINDS;
-use yard_common::capability::{AGENT_FEATURES, Support};
+use yard_common::capability::{KNOWN_CAPABILITIES, Support};
 use yard_common::limits::LABEL_BYTES_MAX;
 use yard_common::spec::run::Launch;
 use yard_core::command::{Capability, capability};
@@ -42,7 +42,7 @@ pub(super) fn detect(
     extra_capabilities: Vec<Capability>,
 ) -> Box<[Capability]> {
     let built_in_capabilities =
-        AGENT_FEATURES.iter().filter(|feature| feature.support == Support::Always);
+        KNOWN_CAPABILITIES.iter().filter(|feature| feature.support == Support::Always);
     let built_in_capabilities = built_in_capabilities.map(|feature| Capability {
         name: feature.name.into(),
         details: "".into(),
@@ -218,7 +218,7 @@ mod tests {
         let with_mpirun = detect(&job_search_path, vec![gang_capability(&Ok(7_101))]);
         assert_eq!(check_capabilities(&with_mpirun), Ok(()));
         let is_built_in = |name: &str| {
-            AGENT_FEATURES
+            KNOWN_CAPABILITIES
                 .iter()
                 .any(|feature| feature.name == name && feature.support == Support::Always)
         };

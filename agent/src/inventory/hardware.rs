@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_report_their_speed_and_rdma_device() {
+    fn interfaces_report_their_speed_and_rdma_device() {
         let sysfs_dir = tempfile::tempdir().unwrap();
         let root = sysfs_dir.path();
         for (path, text) in [

@@ -39,7 +39,7 @@ pub struct Options {
     /// The agent's data directory, whose disk holds scratch space and logs.
     pub data_dir: PathBuf,
     /// The `yard` executable, which tests whether images can be mounted; `None` skips that test.
-    pub program: Option<PathBuf>,
+    pub yard_executable: Option<PathBuf>,
     /// The address at which other nodes reach this one; `None` uses the host name.
     pub address: Option<String>,
     /// Labels from the configuration, sorted by key.
@@ -57,7 +57,7 @@ pub struct Options {
     /// Overrides the kernel's boot id.
     pub boot_id_override: Option<BootId>,
     /// The `PATH` of jobs.
-    pub job_path: String,
+    pub job_search_path: String,
     /// The port on which the agent listens for other agents, or why it cannot; 0 if none is needed.
     pub peer_port: Result<u16, String>,
     /// A directory that all nodes share.
@@ -144,8 +144,9 @@ pub fn collect(
     extra_capabilities.push(capability::egress_capability(cgroups.has_device_bpf));
     extra_capabilities.push(file_server::detect_capability(&options.peer_port));
     extra_capabilities.extend(capability::mount_capabilities(&options.volume_programs));
-    if let Some(yard_executable) = &options.program {
-        extra_capabilities.extend(images::root::capabilities(&options.data_dir, yard_executable));
+    if let Some(yard_executable) = &options.yard_executable {
+        extra_capabilities
+            .extend(images::root::image_capabilities(&options.data_dir, yard_executable));
     }
     extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared_dir_capability));
     let inventory = Inventory {
@@ -160,7 +161,7 @@ pub fn collect(
         setup: None,
         path_results: None,
         evacuation: None,
-        capabilities: Some(capability::detect(&options.job_path, extra_capabilities)),
+        capabilities: Some(capability::detect(&options.job_search_path, extra_capabilities)),
     };
     let kernel_release = System::kernel_version().unwrap_or_default();
     Ok(NodeScan {
@@ -220,7 +221,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let options = Options {
             data_dir: directory.path().into(),
-            program: None,
+            yard_executable: None,
             address: None,
             labels: Vec::new(),
             fake_gpu_count: Some(2),
@@ -229,7 +230,7 @@ mod tests {
             memory_reserve: Some(Bytes(1 << 20)),
             resource_overrides: ResourceOverrides::default(),
             boot_id_override: None,
-            job_path: "/nowhere".into(),
+            job_search_path: "/nowhere".into(),
             peer_port: Ok(0),
             shared_dir: None,
             volume_programs: Vec::new(),

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn among_equally_fast_interfaces_the_agents_is_preferred_and_then_the_first() {
+    fn a_speed_tie_goes_to_the_agent_address_and_then_to_the_first_interface() {
         let reported_interface = |agent_address: Option<&str>| {
             let addresses = [("ens5", "10.9.0.200"), ("ens6", "10.9.0.17"), ("ens7", "10.9.0.90")];
             let addresses = addresses.map(|(name, ip)| local_address(name, ip, 24));

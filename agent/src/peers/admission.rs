@@ -3,7 +3,7 @@
 //! code bundle is served to any node that knows its secret name.
 
 use thiserror::Error;
-use yard_agent_shim::gang_tree::parent;
+use yard_agent_shim::gang_tree::parent_node_rank;
 use yard_agent_shim::launch::Assignment;
 use yard_common::id::NodeId;
 use yard_runtime::identity::{Peer, Principal};
@@ -50,7 +50,7 @@ pub(super) fn authorize_link(
         return Err(AdmissionError::WrongNode { caller: caller.principal, node_rank });
     }
     let own_node_rank = assignment.node_rank;
-    if parent(node_rank) == Some(own_node_rank) {
+    if parent_node_rank(node_rank) == Some(own_node_rank) {
         Ok(())
     } else {
         Err(AdmissionError::NotAChild { node_rank, own_node_rank })

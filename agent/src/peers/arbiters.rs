@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
 use yard_agent_sys::boot_ms;
 use yard_common::id::{LeaseId, NodeId};
@@ -77,7 +77,7 @@ impl Arbiter {
 
     /// Whether this node vouches for `asking_node`.
     pub(super) fn vouches_for(&self, asking_node: NodeId, query: VouchQuery) -> bool {
-        let holds_lease = id_if_held_now(&self.own_lease_rx.borrow()).is_some();
+        let holds_lease = lease_id_if_unexpired(&self.own_lease_rx.borrow()).is_some();
         let terms = self.terms_tx.borrow();
         terms.as_ref().is_some_and(|terms| terms.vouches_for(asking_node, query, holds_lease))
     }

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
-use yard_agent_shim::gang_tree::parent;
+use yard_agent_shim::gang_tree::parent_node_rank;
 use yard_agent_shim::launch::Assignment;
 use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_common::id::AllocationId;
@@ -36,7 +36,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ParentNode {
     /// The request that opens the link.
-    pub(super) call: LinkCall,
+    pub(super) link_call: LinkCall,
     /// The parent's index among the gang's nodes.
     pub(super) node_rank: u32,
     name: String,
@@ -51,14 +51,14 @@ impl ParentNode {
         assignment: &Assignment,
     ) -> Option<ParentNode> {
         let are_all_nodes_local = false;
-        let node_rank = parent(assignment.node_rank)
+        let node_rank = parent_node_rank(assignment.node_rank)
             .filter(|_| assignment.needs_gang_link(are_all_nodes_local))?;
         let parent_node = assignment.nodes.get(node_rank as usize)?;
         let parent_assignment_id = AssignmentId { allocation, group: parent_node.group_index };
         // Older coordinators send no agent address.
         let agent_address = Some(&parent_node.agent_address).filter(|address| !address.is_empty());
         Some(ParentNode {
-            call: LinkCall {
+            link_call: LinkCall {
                 assignment: parent_assignment_id,
                 node: parent_node.node_id?,
                 node_rank: assignment.node_rank,
@@ -165,7 +165,7 @@ fn link_request(
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let mut request =
         Request::new(ReceiverStream::new(outbound_rx).map(|data| RelayPiece { data }));
-    parent.call.write_metadata(request.metadata_mut());
+    parent.link_call.write_metadata(request.metadata_mut());
     (request, outbound_tx)
 }
 
@@ -188,7 +188,7 @@ async fn call_through_coordinator(
     parent: &ParentNode,
 ) -> Result<LinkStreams, LinkError> {
     let addresses: Vec<String> =
-        links.coordinators.borrow().members.iter().map(|(_, address)| address.clone()).collect();
+        links.roster_rx.borrow().members.iter().map(|(_, address)| address.clone()).collect();
     let mut last_error = "no coordinator is known".to_string();
     for address in addresses {
         let coordinator_client =
@@ -208,7 +208,7 @@ async fn call_through_coordinator(
 }
 
 async fn call_directly(links: &GangLinks, parent: &ParentNode) -> Result<LinkStreams, LinkError> {
-    let expected_server = ExpectedServer::Only(Principal::Node(parent.call.node));
+    let expected_server = ExpectedServer::Only(Principal::Node(parent.link_call.node));
     let channel = channel(&parent.address, &links.tls, expected_server);
     let channel = channel.map_err(|error| LinkError::Unreachable(error.to_string()))?;
     let (request, outbound_tx) = link_request(parent);

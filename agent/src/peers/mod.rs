@@ -41,7 +41,7 @@ use tokio::time::{Instant, sleep};
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::shim_dir::{GANG_SOCKET, SHIM_INPUT_FILE};
 use yard_agent_base::wire::{encode_frame, short_socket_path};
-use yard_agent_shim::gang_tree::parent;
+use yard_agent_shim::gang_tree::parent_node_rank;
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_core::agent::AssignmentId;
@@ -60,7 +60,7 @@ pub(crate) struct GangLinks {
     pub(crate) paths: Paths,
     pub(crate) tls: Arc<ClientTls>,
     /// The list of coordinators, which relay a link if there is no direct connection.
-    pub(crate) coordinators: watch::Receiver<Roster>,
+    pub(crate) roster_rx: watch::Receiver<Roster>,
 }
 
 impl GangLinks {
@@ -112,7 +112,7 @@ pub(crate) async fn connect_relayed_link(
 ) -> Option<UnixStream> {
     let shim_dir = paths.shim_dir(id);
     let shim_input = read_shim_input(&shim_dir).await?;
-    let is_child = parent(node_rank) == Some(shim_input.assignment.node_rank);
+    let is_child = parent_node_rank(node_rank) == Some(shim_input.assignment.node_rank);
     let mut shim_socket = connect_to_gang_socket(&shim_dir).await.ok().filter(|_| is_child)?;
     send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(node_rank)).await.ok()?;
     Some(shim_socket)

@@ -39,7 +39,7 @@ use yard_runtime::tls::ClientTls;
 
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
 /// The secret name of the code bundle that `start_content_server` serves.
-const CONTENT_NAME: [u8; 32] = [7; 32];
+const SECRET_NAME: [u8; 32] = [7; 32];
 const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group: 0 };
 
 fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
@@ -174,7 +174,10 @@ fn only_children_in_the_same_gang_are_admitted() {
 fn a_node_is_linked_to_its_parent_if_the_gang_needs_it() {
     let assignment = gang_assignment(1, &[7101, 7102]);
     let parent = ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &assignment).unwrap();
-    assert_eq!(parent.call, LinkCall { assignment: ASSIGNMENT_ID, node: NodeId(10), node_rank: 1 });
+    assert_eq!(
+        parent.link_call,
+        LinkCall { assignment: ASSIGNMENT_ID, node: NodeId(10), node_rank: 1 }
+    );
     assert_eq!(parent.address, "127.0.0.1:7101");
     assert_eq!(
         ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &gang_assignment(0, &[1, 1])),
@@ -194,7 +197,7 @@ struct TestNode {
     paths: Paths,
     gang: GangNetwork,
     new_assignments_tx: mpsc::Sender<AssignmentId>,
-    _certificate_changes_tx: watch::Sender<u64>,
+    _certificate_generation_tx: watch::Sender<u64>,
 }
 
 /// Starts `node_count` listening agents, each with the shim's side of the gang.
@@ -236,7 +239,7 @@ async fn start_nodes(
         let node_name = format!("n{node_rank}");
         let tls = ClientTls::new(&node_identity).unwrap();
         let (_, roster_rx) = watch::channel(Roster::default());
-        let links = GangLinks { node_name, paths: paths.clone(), tls, coordinators: roster_rx };
+        let links = GangLinks { node_name, paths: paths.clone(), tls, roster_rx };
         tokio::spawn(links.run(new_assignments_rx, stop.clone()));
         let gang = GangNetwork::new((node_rank, node_count), Some(gang_socket), None);
         nodes.push(TestNode {
@@ -244,7 +247,7 @@ async fn start_nodes(
             paths,
             gang,
             new_assignments_tx,
-            _certificate_changes_tx: certificate_generation_tx,
+            _certificate_generation_tx: certificate_generation_tx,
         });
     }
     nodes
@@ -300,7 +303,7 @@ async fn start_content_server(
         file: Arc::new(file.try_clone().unwrap()),
         progress: progress_tx.subscribe(),
     };
-    code_cache.share_partial(CONTENT_NAME, download);
+    code_cache.share_partial(SECRET_NAME, download);
     let certificate_source = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
@@ -310,7 +313,7 @@ async fn start_content_server(
         certificate_source,
         stop.clone(),
     ));
-    let name = CONTENT_NAME.to_vec().into();
+    let name = SECRET_NAME.to_vec().into();
     (TreeSource { node_id: 10, address, port, name }, file, progress_tx)
 }
 

@@ -52,7 +52,7 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     section.describe("Whether GPUs are checked before each job that uses them");
     options.checks_gpus_before_jobs = section.flag("before_jobs", options.checks_gpus_before_jobs);
     section.describe("Custom health check to run before each job: a program and its arguments");
-    options.command =
+    options.custom_check_argv =
         section.list("command", HEALTH_CHECK_ARGUMENTS_MAX, "a program and its arguments");
     section.describe("Overrides of the default action for each XID error");
     let rules = section.list::<XidRule>("xids", XID_RULES_MAX, "\"13=restart\"");
@@ -65,7 +65,7 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let mut actions = std::collections::BTreeMap::new();
     // If two rules name the same XID, the last one wins.
     actions.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));
-    options.xid_rules = XidOverrides::new(actions).unwrap_or_default();
+    options.xid_overrides = XidOverrides::new(actions).unwrap_or_default();
     options
 }
 
@@ -76,7 +76,7 @@ pub(super) fn create_check_channel(
     has_fake_gpus: bool,
 ) -> (Option<HealthCheckOptions>, mpsc::Receiver<HealthCheckRequest>) {
     let (request_tx, request_rx) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
-    let checks_all_jobs = !options.command.is_empty();
+    let checks_all_jobs = !options.custom_check_argv.is_empty();
     let checks_gpu_jobs = options.checks_gpus_before_jobs && !has_fake_gpus;
     let check_options = (checks_all_jobs || checks_gpu_jobs)
         .then_some(HealthCheckOptions { checks_all_jobs, queue: request_tx });

@@ -52,7 +52,7 @@ pub struct Options {
     /// The agent's data directory; absolute.
     pub data_dir: PathBuf,
     /// The `yard` executable, which also runs as the shim.
-    pub program: PathBuf,
+    pub yard_executable: PathBuf,
     /// The version of that executable.
     pub version: String,
     /// Coordinators to try in addition to the known ones, as `host:port`.
@@ -70,7 +70,7 @@ pub struct Options {
     /// The number of fake GPUs to report, which may be zero; `None`: detect the real ones.
     pub fake_gpu_count: Option<u16>,
     /// `PATH` of jobs.
-    pub job_path: String,
+    pub job_search_path: String,
     /// The rendezvous directory of a gang's shims, if all nodes share this machine.
     pub gang_dir: Option<PathBuf>,
     /// A directory shared by all nodes, for files that the ranks of a job share.
@@ -79,14 +79,14 @@ pub struct Options {
     pub volume_programs: Vec<(String, String)>,
     /// The name of the agent's cgroup; the string `none` disables cgroups. The default is
     /// `yard-NODE`, followed by a hash of `data_dir` if that is not the default one.
-    pub cgroup: Option<String>,
+    pub cgroup_name_override: Option<String>,
     /// Whether jobs whose owner has no login run under the agent's own account, even if that is
     /// root. For machines that belong to one person, as with `yard dev`.
-    pub jobs_as_agent: bool,
+    pub runs_jobs_as_agent: bool,
     /// The setting `cpus_bound`: whether a CPU request is a limit. Whole CPUs are then exclusive to
     /// the job, and a fractional request becomes a CPU quota. Otherwise a CPU request is only a
     /// weight.
-    pub cpus_bound: bool,
+    pub has_cpu_quota: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Unix groups that jobs do not get. `None` means the groups equivalent to root in a managed
@@ -125,7 +125,7 @@ impl Options {
     pub fn new(data_dir: PathBuf, yard_executable: PathBuf) -> Options {
         Options {
             data_dir,
-            program: yard_executable,
+            yard_executable,
             version: env!("CARGO_PKG_VERSION").into(),
             coordinators: Vec::new(),
             address: None,
@@ -134,14 +134,14 @@ impl Options {
             memory_reserve: None,
             resource_overrides: inventory::ResourceOverrides::default(),
             fake_gpu_count: None,
-            job_path: driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
+            job_search_path: driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
             gang_dir: None,
             shared_dir: None,
             volume_programs: Vec::new(),
             volume_proxy: Proxy::default(),
-            cgroup: None,
-            jobs_as_agent: false,
-            cpus_bound: true,
+            cgroup_name_override: None,
+            runs_jobs_as_agent: false,
+            has_cpu_quota: true,
             root_logins: Vec::new(),
             dropped_groups: None,
             power_off: power_off::Options::default(),
@@ -211,7 +211,8 @@ impl Options {
         options.memory_reserve = root.optional("memory_reserve", "an amount such as \"8GiB\"");
         options.fake_gpu_count = read_fake_gpus(root);
         root.describe("PATH of jobs");
-        options.job_path = root.value_or("job_path", options.job_path, "\"/usr/bin:/bin\"");
+        options.job_search_path =
+            root.value_or("job_path", options.job_search_path, "\"/usr/bin:/bin\"");
         root.describe("Rendezvous directory for gangs whose nodes share this machine, for testing");
         options.gang_dir = root.optional("gang_dir", "a path");
         root.describe(
@@ -220,11 +221,11 @@ impl Options {
         options.shared_dir = root.optional("shared_dir", "a path");
         options.volume_programs = read_volume_programs(root);
         root.describe("The cgroup that the agent creates; default: named after the node");
-        options.cgroup = root.optional("cgroup", "a cgroup name, or \"none\"");
+        options.cgroup_name_override = root.optional("cgroup", "a cgroup name, or \"none\"");
         root.describe("Whether jobs whose owner has no login run under the agent's account");
-        options.jobs_as_agent = root.flag("jobs_as_agent", false);
+        options.runs_jobs_as_agent = root.flag("jobs_as_agent", false);
         root.describe("Whether jobs get exclusive use of the whole CPUs that they request");
-        options.cpus_bound = root.flag("cpus_bound", true);
+        options.has_cpu_quota = root.flag("cpus_bound", true);
         root.describe("Accounts with root privileges that may run jobs on this node");
         options.root_logins = root.list("root_logins", ROOT_LOGINS_MAX, "\"root\"");
         root.describe("Addresses that jobs may not reach, such as cloud metadata services");
@@ -240,7 +241,7 @@ impl Options {
             root.duration_ms("maintenance_ms", DEFAULT_MAINTENANCE_WINDOW_MS, window_range_ms);
         root.describe("Disk space for cached images, packages and inputs; default: a quarter");
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
-        options.resource_overrides = read_resource_overrides(root, options.cpus_bound);
+        options.resource_overrides = read_resource_overrides(root, options.has_cpu_quota);
         options.dropped_groups = read_dropped_groups(root);
         options.accounts = accounts::AccountOptions::read(root);
         options.power_off = power_off::Options::read(root);
@@ -281,7 +282,7 @@ impl Options {
             peer_port,
             data_dir: self.data_dir.clone(),
             address: self.address.clone(),
-            program: Some(self.program.clone()),
+            yard_executable: Some(self.yard_executable.clone()),
             labels: self.labels.clone(),
             fake_gpu_count: self.fake_gpu_count,
             node_name: node_file.name.clone(),
@@ -289,7 +290,7 @@ impl Options {
             memory_reserve: self.memory_reserve,
             resource_overrides: self.resource_overrides,
             boot_id_override,
-            job_path: self.job_path.clone(),
+            job_search_path: self.job_search_path.clone(),
             shared_dir: self.shared_dir.clone(),
             volume_programs: self.volume_programs.clone(),
         }
@@ -309,13 +310,13 @@ impl Options {
         driver::DriverOptions {
             data_directory: self.data_dir.clone(),
             node_name: node_file.name.clone(),
-            yard_executable: self.program.clone(),
-            job_search_path: self.job_path.clone(),
+            yard_executable: self.yard_executable.clone(),
+            job_search_path: self.job_search_path.clone(),
             volume_programs: self.volume_programs.clone(),
             gang_dir: self.gang_dir.clone(),
             cgroups: cgroups.clone(),
-            runs_jobs_as_agent: self.jobs_as_agent,
-            has_cpu_quota: self.cpus_bound,
+            runs_jobs_as_agent: self.runs_jobs_as_agent,
+            has_cpu_quota: self.has_cpu_quota,
             root_logins: self.root_logins.clone(),
             dropped_groups: self.effective_dropped_groups(node_file),
             is_managed: node_file.is_managed,
@@ -338,7 +339,7 @@ impl Options {
 
     pub(super) fn create_image_store(&self, cgroups: &CgroupSupport) -> Arc<Images> {
         let paths = Paths::new(&self.data_dir);
-        Images::new(&paths, self.program.clone(), self.images.clone(), cgroups.clone())
+        Images::new(&paths, self.yard_executable.clone(), self.images.clone(), cgroups.clone())
     }
 
     /// The groups that jobs do not get on this node.
@@ -359,7 +360,7 @@ impl Options {
     ) -> TemporaryMounts {
         let policy = AccountPolicy {
             node: node_file.name.clone(),
-            allows_agent_account: self.jobs_as_agent,
+            allows_agent_account: self.runs_jobs_as_agent,
             root_logins: self.root_logins.clone(),
             dropped_groups: self.effective_dropped_groups(node_file),
         };
@@ -370,7 +371,7 @@ impl Options {
     /// addresses.
     pub(super) fn configure_cgroups(&self, node_file: &NodeIdentityFile) -> CgroupSupport {
         let mut cgroups = self.detect_all_cgroups(Some(&node_file.name));
-        if !self.cpus_bound {
+        if !self.has_cpu_quota {
             cgroups.disable_cpusets();
         }
         cgroups.block_addresses(&self.refused_addresses);
@@ -388,7 +389,7 @@ impl Options {
     /// The name of the agent's cgroup. `None` if cgroups are disabled, or if the name depends on
     /// the node's name and the machine has not joined yet.
     fn cgroup_name(&self, node_name: Option<&str>) -> Option<String> {
-        match self.cgroup.as_deref() {
+        match self.cgroup_name_override.as_deref() {
             Some("none") => None,
             Some(name) => Some(name.to_string()),
             None if self.data_dir == Path::new(Options::DEFAULT_DATA_DIR) => {
@@ -405,7 +406,10 @@ impl Options {
 
     /// Creates the matcher that recognizes the processes of this agent's jobs.
     pub(super) fn job_process_matcher(&self, node_file: &NodeIdentityFile) -> JobProcessMatcher {
-        JobProcessMatcher::new(self.cgroup_name(Some(&node_file.name)), self.program.clone())
+        JobProcessMatcher::new(
+            self.cgroup_name(Some(&node_file.name)),
+            self.yard_executable.clone(),
+        )
     }
 }
 
@@ -705,9 +709,9 @@ mod tests {
             [("disk", "fast"), ("rack", "7")].map(|(key, value)| (key.into(), value.into()));
         assert_eq!((options.labels, options.fake_gpu_count), (labels.into(), Some(2)));
         assert_eq!(options.health.probe_interval.as_millis(), 500);
-        assert_eq!(options.health.command, ["/c", "-x"]);
+        assert_eq!(options.health.custom_check_argv, ["/c", "-x"]);
         let rules = XidOverrides::new([(13, XidAction::Restart)]).unwrap();
-        assert_eq!(options.health.xid_rules, rules);
+        assert_eq!(options.health.xid_overrides, rules);
         assert_eq!(read_config("gpus = false\n").unwrap().fake_gpu_count, Some(0));
     }
 

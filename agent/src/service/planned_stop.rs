@@ -11,7 +11,7 @@ use crate::session::Shared;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_sys::boot_ms;
 use yard_common::state::AssignmentState;
 use yard_core::agent::LeaseDeadlines;
@@ -168,7 +168,7 @@ async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<()
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
         // An error means that the agent is stopping.
-        wait_result = lease_rx.wait_for(|lease| id_if_held_now(lease).is_some()) => {
+        wait_result = lease_rx.wait_for(|lease| lease_id_if_unexpired(lease).is_some()) => {
             if wait_result.is_err() {
                 return Ok(());
             }

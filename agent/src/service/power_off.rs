@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
-use yard_agent_base::lease_file::{LeaseFile, id_if_held_now};
+use yard_agent_base::lease_file::{LeaseFile, lease_id_if_unexpired};
 use yard_agent_base::process;
 use yard_agent_sys::boot_ms;
 use yard_runtime::config::Section;
@@ -122,7 +122,7 @@ async fn monitor(shared: &Shared, options: &Options) {
     let mut last_decision = Decision::Wait;
     let mut measure_outage = || {
         let lease = *shared.lease.borrow();
-        if id_if_held_now(&lease).is_some() || lease.strict_until_ms > latest_expiry_at_ms {
+        if lease_id_if_unexpired(&lease).is_some() || lease.strict_until_ms > latest_expiry_at_ms {
             observed_since = Instant::now();
         }
         latest_expiry_at_ms = latest_expiry_at_ms.max(lease.strict_until_ms);

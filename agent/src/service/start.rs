@@ -12,7 +12,7 @@ use crate::code_cache::CodeCache;
 use crate::driver::{self, Driver, HealthCheckRequest, StageRequest};
 use crate::fatal::FatalError;
 use crate::file_server::{self, FileServer};
-use crate::health::command::CustomCheck;
+use crate::health::custom_check::CustomCheck;
 use crate::health::xids::XidStream;
 use crate::limits::SAMPLE_ROUNDS_MAX;
 use crate::peers::{Arbiter, GangLinks, PeerListener};
@@ -109,7 +109,7 @@ impl Service {
         let requested_check_tx = watch::Sender::new(startup.node_files.read_requested_check()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
         let status_channels = StatusChannels::default();
-        let HealthMonitorParts { monitor, setup_status: setup_status_tx } = startup
+        let HealthMonitorParts { monitor, setup_status_tx } = startup
             .create_health_monitor(
                 &options,
                 &setup_file,
@@ -119,7 +119,7 @@ impl Service {
             )
             .await?;
         let paths = Paths::new(&options.data_dir);
-        if let Err(error) = metrics::set_up_job_metrics(&paths, &options.program) {
+        if let Err(error) = metrics::set_up_job_metrics(&paths, &options.yard_executable) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
         let code_cache = Arc::new(CodeCache::new(&paths));
@@ -129,7 +129,7 @@ impl Service {
             cluster,
             driver: startup.driver.clone(),
             paths,
-            agent_executable: options.program.clone(),
+            agent_executable: options.yard_executable.clone(),
             samples: UsageSampler::default(),
             cache: Arc::new(options.create_cache_manager()),
             images: options.create_image_store(&startup.cgroups),
@@ -150,7 +150,7 @@ impl Service {
                 is_confirmed: false,
             }),
             delays: status_channels.assignment_delays,
-            export_problems: status_channels.late_log_exports,
+            export_problems: status_channels.export_problems,
             evacuation: output::EvacuationState::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
             requested_check_number: requested_check_tx,
@@ -213,7 +213,7 @@ impl Service {
 #[derive(Default)]
 struct StatusChannels {
     assignment_delays: watch::Sender<AssignmentDelays>,
-    late_log_exports: watch::Sender<Vec<v1::LateOutput>>,
+    export_problems: watch::Sender<Vec<v1::LateOutput>>,
     path_results: watch::Sender<Vec<PathResult>>,
     volumes: watch::Sender<Vec<VolumeStatus>>,
     served_directories: watch::Sender<Vec<v1::ServedDirectory>>,
@@ -223,7 +223,7 @@ struct StatusChannels {
 /// The health monitor, and the channel on which it expects the status of the pool's setup.
 struct HealthMonitorParts {
     monitor: HealthMonitor,
-    setup_status: watch::Sender<SetupStatus>,
+    setup_status_tx: watch::Sender<SetupStatus>,
 }
 
 /// The handles through which other Tokio tasks reach the one that renews the lease.
@@ -365,7 +365,7 @@ impl Startup {
         let previous_inventory = previous_inventory.unwrap_or_else(|| base_inventory.clone());
         let conditions = conditions_from_boot(&previous_inventory, base_inventory.boot_id);
         let mut condition_tracker =
-            ConditionTracker::new(options.health.xid_rules.clone(), conditions);
+            ConditionTracker::new(options.health.xid_overrides.clone(), conditions);
         let health_problems = HealthProblems::new();
         let setup_status_tx = watch::Sender::new(setup_file.stored_status(base_inventory.boot_id));
         add_setup_status(
@@ -406,10 +406,10 @@ impl Startup {
             condition_tracker,
             check_requests,
             should_probe_before_jobs: options.health.checks_gpus_before_jobs,
-            custom_check: Arc::new(CustomCheck::new(options.health.command.clone())),
+            custom_check: Arc::new(CustomCheck::new(options.health.custom_check_argv.clone())),
             health_problems: watch::Sender::new(health_problems),
             delays: status_channels.assignment_delays.subscribe(),
-            export_problems: status_channels.late_log_exports.subscribe(),
+            export_problems: status_channels.export_problems.subscribe(),
             setup_status: setup_status_tx.subscribe(),
             published_setup_status,
             path_results: status_channels.path_results.subscribe(),
@@ -423,7 +423,7 @@ impl Startup {
             host_info,
             running_checks: JoinSet::new(),
         };
-        Ok(HealthMonitorParts { monitor, setup_status: setup_status_tx })
+        Ok(HealthMonitorParts { monitor, setup_status_tx })
     }
 
     /// Serves directories of this node to other nodes.
@@ -448,8 +448,8 @@ impl Startup {
         results_tx: watch::Sender<Vec<PathResult>>,
     ) {
         let checker = PathChecker {
-            program: options.program.clone(),
-            search_path: options.job_path.clone(),
+            program: options.yard_executable.clone(),
+            search_path: options.job_search_path.clone(),
             dropped_groups: shared.temporary_mounts.account_policy.dropped_groups.clone(),
             requested_checks: shared.path_checks.subscribe(),
             results: results_tx,
@@ -509,7 +509,7 @@ impl Startup {
             node_name: shared.node_name.clone(),
             paths: shared.paths.clone(),
             tls: self.tls.clone(),
-            coordinators: shared.cluster.rosters.subscribe(),
+            roster_rx: shared.cluster.roster_store.subscribe(),
         };
         self.tasks.spawn("links", links.run(link_rx, stop));
     }
@@ -523,7 +523,7 @@ impl Startup {
         let context = Arc::new(staging::StageContext {
             node_name: shared.node_name.clone(),
             paths: shared.paths.clone(),
-            program: shared.agent_executable.clone(),
+            agent_executable: shared.agent_executable.clone(),
             cluster: shared.cluster.clone(),
             driver: shared.driver.clone(),
             code_cache,
@@ -540,7 +540,7 @@ impl Startup {
         let watcher = Watcher::new(volume_health::WatcherContext {
             node_name: shared.node_name.clone(),
             paths: shared.paths.clone(),
-            program: shared.agent_executable.clone(),
+            yard_executable: shared.agent_executable.clone(),
             driver: shared.driver.clone(),
             volumes: shared.volumes.clone(),
             cluster: shared.cluster.clone(),

@@ -148,7 +148,7 @@ impl CertificateRenewer {
     /// Requests a certificate from each coordinator in turn, until one issues it.
     async fn request_from_any_coordinator(&self) -> Result<Identity, CertificateError> {
         let mut last_error = CertificateError::NoCoordinator;
-        for address in self.shared.cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
+        for address in self.shared.cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
             match self.request_certificate(address).await {
                 Ok(identity) => return Ok(identity),
                 Err(error) => last_error = error,

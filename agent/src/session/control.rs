@@ -191,7 +191,7 @@ pub(crate) async fn maintain_stream(
     let mut candidates = LeaderCandidates::default();
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
-        let addresses = cluster.rosters.addresses();
+        let addresses = cluster.roster_store.addresses();
         let next_route = candidates.next_route(&addresses, &pacing.unreachable.borrow());
         let Some(route) = next_route else {
             sleep(backoff.next_delay(rand::random())).await;
@@ -217,7 +217,7 @@ pub(crate) async fn maintain_stream(
                     reason = goodbye.reason,
                     "the coordinator closed the control stream"
                 );
-                let rosters = &cluster.rosters;
+                let rosters = &cluster.roster_store;
                 if let Some(leader) = goodbye.leader {
                     let leader_address = rosters.effective_address(&leader.address);
                     let wait_timeout = 2 * cluster.connections.heartbeat_interval();

@@ -10,7 +10,7 @@ use super::node_details::{self, HostInfo};
 use crate::driver::{self, DriverError, HealthCheckRequest, PreflightRequest, StartFailure};
 use crate::fatal::FatalError;
 use crate::file_server;
-use crate::health::command::CustomCheck;
+use crate::health::custom_check::CustomCheck;
 use crate::health::preflight;
 use crate::health::probe::{GpuProbe, ProbeResult};
 use crate::health::xids::{Xid, XidStream};

@@ -85,7 +85,7 @@ struct RenewalTask {
 /// The longest lease that a coordinator grants.
 #[derive(Clone, Copy, Debug)]
 struct LeaseLimit {
-    longest_ms: u64,
+    lease_ms_max: u64,
     /// When the limit is forgotten, so that the pool's lease duration is tried again.
     expires_at: Instant,
 }
@@ -95,7 +95,7 @@ impl RenewalTask {
         self.heartbeat_interval_ms = Some(response.heartbeat_interval_ms);
         if let Err(RenewalRefusal::TooLong { lease_ms_max: longest_ms }) = response.result {
             let expires_at = Instant::now() + TOO_LONG_RETRY_DELAY;
-            self.lease_limit = Some(LeaseLimit { longest_ms, expires_at });
+            self.lease_limit = Some(LeaseLimit { lease_ms_max: longest_ms, expires_at });
         }
     }
 }
@@ -108,7 +108,7 @@ struct ArbiterPolls {
     /// The earliest start of the next poll, on the boot clock.
     next_poll_at_ms: u64,
     /// Whether the last poll was won; `None` if none has finished since the lease was last held.
-    is_last_won: Option<bool>,
+    was_last_poll_won: Option<bool>,
 }
 
 impl LeaseRenewer {
@@ -119,7 +119,7 @@ impl LeaseRenewer {
         let mut tokio_tasks = TokioTasks::new(stop.child_token());
         let mut renewal_tasks: BTreeMap<MemberId, RenewalTask> = BTreeMap::new();
         let mut next_renewal_at = Instant::now();
-        let mut roster = self.cluster.rosters.subscribe();
+        let mut roster = self.cluster.roster_store.subscribe();
         // Delay the first poll: the coordinators usually answer the first renewal.
         let mut polls = ArbiterPolls {
             next_poll_at_ms: boot_ms() + INTERVAL_MS_MIN,
@@ -134,7 +134,7 @@ impl LeaseRenewer {
                 () = sleep_until(next_renewal_at) => {
                     self.holder.set_times(self.effective_lease_times(&renewal_tasks), boot_ms());
                     next_renewal_at =
-                        Instant::now() + self.update_heartbeat_interval(&renewal_tasks);
+                        Instant::now() + self.publish_heartbeat_interval(&renewal_tasks);
                     renewals.send_replace(self.holder.create_renewal(boot_ms()));
                     self.poll_arbiters_if_due(&mut polls);
                 }
@@ -191,13 +191,13 @@ impl LeaseRenewer {
             .values()
             .filter_map(|task| task.lease_limit)
             .filter(|limit| limit.expires_at > Instant::now())
-            .map(|limit| limit.longest_ms);
+            .map(|limit| limit.lease_ms_max);
         lease_times(limits_ms.fold(desired_lease_ms, u64::min))
     }
 
     /// Publishes the heartbeat interval, which also triggers a ping on the control stream. Returns
     /// the time until the next renewal.
-    fn update_heartbeat_interval(
+    fn publish_heartbeat_interval(
         &self,
         renewal_tasks: &BTreeMap<MemberId, RenewalTask>,
     ) -> Duration {
@@ -241,7 +241,7 @@ impl LeaseRenewer {
             !roster.members.iter().any(|(_, listed_address)| listed_address == *seed)
         };
         let seeds: Vec<String> =
-            self.cluster.rosters.seeds().iter().filter(is_unlisted).cloned().collect();
+            self.cluster.roster_store.seeds().iter().filter(is_unlisted).cloned().collect();
         for (member, address) in roster.members {
             if renewal_tasks.contains_key(&member) {
                 continue;
@@ -308,7 +308,7 @@ impl LeaseRenewer {
             self.holder.on_poll_won(poll);
             self.publish_deadlines();
         }
-        let was_previous_poll_won = polls.is_last_won.replace(won_poll.is_some());
+        let was_previous_poll_won = polls.was_last_poll_won.replace(won_poll.is_some());
         match (was_previous_poll_won, won_poll) {
             (None | Some(false), Some(_)) => {
                 tracing::warn!(

@@ -2,7 +2,7 @@
 //! coordinator if it is not directly reachable.
 
 use super::lease::{LeaseRenewer, RenewalResponse};
-use super::renewal_call::RenewalCall;
+use super::renewal_client::RenewalClient;
 use crate::cluster::connections::Connections;
 use crate::cluster::link::{self, LeaderRelay, Route};
 use std::pin::Pin;
@@ -27,9 +27,9 @@ const RESPONSE_TIMEOUT_INTERVALS: u32 = 2;
 /// intervals.
 const RECONNECT_INTERVALS: u32 = 8;
 /// The retry delay for a coordinator that is in the middle of a membership change.
-const UNSETTLED_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MEMBERSHIP_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// If a failure affects several coordinators, all of their connections detect it within this time.
-const FAILURE_SETTLE_TIME: Duration = Duration::from_millis(50);
+const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(50);
 /// The initial delay before a failed relay is retried. The delay grows, since the coordinator may
 /// be dead, and all nodes would then load the other coordinators with relay requests.
 const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
@@ -81,7 +81,7 @@ pub(super) struct LeaseConnection {
     fallback: RelayFallback,
     /// The coordinator that relays the connection of `renewal_client`; `None` if it is direct.
     relay_address: Option<String>,
-    renewal_call: Option<RenewalCall>,
+    renewal_client: Option<RenewalClient>,
     /// Whether the last renewal was answered; `None` before the first.
     is_responding: Option<bool>,
 }
@@ -170,7 +170,7 @@ impl LeaseConnection {
             response_tx,
             fallback: RelayFallback::new(),
             relay_address: None,
-            renewal_call: None,
+            renewal_client: None,
             is_responding: None,
         }
     }
@@ -201,13 +201,13 @@ impl LeaseConnection {
             self.record_outcome(result.as_ref().err());
             let Ok(response) = result else {
                 // Whatever the error was, use a new connection next time.
-                self.renewal_call = None;
+                self.renewal_client = None;
                 self.connections.discard_client(self.member);
                 self.member_address.failure_count =
                     self.member_address.failure_count.wrapping_add(1);
                 // Wait until any other coordinators behind the same network partition are marked as
                 // unreachable, so that none of them is chosen as the relay.
-                sleep(FAILURE_SETTLE_TIME).await;
+                sleep(FAILURE_DETECTION_DELAY).await;
                 direct_route_restored = self.choose_route();
                 if self.connections.is_large_fleet() {
                     self.delay_reconnect(&stop).await;
@@ -226,7 +226,8 @@ impl LeaseConnection {
             }
             if response.result == Err(RenewalRefusal::MembershipChanging) {
                 self.renewals.mark_changed();
-                sleep(UNSETTLED_RETRY_DELAY + self.connections.random_stagger_delay()).await;
+                sleep(MEMBERSHIP_CHANGE_RETRY_DELAY + self.connections.random_stagger_delay())
+                    .await;
             }
             if self.response_tx.send(response).await.is_err() {
                 return;
@@ -262,11 +263,11 @@ impl LeaseConnection {
         {
             self.certificate_generation.mark_unchanged();
             self.relay_address = relay_address;
-            self.renewal_call = None;
+            self.renewal_client = None;
         }
-        let renewal_client = match self.renewal_call.take() {
+        let renewal_client = match self.renewal_client.take() {
             Some(renewal_client) => renewal_client,
-            None => RenewalCall::new(self.connect()?),
+            None => RenewalClient::new(self.connect()?),
         };
         let renewal = *self.renewals.borrow_and_update();
         let interval = self.connections.heartbeat_interval();
@@ -278,7 +279,7 @@ impl LeaseConnection {
         let should_reopen_stream = !self.connections.is_large_fleet();
         let result = timeout(
             response_timeout,
-            self.renewal_call.insert(renewal_client).renew(request, should_reopen_stream),
+            self.renewal_client.insert(renewal_client).renew(request, should_reopen_stream),
         )
         .await;
         let result = result.map_err(|_| RenewError::TimedOut(response_timeout))?;

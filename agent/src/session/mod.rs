@@ -29,7 +29,7 @@ mod lease_connection;
 pub(crate) mod metrics;
 pub(crate) mod node_details;
 pub(crate) mod output;
-mod renewal_call;
+mod renewal_client;
 mod report_queue;
 pub(crate) mod stream;
 

@@ -121,7 +121,7 @@ fn with_reading(gpu_details: v1::GpuFacts, reading: &GpuReading) -> v1::GpuFacts
     let link = reading.link.unwrap_or_default();
     v1::GpuFacts {
         memory_used_bytes: reading.used_bytes,
-        ecc_uncorrected: reading.uncorrected_errors,
+        ecc_uncorrected: reading.uncorrected_error_count,
         pcie_width: link.width,
         pcie_width_max: link.width_max,
         pcie_generation: link.generation,

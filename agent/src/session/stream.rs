@@ -15,7 +15,7 @@ use crate::driver::DriverError;
 use crate::fatal::FatalError;
 use crate::file_server::DesiredExports;
 use crate::limits::{
-    CLOCK_SKEW_MS_MAX, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
+    CLOCK_SKEW_MS_MAX, EARLY_DETAILS_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
     STREAM_QUEUE_LEN_MAX,
 };
 use crate::setup::SetupRequest;
@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_base::node_files::LeaseIdFile;
 use yard_agent_shim::launch::Assignment;
 use yard_agent_sys::wall_ms;
@@ -103,7 +103,7 @@ pub(crate) enum StreamError {
     /// Too many assignment details arrived ahead of their desired set.
     #[error(
         "the pending assignment details take {0} bytes; the limit is \
-         {DETAILS_AHEAD_BYTES_MAX}"
+         {EARLY_DETAILS_BYTES_MAX}"
     )]
     TooManyPendingDetails(usize),
     /// The driver rejected a desired set.
@@ -512,7 +512,13 @@ impl ControlStream<'_> {
 
     /// Stores the list of coordinators.
     async fn store_coordinators(&self, members: &internal::Members) -> Result<(), StreamError> {
-        Ok(self.shared.cluster.rosters.update_if_newer(members).await.map_err(FatalError::from)?)
+        Ok(self
+            .shared
+            .cluster
+            .roster_store
+            .update_if_newer(members)
+            .await
+            .map_err(FatalError::from)?)
     }
 
     /// Decodes a desired set, or buffers the assignment details that precede it. Once the set has
@@ -539,7 +545,7 @@ impl ControlStream<'_> {
     /// which fails only that assignment.
     fn buffer_detail(&mut self, message: internal::Detail) -> Result<(), StreamError> {
         self.pending_details_bytes += prost::Message::encoded_len(&message);
-        if self.pending_details_bytes > DETAILS_AHEAD_BYTES_MAX
+        if self.pending_details_bytes > EARLY_DETAILS_BYTES_MAX
             || self.pending_details.len() >= NODE_ASSIGNMENTS_MAX
         {
             return Err(StreamError::TooManyPendingDetails(self.pending_details_bytes));
@@ -576,7 +582,7 @@ impl ControlStream<'_> {
             reads_packed_gang: true,
             inventory: inventory.to_payload()?,
             fence: self.shared.fence.borrow().to_payload()?,
-            held_lease_id: id_if_held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
+            held_lease_id: lease_id_if_unexpired(&self.shared.lease.borrow()).map(|lease| lease.0),
             sent: self.sent_batch_count,
             agent_version: inventory.version,
             setup: Some(self.shared.setup_request.borrow().desired.id.to_proto()),
@@ -591,7 +597,7 @@ impl ControlStream<'_> {
     /// Sends a heartbeat. If the queue is full, the queued messages serve as the heartbeat.
     fn send_ping(&self) -> Result<(), StreamError> {
         let ping = Ping {
-            held_lease_id: id_if_held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
+            held_lease_id: lease_id_if_unexpired(&self.shared.lease.borrow()).map(|lease| lease.0),
             sent: self.sent_batch_count,
             fence: self.shared.fence.borrow().to_payload()?,
         };

@@ -242,7 +242,7 @@ impl SetupRunner {
             if has_too_many_reboots {
                 let id = self.state.desired.id;
                 let failure = too_many_reboots_failure();
-                if !self.has_failed(id) {
+                if !self.is_reported_as_failed(id) {
                     tracing::warn!(%id, how = failure.cause, "pool setup failed");
                 }
                 self.report_failure(id, &failure);
@@ -340,7 +340,7 @@ impl SetupRunner {
         self.state.unfinished_run_boot = Some(self.context.boot);
         self.save().await?;
         // During a retry, keep reporting the previous failure.
-        if !self.has_failed(id) {
+        if !self.is_reported_as_failed(id) {
             self.publish_status(SetupStage::Running, Some(format!("{id} is running")));
         }
         let run_number = self.state.last_run_number;
@@ -422,7 +422,7 @@ impl SetupRunner {
         }
     }
 
-    fn has_failed(&self, id: SetupId) -> bool {
+    fn is_reported_as_failed(&self, id: SetupId) -> bool {
         let report = self.status_tx.borrow().report;
         report.is_some_and(|report| report.id == id && report.stage == SetupStage::Failed)
     }
@@ -437,7 +437,7 @@ impl SetupRunner {
             .unavailable_reason
             .as_ref()
             .is_some_and(|reason| reason.starts_with(&prefix));
-        if self.has_failed(id) && has_same_cause {
+        if self.is_reported_as_failed(id) && has_same_cause {
             return;
         }
         let reason = match failure.last_line.as_str() {

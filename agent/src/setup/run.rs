@@ -21,7 +21,7 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 use yard_common::format_duration;
-use yard_common::spec::interpreter::plain_text;
+use yard_common::spec::interpreter::normalize_script;
 use yard_core::command::Setup;
 
 /// How long the pipe is still read after the script exits. A daemon may hold it open forever.
@@ -112,7 +112,7 @@ pub(super) async fn kill_leftovers(context: &SetupContext, run_number: u32) {
 }
 
 /// How the wait for the script finished.
-enum ScriptEnd {
+enum WaitOutcome {
     Exited(ExitStatus),
     WaitFailed(io::Error),
     TimedOut,
@@ -136,16 +136,16 @@ impl SetupRun<'_> {
         let wait_outcome = tokio::select! {
             result = timeout(time_limit, supervise(&mut child, &mut pipe, &mut log)) => {
                 match result {
-                    Ok(Ok(status)) => ScriptEnd::Exited(status),
-                    Ok(Err(error)) => ScriptEnd::WaitFailed(error),
-                    Err(_) => ScriptEnd::TimedOut,
+                    Ok(Ok(status)) => WaitOutcome::Exited(status),
+                    Ok(Err(error)) => WaitOutcome::WaitFailed(error),
+                    Err(_) => WaitOutcome::TimedOut,
                 }
             }
-            () = interrupt => ScriptEnd::Interrupted,
+            () = interrupt => WaitOutcome::Interrupted,
         };
         // If the script has exited, its process group was already killed, and the group id may have
         // been reused.
-        let has_exited = matches!(wait_outcome, ScriptEnd::Exited(_));
+        let has_exited = matches!(wait_outcome, WaitOutcome::Exited(_));
         if !has_exited && let Some(process_group) = process_group {
             kill_process_group(process_group);
         }
@@ -156,18 +156,18 @@ impl SetupRun<'_> {
             exit_code,
         };
         let outcome = match wait_outcome {
-            ScriptEnd::Exited(status) if status.success() => return RunOutcome::Succeeded,
-            ScriptEnd::Exited(status) => {
+            WaitOutcome::Exited(status) if status.success() => return RunOutcome::Succeeded,
+            WaitOutcome::Exited(status) => {
                 RunOutcome::Failed(failure_with_log(describe_exit(status), status.code()))
             }
-            ScriptEnd::WaitFailed(error) => RunOutcome::Failed(RunFailure::from_cause(format!(
+            WaitOutcome::WaitFailed(error) => RunOutcome::Failed(RunFailure::from_cause(format!(
                 "an unknown exit status: {error}"
             ))),
-            ScriptEnd::TimedOut => {
+            WaitOutcome::TimedOut => {
                 let cause = format!("a timeout after {}", format_duration(self.setup.timeout_ms));
                 RunOutcome::Failed(failure_with_log(cause, None))
             }
-            ScriptEnd::Interrupted => RunOutcome::Interrupted,
+            WaitOutcome::Interrupted => RunOutcome::Interrupted,
         };
         self.clean_up(&mut child).await;
         outcome
@@ -185,7 +185,7 @@ impl SetupRun<'_> {
         let (sender, receiver) = pipe::pipe()?;
         let write_end = sender.into_blocking_fd()?;
         let mut command = Command::new("/bin/bash");
-        command.args(["-c", GATE_SCRIPT, "setup", &*plain_text(&self.setup.script)]);
+        command.args(["-c", GATE_SCRIPT, "setup", &*normalize_script(&self.setup.script)]);
         command.env_clear().envs(self.setup.variables.iter().map(|(name, value)| (name, value)));
         let defaults = [
             ("HOME", home_dir()),

@@ -52,7 +52,7 @@ pub(super) fn fake_inventory(name: &str) -> Inventory {
 }
 
 /// The state of a simulated shim.
-struct Shim {
+struct SimulatedShim {
     task_duration_ms: u64,
     usage: UsageReport,
     /// The number of tasks to run.
@@ -62,7 +62,7 @@ struct Shim {
     exit_at_ms: Option<u64>,
 }
 
-impl Shim {
+impl SimulatedShim {
     /// Finishes the running task, and starts the next one unless `is_stopped`. Returns the events
     /// that a real shim would report.
     fn advance(&mut self, is_stopped: bool) -> Vec<ShimEvent> {
@@ -94,7 +94,7 @@ pub(super) struct SimulatedMachine {
     pub(super) unsent_reports: Vec<Report>,
     /// The samples of the running tasks.
     pub(super) usage_tx: watch::Sender<Vec<UsageReport>>,
-    shims: BTreeMap<AssignmentId, Shim>,
+    shims: BTreeMap<AssignmentId, SimulatedShim>,
     /// When the automaton's timer fires, by the boot clock.
     tick_at_ms: Option<u64>,
 }
@@ -148,7 +148,7 @@ impl SimulatedMachine {
             idle_ms: 0,
             idle_ms_by_rank: Vec::new(),
         };
-        self.shims.entry(assignment.id).or_insert(Shim {
+        self.shims.entry(assignment.id).or_insert(SimulatedShim {
             task_duration_ms,
             usage,
             task_count: 0,

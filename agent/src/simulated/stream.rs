@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
-use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_sys::boot_ms;
 use yard_common::id::{LeaseId, Sequence};
 use yard_convert::wire::Payload;
@@ -121,7 +121,7 @@ impl SimulatedStreamHandler<'_> {
     }
 
     fn ping_message(&self, sent_batch_count: u64) -> Result<Ping, StreamError> {
-        let held_lease_id = id_if_held_now(&self.lease_rx.borrow()).map(|lease| lease.0);
+        let held_lease_id = lease_id_if_unexpired(&self.lease_rx.borrow()).map(|lease| lease.0);
         Ok(Ping {
             held_lease_id,
             sent: sent_batch_count,

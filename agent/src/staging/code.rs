@@ -122,7 +122,7 @@ async fn download_to_cache(
     let mut coordinator_index = rand::random::<u32>() as usize;
     let mut last_error = "no coordinator is known".to_string();
     while Instant::now() < deadline {
-        let coordinators = context.cluster.rosters.subscribe().borrow().members.clone();
+        let coordinators = context.cluster.roster_store.subscribe().borrow().members.clone();
         for _ in 0..coordinators.len() {
             coordinator_index = coordinator_index.wrapping_add(1);
             let (coordinator, address) = &coordinators[coordinator_index % coordinators.len()];

@@ -15,8 +15,8 @@ use yard_agent_base::output_record::{DeclaredOutput, OutputRecord, UndeclaredFil
 use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::task_files::create_directories;
 use yard_agent_data::outputs::{
-    COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, has_files_to_collect, kept_outputs,
-    needs_collection,
+    COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, cluster_stored_outputs,
+    has_files_to_collect, needs_collection,
 };
 use yard_agent_sys::wall_ms;
 use yard_core::launch::{LaunchSpec, OutputSpec};
@@ -66,9 +66,9 @@ async fn collect_outputs(staged: &StagedAssignment) {
             Path::new(&collection_plan.destination).join(&collection_plan.undeclared_output_name);
         let collector_result = run_collector(staged, &collection_plan, &undeclared_dir).await;
         let mut warnings =
-            collector_result.unwrap_or_else(|error| failure_notes(&collection_plan, &error));
+            collector_result.unwrap_or_else(|error| warnings_for_failure(&collection_plan, &error));
         let mut take_warning =
-            |name: &str| truncate_note(&warnings.remove(name).unwrap_or_default());
+            |name: &str| truncate_for_record(&warnings.remove(name).unwrap_or_default());
         for output in &mut record.outputs {
             output.collection_error = take_warning(&output.name);
         }
@@ -103,7 +103,7 @@ async fn collect_outputs(staged: &StagedAssignment) {
 }
 
 /// The same warning for each output and for the undeclared files, after the collector has failed.
-fn failure_notes(collection_plan: &CollectionPlan, error: &io::Error) -> CollectionWarnings {
+fn warnings_for_failure(collection_plan: &CollectionPlan, error: &io::Error) -> CollectionWarnings {
     let output_names = collection_plan.outputs.iter().map(|output| &output.name);
     let undeclared_name =
         collection_plan.search_root.as_ref().map(|_| &collection_plan.undeclared_output_name);
@@ -117,10 +117,10 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
         |spec: &OutputSpec| DeclaredOutput { name: spec.id.to_string(), ..Default::default() };
     OutputRecord {
         guaranteed_until_wall_ms: wall_ms()
-            .saturating_add(staged.launch.logs.keep_ms.min(FINISHED_JOB_RETENTION_MS)),
+            .saturating_add(staged.launch.logs.retention_ms.min(FINISHED_JOB_RETENTION_MS)),
         assignment: staged.shim_input.id,
         login: staged.shim_input.assignment.login.clone(),
-        outputs: kept_outputs(&staged.launch).map(to_output).collect(),
+        outputs: cluster_stored_outputs(&staged.launch).map(to_output).collect(),
         undeclared: None,
     }
 }
@@ -141,7 +141,7 @@ fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> 
 }
 
 /// Truncates a message to the length that a record can hold.
-pub(super) fn truncate_note(text: &str) -> String {
+pub(super) fn truncate_for_record(text: &str) -> String {
     text[..text.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].to_string()
 }
 
@@ -160,7 +160,7 @@ async fn run_collector(
     if let (Ok(()), Some((uid, gid, _))) = (create_result, &collection_plan.identity) {
         lchown(undeclared_dir, Some(*uid), Some(*gid))?;
     }
-    let mut command = Command::new(&staged.context.program);
+    let mut command = Command::new(&staged.context.agent_executable);
     command.arg("collect-outputs").arg(&staged.shim_dir).current_dir("/").env_clear();
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
     if !output.status.success() {

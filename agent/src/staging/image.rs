@@ -4,7 +4,7 @@ use super::{Stage, StageFuture, StagedAssignment, mounts, secrets};
 use crate::cluster::link;
 use crate::driver::StartFailure;
 use crate::node_images;
-use yard_agent_base::account::{Account, AccountPolicy, account_of};
+use yard_agent_base::account::{Account, AccountPolicy, resolve_account};
 use yard_agent_base::cache::CacheKind;
 use yard_agent_base::secret_files::Secrets;
 use yard_agent_base::shim_dir::STAGED_IMAGE;
@@ -18,7 +18,7 @@ use yard_common::id::FeatureLevel;
 use yard_common::image::{Digest, Reference};
 use yard_core::agent::AssignmentId;
 use yard_core::feature;
-use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec, PullPolicy};
+use yard_core::launch::{ImageSpec, LaunchSpec, PullPolicy, RegistryCredentialSource};
 use yard_proto::internal::{PinImageRequest, TreeSource};
 
 /// How many requests a node makes to a coordinator while another node resolves the tag, before it
@@ -95,7 +95,7 @@ async fn look_up_account(staged: &StagedAssignment) -> Result<Account, StartFail
         dropped_groups,
     };
     // The account lookup can block.
-    match tokio::task::spawn_blocking(move || account_of(login.as_deref(), &policy)).await {
+    match tokio::task::spawn_blocking(move || resolve_account(login.as_deref(), &policy)).await {
         Ok(account) => {
             account.map_err(|error| StartFailure { step: error.step(), reason: error.to_string() })
         }
@@ -117,14 +117,16 @@ async fn pull_image(
     let assignment = &staged.shim_input.assignment;
     let settings = &staged.context.images.settings;
     // A job's own credentials take precedence over the node's credential helper.
-    let uses_shared_credentials = matches!(image.login, None | Some(ImageLogin::Cluster));
+    let uses_shared_credentials =
+        matches!(image.credential_source, None | Some(RegistryCredentialSource::Cluster));
     let (host, credential_helper, grantee_name) = match &reference {
         Reference::File(_) => (None, None, format!("account {}", account.uid)),
         Reference::Registry(remote) => {
             let credential_helper = settings
                 .helper_for(remote, Some(&assignment.workspace))
                 .filter(|_| uses_shared_credentials);
-            let job_grantee_name = || grantee_name_of(image.login.as_ref(), assignment, account);
+            let job_grantee_name =
+                || grantee_name_of(image.credential_source.as_ref(), assignment, account);
             (
                 Some(remote.host.clone()),
                 credential_helper,
@@ -203,7 +205,7 @@ async fn agree_on_digest(
     };
     if let Some(digest) = known_digest.filter(|_| !is_file) {
         if let Some(spec_digest) = image.digest {
-            pull.pin_digest(spec_digest);
+            pull.pin_digest_if_tag_moved(spec_digest);
         }
         return Ok(digest);
     }
@@ -252,16 +254,18 @@ async fn pin_at_coordinator(
 /// The grantee name of these credentials: the name under which the node records who may use a
 /// cached image. It is stable across password changes.
 fn grantee_name_of(
-    login: Option<&ImageLogin>,
+    login: Option<&RegistryCredentialSource>,
     assignment: &Assignment,
     account: &Account,
 ) -> String {
     let [anonymous_name, cluster_name] = ImagePull::SHARED_GRANTEE_NAMES;
     match login {
         None => anonymous_name.into(),
-        Some(ImageLogin::Cluster) => cluster_name.into(),
-        Some(ImageLogin::Secret(name)) => format!("secret {}/{name}", assignment.workspace),
-        Some(ImageLogin::DockerConfig) => format!("account {}", account.uid),
+        Some(RegistryCredentialSource::Cluster) => cluster_name.into(),
+        Some(RegistryCredentialSource::Secret(name)) => {
+            format!("secret {}/{name}", assignment.workspace)
+        }
+        Some(RegistryCredentialSource::DockerConfig) => format!("account {}", account.uid),
     }
 }
 
@@ -272,12 +276,12 @@ async fn fetch_job_credentials(
     account: &Account,
     host: &str,
 ) -> Result<Option<RegistryCredentials>, ImageFailure> {
-    let (origin, bytes) = match &image.login {
+    let (origin, bytes) = match &image.credential_source {
         None => return Ok(None),
-        Some(ImageLogin::Cluster) => {
+        Some(RegistryCredentialSource::Cluster) => {
             return node_images::fetch_cluster_credentials(&staged.context.cluster, host).await;
         }
-        Some(ImageLogin::Secret(name)) => {
+        Some(RegistryCredentialSource::Secret(name)) => {
             let fetch_result = secrets::fetch_all(staged, PrepareStep::Image).await;
             let Secrets(job_secrets) =
                 fetch_result.map_err(|failure| ImageFailure::credentials_error(failure.reason))?;
@@ -287,7 +291,7 @@ async fn fetch_job_credentials(
                 secret_value.map(|secret| secret.data).unwrap_or_default(),
             )
         }
-        Some(ImageLogin::DockerConfig) => {
+        Some(RegistryCredentialSource::DockerConfig) => {
             let path = format!("{}/.docker/config.json", account.home);
             let read_config =
                 staged.context.images.read_file_as(account.identity.as_ref(), path.clone());

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, Streaming};
 use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
-use yard_runtime::download::{Kind, ListingPage, RemoteDirectory, RemoteError};
+use yard_runtime::download::{ListingPage, RemoteDirectory, RemoteEntryKind, RemoteError};
 
 /// How long a call is retried while it makes no progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,7 +97,7 @@ impl<'a> FailoverClient<'a> {
         if let Some(client) = self.client.borrow().clone() {
             return Ok(client);
         }
-        let coordinators = self.context.cluster.rosters.subscribe().borrow().members.clone();
+        let coordinators = self.context.cluster.roster_store.subscribe().borrow().members.clone();
         self.coordinator_index.set(self.coordinator_index.get() + 1);
         let coordinator =
             coordinators.get(self.coordinator_index.get() % coordinators.len().max(1));
@@ -202,13 +202,15 @@ impl RemoteDirectory for TaskOutput<'_> {
     }
 }
 
-fn name_and_kind(entry: v1::FileEntry) -> (String, Kind) {
+fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {
     let kind = match entry.kind() {
-        _ if entry.not_utf8 => Kind::NotUtf8,
-        v1::FileKind::Directory => Kind::Directory,
-        v1::FileKind::File => Kind::File { len: entry.size_bytes, executable: entry.executable },
-        v1::FileKind::Link => Kind::Link(entry.link_target),
-        v1::FileKind::Other | v1::FileKind::Unspecified => Kind::Special,
+        _ if entry.not_utf8 => RemoteEntryKind::NotUtf8,
+        v1::FileKind::Directory => RemoteEntryKind::Directory,
+        v1::FileKind::File => {
+            RemoteEntryKind::File { len: entry.size_bytes, executable: entry.executable }
+        }
+        v1::FileKind::Link => RemoteEntryKind::Link(entry.link_target),
+        v1::FileKind::Other | v1::FileKind::Unspecified => RemoteEntryKind::Special,
     };
     (entry.name, kind)
 }

@@ -19,11 +19,12 @@ use yard_agent_data::inputs::job_input_path;
 use yard_common::cause::PrepareStep;
 use yard_common::id::JobId;
 use yard_common::limits::DISK_RESERVE_PERCENT;
-use yard_common::spec::producer::output_and_path;
+use yard_common::spec::producer::split_output_and_path;
 use yard_core::launch::{InputSpec, LaunchSpec};
 use yard_proto::internal::InputPlace;
 use yard_runtime::download::{
-    DownloadError, DownloadOptions, Kind, RemoteError, Report, download, download_file, locate,
+    DownloadError, DownloadOptions, DownloadReport, RemoteEntryKind, RemoteError, download,
+    download_file, locate,
 };
 use yard_runtime::shutdown::CancellationToken;
 
@@ -84,7 +85,7 @@ async fn download_inputs(
             InputPlace { job_id: job.0, input: input.id.to_string(), ..Default::default() };
         let destination = job_input_path(shim_dir, input);
         destination.parent().map_or(Ok(()), create_readable_directory).map_err(storage_error)?;
-        let (_, path_in_output) = output_and_path(&input.path);
+        let (_, path_in_output) = split_output_and_path(&input.path);
         let source = OutputPath { client: &client, path: path_in_output };
         match source.download_all_tasks(location, &destination).await {
             Ok(report) => {
@@ -166,9 +167,9 @@ impl OutputPath<'_> {
         &self,
         location: InputPlace,
         destination: &Path,
-    ) -> Result<Report, InputProblem> {
+    ) -> Result<DownloadReport, InputProblem> {
         let sources = self.client.describe_input(&location).await?;
-        let mut total_report = Report::default();
+        let mut total_report = DownloadReport::default();
         if sources.tasks.is_empty() {
             let should_create_directory = false;
             total_report = self
@@ -218,7 +219,7 @@ impl OutputPath<'_> {
         nodes: Vec<String>,
         destination: &Path,
         should_create_directory: bool,
-    ) -> Result<Report, InputProblem> {
+    ) -> Result<DownloadReport, InputProblem> {
         if nodes.is_empty() {
             return Err(InputProblem::Absent("it never ran on a node".into()));
         }
@@ -236,7 +237,7 @@ impl OutputPath<'_> {
             .parent()
             .map(|parent| disk::free_above_reserve(parent, DISK_RESERVE_PERCENT));
         let options = DownloadOptions { is_job_input: true, free_bytes };
-        if entry.kind != Kind::Directory {
+        if entry.kind != RemoteEntryKind::Directory {
             let mut destination = destination.to_path_buf();
             if should_create_directory {
                 create_readable_directory(&destination)
@@ -244,7 +245,7 @@ impl OutputPath<'_> {
                 destination.push(Path::new(self.path).file_name().unwrap_or_default());
             }
             download_file(&output, &entry, &destination, options).await?;
-            return Ok(Report { files: 1, ..Report::default() });
+            return Ok(DownloadReport { files: 1, ..DownloadReport::default() });
         }
         let report = download(&output, &entry, destination, options).await?;
         match report.missing.len() {

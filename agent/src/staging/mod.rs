@@ -69,7 +69,7 @@ pub(crate) struct StageContext {
     pub(crate) node_name: String,
     pub(crate) paths: Paths,
     /// The path of the agent's own executable.
-    pub(crate) program: PathBuf,
+    pub(crate) agent_executable: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) code_cache: Arc<CodeCache>,

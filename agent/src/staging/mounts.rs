@@ -120,7 +120,13 @@ impl Stage for MountsStage {
             for bind in binds.mounts.iter().rev() {
                 if let BindSource::Volume(directory) = &bind.source {
                     let is_unresponsive = staged.context.volumes.is_unresponsive(directory);
-                    release(&staged.context.program, directory, &consumer, is_unresponsive).await;
+                    release(
+                        &staged.context.agent_executable,
+                        directory,
+                        &consumer,
+                        is_unresponsive,
+                    )
+                    .await;
                 }
             }
         })
@@ -130,7 +136,7 @@ impl Stage for MountsStage {
 /// Flushes a volume. Returns the reasons why some of the job's writes may not have reached the
 /// server.
 async fn flush_volume(staged: &StagedAssignment, directory: &str) -> Vec<String> {
-    let flush_result = flush(&staged.context.program, directory).await;
+    let flush_result = flush(&staged.context.agent_executable, directory).await;
     let mut errors = client_errors(directory, &assignment_tag(staged.shim_input.id));
     errors.retain(|error| !error.is_retried() || flush_result.is_err());
     let mut losses: Vec<String> = errors.iter().map(describe_error).collect();
@@ -224,7 +230,8 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
     let write_result = std::fs::write(staged.shim_dir.join(BIND_LIST_FILE), bytes);
     write_result.map_err(|error| format!("cannot record the job's mounts: {error}"))?;
     for (target, request) in mount_requests {
-        let mount_result = staged.context.volumes.mount(&staged.context.program, &request).await;
+        let mount_result =
+            staged.context.volumes.mount(&staged.context.agent_executable, &request).await;
         mount_result.map_err(|failure| {
             let reason = format!("mounts: {target}: {}", failure.reason);
             MountFailure { reason, ..failure }

@@ -4,7 +4,7 @@
 //! While no coordinator is reachable, the attempt's completion is delayed, at most until the save
 //! deadline. The [`super::copy_queue`] retries the copies that are still missing then.
 
-use super::collect::{new_record, truncate_note};
+use super::collect::{new_record, truncate_for_record};
 use super::copy_queue::AttemptKey;
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::cluster::link;
@@ -27,7 +27,7 @@ use tonic::{Code, Status};
 use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::output_record::{DeclaredOutput, OutputRecord};
 use yard_agent_base::output_size::{DirectorySize, directory_size};
-use yard_agent_data::outputs::kept_outputs;
+use yard_agent_data::outputs::cluster_stored_outputs;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::launch::LaunchSpec;
@@ -67,7 +67,7 @@ impl Stage for OutputCopyStage {
     }
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
-        kept_outputs(launch).next().is_some()
+        cluster_stored_outputs(launch).next().is_some()
     }
 
     /// The caller drops this future at the save deadline.
@@ -138,7 +138,7 @@ async fn copy_output(
     record: &OutputRecord,
     output: &mut DeclaredOutput,
 ) -> CopyOutcome {
-    let coordinators = context.cluster.rosters.subscribe().borrow().members.clone();
+    let coordinators = context.cluster.roster_store.subscribe().borrow().members.clone();
     let required_copies = coordinators.len().clamp(1, REPLICA_COUNT);
     output
         .coordinators_with_copy
@@ -152,7 +152,7 @@ async fn copy_output(
     let archive = match archive_result.unwrap_or_else(|_| Err("reading it took too long".into())) {
         Ok(archive) => Arc::new(archive),
         Err(cause) => {
-            output.copy_error = truncate_note(&cause);
+            output.copy_error = truncate_for_record(&cause);
             return CopyOutcome::RetryLater;
         }
     };
@@ -190,7 +190,7 @@ async fn copy_output(
                 let (failure_outcome, problem) = classify_failure(&status);
                 if failure_outcome <= outcome {
                     outcome = failure_outcome;
-                    output.copy_error = truncate_note(&problem);
+                    output.copy_error = truncate_for_record(&problem);
                 }
             }
         }
@@ -244,7 +244,7 @@ async fn write_archive(
     let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR);
     let file = File::from(file.map_err(|errno| describe_error(errno.into()))?);
     let _ = std::fs::remove_file(&path);
-    let mut command = Command::new(&context.program);
+    let mut command = Command::new(&context.agent_executable);
     let account = encode_account_argument(login.unwrap_or_default(), &context.dropped_groups);
     command.arg("pack").arg(account).arg(directory).current_dir("/").env_clear();
     command

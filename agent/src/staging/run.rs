@@ -30,7 +30,7 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let paths = context.paths.clone();
-    let agent_executable = context.program.clone();
+    let agent_executable = context.agent_executable.clone();
     let mut runner = StageRunner {
         context,
         tokio_tasks: JoinSet::new(),

@@ -48,7 +48,8 @@ impl Stage for SecretsStage {
 
 async fn store_secrets(staged: &StagedAssignment) -> Result<(), StartFailure> {
     let secret_failure = |reason: String| StartFailure { step: PrepareStep::Secret, reason };
-    let directory = SecretDirectory::of(staged.context.paths.root(), staged.shim_input.id);
+    let directory =
+        SecretDirectory::for_assignment(staged.context.paths.root(), staged.shim_input.id);
     let directory = directory.ok_or_else(|| secret_failure(NO_TMPFS_MESSAGE.into()))?;
     let Secrets(mut secrets) = fetch_all(staged, PrepareStep::Secret).await?;
     // The job must not see the credentials of its volumes or its image.

@@ -58,7 +58,7 @@ const PROBE_KILL_TIMEOUT: Duration = Duration::from_secs(600);
 const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
 /// The consumer name under which the watcher mounts a volume to probe it. It equals no assignment's
 /// tag.
-const WATCHER_TAG: &str = "watcher";
+const WATCHER_CONSUMER: &str = "watcher";
 
 /// The last mount request for a volume. It contains credentials, so it is never written to disk.
 struct LastMount {
@@ -151,7 +151,7 @@ struct WatchedVolume {
     uses: VolumeUses,
     server: VolumeServer,
     /// When the volume's problem last started or cleared.
-    since_wall_ms: u64,
+    problem_changed_wall_ms: u64,
     /// When the next probe is due; during a probe, when that probe times out.
     probe_due_at: Instant,
     is_probing: bool,
@@ -164,7 +164,7 @@ struct WatchedVolume {
 pub(crate) struct WatcherContext {
     pub(crate) node_name: String,
     pub(crate) paths: Paths,
-    pub(crate) program: PathBuf,
+    pub(crate) yard_executable: PathBuf,
     pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) cluster: Arc<Cluster>,
@@ -327,7 +327,7 @@ impl Watcher {
             active_probe_count += 1;
             volume.is_probing = true;
             volume.probe_due_at = now + PROBE_TIMEOUT;
-            let yard_executable = self.context.program.clone();
+            let yard_executable = self.context.yard_executable.clone();
             let directory = directory.clone();
             let request = last_mount.map(|last_mount| last_mount.request.clone());
             match request.filter(|_| volume.uses.is_empty()) {
@@ -360,7 +360,7 @@ impl Watcher {
         self.key_refresh_due_at = now + KEY_REFRESH_INTERVAL.max(interval_min);
         if !mounts.is_empty() {
             let cluster = self.context.cluster.clone();
-            let yard_executable = self.context.program.clone();
+            let yard_executable = self.context.yard_executable.clone();
             self.key_refresh_task
                 .spawn(async move { keys::refresh(&cluster, &yard_executable, mounts).await });
         }
@@ -373,7 +373,7 @@ impl Watcher {
             if volume.notices.record_rotation(rotation, assignments)
                 && volume.server.problem().is_none()
             {
-                volume.since_wall_ms = wall_ms();
+                volume.problem_changed_wall_ms = wall_ms();
             }
         }
     }
@@ -430,7 +430,7 @@ impl Watcher {
                     continue;
                 }
                 self.aborted_mounts.insert((directory.clone(), *id));
-                let yard_executable = self.context.program.clone();
+                let yard_executable = self.context.yard_executable.clone();
                 let directory = directory.clone();
                 let assignment_tag = assignment_tag(*id);
                 let is_unresponsive = true;
@@ -468,7 +468,7 @@ impl WatchedVolume {
             spec,
             uses,
             server: VolumeServer::new(),
-            since_wall_ms: wall_ms(),
+            problem_changed_wall_ms: wall_ms(),
             probe_due_at: Instant::now() + SCAN_INTERVAL,
             is_probing: false,
             unused_since: None,
@@ -510,7 +510,7 @@ impl WatchedVolume {
     fn record_probe(&mut self, outcome: ProbeOutcome, now: Instant) {
         let is_used = !self.uses.is_empty();
         if self.server.record_probe(outcome, is_used, now) {
-            self.since_wall_ms = wall_ms();
+            self.problem_changed_wall_ms = wall_ms();
         }
     }
 
@@ -524,7 +524,7 @@ impl WatchedVolume {
             &self.spec,
             &self.uses,
             &self.server,
-            self.since_wall_ms,
+            self.problem_changed_wall_ms,
             node_name,
             job_id_of,
         );
@@ -611,7 +611,7 @@ async fn probe(yard_executable: &Path, directory: &str) -> ProbeOutcome {
 
 /// Probes an unused volume by mounting it, and then releases it.
 async fn probe_by_mounting(yard_executable: &Path, request: HelperRequest) -> ProbeOutcome {
-    let request = HelperRequest { consumer: WATCHER_TAG.into(), ..request };
+    let request = HelperRequest { consumer: WATCHER_CONSUMER.into(), ..request };
     let outcome = match mount(yard_executable, &request).await {
         Some(Ok(())) => match probe(yard_executable, &request.directory).await {
             // The mount succeeded, so the server responds.
@@ -623,7 +623,7 @@ async fn probe_by_mounting(yard_executable: &Path, request: HelperRequest) -> Pr
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
     let is_unresponsive = outcome == ProbeOutcome::NoResponse;
-    release(yard_executable, &request.directory, WATCHER_TAG, is_unresponsive).await;
+    release(yard_executable, &request.directory, WATCHER_CONSUMER, is_unresponsive).await;
     outcome
 }
 

@@ -29,7 +29,7 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
     // SAFETY: the child neither allocates nor locks, and never returns.
     let child_pid = unsafe { libc::fork() };
     if child_pid == 0 {
-        copy_and_exit(&paths, write_end.as_raw_fd());
+        copy_files_and_exit(&paths, write_end.as_raw_fd());
     }
     drop(write_end);
     let mut pipe = File::from(read_end);
@@ -61,7 +61,7 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
 }
 
 /// Runs in the child: writes one record, padded with zeros, for each file.
-fn copy_and_exit(paths: &[CString], pipe: RawFd) -> ! {
+fn copy_files_and_exit(paths: &[CString], pipe: RawFd) -> ! {
     for path in paths {
         let mut record = [0u8; RECORD_BYTES];
         // SAFETY: the path ends with NUL, and the lengths are those of the buffer. If the file

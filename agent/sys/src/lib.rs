@@ -116,9 +116,9 @@ pub fn poll_child(pid: Option<i32>, should_reap: bool) -> io::Result<WaitResult>
 pub fn become_user(identity: &Identity) -> io::Result<()> {
     let Identity { uid, gid, groups } = identity;
     let is_privileged = false;
+    let credentials = Some((*uid, *gid, &groups[..]));
     // SAFETY: the process has one thread, and the list outlives the call.
-    let has_switched =
-        unsafe { start::child::become_user(Some((*uid, *gid, groups)), is_privileged) };
+    let has_switched = unsafe { start::child::become_user(credentials, is_privileged) };
     if has_switched { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 

@@ -47,9 +47,9 @@ pub(crate) unsafe fn spawn<T>(
 ) -> Result<libc::pid_t, Errno> {
     match cgroup {
         // SAFETY: guaranteed by the caller of this function.
-        Some(cgroup) => unsafe { in_cgroup(cgroup, stack, child_entry, argument) },
+        Some(cgroup) => unsafe { spawn_in_cgroup(cgroup, stack, child_entry, argument) },
         // SAFETY: guaranteed by the caller of this function.
-        None => unsafe { in_current_cgroup(stack, child_entry, argument) },
+        None => unsafe { spawn_in_current_cgroup(stack, child_entry, argument) },
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) unsafe fn spawn<T>(
 /// # Safety
 /// See [`spawn`].
 // SAFETY: callers must meet the requirements above.
-unsafe fn in_current_cgroup<T>(
+unsafe fn spawn_in_current_cgroup<T>(
     stack: &mut Stack,
     child_entry: ChildEntry<T>,
     argument: &T,
@@ -71,9 +71,9 @@ unsafe fn in_current_cgroup<T>(
     }
     let mut call = Call(child_entry, argument);
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
+    let stack_end = stack.end_address();
     // SAFETY: the stack grows down from its end. The caller guarantees the rest.
-    let pid =
-        unsafe { libc::clone(trampoline::<T>, stack.end_address(), flags, (&raw mut call).cast()) };
+    let pid = unsafe { libc::clone(trampoline::<T>, stack_end, flags, (&raw mut call).cast()) };
     Errno::result(pid)
 }
 
@@ -84,7 +84,7 @@ unsafe fn in_current_cgroup<T>(
 /// See [`spawn`].
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 // SAFETY: callers must meet the requirements above.
-unsafe fn in_cgroup<T>(
+unsafe fn spawn_in_cgroup<T>(
     cgroup: RawFd,
     stack: &mut Stack,
     child: ChildEntry<T>,
@@ -149,7 +149,7 @@ unsafe fn in_cgroup<T>(
 /// See [`spawn`].
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 // SAFETY: callers must meet the requirements above.
-unsafe fn in_cgroup<T>(
+unsafe fn spawn_in_cgroup<T>(
     _: RawFd,
     _: &mut Stack,
     _: ChildEntry<T>,

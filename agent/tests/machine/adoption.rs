@@ -43,7 +43,7 @@ pub(crate) fn find_shim_pid(data_dir: &Path, allocation: u64) -> i32 {
 
 /// The agent is killed during each task of a chain, and its successor continues the chain.
 #[test]
-fn agents_may_die_after_any_report() {
+fn a_chain_continues_after_its_agent_is_killed_during_each_task() {
     let data_dir = DataDirectory::new();
     // Each task waits until a file with this prefix and its index exists.
     let gate_prefix = data_dir.path().join("gate");
@@ -98,7 +98,7 @@ fn agents_may_die_after_any_report() {
 
 /// The agent is killed right after it receives a desired set, at various stages of the start.
 #[test]
-fn agents_may_die_in_the_middle_of_a_start() {
+fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
     let data_dir = DataDirectory::new();
     let mut reports = ReportLog::default();
     for round in 1..=20u64 {

@@ -29,7 +29,7 @@ async fn next_check(check_rx: &mut Receiver<HealthCheckRequest>) -> HealthCheckR
 }
 
 /// Waits for the request to check the node before an assignment starts. Returns that assignment.
-async fn next_check_before_start(check_rx: &mut Receiver<HealthCheckRequest>) -> AssignmentId {
+async fn next_preflight_check(check_rx: &mut Receiver<HealthCheckRequest>) -> AssignmentId {
     match next_check(check_rx).await {
         HealthCheckRequest::Preflight(request) => request.id,
         other => panic!("{other:?}"),
@@ -40,16 +40,16 @@ async fn next_check_before_start(check_rx: &mut Receiver<HealthCheckRequest>) ->
 async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
     let (mut old_node, mut check_rx) = start_checking_node(DataDirectory::new()).await;
     old_node.start_job(1, "command: 'echo here'").await;
-    assert_eq!(next_check_before_start(&mut check_rx).await, assignment_id(1));
+    assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
     // Restart twice: the pending check must survive both restarts.
     let (old_node, mut check_rx) = start_checking_node(data_dir).await;
-    assert_eq!(next_check_before_start(&mut check_rx).await, assignment_id(1));
+    assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
     let (mut new_node, mut check_rx) = start_checking_node(data_dir).await;
-    assert_eq!(next_check_before_start(&mut check_rx).await, assignment_id(1));
+    assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     let (_, statuses) = new_node.driver.statuses().await.unwrap();
     assert!(
         statuses.iter().all(|status| !status.is_shim_connected && status.started_count == 0),
@@ -69,11 +69,11 @@ async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
 async fn a_job_that_fails_its_check_after_a_restart_never_starts() {
     let (mut old_node, mut check_rx) = start_checking_node(DataDirectory::new()).await;
     old_node.start_job(1, "command: 'echo here'").await;
-    next_check_before_start(&mut check_rx).await;
+    next_preflight_check(&mut check_rx).await;
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
     let (mut new_node, mut check_rx) = start_checking_node(data_dir).await;
-    next_check_before_start(&mut check_rx).await;
+    next_preflight_check(&mut check_rx).await;
     let failure =
         yard_agent::driver::StartFailure { step: PrepareStep::NodeCheck, reason: "no".into() };
     new_node.driver.report_preflight_result(assignment_id(1), Err(failure)).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_job_that_fails_its_check_after_a_restart_never_starts() {
 async fn the_node_is_checked_once_after_failures_and_not_after_a_stop() {
     let (mut node, mut check_rx) = start_checking_node(DataDirectory::new()).await;
     node.start_job(1, "command: 'exec sleep 1000'").await;
-    assert_eq!(next_check_before_start(&mut check_rx).await, assignment_id(1));
+    assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     node.driver.report_preflight_result(assignment_id(1), Ok(())).await.unwrap();
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
@@ -99,7 +99,7 @@ async fn the_node_is_checked_once_after_failures_and_not_after_a_stop() {
     for allocation in [2, 3] {
         node.start_job(allocation, "command: 'exit 3'").await;
         assert_eq!(
-            next_check_before_start(&mut check_rx).await,
+            next_preflight_check(&mut check_rx).await,
             assignment_id(allocation),
             "no other check is pending"
         );

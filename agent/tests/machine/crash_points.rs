@@ -114,7 +114,9 @@ fn run_with_injected_kill(
         let _tracer = Tracer::attach(&traced_threads(&agent), syscall, nth);
         agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
-        if !agent.wait_until_or_death(&mut reports, |reports| reports.is_reaped(assignment_id(1))) {
+        if !agent
+            .wait_until_or_agent_exit(&mut reports, |reports| reports.is_reaped(assignment_id(1)))
+        {
             agent.kill();
             agent = AgentProcess::start(data_dir.path());
             agent.grant_lease(ONE_HOUR_MS);
@@ -141,7 +143,7 @@ fn kill_points(syscall_counts: &[(&'static str, u32)]) -> Vec<(&'static str, u32
 }
 
 #[test]
-fn agents_may_die_between_any_two_steps_as_root() {
+fn a_job_runs_exactly_once_wherever_its_agent_is_killed_as_root() {
     let syscall_counts =
         [("fdatasync", 3), ("mkdir", 1), ("rename", 2), ("sendmsg", 1), ("write", 6)];
     for ((syscall, nth), (command, expected_cause)) in
@@ -154,7 +156,7 @@ fn agents_may_die_between_any_two_steps_as_root() {
 }
 
 #[test]
-fn shims_may_die_between_any_two_steps_as_root() {
+fn a_job_runs_at_most_once_wherever_its_shim_is_killed_as_root() {
     let syscall_counts = [
         ("read", 2),
         ("socket", 1),

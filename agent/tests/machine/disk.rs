@@ -80,7 +80,7 @@ impl Drop for SmallDisk<'_> {
 }
 
 #[tokio::test]
-async fn nothing_new_starts_on_a_disk_that_is_nearly_full_as_root() {
+async fn no_job_starts_on_a_nearly_full_disk_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mount_point = tempfile::tempdir().unwrap();
     let _disk = SmallDisk::mount_32_mib(mount_point.path());

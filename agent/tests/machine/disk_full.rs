@@ -64,7 +64,7 @@ fn open_gate(gate_dir: &Path, allocation: u64) {
     File::create(gate_dir.join(allocation.to_string())).unwrap();
 }
 
-fn check_full_disk(resource: DiskResource) {
+fn assert_running_jobs_survive_full_disk(resource: DiskResource) {
     let mount_point = tempfile::tempdir().unwrap();
     let gate_dir = tempfile::tempdir().unwrap();
     let gate_dir = gate_dir.path();
@@ -137,13 +137,13 @@ fn check_full_disk(resource: DiskResource) {
 #[test]
 fn running_jobs_survive_a_disk_without_free_bytes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    check_full_disk(DiskResource::Bytes);
+    assert_running_jobs_survive_full_disk(DiskResource::Bytes);
 }
 
 #[test]
 fn running_jobs_survive_a_disk_without_free_inodes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    check_full_disk(DiskResource::Inodes);
+    assert_running_jobs_survive_full_disk(DiskResource::Inodes);
 }
 
 /// Some file systems need free space even to overwrite a file.

@@ -72,7 +72,7 @@ async fn each_task_of_a_chain_has_its_own_index_attempt_and_exit_code() {
 }
 
 #[tokio::test]
-async fn the_tail_of_a_chain_is_recalled() {
+async fn recalled_tasks_of_a_chain_never_start() {
     let mut node = TestNode::start().await;
     let directory = tempfile::tempdir().unwrap();
     let gate_file = directory.path().join("gate");

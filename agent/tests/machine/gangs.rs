@@ -141,7 +141,7 @@ async fn torch_ranks_get_the_same_rendezvous_address() {
 /// A rendezvous port is this number plus the allocation's id.
 const RENDEZVOUS_PORT_BASE: u16 = 20_000;
 /// An allocation whose rendezvous port, 27777, no other test uses.
-const BLOCKED_ALLOCATION: u64 = 7_777;
+const PORT_TEST_ALLOCATION: u64 = 7_777;
 
 #[tokio::test]
 async fn a_port_in_use_is_not_blamed_on_the_job() {
@@ -149,7 +149,7 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     let mut node = TestNode::start().await;
     // A single-node gang switches to another port.
     let yaml = "launch: torch\ncommand: echo $MASTER_PORT";
-    assert_eq!(node.run_to_exit(BLOCKED_ALLOCATION, yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(PORT_TEST_ALLOCATION, yaml).await, ExitCause::Exited(0));
     let port: u16 =
         node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     assert!(port > 27_777, "{port}");
@@ -157,13 +157,13 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
     let job_assignment = first_of_two_nodes(yaml);
-    let entry = desired_entry(BLOCKED_ALLOCATION, single_task(), DesiredPhase::Run);
+    let entry = desired_entry(PORT_TEST_ALLOCATION, single_task(), DesiredPhase::Run);
     nodes[0]
-        .send_desired(vec![entry], vec![(assignment_id(BLOCKED_ALLOCATION), job_assignment)])
+        .send_desired(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), job_assignment)])
         .await;
-    nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(BLOCKED_ALLOCATION))).await;
+    nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(PORT_TEST_ALLOCATION))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    assert_eq!(nodes[0].report_log.exit_causes(assignment_id(BLOCKED_ALLOCATION)), [cause]);
+    assert_eq!(nodes[0].report_log.exit_causes(assignment_id(PORT_TEST_ALLOCATION)), [cause]);
     assert_eq!(cause.fault(), Fault::Infra);
     let stderr = nodes[0].read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(stderr.starts_with("rendezvous port 27777 is in use"), "{stderr}");
@@ -182,7 +182,7 @@ async fn a_port_that_is_taken_after_the_start_is_not_blamed_on_the_job() {
             "launch: torch\ncommand: 'while [ ! -e {} ]; do sleep 0.1; done; {exit_command}'",
             gate_file.display()
         );
-        let allocation = BLOCKED_ALLOCATION + case_number;
+        let allocation = PORT_TEST_ALLOCATION + case_number;
         node.start_job(allocation, &yaml).await;
         node.wait_until(|reports| reports.started_count(assignment_id(allocation)) == 1).await;
         let port = RENDEZVOUS_PORT_BASE + u16::try_from(allocation).unwrap();
@@ -199,7 +199,7 @@ async fn a_port_that_is_taken_after_the_start_is_not_blamed_on_the_job() {
     }
     // If the port is free, the failing rank is to blame.
     assert_eq!(
-        node.run_to_exit(BLOCKED_ALLOCATION + 3, "launch: torch\ncommand: exit 1").await,
+        node.run_to_exit(PORT_TEST_ALLOCATION + 3, "launch: torch\ncommand: exit 1").await,
         ExitCause::Exited(1)
     );
 }
@@ -306,7 +306,7 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
 }
 
 #[tokio::test]
-async fn mpi_without_agent_links_fails_as_a_user_fault() {
+async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     let mut node = TestNode::start().await;
     let job_assignment = first_of_two_nodes("nodes: 2\nlaunch: mpi\ncommand: 'true'");
     node.send_desired(

@@ -288,13 +288,13 @@ async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
 fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
     let data_dir = DataDirectory::new();
     require_cgroups(data_dir.path(), &[]);
-    check_cleanup_after_cgroup_change(&data_dir, "none");
+    assert_cleanup_after_cgroup_change(&data_dir, "none");
     let data_dir = DataDirectory::new();
     let old_cgroup = format!("{}-before", test_cgroup_name(data_dir.path()));
-    check_cleanup_after_cgroup_change(&data_dir, &old_cgroup);
+    assert_cleanup_after_cgroup_change(&data_dir, &old_cgroup);
     eventually("the old cgroups are removed", || {
         let cgroups = CgroupSupport::detect(&old_cgroup);
-        cgroups.remove();
+        cgroups.remove_roots();
         cgroups
             .v2_root
             .iter()
@@ -305,7 +305,7 @@ fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
 
 /// Starts a job under `old_cgroup`, and checks that an agent with another cgroup kills the job's
 /// processes when their shim dies.
-fn check_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str) {
+fn assert_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str) {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), old_cgroup);
     agent.grant_lease(ONE_HOUR_MS);

@@ -562,7 +562,7 @@ impl AgentProcess {
 
     /// Like [`AgentProcess::wait_until`], but also stops if the agent exits. Returns whether the
     /// condition holds.
-    pub(crate) fn wait_until_or_death(
+    pub(crate) fn wait_until_or_agent_exit(
         &mut self,
         report_log: &mut ReportLog,
         condition: impl Fn(&ReportLog) -> bool,

@@ -13,12 +13,12 @@ use yard_core::agent::DesiredPhase;
 
 /// A shell script that starts an agent with open files, ignored signals, an unusual umask and a
 /// raised priority.
-const UNUSUAL_AGENT_SETUP: &str = "\
+const UNUSUAL_AGENT_SETUP_SCRIPT: &str = "\
     exec 7</etc/passwd 8</dev/null; trap '' INT HUP USR1; umask 077; \
     ulimit -c 4096; cd /usr; SECRET=x; export SECRET; exec nice -n -5 \"$@\"";
 
 /// A shell script that prints every attribute that a process inherits.
-const PRINT_INHERITED_STATE: &str = "\
+const PRINT_INHERITED_STATE_SCRIPT: &str = "\
     at=/proc/self/fd; for f in $at/*; do n=${f##*/}; [ -e $at/$n ] && echo fd $n; \
     done; cat /proc/self/status; echo oom $(cat /proc/self/oom_score_adj); \
     echo nice $(nice); echo umask $(umask); echo core $(ulimit -c); \
@@ -32,13 +32,13 @@ fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
     let cgroup_name = test_cgroup_name(data_dir.path());
     let mut command = Command::new("/bin/sh");
     command
-        .args(["-c", UNUSUAL_AGENT_SETUP, "sh", TEST_EXECUTABLE, "agent"])
+        .args(["-c", UNUSUAL_AGENT_SETUP_SCRIPT, "sh", TEST_EXECUTABLE, "agent"])
         .arg(data_dir.path())
         .arg(cgroup_name);
     let mut agent = AgentProcess::spawn(&mut command);
     let mut job_assignment = assignment_from_yaml(&format!(
         "command: \"{}\"",
-        PRINT_INHERITED_STATE.replace('"', "\\\"")
+        PRINT_INHERITED_STATE_SCRIPT.replace('"', "\\\"")
     ));
     job_assignment.login = Some("nobody".into());
     agent.grant_lease(ONE_HOUR_MS);

@@ -95,7 +95,7 @@ impl RunningJob {
         RunningJob { node, _scripts_dir: scripts_dir }
     }
 
-    fn output(&self, kind: StreamKind) -> String {
+    fn read_log(&self, kind: StreamKind) -> String {
         self.node.read_log(FIRST_TASK, WriterId::Rank(0), kind)
     }
 
@@ -120,8 +120,8 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
     let run_case = async |(command, expected_stdout): (&str, &str)| {
         let mut job = RunningJob::start(command, CHECKPOINT_YAML).await;
         assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0), "{command}");
-        assert_eq!(job.output(StreamKind::Stdout), expected_stdout, "{command}");
-        assert!(!job.output(StreamKind::Stderr).contains("terminated"), "{command}");
+        assert_eq!(job.read_log(StreamKind::Stdout), expected_stdout, "{command}");
+        assert!(!job.read_log(StreamKind::Stderr).contains("terminated"), "{command}");
     };
     futures_util::future::join_all(cases.map(run_case)).await;
 }
@@ -132,7 +132,7 @@ async fn a_checkpoint_signal_without_a_handler_is_reported_and_kills_nothing() {
     let mut job = RunningJob::start(command, CHECKPOINT_YAML).await;
     assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0));
     let warning = "no process of the job handles checkpoint.signal (USR1)";
-    assert!(job.output(StreamKind::Stderr).contains(&format!("yard: {warning}")));
+    assert!(job.read_log(StreamKind::Stderr).contains(&format!("yard: {warning}")));
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn a_trap_that_forwards_a_fatal_checkpoint_signal_is_reported() {
         RunningJob::start("sleep 1000 & trap 'kill -USR1 $!' USR1; wait $!", CHECKPOINT_YAML).await;
     // A shell reports a child that a signal killed as 128 plus the signal's number.
     assert_eq!(job.wait_for_exit().await, ExitCause::Exited(128 + nix::libc::SIGUSR1));
-    let stderr = job.output(StreamKind::Stderr);
+    let stderr = job.read_log(StreamKind::Stderr);
     assert!(stderr.contains("yard: the checkpoint request terminated the job"), "{stderr}");
 }
 
@@ -160,13 +160,13 @@ async fn workers_receive_the_stop_signal_and_have_time_to_save() {
         let mut job = RunningJob::start(command, extra_yaml).await;
         let startup_output = "on\n".repeat(worker_count);
         eventually("the handlers are installed", || {
-            job.output(StreamKind::Stdout) == startup_output
+            job.read_log(StreamKind::Stdout) == startup_output
         });
         let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: ONE_HOUR_MS };
         job.node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
         assert_eq!(job.wait_for_exit().await, ExitCause::Cancelled, "{command}");
         assert_eq!(
-            job.output(StreamKind::Stdout),
+            job.read_log(StreamKind::Stdout),
             startup_output + &"saved\n".repeat(worker_count),
             "{command} {extra_yaml}"
         );

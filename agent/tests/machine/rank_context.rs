@@ -15,7 +15,7 @@ use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 #[tokio::test]
-async fn a_rank_has_its_job_variables_and_none_of_the_agent() {
+async fn a_rank_has_the_job_variables_but_not_the_agent_environment() {
     let mut node = TestNode::start().await;
     let mut job_assignment = assignment_from_yaml(
         "name: digits\nranks_per_node: 2\ncommand: [env]\nenv: {LR: '0.1', LANG: de}\n\

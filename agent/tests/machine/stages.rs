@@ -50,7 +50,7 @@ async fn complete_save_request(node: &mut TestNode, requests: &mut Receiver<Stag
 }
 
 #[tokio::test]
-async fn a_job_runs_after_staging_and_is_removed_after_its_release() {
+async fn a_job_runs_after_staging_and_is_removed_after_its_data_is_released() {
     let (mut old_node, mut requests) = start_staging_node(DataDirectory::new()).await;
     old_node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));

@@ -163,7 +163,7 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
 }
 
 #[tokio::test]
-async fn nothing_starts_without_the_lease() {
+async fn no_rank_starts_without_a_lease() {
     let data_dir = DataDirectory::new();
     let cgroups = crate::machine::harness::detect_cgroups(data_dir.path());
     let options = crate::machine::harness::driver_options(data_dir.path(), "n1", cgroups);

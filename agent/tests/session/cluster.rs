@@ -47,14 +47,14 @@ impl FakeCluster {
         let trust = authority.trust().clone();
         let shared = SharedState {
             authority,
-            members: Vec::new(),
+            coordinators: Vec::new(),
             unused_tokens: BTreeMap::new(),
             node_ids: BTreeMap::new(),
             maintenance_calls: Vec::new(),
             join_replies_to_drop: 0,
             certificate_lifetime_ms: LONG_CERTIFICATE_LIFETIME_MS,
             clock_ahead_ms: 0,
-            members_in_join_reply: usize::MAX,
+            coordinators_in_join_reply: usize::MAX,
         };
         let shared = Arc::new(Mutex::new(shared));
         let (events_tx, events) = mpsc::unbounded_channel();
@@ -77,7 +77,7 @@ impl FakeCluster {
             let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
             let incoming = Incoming::bind(any_port, tls).await.unwrap();
             let address = incoming.local_addr().unwrap().to_string();
-            shared.lock().unwrap().members.push((id, address));
+            shared.lock().unwrap().coordinators.push((id, address));
             let behavior = Arc::new(Mutex::new(Behavior::default()));
             behaviors.insert(id, behavior.clone());
             let coordinator = FakeCoordinator {
@@ -105,7 +105,8 @@ impl FakeCluster {
 
     pub(crate) fn address(&self, coordinator_id: u64) -> String {
         let shared = self.shared.lock().unwrap();
-        let (_, address) = shared.members.iter().find(|(id, _)| *id == coordinator_id).unwrap();
+        let (_, address) =
+            shared.coordinators.iter().find(|(id, _)| *id == coordinator_id).unwrap();
         address.clone()
     }
 

@@ -80,7 +80,7 @@ pub(crate) struct MaintenanceCall {
 pub(crate) struct SharedState {
     pub(crate) authority: Authority,
     /// The coordinators' ids and addresses.
-    pub(crate) members: Vec<(u64, String)>,
+    pub(crate) coordinators: Vec<(u64, String)>,
     /// The SHA-256 of the secret of each unused join token.
     pub(crate) unused_tokens: BTreeMap<TokenId, [u8; 32]>,
     /// Node ids, by the join request that created them.
@@ -94,7 +94,7 @@ pub(crate) struct SharedState {
     /// How far the clock that signs certificates is ahead.
     pub(crate) clock_ahead_ms: u64,
     /// How many coordinators a join reply lists. The leader announces the others.
-    pub(crate) members_in_join_reply: usize,
+    pub(crate) coordinators_in_join_reply: usize,
 }
 
 /// The behavior of one coordinator, which the test sets.
@@ -147,7 +147,7 @@ impl FakeCoordinator {
             address: address.clone(),
         };
         Members {
-            members: shared.members.iter().take(count).map(to_address).collect(),
+            members: shared.coordinators.iter().take(count).map(to_address).collect(),
             index: log_index,
         }
     }
@@ -303,7 +303,7 @@ impl AgentService for FakeCoordinator {
                 return Err(Status::unavailable("the answer got lost"));
             }
         }
-        let coordinator_count = self.shared.lock().unwrap().members_in_join_reply;
+        let coordinator_count = self.shared.lock().unwrap().coordinators_in_join_reply;
         let cluster_id = self.shared.lock().unwrap().authority.trust().cluster();
         let membership_log_index = 1;
         Ok(Response::new(JoinResponse {
@@ -330,7 +330,7 @@ impl AgentService for FakeCoordinator {
         if self.behavior.lock().unwrap().ignores_renewals {
             return std::future::pending().await;
         }
-        let coordinators = self.shared.lock().unwrap().members.clone();
+        let coordinators = self.shared.lock().unwrap().coordinators.clone();
         let voters = coordinators.iter().map(|(id, _)| MemberId(*id));
         let ack = RenewalAck {
             member: MemberId(self.id),
@@ -365,7 +365,7 @@ impl AgentService for FakeCoordinator {
         let (control_tx, control_rx) = mpsc::channel(64);
         let leader_id = self.behavior.lock().unwrap().leader_id;
         if let Some(leader_id) = leader_id {
-            let coordinators = self.shared.lock().unwrap().members.clone();
+            let coordinators = self.shared.lock().unwrap().coordinators.clone();
             let (member_id, address) =
                 coordinators.into_iter().find(|(id, _)| *id == leader_id).unwrap();
             let leader = Some(MemberAddress { member_id, address });

@@ -48,7 +48,7 @@ async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(3).await;
     // The join reply names one coordinator, and the leader announces the others.
-    cluster.shared.lock().unwrap().members_in_join_reply = 1;
+    cluster.shared.lock().unwrap().coordinators_in_join_reply = 1;
     cluster.behaviors[&2].lock().unwrap().ignores_renewals = true;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;

@@ -84,7 +84,7 @@ pub(crate) fn agent_options(data_dir: &DataDirectory) -> Options {
     let mut options = Options::new(data_dir.path().into(), TEST_EXECUTABLE.into());
     options.fake_gpu_count = Some(2);
     options.address = Some("127.0.0.1".into());
-    options.cgroup = Some("none".into());
+    options.cgroup_name_override = Some("none".into());
     options.listen_address = None;
     // Jobs run as the user who runs the tests.
     options.root_logins = vec!["root".into()];

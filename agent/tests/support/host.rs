@@ -1,7 +1,7 @@
 //! The executable that tests run as the shim, as the replacement for `ssh`, and as a killable
 //! agent.
 //!
-//! With the arguments `agent DATA_DIR CGROUP`, it reads one command per line from standard input
+//! With the arguments `agent DATA_DIR READERS_CGROUP`, it reads one command per line from standard input
 //! (`desired`, `lease` or `acknowledged`), and prints each report as a line of hex-encoded CBOR.
 #![forbid(unsafe_code)]
 

@@ -12,18 +12,18 @@ use yard_runtime::config::Section;
 pub struct Proxy {
     /// The proxy URL for HTTPS requests.
     #[n(0)]
-    https: Option<String>,
+    https_url: Option<String>,
     /// The proxy URL for HTTP requests.
     #[n(1)]
-    http: Option<String>,
+    http_url: Option<String>,
     /// The hosts that bypass the proxy, in the format of `NO_PROXY`.
     #[n(2)]
-    bypass: Option<String>,
+    bypass_hosts: Option<String>,
 }
 
 impl fmt::Debug for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Proxy").field("bypass", &self.bypass).finish_non_exhaustive()
+        f.debug_struct("Proxy").field("bypass", &self.bypass_hosts).finish_non_exhaustive()
     }
 }
 
@@ -41,7 +41,7 @@ impl Proxy {
         }
         section.describe("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
         let bypass_hosts = section.optional("no_proxy", "hosts such as \"minio,.example.org\"");
-        Proxy { https: url.clone(), http: url, bypass: bypass_hosts }
+        Proxy { https_url: url.clone(), http_url: url, bypass_hosts }
     }
 
     /// Fills in the missing settings from the environment, which `read_variable` reads.
@@ -50,17 +50,20 @@ impl Proxy {
         let read_in_either_case =
             |name: &str| read_variable(name).or_else(|| read_variable(&name.to_lowercase()));
         Proxy {
-            https: self.https.or_else(|| read_in_either_case("HTTPS_PROXY")),
-            http: self.http.or_else(|| read_in_either_case("HTTP_PROXY")),
-            bypass: self.bypass.or_else(|| read_in_either_case("NO_PROXY")),
+            https_url: self.https_url.or_else(|| read_in_either_case("HTTPS_PROXY")),
+            http_url: self.http_url.or_else(|| read_in_either_case("HTTP_PROXY")),
+            bypass_hosts: self.bypass_hosts.or_else(|| read_in_either_case("NO_PROXY")),
         }
     }
 
     /// The environment variables for a mount client, in upper and lower case, since libcurl ignores
     /// the upper-case `HTTP_PROXY`.
     pub(crate) fn variables(&self) -> Vec<(String, String)> {
-        let settings =
-            [("HTTPS_PROXY", &self.https), ("HTTP_PROXY", &self.http), ("NO_PROXY", &self.bypass)];
+        let settings = [
+            ("HTTPS_PROXY", &self.https_url),
+            ("HTTP_PROXY", &self.http_url),
+            ("NO_PROXY", &self.bypass_hosts),
+        ];
         let mut variables = Vec::new();
         for (name, value) in settings {
             let Some(value) = value.as_ref().filter(|value| !value.is_empty()) else { continue };
@@ -99,7 +102,7 @@ mod tests {
             ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"]
         );
         assert!(!format!("{inherited_proxy:?}").contains("sesame"));
-        let disabled_proxy = Proxy { https: Some(String::new()), ..Proxy::default() };
+        let disabled_proxy = Proxy { https_url: Some(String::new()), ..Proxy::default() };
         assert_eq!(
             variable_names(&disabled_proxy.or_environment(environment)),
             ["NO_PROXY", "no_proxy"]

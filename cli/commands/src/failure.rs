@@ -6,8 +6,8 @@ use std::fmt::Write;
 use yard_client::ClientError;
 use yard_present::json::to_value;
 use yard_present::problems::Problem;
-use yard_present::text::harmless;
-use yard_sdk::error::chain;
+use yard_present::text::sanitize;
+use yard_sdk::error::format_error_chain;
 use yard_sdk::{Error, ErrorKind};
 
 /// Exit codes of commands. `yard run` and `yard wait` may also exit with the job's exit code.
@@ -64,7 +64,7 @@ impl Failure {
 
     /// A failure of an operation on this machine. The message includes the error's chain of causes.
     pub fn local(error: &dyn std::error::Error, hint: impl Into<String>) -> Failure {
-        Failure::new(exit::REFUSED, chain(error), hint)
+        Failure::new(exit::REFUSED, format_error_chain(error), hint)
     }
 
     /// One line of JSON, for `YARD_ERROR_FORMAT=json`.
@@ -88,9 +88,9 @@ impl Failure {
         if let Some(code) = &self.code {
             let _ = write!(text, "[{code}]");
         }
-        let _ = write!(text, ": {}", harmless(self.message.trim_end()));
+        let _ = write!(text, ": {}", sanitize(self.message.trim_end()));
         if !self.hint.is_empty() {
-            let _ = write!(text, "\n  fix: {}", harmless(&self.hint));
+            let _ = write!(text, "\n  fix: {}", sanitize(&self.hint));
         }
         if let Some(code) = &self.code {
             let _ = write!(text, "\n  more: yard explain {code}");

@@ -20,7 +20,7 @@ pub(crate) const UNCONFIRMED_JOBS_MAX: usize = 10;
 /// # Errors
 /// If it cannot be read, is too large, or is not text.
 pub fn read_stdin_text() -> Result<String, Error> {
-    yard_sdk::input::text(&read_stdin_bytes()?, "standard input")
+    yard_sdk::input::decode_text(&read_stdin_bytes()?, "standard input")
 }
 
 fn read_stdin_bytes() -> Result<Vec<u8>, Error> {

@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::fs::File;
 use std::io::Write;
 use yard_present::json::to_value;
-use yard_present::text::harmless;
+use yard_present::text::sanitize;
 
 const PATH_VARIABLE: &str = "YARD_MESSAGE_FILE";
 
@@ -22,7 +22,7 @@ pub(crate) fn append_messages(text: &str) -> bool {
         return false;
     }
     let to_json_line = |yard_message| format!("{}\n", to_value(MessageLine { yard_message }));
-    let lines: String = split_messages(&harmless(text)).into_iter().map(to_json_line).collect();
+    let lines: String = split_messages(&sanitize(text)).into_iter().map(to_json_line).collect();
     append_json_lines(&lines)
 }
 

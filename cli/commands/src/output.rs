@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use crate::message_file;
 use std::io::{self, Write};
-use yard_present::text::harmless;
+use yard_present::text::sanitize;
 
 /// Writes a command's result to standard output. Strips colors unless that is a terminal.
 ///
@@ -23,7 +23,7 @@ pub fn print_to_stdout(text: &str) -> Result<(), Failure> {
 /// errors are ignored: a closed standard error must not fail the command.
 pub fn print_message(text: &str) {
     if !message_file::append_messages(text) {
-        let _ = writeln!(anstream::stderr().lock(), "{}", harmless(text));
+        let _ = writeln!(anstream::stderr().lock(), "{}", sanitize(text));
     }
 }
 

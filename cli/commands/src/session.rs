@@ -81,7 +81,7 @@ pub(crate) fn print_notice(notice: Notice) {
 }
 
 /// Notes that no coordinator has answered yet, if standard error is a terminal.
-pub fn on_wait(reason: &str) {
+pub fn note_coordinator_wait(reason: &str) {
     if std::io::stderr().is_terminal() {
         print_message(&format!("note: waiting for a coordinator ({reason})"));
     }
@@ -89,12 +89,12 @@ pub fn on_wait(reason: &str) {
 
 /// Notes why a stream of logs or file contents is stalled. A stall may be long, so the note is
 /// printed even without a terminal.
-pub(crate) fn on_stream_wait(reason: &str) {
-    print_message(&format!("note: waiting: {}", yard_present::text::harmless(reason)));
+pub(crate) fn note_stream_wait(reason: &str) {
+    print_message(&format!("note: waiting: {}", yard_present::text::sanitize(reason)));
 }
 
 /// Fetches all pages of a list. Prints a note if the list is truncated.
-pub(crate) async fn all_pages<T, F>(
+pub(crate) async fn fetch_all_pages<T, F>(
     fetch_page: impl FnMut(v1::Page) -> F,
 ) -> Result<Rows<T>, Failure>
 where

@@ -185,7 +185,7 @@ pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<
     let is_shared_terminal = io::stdin().is_terminal() && !is_raw_mode;
     let mut buffer = [0; CHUNK_BYTES];
     loop {
-        if is_shared_terminal && !wait_and_check_input_is_ours() {
+        if is_shared_terminal && !wait_for_input_and_check_owner() {
             std::thread::sleep(INPUT_OWNER_POLL_INTERVAL);
             continue;
         }
@@ -203,7 +203,7 @@ pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<
 
 /// Waits for terminal input, and returns whether this process may read it. It may not while it is
 /// in the background, or while a pager such as `less` has left line mode to read single keys.
-fn wait_and_check_input_is_ours() -> bool {
+fn wait_for_input_and_check_owner() -> bool {
     let stdin = io::stdin();
     let mut fds = [PollFd::new(&stdin, PollFlags::IN)];
     let _ = poll(&mut fds, None);

@@ -74,7 +74,7 @@ impl Backup {
         Backup {
             cluster_id: head.cluster.to_string(),
             incarnation: head.incarnation.0,
-            made: text::moment(head.created_wall_ms),
+            made: text::timestamp(head.created_wall_ms),
             index: head.last_applied.index.0,
             jobs: head.job_count,
             jobs_live: head.unfinished_job_count,

@@ -15,7 +15,7 @@ use yard_cli::output::{print_message, print_to_stdout};
 use yard_cli::session::Session;
 use yard_coordinator::Build;
 use yard_coordinator::backup::{self, BackupError};
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// Runs a subcommand of `yard cluster snapshot`.
 pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Result<u8, Failure> {
@@ -48,7 +48,7 @@ async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
     print_to_stdout(
         &view::verified_backup_item(&head, &report).render(global.output.unwrap_or_default()),
     )?;
-    view::warnings(&head, &report).iter().for_each(|line| print_message(line));
+    view::all_warnings(&head, &report).iter().for_each(|line| print_message(line));
     let hint = "save another backup; `yard coordinator restore` can restore the rest of this one";
     if let Some(offset) = report.first_damage_offset {
         let error = BackupError::Damaged { part: format!("the stored files, at byte {offset}") };
@@ -70,6 +70,6 @@ pub(crate) fn unusable_backup_failure(error: &BackupError) -> Failure {
     } else {
         "use another backup; nothing was changed"
     };
-    let failure = Failure::new(exit::REFUSED, chain(error), hint);
+    let failure = Failure::new(exit::REFUSED, format_error_chain(error), hint);
     Failure { code: error.code().map(|code| code.to_string()), ..failure }
 }

@@ -17,7 +17,7 @@ use yard_cli::session::Session;
 use yard_client::ClientError;
 use yard_common::ErrorCode;
 use yard_coordinator::Build;
-use yard_coordinator::backup::{self, BackupHead, FORMAT, Report};
+use yard_coordinator::backup::{self, BackupHead, FORMAT_CURRENT, Report};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::atomic_file::AtomicFile;
@@ -74,10 +74,10 @@ pub(super) async fn save(
         "the backup contains the cluster's CA keys: anyone who can read it can impersonate \
          any user or node",
     );
-    if report.format < Some(FORMAT) {
+    if report.format < Some(FORMAT_CURRENT) {
         print_message("note: the coordinator is too old to include outputs and logs; upgrade it");
     }
-    view::warnings(&head, &report).iter().for_each(|line| print_message(line));
+    view::all_warnings(&head, &report).iter().for_each(|line| print_message(line));
     if !report.missing.is_empty() {
         print_message(&format!(
             "warning: {}",

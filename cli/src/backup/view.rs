@@ -8,7 +8,7 @@ use yard_coordinator::backup::{BackupHead, Report};
 use yard_present::json::to_value;
 use yard_present::output::Item;
 use yard_present::text;
-use yard_present::view::facts;
+use yard_present::view::format_fields;
 
 /// Summarizes a saved backup in one line.
 pub(crate) fn summary_line(head: &BackupHead, file: &Path) -> String {
@@ -22,7 +22,7 @@ pub(crate) fn summary_line(head: &BackupHead, file: &Path) -> String {
 
 /// Formats a backup's header, which a restore shows before it reads the stored files.
 pub(crate) fn format_header(head: &BackupHead, secret_count: u64) -> String {
-    facts(&header_rows(head, secret_count))
+    format_fields(&header_rows(head, secret_count))
 }
 
 fn header_rows(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
@@ -36,7 +36,7 @@ fn header_rows(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, Strin
     vec![
         ("cluster", head.cluster.to_string()),
         ("life", head.incarnation.to_string()),
-        ("made", text::moment(head.created_wall_ms)),
+        ("made", text::timestamp(head.created_wall_ms)),
         ("log", head.last_applied.index.to_string()),
         ("jobs", format!("{} live of {} known", head.unfinished_job_count, head.job_count)),
         ("nodes", head.node_count.to_string()),
@@ -53,7 +53,7 @@ pub(crate) fn verified_backup_item(head: &BackupHead, report: &Report) -> Item {
     rows.push(("stored", stored_item_counts(report)));
     rows.push(("complete", if report.is_complete() { "yes" } else { "no" }.into()));
     let value = to_value(Backup::new(head, report));
-    Item::new("Backup", id, value, facts(&rows))
+    Item::new("Backup", id, value, format_fields(&rows))
 }
 
 /// Formats the numbers of code uploads, output copies and log copies.
@@ -77,7 +77,7 @@ pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
 }
 
 /// The [`omission_warnings`], and a warning if the backup has secrets without their keys.
-pub(crate) fn warnings(head: &BackupHead, report: &Report) -> Vec<String> {
+pub(crate) fn all_warnings(head: &BackupHead, report: &Report) -> Vec<String> {
     let mut lines = omission_warnings(report);
     if report.secret_count > 0 && !head.has_sealing_keys {
         lines.push(format!(

@@ -11,7 +11,7 @@ use yard_cli::output::print_message;
 use yard_common::id::MemberId;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{Build, OfflineError};
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// Records the new addresses in `args`, if any, and prints the addresses of all coordinators.
 pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Result<u8, Failure> {
@@ -34,7 +34,7 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
             OfflineError::Address(..) => "write HOST:PORT",
             _ => "",
         };
-        Failure::new(exit::REFUSED, chain(&error), hint)
+        Failure::new(exit::REFUSED, format_error_chain(&error), hint)
     })?;
     for (id, address) in &address_table.logged_addresses {
         let marker = if *id == address_table.own_id { " (this one)" } else { "" };

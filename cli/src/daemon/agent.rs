@@ -10,7 +10,7 @@ use yard_cli::input::read_stdin_text;
 use yard_cli::output::print_message;
 use yard_coordinator::Build;
 use yard_runtime::identity::{Token, TokenKind};
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/agent.toml";
@@ -27,7 +27,7 @@ fn load_options(
 ) -> Result<service::Options, Failure> {
     let mut options = match find_config_file(config, DEFAULT_CONFIG_PATH) {
         Some(file) => service::Options::read(&file, current_executable()?)
-            .map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?,
+            .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?,
         None => service::Options::new(
             PathBuf::from(service::Options::DEFAULT_DATA_DIR),
             current_executable()?,
@@ -76,7 +76,7 @@ pub(crate) async fn join_cluster(
 ) -> Result<join::JoinedNode, Failure> {
     let hint = "ask an operator for a new token: yard node invite";
     let token = Token::parse_for(TokenKind::Join, token);
-    let token = token.map_err(|error| Failure::usage(chain(&error), hint))?;
+    let token = token.map_err(|error| Failure::usage(format_error_chain(&error), hint))?;
     let options = join::Options {
         data_dir: options.data_dir.clone(),
         token,
@@ -107,6 +107,6 @@ pub(crate) async fn run(args: &AgentRunArgs, build: Build) -> Result<u8, Failure
     options.version = build.version.into();
     match service::run(options).await {
         Ok(()) => Ok(0),
-        Err(error) => Err(Failure::new(error.exit_code(), chain(&error), "")),
+        Err(error) => Err(Failure::new(error.exit_code(), format_error_chain(&error), "")),
     }
 }

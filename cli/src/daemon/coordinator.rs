@@ -22,7 +22,7 @@ use yard_runtime::identity::{Token, TokenKind};
 use yard_runtime::sd_notify::ServiceManager;
 use yard_runtime::shutdown::{Signal, Signals};
 use yard_sdk::context::{Contexts, Environment, check_name};
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/coordinator.toml";
@@ -32,9 +32,8 @@ pub(super) const UNIT: &str = "yard-coordinator";
 /// Loads the coordinator's configuration, and applies the flag that overrides its data directory.
 pub(super) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failure> {
     let options = match find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH) {
-        Some(file) => {
-            Options::read(&file).map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?
-        }
+        Some(file) => Options::read(&file)
+            .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?,
         None => Options::new(PathBuf::from(Options::DEFAULT_DATA_DIR), Options::DEFAULT_LISTEN),
     };
     match &args.folder {
@@ -164,7 +163,7 @@ pub(crate) async fn join_cluster(
 ) -> Result<JoinOutcome, Failure> {
     let hint = "ask an administrator for a new token: yard cluster token";
     let token = Token::parse_for(TokenKind::Member, token);
-    let token = token.map_err(|error| Failure::usage(chain(&error), hint))?;
+    let token = token.map_err(|error| Failure::usage(format_error_chain(&error), hint))?;
     create_parent_directory(data_dir)?;
     let address = address.to_string();
     let data_dir = data_dir.to_path_buf();
@@ -201,7 +200,7 @@ pub(crate) async fn join_cluster(
             ),
             _ => (exit::REFUSED, ""),
         };
-        Failure::new(exit_code, chain(&error), hint)
+        Failure::new(exit_code, format_error_chain(&error), hint)
     })
 }
 
@@ -393,7 +392,7 @@ fn serve_failure(error: &ServeError) -> Failure {
         }
         _ => "",
     };
-    let mut failure = Failure::new(exit_code, chain(error), hint);
+    let mut failure = Failure::new(exit_code, format_error_chain(error), hint);
     failure.code = error.code().map(|code| code.to_string());
     failure
 }

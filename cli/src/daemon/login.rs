@@ -16,12 +16,12 @@ use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 use yard_sdk::context::{Contexts, Environment, check_name};
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// How many user ids are tried. Administrators are usually among the first users.
 const USER_IDS_TRIED_MAX: u32 = 256;
 /// The `valid_from_wall_ms` for a certificate that is valid from the current time.
-const NO_EARLIEST_TIME: u64 = 0;
+const VALID_FROM_NOW: u64 = 0;
 
 /// Logs in as an administrator, with a certificate signed by the CA key of the local coordinator.
 pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
@@ -39,7 +39,7 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
                 return Err(Failure::new(exit::UNREACHABLE, message, hint));
             }
             // Without a leader, roles cannot be looked up. Use user 0, who created the cluster.
-            None => (issue_identity(&options.data_dir, PrincipalId(0), NO_EARLIEST_TIME)?, None),
+            None => (issue_identity(&options.data_dir, PrincipalId(0), VALID_FROM_NOW)?, None),
         };
     let identity_path = contexts.add(&config_dir, &args.name, vec![address.clone()]);
     identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
@@ -69,7 +69,7 @@ fn issue_identity(
     let hint = "run this command as root, on a machine whose coordinator has created or joined the \
          cluster";
     yard_coordinator::user_identity(data_dir, user, valid_from_wall_ms, &SystemEnv)
-        .map_err(|error| Failure::new(exit::DENIED, chain(&error), hint))
+        .map_err(|error| Failure::new(exit::DENIED, format_error_chain(&error), hint))
 }
 
 /// Finds the first enabled administrator, or the one called `name`, by trying a certificate for
@@ -80,7 +80,7 @@ async fn find_administrator(
     name: Option<&str>,
 ) -> Result<Option<(Identity, String)>, Failure> {
     for user_id in (0..USER_IDS_TRIED_MAX).map(PrincipalId) {
-        let mut identity = issue_identity(data_dir, user_id, NO_EARLIEST_TIME)?;
+        let mut identity = issue_identity(data_dir, user_id, VALID_FROM_NOW)?;
         let mut result = call_who_am_i(address, &identity).await;
         // If the user's certificates were revoked while a clock was ahead, the revocation is dated
         // in the future, and covers new ones too. Issue one that is dated after it.

@@ -6,7 +6,7 @@ use yard_cli::args::PortalArgs;
 use yard_cli::failure::Failure;
 use yard_coordinator::Build;
 use yard_portal::config::Config;
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/portal.toml";
@@ -31,5 +31,5 @@ pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> 
 
 /// Reads the portal's configuration file.
 pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
-    Config::read(file).map_err(|error| Failure::usage(chain(&error), ""))
+    Config::read(file).map_err(|error| Failure::usage(format_error_chain(&error), ""))
 }

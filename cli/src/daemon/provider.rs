@@ -12,7 +12,7 @@ use yard_provider::conformance;
 use yard_provider::driver::DriverContext;
 use yard_provider::error::ProviderError;
 use yard_runtime::shutdown::Signals;
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/provider.toml";
@@ -56,7 +56,7 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
     };
     let refused_failure = |message: &str| Failure::new(exit::REFUSED, message, "");
     yard_runtime::files::ensure_private_directory(&config.directory)
-        .map_err(|error| refused_failure(&chain(&error)))?;
+        .map_err(|error| refused_failure(&format_error_chain(&error)))?;
     let test = conformance::ConformanceTest::new(
         &config,
         &driver_context(&config.directory)?,
@@ -65,7 +65,8 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
     );
     let test = test.map_err(|error| refused_failure(&error.message))?;
     test.run_preflight().await.map_err(|error| refused_failure(&error.message))?;
-    let mut signals = Signals::install().map_err(|error| refused_failure(&chain(&error)))?;
+    let mut signals =
+        Signals::install().map_err(|error| refused_failure(&format_error_chain(&error)))?;
     let result = run_until_signal(&mut signals, test.run()).await;
     if let Err(error) = &result {
         print_message(&format!("error: {}\ncleaning up", error.message));
@@ -91,14 +92,14 @@ async fn run_until_signal(
 
 /// Reads and validates the provider's configuration file.
 pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
-    let config =
-        Config::read(file).map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?;
+    let config = Config::read(file)
+        .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?;
     // The provider crate does not depend on the agent, so `agent_toml` can be validated only here.
     if let Err(error) = Options::parse(&config.first_boot.agent_toml, "agent_toml") {
         let message = format!(
             "{}: no VM could join, because its agent would refuse first_boot.agent_toml\n{}",
             file.display(),
-            chain(&error)
+            format_error_chain(&error)
         );
         return Err(Failure::new(exit::USAGE, message, ""));
     }
@@ -122,17 +123,18 @@ pub(crate) fn kill_jobs(config_path: &Path) -> Result<(), String> {
         return Ok(());
     }
     let result = yard_agent::kill_all(&options.data_dir, &options.detect_all_cgroups(None));
-    result.map(drop).map_err(|error| chain(&error))
+    result.map(drop).map_err(|error| format_error_chain(&error))
 }
 
 /// Removes the cgroups and the data directory of the agent whose configuration file is
 /// `config_path`.
 pub(crate) fn remove_agent(config_path: &Path) -> Result<(), String> {
     let options = agent_options(config_path)?;
-    options.detect_all_cgroups(None).remove();
-    yard_agent_base::tree::remove_data_directory(&options.data_dir).map_err(|error| chain(&error))
+    options.detect_all_cgroups(None).remove_roots();
+    yard_agent_base::tree::remove_data_directory(&options.data_dir)
+        .map_err(|error| format_error_chain(&error))
 }
 
 fn agent_options(config_path: &Path) -> Result<Options, String> {
-    Options::read(config_path, PathBuf::new()).map_err(|error| chain(&error))
+    Options::read(config_path, PathBuf::new()).map_err(|error| format_error_chain(&error))
 }

@@ -16,7 +16,7 @@ use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{Build, RestoreError, RestoreOptions, Restored};
 use yard_present::text;
 use yard_runtime::seal::SealingKey;
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 use yard_sdk::now_wall_ms;
 
 /// The most running jobs that are listed by name.
@@ -150,7 +150,7 @@ fn decrypt_sealing_keys(
     let passphrase = read_passphrase(args.passphrase_file.as_deref(), description)
         .map_err(|failure| Failure { hint: format!("{}; {hint}", failure.hint), ..failure })?;
     let keys = backup.decrypt_sealing_keys(&passphrase);
-    keys.map_err(|error| Failure::new(exit::REFUSED, chain(&error), hint))
+    keys.map_err(|error| Failure::new(exit::REFUSED, format_error_chain(&error), hint))
 }
 
 /// Reads the data directory of a stopped coordinator as a backup, without changing it.
@@ -159,7 +159,7 @@ async fn read_data_directory(data_dir: &Path, build: Build) -> Result<RestoreCon
         yard_coordinator::read_offline_contents(data_dir, Arc::new(SystemEnv), build).await;
     result.map_err(|error| {
         let hint = "give a backup file, or the data directory of a stopped coordinator";
-        Failure::new(exit::REFUSED, chain(&error), hint)
+        Failure::new(exit::REFUSED, format_error_chain(&error), hint)
     })
 }
 
@@ -213,5 +213,5 @@ fn restore_failure(error: &RestoreError) -> Failure {
         RestoreError::AtomicDir(_) => "give an empty or new directory with `--folder`",
         _ => "",
     };
-    Failure::new(exit::REFUSED, chain(error), hint)
+    Failure::new(exit::REFUSED, format_error_chain(error), hint)
 }

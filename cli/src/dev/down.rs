@@ -58,7 +58,7 @@ fn cgroups_of_node(layout: &Layout, node: &str) -> CgroupSupport {
 pub(super) fn remove(layout: &Layout, lock: DirectoryLock) -> Result<(), Failure> {
     let hint = "remove the directory as the user who owns it";
     for node in layout.nodes() {
-        cgroups_of_node(layout, &node).remove();
+        cgroups_of_node(layout, &node).remove_roots();
     }
     drop(lock);
     let result = yard_agent_base::tree::remove_data_directory(layout.root());

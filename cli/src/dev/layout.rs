@@ -36,7 +36,7 @@ pub(super) struct Layout {
 
 impl Layout {
     /// The layout of the current user's cluster.
-    pub(super) fn of_user(environment: &Environment) -> Result<Layout, Failure> {
+    pub(super) fn for_current_user(environment: &Environment) -> Result<Layout, Failure> {
         let default_data_home = || environment.home.as_ref().map(|home| home.join(".local/share"));
         let data_home = environment.data_home.clone().or_else(default_data_home);
         let hint = "set HOME, or XDG_DATA_HOME";

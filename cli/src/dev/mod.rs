@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs `yard dev`, or one of its subcommands.
 pub(crate) async fn dev(args: &DevArgs, global: &GlobalArgs, build: Build) -> Result<u8, Failure> {
-    let layout = Layout::of_user(&Environment::of_process())?;
+    let layout = Layout::for_current_user(&Environment::of_process())?;
     match &args.command {
         None => run(&layout, args, build).await,
         Some(DevCommand::Status) => status(&layout, global),

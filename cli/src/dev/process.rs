@@ -94,7 +94,7 @@ impl DaemonProcess {
 
     /// Whether the process has received `SIGKILL`. The signal stays pending until the process is
     /// reaped.
-    pub(super) fn is_killed(&self) -> bool {
+    pub(super) fn has_pending_sigkill(&self) -> bool {
         let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", self.pid)) else {
             return false;
         };
@@ -153,11 +153,11 @@ mod tests {
         let child = Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap();
         let pid = child.id().unwrap() as i32;
         let daemon = DaemonProcess { pid, start_ticks: stat(pid).unwrap().start_ticks };
-        assert!(!daemon.is_killed());
+        assert!(!daemon.has_pending_sigkill());
         daemon.send_signal(Signal::KILL).unwrap();
-        assert!(daemon.is_killed());
+        assert!(daemon.has_pending_sigkill());
         assert!(daemon.exits_within(Duration::from_secs(30)).await);
-        assert!(daemon.is_killed());
+        assert!(daemon.has_pending_sigkill());
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub(crate) async fn start_for_pool(global: &GlobalArgs, name: &str) -> Result<()
         return Ok(());
     };
     let environment = Environment::of_process();
-    let Ok(layout) = Layout::of_user(&environment) else { return Ok(()) };
+    let Ok(layout) = Layout::for_current_user(&environment) else { return Ok(()) };
     let contexts = Contexts::load(&environment.folder()?)?;
     let context = global.context.as_deref();
     let address = global.address.as_deref();
@@ -106,7 +106,7 @@ pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Fa
         if let Some(daemon) = process::find(&layout.pid_file(&component_name(name))) {
             daemon.stop(timeout).await?;
         }
-        let Some((vm_store, keys)) = open_vms(layout, name)? else { continue };
+        let Some((vm_store, keys)) = open_vm_store(layout, name)? else { continue };
         for key in keys {
             let vm = vm_store.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
             stopped_count += usize::from(vm.state() == Ok(VmState::Running));
@@ -119,7 +119,7 @@ pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Fa
 
 /// Removes the cgroups of stopped machines, which are outside the cluster's directory.
 pub(super) async fn remove_machine_cgroups(layout: &Layout) -> Result<(), Failure> {
-    let Some((vm_store, keys)) = open_vms(layout, "local")? else { return Ok(()) };
+    let Some((vm_store, keys)) = open_vm_store(layout, "local")? else { return Ok(()) };
     for key in keys {
         let vm = vm_store.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
         clean_up_local_agent(vm.directory(), provider::remove_agent)?;
@@ -172,7 +172,7 @@ async fn start(
         }
         // Reboot stopped machines before the provider starts. Otherwise it would report them as
         // stopped, and the cluster would delete them with their outputs.
-        for key in open_vms(layout, name)?.into_iter().flat_map(|(_, keys)| keys) {
+        for key in open_vm_store(layout, name)?.into_iter().flat_map(|(_, keys)| keys) {
             if matches!(driver.get(&key).await, Ok(VmState::Stopped { .. }))
                 && let Err(error) = driver.reboot(&key).await
             {
@@ -189,7 +189,7 @@ async fn start(
         )?;
     }
     while find_service(client, name).await?.is_none_or(|service| service.active.is_none()) {
-        up::check_startup(layout, &component, deadline)?;
+        up::fail_if_exited_or_timed_out(layout, &component, deadline)?;
         sleep(POLL_INTERVAL).await;
     }
     print_message(&format!("provider {name} is up"));
@@ -215,7 +215,7 @@ async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<()
 }
 
 /// Opens the VM store of a provider, and lists its keys; `None` if the provider was never used.
-fn open_vms(layout: &Layout, name: &str) -> Result<Option<(VmStore, Vec<VmKey>)>, Failure> {
+fn open_vm_store(layout: &Layout, name: &str) -> Result<Option<(VmStore, Vec<VmKey>)>, Failure> {
     let directory = layout.data_dir(&component_name(name));
     let open = || {
         VmStore::open(&directory).and_then(|vm_store| vm_store.keys().map(|keys| (vm_store, keys)))

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use yard_cli::args::DevArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
-use yard_cli::session::on_wait;
+use yard_cli::session::note_coordinator_wait;
 use yard_client::Client;
 use yard_common::format_duration;
 use yard_common::limits::LEASE_MS_DEFAULT;
@@ -26,7 +26,7 @@ const DEFAULT_NODE_COUNT: u16 = 2;
 /// The time limit for each startup step, such as electing a leader or waiting for the nodes.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node counts as up only if its last heartbeat is more recent than this.
-const HEARTBEAT_AGE_MAX_MS: u64 = 1_000;
+const HEARTBEAT_AGE_MS_MAX: u64 = 1_000;
 /// How long to wait for the capabilities of nodes that are up. At early feature levels the cluster
 /// does not store them, so they never appear.
 const CAPABILITIES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -74,7 +74,7 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
     }
     // A process can take a while to exit after `kill -9`, and must not be mistaken for running.
     let daemons = super::list_components(layout).into_iter().filter_map(|(_, daemon)| daemon);
-    for killed_daemon in daemons.filter(process::DaemonProcess::is_killed) {
+    for killed_daemon in daemons.filter(process::DaemonProcess::has_pending_sigkill) {
         killed_daemon.stop(START_TIMEOUT).await?;
     }
     for component in layout.coordinators() {
@@ -87,9 +87,10 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
     }
     let context = contexts.contexts[CONTEXT_NAME].clone();
     let addresses_only = false;
-    let client_options = context.options(context.load_identity()?, addresses_only, on_wait);
+    let client_options =
+        context.options(context.load_identity()?, addresses_only, note_coordinator_wait);
     let client = Client::connect(&client_options)?;
-    await_leader(layout, &client).await?;
+    wait_for_leader(layout, &client).await?;
     add_coordinators(layout, args.coordinators.unwrap_or(1), &client, build).await?;
     let addresses = layout.addresses()?;
     if addresses != context.addresses {
@@ -115,7 +116,7 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
         ensure_running(layout, node, &["agent", "run"])?;
     }
     let nodes: Vec<String> = existing_nodes.into_iter().chain(new_nodes).collect();
-    await_nodes(layout, &client, &nodes).await?;
+    wait_for_nodes(layout, &client, &nodes).await?;
     providers::resume(layout, &client).await?;
     note_ignored_flags(args, nodes.len(), already_running_count);
     let address_list = addresses.join(", ");
@@ -189,7 +190,7 @@ async fn add_coordinators(
     for component in layout.coordinators() {
         let address = layout.address(&component)?;
         while !is_voter(client, &address).await? {
-            check_startup(layout, &component, deadline)?;
+            fail_if_exited_or_timed_out(layout, &component, deadline)?;
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -304,30 +305,30 @@ async fn ensure_joined(layout: &Layout, node: &str, client: &Client) -> Result<(
 }
 
 /// Waits until the cluster has a leader.
-async fn await_leader(layout: &Layout, client: &Client) -> Result<(), Failure> {
+async fn wait_for_leader(layout: &Layout, client: &Client) -> Result<(), Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let status = client.status(v1::StatusRequest { brief: true }).await;
         if status.is_ok_and(|status| status.leader.is_some()) {
             return Ok(());
         }
-        check_startup(layout, FIRST_COORDINATOR, deadline)?;
+        fail_if_exited_or_timed_out(layout, FIRST_COORDINATOR, deadline)?;
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until the nodes are up, and prints the resources of each.
-async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Result<(), Failure> {
+async fn wait_for_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Result<(), Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     let mut first_up_at = None;
     for name in nodes {
         loop {
             let request = v1::GetNodeRequest { node: name.clone() };
             let node = client.node(request).await?.node.unwrap_or_default();
-            check_startup(layout, name, deadline)?;
+            fail_if_exited_or_timed_out(layout, name, deadline)?;
             let has_recent_heartbeat = node
                 .silent_ms
-                .is_some_and(|heartbeat_age_ms| heartbeat_age_ms < HEARTBEAT_AGE_MAX_MS);
+                .is_some_and(|heartbeat_age_ms| heartbeat_age_ms < HEARTBEAT_AGE_MS_MAX);
             let is_up = node.state() == v1::NodeState::Up && has_recent_heartbeat;
             let is_capabilities_wait_over = is_up
                 && first_up_at.get_or_insert_with(Instant::now).elapsed() > CAPABILITIES_TIMEOUT;
@@ -349,7 +350,7 @@ async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Resu
 }
 
 /// Fails with the end of a component's log if its daemon has exited, or if `deadline` has passed.
-pub(super) fn check_startup(
+pub(super) fn fail_if_exited_or_timed_out(
     layout: &Layout,
     component: &str,
     deadline: Instant,

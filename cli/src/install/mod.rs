@@ -140,7 +140,7 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
         },
         Step::File {
             path: Daemon::Agent.unit_file(),
-            text: unit::agent(paths),
+            text: unit::agent_unit(paths),
             keep_existing: false,
         },
         enable_step(Daemon::Agent),
@@ -178,15 +178,15 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
     let overrides = [("user", user.as_str())];
     let config_text = template(header, &yard_coordinator::Options::settings(), &overrides);
     let parent_dir = options.data_dir.parent().unwrap_or(Path::new("/")).to_path_buf();
-    let unit_text = unit::coordinator(paths, &user, options.listen.port());
+    let unit_text = unit::coordinator_unit(paths, &user, options.listen.port());
     let steps = vec![
         Step::Account { name: user.clone(), home: options.data_dir.clone() },
         Step::Program(program.into()),
         Step::File { path: config_path.clone(), text: config_text, keep_existing: true },
         Step::Directory { path: parent_dir, mode: 0o755 },
-        Step::Owner { path: options.data_dir.clone(), name: user.clone() },
+        Step::Chown { path: options.data_dir.clone(), name: user.clone() },
         Step::Directory { path: options.keys_dir.clone(), mode: 0o700 },
-        Step::Owner { path: options.keys_dir.clone(), name: user.clone() },
+        Step::Chown { path: options.keys_dir.clone(), name: user.clone() },
         Step::File { path: Daemon::Coordinator.unit_file(), text: unit_text, keep_existing: false },
         enable_step(Daemon::Coordinator),
     ];
@@ -209,7 +209,7 @@ fn enable_step(daemon: Daemon) -> Step {
 
 /// Applies the steps, or only prints them in a dry run. Returns whether they changed this machine;
 /// `None` for a dry run or an image.
-fn apply_steps(
+fn apply_or_print_steps(
     args: &InstallArgs,
     paths: UnitPaths<'_>,
     steps: Vec<Step>,
@@ -243,7 +243,7 @@ fn install(
     steps: Vec<Step>,
     has_joined: bool,
 ) -> Result<u8, Failure> {
-    let Some(has_changed) = apply_steps(args, paths, steps)? else { return Ok(0) };
+    let Some(has_changed) = apply_or_print_steps(args, paths, steps)? else { return Ok(0) };
     let unit_name = daemon.unit_name();
     if !has_joined {
         print_message(&format!(

@@ -37,7 +37,7 @@ pub(super) enum Step {
         mode: u32,
     },
     /// Changes the owner of a directory and its contents, if it exists.
-    Owner {
+    Chown {
         /// The directory's path.
         path: PathBuf,
         /// The name of the new owner's account.
@@ -117,7 +117,7 @@ impl InstallPlan {
                 Step::Directory { path, mode } => {
                     writeln!(text, "directory {}, mode {mode:04o}", path.display())
                 }
-                Step::Owner { path, name } => {
+                Step::Chown { path, name } => {
                     writeln!(text, "owner of {}, if it exists: {name}", path.display())
                 }
                 Step::Program(path) => {
@@ -157,7 +157,7 @@ impl InstallPlan {
             Step::Directory { path, mode } => {
                 (ensure_directory(&self.local_path(path), *mode)?, path.display().to_string())
             }
-            Step::Owner { path, name } => {
+            Step::Chown { path, name } => {
                 (self.ensure_owner(path, name)?, format!("owner of {}", path.display()))
             }
             Step::Program(path) => {

@@ -70,7 +70,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     }
     yard_agent::kill_file_server(data_dir);
     // No assignment is running now, so the cgroups are empty.
-    cgroups.remove();
+    cgroups.remove_roots();
     remove_unit(Daemon::Agent)?;
     remove_file_if_exists(Path::new(super::LOGIND_CONFIG_PATH))?;
     finish_uninstall(args, &config_path, data_dir)

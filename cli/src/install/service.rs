@@ -11,7 +11,7 @@ use yard_cli::output::print_message;
 use yard_runtime::files;
 use yard_runtime::identity::{Token, TokenKind};
 use yard_runtime::tls;
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 use yard_service::{TOKEN_FILE, has_identity};
 use zeroize::Zeroizing;
 
@@ -38,7 +38,7 @@ pub(super) struct ServiceDescription {
 /// unit's name.
 pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
     let installed_unit_path =
-        super::install_paths(&args.install.root, None, &unit_path(daemon)).local;
+        super::install_paths(&args.install.root, None, &unit_path_string(daemon)).local;
     let installed_unit = std::fs::read_to_string(installed_unit_path).unwrap_or_default();
     let installed_user = installed_unit.lines().find_map(|line| line.strip_prefix("User="));
     let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit_name()).to_string();
@@ -69,14 +69,14 @@ pub(super) fn install(
     let program = Path::new(PROGRAM_PATH);
     let paths =
         UnitPaths { program, config_path: &config_path, directory: &directory, keys_dir: None };
-    let unit = unit::service(paths, daemon.unit_name(), &user, runs_machines);
+    let unit = unit::service_unit(paths, daemon.unit_name(), &user, runs_machines);
     let mut steps = vec![
         Step::Account { name: user.clone(), home: directory.clone() },
         Step::Program(program.into()),
         config_step,
         Step::Directory { path: directory.parent().unwrap_or(&directory).into(), mode: 0o755 },
         Step::Directory { path: directory.clone(), mode: 0o700 },
-        Step::Owner { path: directory.clone(), name: user.clone() },
+        Step::Chown { path: directory.clone(), name: user.clone() },
     ];
     let token_path = directory.join(TOKEN_FILE);
     let can_log_in = args.token_file.is_some() || token_path.exists() || has_identity(&directory);
@@ -92,7 +92,7 @@ pub(super) fn install(
     if is_configured {
         return super::install(&args.install, daemon, paths, steps, can_log_in);
     }
-    super::apply_steps(&args.install, paths, steps)?;
+    super::apply_or_print_steps(&args.install, paths, steps)?;
     print_message(&format!("next: complete {}, and run this command again", config_path.display()));
     Ok(0)
 }
@@ -106,7 +106,7 @@ fn configuration_step(
     let servers = &args.server;
     let path = service.config_path.clone();
     for server in servers {
-        tls::endpoint(server).map_err(|error| Failure::usage(chain(&error), ""))?;
+        tls::endpoint(server).map_err(|error| Failure::usage(format_error_chain(&error), ""))?;
     }
     if let Some(template) = &service.new_config_text {
         return Ok(Step::File {
@@ -163,7 +163,7 @@ fn with_coordinators(text: &str, servers: &[String]) -> String {
     format!("{}{line_end}{text}", coordinators_line(servers))
 }
 
-fn unit_path(daemon: Daemon) -> String {
+fn unit_path_string(daemon: Daemon) -> String {
     daemon.unit_file().display().to_string()
 }
 
@@ -178,9 +178,10 @@ fn read_token(args: &InstallArgs, file: &Path) -> Result<Zeroizing<String>, Fail
     }
     let hint = "create a token: yard service token NAME --token-file FILE";
     let text = files::read_private(file, TOKEN_BYTES_MAX);
-    let text = Zeroizing::new(text.map_err(|error| Failure::usage(chain(&error), hint))?);
+    let text =
+        Zeroizing::new(text.map_err(|error| Failure::usage(format_error_chain(&error), hint))?);
     let token = Token::parse_for(TokenKind::Login, text.trim());
-    token.map_err(|error| Failure::usage(chain(&error), hint))?;
+    token.map_err(|error| Failure::usage(format_error_chain(&error), hint))?;
     Ok(text)
 }
 

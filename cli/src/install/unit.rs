@@ -40,7 +40,7 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
 
 /// The unit of an agent. The agent runs as root, because it starts processes for all users. The
 /// unit has no sandbox options, because jobs would inherit them.
-pub(super) fn agent(paths: UnitPaths<'_>) -> String {
+pub(super) fn agent_unit(paths: UnitPaths<'_>) -> String {
     let UnitPaths { program, config_path, directory, .. } = paths;
     let program = program.display();
     let config_path = config_path.display();
@@ -91,7 +91,7 @@ WantedBy=multi-user.target
 }
 
 /// The unit of a coordinator, which is sandboxed to its directories and the network.
-pub(super) fn coordinator(paths: UnitPaths<'_>, user: &str, port: u16) -> String {
+pub(super) fn coordinator_unit(paths: UnitPaths<'_>, user: &str, port: u16) -> String {
     let UnitPaths { program, config_path, directory, keys_dir } = paths;
     let program = program.display();
     let config_path = config_path.display();
@@ -168,7 +168,7 @@ WantedBy=multi-user.target
 
 /// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`. `runs_machines` means that
 /// the service runs machines as child processes.
-pub(super) fn service(
+pub(super) fn service_unit(
     paths: UnitPaths<'_>,
     unit_name: &str,
     user: &str,
@@ -276,22 +276,22 @@ mod tests {
     }
 
     /// All values that a unit assigns to `key`.
-    fn values<'a>(unit: &'a str, key: &str) -> Vec<&'a str> {
+    fn setting_values<'a>(unit: &'a str, key: &str) -> Vec<&'a str> {
         let assignments = unit.lines().filter_map(|line| line.split_once('='));
         assignments.filter(|(line_key, _)| *line_key == key).map(|(_, value)| value).collect()
     }
 
     #[test]
     fn jobs_outlive_the_agent() {
-        let unit = agent(example_paths());
-        assert_eq!(values(&unit, "KillMode"), ["process"]);
-        assert_eq!(values(&unit, "OOMPolicy"), ["continue"]);
-        assert_eq!(values(&unit, "TasksMax"), ["infinity"]);
-        assert_eq!(values(&unit, "LimitMEMLOCK"), ["infinity"]);
+        let unit = agent_unit(example_paths());
+        assert_eq!(setting_values(&unit, "KillMode"), ["process"]);
+        assert_eq!(setting_values(&unit, "OOMPolicy"), ["continue"]);
+        assert_eq!(setting_values(&unit, "TasksMax"), ["infinity"]);
+        assert_eq!(setting_values(&unit, "LimitMEMLOCK"), ["infinity"]);
         let command = "/usr/local/bin/yard agent run --config /etc/yard/x.toml";
-        assert_eq!(values(&unit, "ExecStart"), [command]);
+        assert_eq!(setting_values(&unit, "ExecStart"), [command]);
         let node_file = "/var/lib/yard/x/identity/node";
-        assert_eq!(values(&unit, "ConditionPathExists"), [node_file]);
+        assert_eq!(setting_values(&unit, "ConditionPathExists"), [node_file]);
         // Jobs would inherit the agent's mount namespace and system call filter.
         let restricting_prefixes =
             ["Private", "Protect", "Restrict", "SystemCall", "NoNewPrivileges", "User="];
@@ -303,27 +303,33 @@ mod tests {
 
     #[test]
     fn coordinator_unit_has_minimal_privileges() {
-        let unit = coordinator(example_paths(), "yard", 7100);
-        assert_eq!(values(&unit, "User"), ["yard"]);
-        assert_eq!(values(&unit, "CapabilityBoundingSet"), [""]);
-        assert_eq!(values(&unit, "ReadWritePaths"), ["/var/lib/yard/x"]);
-        assert_eq!(values(&unit, "RestartPreventExitStatus"), ["65 78"]);
-        assert_eq!(values(&unit, "ProtectHome"), ["yes"]);
-        let low_port_unit = coordinator(example_paths(), "yard", 443);
-        assert_eq!(values(&low_port_unit, "AmbientCapabilities"), ["CAP_NET_BIND_SERVICE"]);
+        let unit = coordinator_unit(example_paths(), "yard", 7100);
+        assert_eq!(setting_values(&unit, "User"), ["yard"]);
+        assert_eq!(setting_values(&unit, "CapabilityBoundingSet"), [""]);
+        assert_eq!(setting_values(&unit, "ReadWritePaths"), ["/var/lib/yard/x"]);
+        assert_eq!(setting_values(&unit, "RestartPreventExitStatus"), ["65 78"]);
+        assert_eq!(setting_values(&unit, "ProtectHome"), ["yes"]);
+        let low_port_unit = coordinator_unit(example_paths(), "yard", 443);
+        assert_eq!(setting_values(&low_port_unit, "AmbientCapabilities"), ["CAP_NET_BIND_SERVICE"]);
         let paths_in_home = UnitPaths { directory: Path::new("/home/ann/c"), ..example_paths() };
-        assert_eq!(values(&coordinator(paths_in_home, "yard", 7100), "ProtectHome"), ["read-only"]);
+        assert_eq!(
+            setting_values(&coordinator_unit(paths_in_home, "yard", 7100), "ProtectHome"),
+            ["read-only"]
+        );
     }
 
     #[test]
     fn restart_prevent_statuses_match_the_exit_codes_of_the_daemons() {
         let data_dir_code = yard_coordinator::EXIT_BAD_DATA_DIR;
         let version_code = yard_coordinator::EXIT_VERSION_TOO_OLD;
-        let unit = coordinator(example_paths(), "yard", 7100);
-        let coordinator_codes = values(&unit, "RestartPreventExitStatus");
+        let unit = coordinator_unit(example_paths(), "yard", 7100);
+        let coordinator_codes = setting_values(&unit, "RestartPreventExitStatus");
         assert_eq!(coordinator_codes, [format!("{data_dir_code} {version_code}")]);
         let agent_codes = [yard_agent::service::EXIT_INVALID_DATA_DIR.to_string()];
-        assert_eq!(values(&agent(example_paths()), "RestartPreventExitStatus"), agent_codes);
+        assert_eq!(
+            setting_values(&agent_unit(example_paths()), "RestartPreventExitStatus"),
+            agent_codes
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::csv::csv_line;
 use crate::json;
-use crate::text::harmless;
+use crate::text::sanitize;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -155,7 +155,7 @@ impl Listing {
         match format {
             Format::Table | Format::Wide => self.render_table(format == Format::Wide),
             Format::Json => pretty_json(&self.to_json()),
-            Format::Yaml => yaml(&self.to_json()),
+            Format::Yaml => render_yaml(&self.to_json()),
             Format::Jsonl => self
                 .rows
                 .iter()
@@ -250,7 +250,7 @@ impl Listing {
 
 /// Makes text safe for a table cell: one line, without control characters.
 fn to_single_line(text: &str) -> String {
-    harmless(text).replace(['\n', '\t'], " ")
+    sanitize(text).replace(['\n', '\t'], " ")
 }
 
 /// One object, with its text for people.
@@ -286,7 +286,7 @@ pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> 
     match format {
         Format::Table | Format::Wide => text.to_string(),
         Format::Json => pretty_json(&with_version_and_kind(kind, &row.value)),
-        Format::Yaml => yaml(&with_version_and_kind(kind, &row.value)),
+        Format::Yaml => render_yaml(&with_version_and_kind(kind, &row.value)),
         Format::Jsonl => format!("{}\n", with_version_and_kind(kind, &row.value)),
         Format::Name => format!("{}\n", row.name),
         Format::Csv => {
@@ -314,7 +314,7 @@ fn pretty_json(value: &Value) -> String {
 
 /// Renders a value as YAML. Scalars are written as in JSON, so a YAML parser cannot mistake their
 /// type, such as the string `"no"` for a boolean.
-pub fn yaml(value: &Value) -> String {
+pub fn render_yaml(value: &Value) -> String {
     let mut out = String::new();
     write_yaml(&mut out, value, 0);
     out
@@ -377,6 +377,10 @@ pub(crate) fn strip_colors(text: &str) -> String {
     }
     stripped
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::render_yaml as yaml;
 
 #[cfg(test)]
 mod tests {
@@ -458,14 +462,14 @@ mod tests {
     #[test]
     fn yaml_quotes_ambiguous_keys() {
         let value = json!({ "1": 0, "a: b": 0, "no": 0, "val/loss": 0 });
-        assert_eq!(yaml(&value), "\"1\": 0\n\"a: b\": 0\n\"no\": 0\nval/loss: 0\n");
+        assert_eq!(render_yaml(&value), "\"1\": 0\n\"a: b\": 0\n\"no\": 0\nval/loss: 0\n");
     }
 
     #[test]
     fn yaml_quotes_strings_and_indents_nested_values() {
         let value = json!({ "a": "no", "b": [1, { "c": null, "d": [] }, [2, 3]], "e": {} });
         assert_eq!(
-            yaml(&value),
+            render_yaml(&value),
             "a: \"no\"\nb:\n  - 1\n  - c: null\n    d: []\n  - - 2\n    - 3\ne: {}\n"
         );
         let job_yaml = render_one("Job", &sample_listing().rows[0], "", Format::Yaml);

@@ -15,14 +15,14 @@ pub const NONE: &str = "-";
 
 /// Sanitizes untrusted text for a terminal. Control characters, which could move the cursor, hide
 /// text or change colors, become U+FFFD. Tabs and newlines are kept.
-pub fn harmless(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     let replace_control =
         |c: char| if c.is_control() && !matches!(c, '\t' | '\n') { '\u{fffd}' } else { c };
     text.chars().map(replace_control).collect()
 }
 
 /// Quotes an argument for bash and zsh if necessary, for use in a printed command: `'8[6]'`.
-pub fn quoted(argument: &str) -> String {
+pub fn shell_quote(argument: &str) -> String {
     let is_shell_safe = |c: char| c.is_alphanumeric() || "-_./:,@%+=".contains(c);
     if !argument.is_empty() && argument.chars().all(is_shell_safe) && !argument.starts_with('=') {
         argument.into()
@@ -37,7 +37,7 @@ pub fn duration(duration_ms: u64) -> String {
 }
 
 /// Like [`duration`], but with fractions of a second below one minute: `0.04s`, `12.3s`, `2m5s`.
-pub fn span(duration_ms: u64) -> String {
+pub fn precise_duration(duration_ms: u64) -> String {
     match duration_ms {
         0..10_000 => format!("{}.{:02}s", duration_ms / 1_000, duration_ms % 1_000 / 10),
         10_000..60_000 => format!("{}.{}s", duration_ms / 1_000, duration_ms % 1_000 / 100),
@@ -46,7 +46,7 @@ pub fn span(duration_ms: u64) -> String {
 }
 
 /// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC, truncated to the second.
-pub fn moment(wall_ms: u64) -> String {
+pub fn timestamp(wall_ms: u64) -> String {
     format_rfc3339(wall_ms / 1_000 * 1_000)
 }
 
@@ -103,7 +103,7 @@ fn format_fixed_point(value: u64, scale: u64, places: usize) -> String {
 
 /// Formats a protobuf enum value in Pascal case, without its prefix: `NODE_STATE_UP` becomes `Up`.
 /// `name` is `None` for a value that this version does not know, which becomes `Unknown(number)`.
-pub fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
+pub fn enum_value_name(name: Option<&str>, number: i32, prefix: &str) -> String {
     let Some(name) = name.and_then(|name| name.strip_prefix(prefix)) else {
         return format!("Unknown({number})");
     };
@@ -122,7 +122,7 @@ macro_rules! enum_name_functions {
         $(#[$doc])*
         pub fn $name(number: i32) -> String {
             let known_value = v1::$type::try_from(number).ok();
-            word(known_value.as_ref().map(v1::$type::as_str_name), number, $prefix)
+            enum_value_name(known_value.as_ref().map(v1::$type::as_str_name), number, $prefix)
         }
     )+};
 }
@@ -279,6 +279,13 @@ pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    enum_value_name as word, precise_duration as span, sanitize as harmless, shell_quote as quoted,
+    timestamp as moment,
+};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -308,7 +315,7 @@ mod tests {
             (59_999, "59.9s"),
             (60_000, "1m"),
         ] {
-            assert_eq!(span(duration_ms), expected, "{duration_ms}");
+            assert_eq!(precise_duration(duration_ms), expected, "{duration_ms}");
         }
     }
 

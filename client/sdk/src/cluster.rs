@@ -70,7 +70,7 @@ pub struct Cluster {
     /// its own addresses have become obsolete.
     coordinator_cache_dir: Option<PathBuf>,
     /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
-    _renewal: Arc<JoinSet<()>>,
+    _renewal_task: Arc<JoinSet<()>>,
 }
 
 impl Cluster {
@@ -128,13 +128,18 @@ impl Cluster {
                 let _ = renewer.renew_if_due().await;
             }
         });
-        Ok(Cluster { client, options, coordinator_cache_dir, _renewal: Arc::new(renewal_task) })
+        Ok(Cluster {
+            client,
+            options,
+            coordinator_cache_dir,
+            _renewal_task: Arc::new(renewal_task),
+        })
     }
 
     /// A connection through a client whose certificate the caller manages.
     #[must_use]
     pub fn with_client(client: Client, options: ConnectOptions) -> Cluster {
-        Cluster { client, options, coordinator_cache_dir: None, _renewal: Arc::default() }
+        Cluster { client, options, coordinator_cache_dir: None, _renewal_task: Arc::default() }
     }
 
     /// The workspace with the given name, or else the user's default: `default` if the user can
@@ -154,7 +159,7 @@ impl Cluster {
                 (ErrorKind::NotFound, "has roles in several workspaces")
             };
             let message = format!("cannot choose a workspace: user {} {reason}", user.name);
-            Error::new(kind, message, access::choose_workspace(&user.grants))
+            Error::new(kind, message, access::choose_workspace_hint(&user.grants))
         })
     }
 

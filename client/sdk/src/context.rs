@@ -145,7 +145,7 @@ impl Contexts {
         config::read(&path, parse_contexts).map_err(|error: ConfigError| {
             Error::new(
                 ErrorKind::Invalid,
-                crate::error::chain(&error),
+                crate::error::format_error_chain(&error),
                 "edit the file, or remove it",
             )
         })

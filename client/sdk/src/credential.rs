@@ -3,7 +3,7 @@
 
 use crate::cluster::now_wall_ms;
 use crate::context::split_addresses;
-use crate::error::{Error, ErrorKind, chain};
+use crate::error::{Error, ErrorKind, format_error_chain};
 use std::ffi::OsString;
 use std::path::Path;
 use yard_client::Options;
@@ -36,7 +36,8 @@ pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Option
     };
     let peer = credential.identity.peer();
     if !peer.is_unexpired(now_wall_ms()) {
-        let message = format!("the credential expired at {}", text::moment(peer.not_after_wall_ms));
+        let message =
+            format!("the credential expired at {}", text::timestamp(peer.not_after_wall_ms));
         return Err(Error::new(ErrorKind::Denied, message, EXPIRY_FIX));
     }
     let addresses = address.map_or(credential.addresses, split_addresses);
@@ -95,7 +96,7 @@ fn load_credential(
         let fix = format!(
             "{TEXT_VARIABLE} takes the whole credential, and {FILE_VARIABLE} the path of its file"
         );
-        Error::invalid(format!("cannot use {variable}: {}", chain(&error)), fix)
+        Error::invalid(format!("cannot use {variable}: {}", format_error_chain(&error)), fix)
     })
 }
 

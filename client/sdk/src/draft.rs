@@ -14,7 +14,7 @@ use inherit::InheritedVariables;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use yard_common::decode;
-use yard_common::image::{Local, Reference};
+use yard_common::image::{FileImage, Reference};
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
 use yard_common::spec::placeholder::PARAM_PREFIX;
@@ -268,7 +268,7 @@ impl UncheckedJob {
             && !file.path.starts_with('/')
         {
             let path = context.absolute_path(&expand_tilde(&file.path))?;
-            let reference = Reference::File(Local { path, ..file });
+            let reference = Reference::File(FileImage { path, ..file });
             self.draft.set_text("image.ref", &reference.to_string(), SUBMIT_CONTEXT_ORIGIN);
         }
         if self.draft.text("workdir").is_none() && !self.draft.has("code") {

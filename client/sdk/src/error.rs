@@ -54,7 +54,7 @@ impl Error {
 
     /// An error of kind [`ErrorKind::Local`], whose message includes every cause.
     pub fn local(error: &dyn std::error::Error, fix: impl Into<String>) -> Error {
-        Error::new(ErrorKind::Local, chain(error), fix)
+        Error::new(ErrorKind::Local, format_error_chain(error), fix)
     }
 }
 
@@ -74,7 +74,7 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Formats an error and all of its causes, separated by colons.
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -86,7 +86,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Error {
-        let message = chain(&error);
+        let message = format_error_chain(&error);
         match error {
             ClientError::Unreachable(_) if credential::is_set() => {
                 Error::new(ErrorKind::Unreachable, message, credential::UNREACHABLE_FIX)
@@ -156,6 +156,10 @@ impl From<ClientError> for Error {
         }
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::format_error_chain as chain;
 
 #[cfg(test)]
 mod tests {

@@ -8,10 +8,10 @@ use yard_client::{LogItem, Logs, Watch, WatchItem};
 use yard_proto::v1;
 
 /// How long a wait for a job may last before a note explains it.
-pub const QUIET: Duration = Duration::from_secs(1);
+pub const WAIT_NOTE_DELAY: Duration = Duration::from_secs(1);
 
 /// The note for a job whose ranks have exited, but which has not finished yet.
-pub const SAVING: &str = "its ranks have exited; their outputs are being saved";
+pub const SAVING_OUTPUTS_NOTE: &str = "its ranks have exited; their outputs are being saved";
 
 /// Waits until an attempt with a number above `after_attempt` can have logs, and returns its
 /// number. Returns `None` if the task finishes without such an attempt.
@@ -26,7 +26,7 @@ pub async fn next_attempt(
 ) -> Result<Option<u32>, Error> {
     let mut last_note = String::new();
     loop {
-        let TaskStatus { run, applied_index } = last_run(cluster, job_id, task).await?;
+        let TaskStatus { run, applied_index } = read_task_status(cluster, job_id, task).await?;
         let has_new_attempt = run.attempt > after_attempt;
         let mut is_saving_outputs = false;
         match run.state() {
@@ -44,13 +44,13 @@ pub async fn next_attempt(
             _ => {}
         }
         // Check the state again after any event of the job.
-        let mut watch = watch(cluster, job_id, applied_index);
+        let mut watch = watch_job(cluster, job_id, applied_index);
         let mut next_event = std::pin::pin!(async {
             while let Some(WatchItem::Progress(_)) = watch.next().await? {}
             Ok::<_, Error>(())
         });
         let note = if is_saving_outputs {
-            SAVING.into()
+            SAVING_OUTPUTS_NOTE.into()
         } else if after_attempt == 0 {
             format!("waiting for the job to start; see `yard why {job_id}`")
         } else {
@@ -58,7 +58,7 @@ pub async fn next_attempt(
         };
         if note != last_note {
             // A short wait needs no note.
-            if let Ok(result) = timeout(QUIET, &mut next_event).await {
+            if let Ok(result) = timeout(WAIT_NOTE_DELAY, &mut next_event).await {
                 result?;
                 continue;
             }
@@ -83,7 +83,7 @@ pub struct TaskStatus {
 ///
 /// # Errors
 /// If the call fails.
-pub async fn last_run(
+pub async fn read_task_status(
     cluster: &Cluster,
     job_id: u64,
     task: Option<u32>,
@@ -98,7 +98,7 @@ pub async fn last_run(
 }
 
 /// Watches the events of a job after the Raft log index `applied_index`.
-pub fn watch(cluster: &Cluster, job_id: u64, applied_index: u64) -> Watch {
+pub fn watch_job(cluster: &Cluster, job_id: u64, applied_index: u64) -> Watch {
     let request = v1::WatchJobsRequest {
         from_index: applied_index + 1,
         job_ids: vec![job_id],
@@ -162,3 +162,10 @@ impl LogFollower {
         }
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    SAVING_OUTPUTS_NOTE as SAVING, WAIT_NOTE_DELAY as QUIET, read_task_status as last_run,
+    watch_job as watch,
+};

@@ -9,11 +9,11 @@ use crate::code::UploadRecord;
 use crate::draft::ROWS_DIRECTORY;
 use std::path::{Path, PathBuf};
 use yard_common::spec::JobSpec;
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 use yard_proto::v1;
 
 /// The number of lines at the end of standard error that are searched.
-const LINES_MAX: usize = 10;
+const SEARCHED_LINES_MAX: usize = 10;
 /// Phrases with which programs report a missing file, in lower case.
 const MISSING_FILE_PHRASES: [&str; 7] = [
     "no such file",
@@ -46,7 +46,10 @@ struct FailedJob<'a> {
 /// Adds a hint to the response's failure report, if one applies. The return value is unrelated to
 /// that hint: for a waiting or running job, it is a line that explains which version of its files
 /// the job uses.
-pub async fn add(cluster: &Cluster, response: &mut v1::ExplainResponse) -> Option<String> {
+pub async fn add_failure_hint(
+    cluster: &Cluster,
+    response: &mut v1::ExplainResponse,
+) -> Option<String> {
     let explanation = response.explanation.as_mut()?;
     let job_id = response.job.as_ref()?.id;
     let job = cluster.client.job(v1::GetJobRequest { job_id }).await.ok()?;
@@ -70,7 +73,7 @@ pub async fn add(cluster: &Cluster, response: &mut v1::ExplainResponse) -> Optio
 }
 
 /// Whether the job has uploaded a local directory, and not only generated files.
-fn has_code(spec: &JobSpec) -> bool {
+fn has_uploaded_code(spec: &JobSpec) -> bool {
     spec.code.as_ref().is_some_and(|code| code.as_str() != ROWS_DIRECTORY)
 }
 
@@ -81,11 +84,11 @@ fn file_version_note(
 ) -> Option<String> {
     let is_waiting = explanation.outlook() == v1::Outlook::Waits;
     let is_running = explanation.state() == v1::TaskState::Running;
-    if is_waiting && has_code(spec) {
+    if is_waiting && has_uploaded_code(spec) {
         Some("the job runs the code that was uploaded at submission".into())
     } else if is_waiting {
         Some("the job runs the files in its directory as they are when it starts".into())
-    } else if is_running && has_code(spec) && !job.is_array {
+    } else if is_running && has_uploaded_code(spec) && !job.is_array {
         Some(format!("to edit its code while it runs: {}", edit_command(job.id)))
     } else {
         None
@@ -107,7 +110,11 @@ impl<'a> FailedJob<'a> {
         upload: Option<&'a UploadRecord>,
         error_text: &'a str,
     ) -> FailedJob<'a> {
-        FailedJob { spec, upload, error_lines: error_text.lines().rev().take(LINES_MAX).collect() }
+        FailedJob {
+            spec,
+            upload,
+            error_lines: error_text.lines().rev().take(SEARCHED_LINES_MAX).collect(),
+        }
     }
 
     fn find_hint(&self) -> Option<Hint> {
@@ -152,7 +159,7 @@ impl<'a> FailedJob<'a> {
         };
         let package_list =
             PACKAGE_LISTS.into_iter().find(exists_locally).unwrap_or(PACKAGE_LISTS[0]);
-        let code_flag = if has_code(self.spec) { "" } else { "--code . " };
+        let code_flag = if has_uploaded_code(self.spec) { "" } else { "--code . " };
         some_hint(
             cause,
             format!(
@@ -163,7 +170,7 @@ impl<'a> FailedJob<'a> {
 
     fn missing_file_hint(&self, line: &str) -> Option<Hint> {
         let lowercase_line = line.to_lowercase();
-        if !has_code(self.spec)
+        if !has_uploaded_code(self.spec)
             || !MISSING_FILE_PHRASES.iter().any(|phrase| lowercase_line.contains(phrase))
         {
             return None;
@@ -238,12 +245,16 @@ fn missing_program_hint(line: &str) -> Option<Hint> {
             some_hint("the node has no program named pip", "write python3 -m pip, or use --python")
         }
         _ if name.contains('=') && line.starts_with("the program ") => {
-            let fix = format!("set the variable with --env {}", quoted(name));
+            let fix = format!("set the variable with --env {}", shell_quote(name));
             some_hint("an argument list cannot begin with a variable assignment", fix)
         }
         _ => None,
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::add_failure_hint as add;
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,9 @@
 //! Reads and decodes the files that a user names.
 
-use crate::error::{Error, ErrorKind, chain};
+use crate::error::{Error, ErrorKind, format_error_chain};
 use std::borrow::Cow;
 use std::path::Path;
-use yard_common::decode::{self, NoText};
+use yard_common::decode::{self, TextDecodeError};
 use yard_runtime::files::{self, FileError};
 
 /// The fix for an input that exceeds its limit.
@@ -16,7 +16,7 @@ pub const TOO_LARGE_FIX: &str = "put data in separate files, and refer to them i
 pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     files::read(path, bytes_max).map_err(|error| match error {
         FileError::TooLarge(..) => Error::invalid(error.to_string(), TOO_LARGE_FIX),
-        error => Error::new(ErrorKind::NotFound, chain(&error), "check the path"),
+        error => Error::new(ErrorKind::NotFound, format_error_chain(&error), "check the path"),
     })
 }
 
@@ -25,13 +25,17 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
 ///
 /// # Errors
 /// If the bytes are not text.
-pub fn text(bytes: &[u8], name: &str) -> Result<String, Error> {
-    let invalid_text_error = |NoText { line, column, message, fix }| {
+pub fn decode_text(bytes: &[u8], name: &str) -> Result<String, Error> {
+    let invalid_text_error = |TextDecodeError { line, column, message, fix }| {
         let position = if line == 0 { String::new() } else { format!(":{line}:{column}") };
         Error::invalid(format!("{name}{position}: {message}"), fix)
     };
     decode::text(bytes).map(Cow::into_owned).map_err(invalid_text_error)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::decode_text as text;
 
 #[cfg(test)]
 mod tests {
@@ -39,9 +43,9 @@ mod tests {
 
     #[test]
     fn utf8_and_utf16_are_decoded_and_invalid_bytes_are_located() {
-        assert_eq!(text("\u{feff}812\r\n".as_bytes(), "x").unwrap(), "812\r\n");
-        assert_eq!(text(b"\xff\xfe8\x001\x00", "x").unwrap(), "81");
-        let error = text(b"a\ngr\xfc", "standard input").unwrap_err();
+        assert_eq!(decode_text("\u{feff}812\r\n".as_bytes(), "x").unwrap(), "812\r\n");
+        assert_eq!(decode_text(b"\xff\xfe8\x001\x00", "x").unwrap(), "81");
+        let error = decode_text(b"a\ngr\xfc", "standard input").unwrap_err();
         assert_eq!(error.kind, ErrorKind::Invalid);
         assert!(error.message.starts_with("standard input:2:3: "), "{}", error.message);
         assert_eq!(error.fix, "save the file as UTF-8");

@@ -12,7 +12,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_present::json::JobDetails;
 use yard_present::output::Item;
-use yard_present::view::{self, diff::Side, history::Run, state::has_ended};
+use yard_present::view::{self, diff::ComparisonSide, history::Run, state::has_ended};
 use yard_proto::v1;
 
 /// How long [`details`] waits for nodes that are still collecting the files of a finished job.
@@ -33,7 +33,7 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
         &warnings,
     );
     if let Some(attempt) = last_attempt(&latest_attempts) {
-        view::utilization::add(&mut item, attempt, &series);
+        view::utilization::add_to_job_details(&mut item, attempt, &series);
     }
     Ok(item)
 }
@@ -45,7 +45,7 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
 pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, Error> {
     let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, series } =
         read_job(cluster, job_id).await?;
-    let measure_utilization = |attempt| view::utilization::measure(attempt, &series);
+    let measure_utilization = |attempt| view::utilization::compare_with_request(attempt, &series);
     Ok(JobDetails {
         utilization: last_attempt(&latest_attempts).and_then(measure_utilization),
         ..JobDetails::new(
@@ -82,7 +82,10 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
     let latest_attempts = cluster.client.attempts(request).await?;
     let mut job_response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
     if let Some(search) = &mut job_response.search {
-        view::search::update(search, &metrics::latest_or_warn(cluster, &[job_id]).await);
+        view::search::update_running_trials(
+            search,
+            &metrics::latest_or_warn(cluster, &[job_id]).await,
+        );
     }
     let job = job_response.job.clone().unwrap_or_default();
     let outputs = if job.archived {
@@ -119,7 +122,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
 ///
 /// # Errors
 /// If no state has this name.
-pub fn state(state_name: &str) -> Result<i32, Error> {
+pub fn parse_job_state(state_name: &str) -> Result<i32, Error> {
     let protobuf_name = format!("JOB_STATE_{}", state_name.trim().to_uppercase());
     let parsed_state = v1::JobState::from_str_name(&protobuf_name);
     let parsed_state = parsed_state.filter(|state| *state != v1::JobState::Unspecified);
@@ -148,7 +151,7 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     let worker_metrics =
         metrics::latest_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice()).await;
     warnings
-        .map(yard_present::text::harmless)
+        .map(yard_present::text::sanitize)
         .chain(view::metrics::warnings(&worker_metrics))
         .collect()
 }
@@ -199,12 +202,13 @@ pub async fn task_runs(
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
-pub async fn side(cluster: &Cluster, selector: &str) -> Result<Side, Error> {
+pub async fn read_diff_side(cluster: &Cluster, selector: &str) -> Result<ComparisonSide, Error> {
     let selected_job = resolve_one(cluster, selector).await?;
     let job_id = selected_job.job;
     let task_index = selected_job.only_task()?;
     let details = cluster.client.job(v1::GetJobRequest { job_id }).await?;
-    let mut side = Side { label: selected_job.to_string(), details, ..Side::default() };
+    let mut side =
+        ComparisonSide { label: selected_job.to_string(), details, ..ComparisonSide::default() };
     if let Some(first) = task_index {
         let request = v1::ListTasksRequest {
             job_id,
@@ -233,7 +237,7 @@ pub async fn side(cluster: &Cluster, selector: &str) -> Result<Side, Error> {
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
-pub async fn runs_of<'a>(
+pub async fn runs_with_parameters<'a>(
     cluster: &Cluster,
     job: &'a v1::Job,
     count_max: usize,
@@ -319,16 +323,24 @@ async fn list_outputs(
     Ok(response)
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{parse_job_state as state, read_diff_side as side, runs_with_parameters as runs_of};
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn state_names_are_case_insensitive() {
-        assert_eq!(state("running").unwrap(), i32::from(v1::JobState::Running));
-        assert_eq!(state(" Failed ").unwrap(), i32::from(v1::JobState::Failed));
+        assert_eq!(parse_job_state("running").unwrap(), i32::from(v1::JobState::Running));
+        assert_eq!(parse_job_state(" Failed ").unwrap(), i32::from(v1::JobState::Failed));
         for invalid_name in ["", "unspecified", "done"] {
-            assert_eq!(state(invalid_name).unwrap_err().kind, ErrorKind::Invalid, "{invalid_name}");
+            assert_eq!(
+                parse_job_state(invalid_name).unwrap_err().kind,
+                ErrorKind::Invalid,
+                "{invalid_name}"
+            );
         }
     }
 }

@@ -75,7 +75,8 @@ impl Job {
     /// If the call fails.
     pub async fn wait(&self) -> Result<v1::Job, Error> {
         let return_on_any = false;
-        let mut finished_jobs = wait::until_ended(&self.cluster, &[self.id], return_on_any).await?;
+        let mut finished_jobs =
+            wait::until_finished(&self.cluster, &[self.id], return_on_any).await?;
         Ok(finished_jobs.pop().ok_or(ClientError::Incomplete("job"))?)
     }
 
@@ -100,7 +101,7 @@ impl Job {
         let request = v1::ExplainRequest { job_id: self.id, task_index: None };
         let mut response = self.cluster.client.explain(request).await?;
         let file_version_note =
-            hints::add(&self.cluster, &mut response).await.map(|line| line + "\n");
+            hints::add_failure_hint(&self.cluster, &mut response).await.map(|line| line + "\n");
         Ok(view::explain::render(&response) + &file_version_note.unwrap_or_default())
     }
 

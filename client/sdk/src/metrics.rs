@@ -72,7 +72,7 @@ impl MetricReader {
             return Ok(None);
         }
         let mut response = self.cluster.client.metrics(self.request.clone()).await?;
-        self.request.page = following_page(response.page.take());
+        self.request.page = next_page_request(response.page.take());
         self.warnings.extend(response.warnings.drain(..));
         let mut page_series = std::mem::take(&mut response.series);
         self.first_response_of_pass.get_or_insert(response);
@@ -120,7 +120,7 @@ pub async fn latest(
             };
             combined.tasks.extend(response.tasks);
             combined.warnings.extend(response.warnings);
-            page = following_page(response.page);
+            page = next_page_request(response.page);
         }
     }
     combined.warnings.sort();
@@ -136,7 +136,7 @@ pub async fn latest_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskM
     response.tasks
 }
 
-fn following_page(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
+fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
     let page_info = page_info.filter(|page_info| !page_info.next_key.is_empty())?;
     Some(v1::Page {
         after_key: page_info.next_key,

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use yard_present::text;
-use yard_runtime::download::Report;
+use yard_runtime::download::DownloadReport;
 
 /// The maximum number of notes, missing files or tasks that one notice lists. The rest are only
 /// counted.
@@ -37,7 +37,7 @@ pub enum Notice {
         /// The local path of the directory.
         path: PathBuf,
         /// The totals of the download, and the missing files.
-        report: Report,
+        report: DownloadReport,
     },
     /// The files of a task could not be downloaded. The text has their destination and the cause.
     Missing(String),
@@ -82,7 +82,7 @@ impl fmt::Display for Notice {
     }
 }
 
-fn report_lines(destination: &Path, report: &Report) -> Vec<String> {
+fn report_lines(destination: &Path, report: &DownloadReport) -> Vec<String> {
     let destination = destination.display();
     let file_count = report.files;
     let noun = if file_count == 1 { "file" } else { "files" };
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn incomplete_download_lists_missing_files_and_tasks() {
         let missing = vec!["b: n2 is down".into()];
-        let report = Report { files: 1, bytes: 3, missing, ..Report::default() };
+        let report = DownloadReport { files: 1, bytes: 3, missing, ..DownloadReport::default() };
         assert_eq!(
             Notice::DirectoryDownloaded { path: "out".into(), report }.to_string(),
             "out: 1 file, 3B\nmissing: b: n2 is down\nerror: out is incomplete"

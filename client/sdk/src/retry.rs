@@ -6,7 +6,7 @@ use crate::draft::ROWS_DIRECTORY;
 use crate::error::{Error, ErrorKind};
 use crate::hints::edit_command;
 use crate::select::{resolve, resolve_one};
-use crate::submit::check_python;
+use crate::submit::check_python_package_list;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use yard_proto::v1;
 
 /// The arguments of [`retry`].
 #[derive(Clone, Debug, Default)]
-pub struct Retry {
+pub struct RetryOptions {
     /// A selector of the job, or of some of its tasks.
     pub job: String,
     /// Whether to repeat only the tasks that failed.
@@ -37,7 +37,7 @@ pub struct Retry {
 
 /// A new job that repeats an old one.
 #[derive(Clone, Debug)]
-pub struct Retried {
+pub struct SubmittedRetry {
     /// The coordinator's response.
     pub response: v1::SubmitResponse,
     /// The id of the old job.
@@ -53,8 +53,8 @@ pub struct Retried {
 /// If the job has not finished, or the cluster refuses a new one.
 pub async fn retry(
     cluster: &Cluster,
-    options: &Retry,
-    mut on_submitted: impl FnMut(Retried),
+    options: &RetryOptions,
+    mut on_submitted: impl FnMut(SubmittedRetry),
 ) -> Result<(), Error> {
     let selected_job = resolve_one(cluster, &options.job).await?;
     let job_id = selected_job.job;
@@ -129,7 +129,7 @@ pub async fn retry(
 }
 
 /// Fails if the job has not finished yet.
-fn check_has_finished(job: &v1::Job, job_id: u64, options: &Retry) -> Result<(), Error> {
+fn check_has_finished(job: &v1::Job, job_id: u64, options: &RetryOptions) -> Result<(), Error> {
     if has_ended(job) {
         return Ok(());
     }
@@ -158,7 +158,7 @@ fn with_explicit_isolation(spec: &str, job: &v1::Job) -> String {
 /// failed dependency.
 async fn resolve_dependencies(
     cluster: &Cluster,
-    options: &Retry,
+    options: &RetryOptions,
     job: &v1::Job,
 ) -> Result<Vec<u64>, Error> {
     let job_id = job.id;
@@ -200,7 +200,7 @@ fn scan_replacement_code(
         return Err(Error::invalid(message, format!("repeat the original submission{array_flag}")));
     }
     let bundle = code::scan(root, &GeneratedFiles::new())?;
-    check_python(&spec, &bundle)?;
+    check_python_package_list(&spec, &bundle)?;
     bundle.summary().iter().for_each(|line| cluster.note(line.clone()));
     bundle.warnings.iter().for_each(|line| cluster.warn(line.clone()));
     Ok(Arc::new(bundle))
@@ -231,7 +231,7 @@ async fn submit_retry(
     new_bundle: Option<&Arc<CodeBundle>>,
     original_job: &v1::Job,
     tasks: &[TaskRange],
-) -> Result<Retried, Error> {
+) -> Result<SubmittedRetry, Error> {
     let format = v1::SpecFormat::Json.into();
     let request_id = request_id_bytes(new_request_id());
     let workspace = original_job.workspace.clone();
@@ -251,7 +251,7 @@ async fn submit_retry(
         "job {new_job_id} ({}) submitted as a retry of job {}{tasks_suffix}",
         original_job.name, original_job.id
     );
-    Ok(Retried { response, of: original_job.id, summary })
+    Ok(SubmittedRetry { response, of: original_job.id, summary })
 }
 
 /// The failed tasks among `selected_tasks`, or among all tasks if that list is empty.
@@ -343,6 +343,10 @@ fn parameter_rows(spec: &str) -> Vec<Map<String, Value>> {
     };
     (0..spec.task_count().unwrap_or(0)).map(row_of_task).collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{RetryOptions as Retry, SubmittedRetry as Retried};
 
 #[cfg(test)]
 mod tests {

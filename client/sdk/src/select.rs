@@ -13,7 +13,7 @@ use yard_proto::v1;
 /// The maximum number of jobs that one command may select.
 const JOBS_MAX: usize = 10_000;
 /// The largest `N` in the selector `@N`.
-const RECENT_MAX: u32 = 1_000;
+const RECENT_POSITION_MAX: u32 = 1_000;
 
 /// A reference to a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,7 +116,8 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
     } else if job_text == "last" {
         JobRef::Recent(1)
     } else if let Some(position) = job_text.strip_prefix('@') {
-        let position = position.parse().ok().filter(|position| (1..=RECENT_MAX).contains(position));
+        let position =
+            position.parse().ok().filter(|position| (1..=RECENT_POSITION_MAX).contains(position));
         JobRef::Recent(position.ok_or_else(invalid_selector)?)
     } else if is_name(job_text) {
         JobRef::Name(job_text.into())
@@ -224,7 +225,7 @@ async fn best_trial(cluster: &Cluster, job_id: u64) -> Result<SelectedJob, Error
             format!("find a task with yard results {job_id} --sort METRIC, and name its index");
         return Err(Error::invalid(format!("job {job_id} is not a search"), fix));
     };
-    let best = view::search::best(&search).ok_or_else(|| {
+    let best = view::search::best_trial(&search).ok_or_else(|| {
         let message =
             format!("no trial of job {job_id} has succeeded with a finite {}", search.metric);
         Error::new(ErrorKind::NotFound, message, format!("list the trials: yard results {job_id}"))

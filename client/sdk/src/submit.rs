@@ -17,7 +17,7 @@ use yard_common::spec::{Feature, Features, JobSpec, nearest};
 use yard_present::view;
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1;
-use yard_runtime::archive::{Entry, Kind};
+use yard_runtime::archive::{Entry, EntryKind};
 
 /// How long to wait for the features of a cluster before problems are reported without them.
 const FEATURES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -124,7 +124,7 @@ pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
         None if prepared.generated.is_empty() => return Ok(None),
         None => code::build_bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
     };
-    check_python(&prepared.spec, &bundle)?;
+    check_python_package_list(&prepared.spec, &bundle)?;
     bundle.warnings.extend(stale_output_warnings(&prepared.spec, &bundle));
     Ok(Some(Arc::new(bundle)))
 }
@@ -139,7 +139,7 @@ fn stale_output_warnings(spec: &JobSpec, bundle: &CodeBundle) -> Vec<String> {
             output_path.components().filter(|part| *part != Component::CurDir).collect();
         let is_stale = |entry: &&Entry| {
             let uploaded_path = Path::new(OsStr::from_bytes(&entry.path));
-            entry.kind != Kind::Directory
+            entry.kind != EntryKind::Directory
                 && uploaded_path.starts_with(&output_path)
                 && !uploaded_path.ends_with(".gitkeep")
                 && !uploaded_path.ends_with(".gitignore")
@@ -185,7 +185,7 @@ pub async fn send_request(
 ///
 /// # Errors
 /// If the package list is not in the upload.
-pub fn check_python(spec: &JobSpec, bundle: &CodeBundle) -> Result<(), Error> {
+pub fn check_python_package_list(spec: &JobSpec, bundle: &CodeBundle) -> Result<(), Error> {
     let Some(file) = spec.python.as_ref().map(|python| &python.file) else { return Ok(()) };
     let file = file.as_str().trim_start_matches("./");
     let entries = bundle.manifest.entries().iter();
@@ -254,3 +254,7 @@ pub fn report_warnings(
     }
     Ok(())
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::check_python_package_list as check_python;

@@ -22,7 +22,10 @@ pub struct Task {
 ///
 /// # Errors
 /// If no such task exists, or a call fails.
-pub async fn selected(cluster: &Cluster, selected_job: &SelectedJob) -> Result<Vec<Task>, Error> {
+pub async fn selected_tasks(
+    cluster: &Cluster,
+    selected_job: &SelectedJob,
+) -> Result<Vec<Task>, Error> {
     let request = v1::ListTasksRequest {
         job_id: selected_job.job,
         tasks: covering_range(selected_job),
@@ -119,3 +122,7 @@ fn covering_range(selected_job: &SelectedJob) -> Option<v1::TaskRange> {
     let end = selected_job.tasks.iter().map(|range| range.end()).max()?;
     Some(v1::TaskRange { first, len: end - first })
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::selected_tasks as selected;

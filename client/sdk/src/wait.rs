@@ -13,7 +13,7 @@ use yard_proto::v1::event::What;
 ///
 /// # Errors
 /// If the call fails.
-pub async fn until_ended(
+pub async fn until_finished(
     cluster: &Cluster,
     job_ids: &[u64],
     return_on_any: bool,
@@ -86,6 +86,10 @@ fn is_done(job_ids: &[u64], finished_jobs: &BTreeMap<u64, v1::Job>, return_on_an
     let is_finished = |job_id: &u64| finished_jobs.contains_key(job_id);
     if return_on_any { job_ids.iter().any(is_finished) } else { job_ids.iter().all(is_finished) }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::until_finished as until_ended;
 
 #[cfg(test)]
 mod tests {

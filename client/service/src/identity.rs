@@ -70,7 +70,7 @@ pub(super) async fn load_or_redeem(
         Some(stored_identity) if is_redeemed => stored_identity,
         stored_identity => match (log_in(token_text.trim(), roster).await, stored_identity) {
             (Ok(identity), _) => {
-                save(&identity, identity_directory)?;
+                save_identity(&identity, identity_directory)?;
                 roster.borrow_mut().save()?;
                 files::write_durably(&token_id_file, token_id.as_bytes(), files::PRIVATE_MODE)?;
                 identity
@@ -142,7 +142,7 @@ pub(super) async fn renew_when_due(
         let options = roster.borrow().client_options(identity.clone());
         let reason = match renew(&options).await {
             Ok(renewed) if is_valid_successor(&renewed, identity) => {
-                save(&renewed, directory)?;
+                save_identity(&renewed, directory)?;
                 let until_wall_ms = renewed.peer().not_after_wall_ms;
                 tracing::info!(until_wall_ms, "certificate renewed");
                 return Ok(renewed);
@@ -177,7 +177,7 @@ fn is_valid_successor(renewed: &Identity, current: &Identity) -> bool {
         && !renewed.peer().should_request_renewal(now_wall_ms, no_jitter)
 }
 
-fn save(identity: &Identity, directory: &Path) -> Result<(), ServiceError> {
+fn save_identity(identity: &Identity, directory: &Path) -> Result<(), ServiceError> {
     identity.save(directory).map_err(|error| ServiceError::Failed(format_error_chain(&error)))
 }
 

@@ -19,7 +19,7 @@ mod session;
 
 use bytes::Bytes;
 use roster::Roster;
-use session::{CloseReason, Session};
+use session::{CloseReason, SessionContext};
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -224,12 +224,12 @@ impl Service {
                     identity::NEW_TOKEN_FIX
                 ))
             })?;
-            let session = Session {
+            let session = SessionContext {
                 tls,
                 hello: hello.clone(),
                 roster: &roster,
-                active: active_work_tx,
-                queries: &self.queries,
+                active_work_tx,
+                query_tx: &self.queries,
             };
             identity = tokio::select! {
                 error = follow_leader(&session) => return Err(error),
@@ -249,7 +249,7 @@ pub fn has_identity(directory: &std::path::Path) -> bool {
 }
 
 /// Connects to one coordinator after another, until the cluster refuses this instance.
-async fn follow_leader(session: &Session<'_>) -> ServiceError {
+async fn follow_leader(session: &SessionContext<'_>) -> ServiceError {
     let mut backoff = RECONNECT_BACKOFF;
     let mut tries_in_round = 0;
     let mut leader_hint = None;
@@ -266,7 +266,7 @@ async fn follow_leader(session: &Session<'_>) -> ServiceError {
         let try_started_at = Instant::now();
         let mut was_accepted = false;
         let close_reason = session.run(&address, &mut was_accepted).await;
-        session.active.send_replace(None);
+        session.active_work_tx.send_replace(None);
         if was_accepted {
             first_denied_at = None;
             last_warned_at = None;

@@ -29,7 +29,7 @@ struct RosterState {
     members_index: u64,
     /// The coordinator addresses that the cluster has reported.
     #[serde(rename = "members")]
-    members: Vec<String>,
+    member_addresses: Vec<String>,
     /// The addresses that the operator configured last. They may be the only ones that are
     /// reachable from this host.
     #[serde(rename = "given")]
@@ -55,7 +55,7 @@ impl Roster {
         if !configured_addresses.is_empty() {
             current.configured_addresses = configured_addresses.to_vec();
         }
-        if current.configured_addresses.is_empty() && current.members.is_empty() {
+        if current.configured_addresses.is_empty() && current.member_addresses.is_empty() {
             let message = "no coordinator is known; pass --server HOST:PORT, or set `coordinators`";
             return Err(ServiceError::Refused(message.into()));
         }
@@ -64,7 +64,7 @@ impl Roster {
 
     /// The addresses to try: first those that the cluster has reported, then the configured ones.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let RosterState { members, configured_addresses, .. } = &self.current;
+        let RosterState { member_addresses: members, configured_addresses, .. } = &self.current;
         let unlisted_addresses =
             configured_addresses.iter().filter(|address| !members.contains(address));
         members.iter().chain(unlisted_addresses).cloned().collect()
@@ -104,7 +104,7 @@ impl Roster {
         if let Some(member_list) = member_list.filter(is_up_to_date) {
             let addresses = member_list.members.into_iter().map(|member| member.address);
             state.members_index = member_list.index;
-            state.members = addresses.take(MEMBERS_MAX).collect();
+            state.member_addresses = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()
     }

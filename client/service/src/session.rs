@@ -37,15 +37,15 @@ pub(super) enum CloseReason {
 }
 
 /// The state that is shared by all streams that use the same certificate.
-pub(super) struct Session<'a> {
+pub(super) struct SessionContext<'a> {
     pub(super) tls: Arc<ClientTls>,
     pub(super) hello: Bytes,
     pub(super) roster: &'a RefCell<Roster>,
-    pub(super) active: &'a watch::Sender<Option<ActiveWork>>,
-    pub(super) queries: &'a broadcast::Sender<Query>,
+    pub(super) active_work_tx: &'a watch::Sender<Option<ActiveWork>>,
+    pub(super) query_tx: &'a broadcast::Sender<Query>,
 }
 
-impl Session<'_> {
+impl SessionContext<'_> {
     /// Runs a stream until it closes. Sets `was_accepted` once a leader has accepted this instance.
     pub(super) async fn run(&self, address: &str, was_accepted: &mut bool) -> CloseReason {
         let channel =
@@ -113,14 +113,14 @@ impl Session<'_> {
                 }
                 Some(What::Work(work)) if *was_accepted => {
                     let active_work = ActiveWork { work, sender: sender.clone() };
-                    if self.active.send_replace(Some(active_work)).is_none() {
+                    if self.active_work_tx.send_replace(Some(active_work)).is_none() {
                         tracing::info!("this instance is active");
                     }
                 }
                 Some(What::Query(query)) => {
                     // Sending fails without a subscriber, which is fine: not every service answers
                     // queries.
-                    let _ = self.queries.send(Query {
+                    let _ = self.query_tx.send(Query {
                         id: query.id,
                         payload: query.payload,
                         sender: sender.clone(),

@@ -2,7 +2,7 @@
 //! parameters.
 
 use super::declare::record;
-use super::each::{Each, check_names, read_params};
+use super::each::{Each, check_param_names, read_params};
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
@@ -10,7 +10,7 @@ use super::scalar::{Count, parse_integer};
 use super::text::{Ident, Text};
 use super::tree::{Node, Style, Value};
 use super::walk::{
-    Detail, MapView, Outline, Reading, Scalar, SpecValue, UserKey, Walk, wrong_type,
+    Detail, FieldOutline, MapView, ReadMode, Scalar, SpecValue, UserKey, Walk, wrong_type_issue,
 };
 use crate::ErrorCode;
 use crate::id::{TaskIndex, TaskRange};
@@ -163,7 +163,7 @@ impl SpecValue for Array {
             Value::Map(_) => return Array::read_record(node, walk),
             Value::List(_) => node.joined().unwrap_or_default().into(),
             Value::Scalar(..) => {
-                walk.read_text(node, "an array such as 0-199%16", Reading::Structured)?
+                walk.read_text(node, "an array such as 0-199%16", ReadMode::Structured)?
             }
         };
         let (indices_text, max_running_text) = match text.split_once('%') {
@@ -180,7 +180,7 @@ impl SpecValue for Array {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Array::fields()
     }
 
@@ -266,7 +266,7 @@ impl ParamValues {
             let value = Text::read(node, walk)?;
             return Some(ParamValues::List(vec![value]));
         };
-        walk.reject(node, wrong_type(node, "a list or a range", &fix));
+        walk.reject(node, wrong_type_issue(node, "a list or a range", &fix));
         None
     }
 }
@@ -292,7 +292,7 @@ impl SpecValue for ParamValues {
             }
             return Vec::read(node, walk).map(ParamValues::List);
         }
-        let text = walk.read_text(node, "a list, or a range such as 0..9", Reading::Structured)?;
+        let text = walk.read_text(node, "a list, or a range such as 0..9", ReadMode::Structured)?;
         let Some((first, last)) = text.split_once("..").filter(|(_, last)| !last.starts_with('.'))
         else {
             return ParamValues::read_single(node, &text, walk);
@@ -365,7 +365,7 @@ impl SpecValue for Sweep {
             walk.reject(node, issue);
             return None;
         }
-        check_names(node, params.iter().map(|(name, _)| name), "lr: [1e-4, 3e-4]", walk);
+        check_param_names(node, params.iter().map(|(name, _)| name), "lr: [1e-4, 3e-4]", walk);
         Some(Sweep(params))
     }
 

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_with_masked_values_is_still_valid() {
+    fn a_job_with_hidden_values_is_still_valid() {
         let yaml = "command: x\nenv: {HF_TOKEN: hf_1, LR: '3', EMPTY_KEY: ''}";
         let mut spec = JobSpec::from_yaml(yaml).unwrap();
         assert_eq!(spec.confidential().collect::<Vec<_>>(), ["HF_TOKEN"]);

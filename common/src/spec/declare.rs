@@ -24,7 +24,7 @@ macro_rules! record {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
                 match &node.value {
                     Value::Scalar(..) if !node.is_null() => {
-                        $name::read_record(&long_form(node, $short), walk)
+                        $name::read_record(&expand_short_form(node, $short), walk)
                     }
                     _ => $name::read_record(node, walk),
                 }
@@ -48,7 +48,7 @@ macro_rules! record {
                 $crate::spec::json_schema::Schema::record($name::fields()).or_scalar()
             }
 
-            fn outline() -> Vec<$crate::spec::walk::Outline> {
+            fn outline() -> Vec<$crate::spec::walk::FieldOutline> {
                 $name::fields()
             }
         }
@@ -59,7 +59,7 @@ macro_rules! record {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
                 match &node.value {
                     Value::Scalar(..) if !node.is_null() => {
-                        $name::read_record(&long_form(node, $short), walk)
+                        $name::read_record(&expand_short_form(node, $short), walk)
                     }
                     _ => $name::read_record(node, walk),
                 }
@@ -77,7 +77,7 @@ macro_rules! record {
                 $crate::spec::json_schema::Schema::record($name::fields()).or_scalar()
             }
 
-            fn outline() -> Vec<$crate::spec::walk::Outline> {
+            fn outline() -> Vec<$crate::spec::walk::FieldOutline> {
                 $name::fields()
             }
         }
@@ -118,8 +118,8 @@ macro_rules! record {
                 Json::Map(fields.into_iter().flatten().collect())
             }
 
-            pub(crate) fn fields() -> Vec<$crate::spec::walk::Outline> {
-                vec![$($crate::spec::walk::Outline {
+            pub(crate) fn fields() -> Vec<$crate::spec::walk::FieldOutline> {
+                vec![$($crate::spec::walk::FieldOutline {
                     key: record!(@key [$field $($key)?]),
                     type_name: <$type as SpecValue>::type_name(),
                     default: record!(@default $type $(, $default)?),
@@ -165,7 +165,7 @@ macro_rules! record {
                 self.write_record(detail)
             }
 
-            fn outline() -> Vec<$crate::spec::walk::Outline> {
+            fn outline() -> Vec<$crate::spec::walk::FieldOutline> {
                 $name::fields()
             }
         }

@@ -1,6 +1,6 @@
 //! `#YARD` directives: comment lines at the top of a script that set job fields.
 
-use super::problem::{Issue, shown};
+use super::problem::{Issue, escaped_excerpt};
 use super::typography::normalize_typography;
 use super::walk::MISPLACED_FIELDS;
 use crate::ErrorCode;
@@ -47,7 +47,7 @@ pub(super) fn classify_line(line: &str) -> Line<'_> {
         comment.get(..keyword.len()).is_some_and(|word| word.eq_ignore_ascii_case(keyword));
     match starts_with_yard.then(|| parse_assignment(&comment[keyword.len()..])) {
         Some(Ok((path, value))) => {
-            Line::SuspectedDirective(format!("write #YARD {path}={}", shown(&value)))
+            Line::SuspectedDirective(format!("write #YARD {path}={}", escaped_excerpt(&value)))
         }
         Some(Err(_)) | None => Line::Other,
     }

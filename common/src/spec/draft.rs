@@ -9,12 +9,14 @@ use super::directive::{self, Line};
 use super::each;
 use super::job::JobFields;
 use super::json::{parse_json, parse_lenient_json, skip_leading_comments};
-use super::problem::{Issue, Problem, Problems, Warning, shown};
+use super::problem::{Issue, Problem, Problems, Warning, escaped_excerpt};
 use super::rows::{self, Rows};
 use super::run::Command;
 use super::text::Name;
-use super::tree::{At, Key, Node, Origin, Style, Value, decode_text, issue_to_problem, parse_yaml};
-use super::walk::{Detail, SpecValue, Walk, long_form};
+use super::tree::{
+    Key, Location, Node, Origin, Style, Value, decode_text, issue_to_problem, parse_yaml,
+};
+use super::walk::{Detail, SpecValue, Walk, expand_short_form};
 use super::{Features, JobSpec, lints, print, syntax};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, SPEC_BYTES_MAX};
@@ -61,7 +63,8 @@ impl Draft {
     #[must_use]
     pub fn read(bytes: &[u8], file: Option<&str>) -> Draft {
         let mut problems = Problems::default();
-        let root = decode_text(bytes, &mut problems).and_then(|text| parse(&text, &mut problems));
+        let root =
+            decode_text(bytes, &mut problems).and_then(|text| parse_job_file(&text, &mut problems));
         Draft {
             is_parsed: root.is_some(),
             root: root.unwrap_or_else(Node::empty_map),
@@ -100,13 +103,13 @@ impl Draft {
         };
         let mut is_in_header = true;
         // For each other scheduler: its prefix, its first directive, and its number of directives.
-        let mut foreign_directives: Vec<(&str, At, usize)> = Vec::new();
+        let mut foreign_directives: Vec<(&str, Location, usize)> = Vec::new();
         for (index, line) in text.lines().enumerate() {
             is_in_header &= line.trim().is_empty() || line.trim_start().starts_with('#');
-            let at = At { line: index as u32 + 1, column: 1, origin: Origin::Directive };
+            let at = Location { line: index as u32 + 1, column: 1, origin: Origin::Directive };
             let issue = match directive::classify_line(line) {
                 Line::Set(path, value) if is_in_header => {
-                    draft.set_with_origin(&path, &value, at);
+                    draft.set_with_location(&path, &value, at);
                     continue;
                 }
                 Line::Set(..) => {
@@ -138,7 +141,7 @@ impl Draft {
                 }
                 Line::Other => continue,
             };
-            draft.problems.push(issue_to_problem(issue, at, String::new(), shown(line)));
+            draft.problems.push(issue_to_problem(issue, at, String::new(), escaped_excerpt(line)));
         }
         for (prefix, at, count) in foreign_directives {
             let subject = if count == 1 { "line is" } else { "lines are" };
@@ -163,7 +166,7 @@ impl Draft {
         let features = Features::all();
         let mut walk = Walk::new(&features, Problems::default());
         if let Some(job) = JobFields::read_record(&self.root, &mut walk) {
-            lints::commands::check(&job, &self.root, read_script, &mut walk);
+            lints::commands::lint_at_submission(&job, &self.root, read_script, &mut walk);
         }
         let mut warnings = self.directive_warnings.clone();
         warnings.append(&mut walk.warnings);
@@ -178,7 +181,7 @@ impl Draft {
     pub fn set(&mut self, path: &str, value: &str, flag: &str) {
         // In `nodes = 2`, the space after the `=` is not part of the value.
         let value = if path.ends_with(char::is_whitespace) { value.trim() } else { value };
-        self.set_with_origin(path.trim(), value, flag_location(flag));
+        self.set_with_location(path.trim(), value, flag_location(flag));
     }
 
     /// Sets a field to a literal text, such as a whole script.
@@ -257,7 +260,8 @@ impl Draft {
         let Rows { list: row_nodes, notes, single_column_note, .. } =
             rows::read_rows(bytes, file, &mut self.problems);
         self.notes = notes;
-        let at = At { line: 0, column: 0, origin: Origin::Rows(shown(file).into()) };
+        let at =
+            Location { line: 0, column: 0, origin: Origin::Rows(escaped_excerpt(file).into()) };
         let value = if row_nodes.is_empty() {
             // A placeholder avoids a second error about missing rows; the file's own problems have
             // been reported.
@@ -300,7 +304,7 @@ impl Draft {
         let array = entries.iter_mut().find(|(key, _)| key.text == "array");
         let Some((_, node)) = array.filter(|(_, node)| !node.is_null()) else { return };
         if matches!(node.value, Value::List(_)) {
-            *node = long_form(node, "indices");
+            *node = expand_short_form(node, "indices");
         }
         let Value::Scalar(text, style) = &node.value else { return };
         let (indices, max_running) = split_array_short_form(text);
@@ -321,7 +325,7 @@ impl Draft {
         if let Some((_, node)) = entry.filter(|(_, node)| !node.is_null())
             && !matches!(node.value, Value::Map(_))
         {
-            *node = long_form(node, subfield);
+            *node = expand_short_form(node, subfield);
         }
     }
 
@@ -331,17 +335,17 @@ impl Draft {
         self.root.get(key).is_some()
     }
 
-    fn set_with_origin(&mut self, path: &str, value: &str, at: At) {
+    fn set_with_location(&mut self, path: &str, value: &str, at: Location) {
         let is_yaml = value.starts_with(['[', '{', '"', '\'']);
         match path {
             // `#YARD --secret` and `#YARD --outputs` behave like the command-line flags.
             "secret" if at.origin == Origin::Directive => {
-                return self.add_secret_with_origin(value, at);
+                return self.add_secret_with_location(value, at);
             }
             "outputs" if at.origin == Origin::Directive && !is_yaml && !value.is_empty() => {
                 return value
                     .split(',')
-                    .for_each(|output| self.add_output_with_origin(output.trim(), at.clone()));
+                    .for_each(|output| self.add_output_with_location(output.trim(), at.clone()));
             }
             _ => {}
         }
@@ -377,7 +381,7 @@ impl Draft {
         let at = node.at.clone();
         let shown_value = node.shown();
         if let Err(issue) = insert_at_path(&mut self.root, &path_segments(path), node) {
-            self.problems.push(issue_to_problem(issue, at, shown(path), shown_value));
+            self.problems.push(issue_to_problem(issue, at, escaped_excerpt(path), shown_value));
         }
     }
 
@@ -429,7 +433,7 @@ impl Draft {
             }
         };
         let name = self.file.as_deref().and_then(name_from_path).or_else(name_from_command);
-        name.unwrap_or_else(Name::fallback)
+        name.unwrap_or_else(Name::fallback_job_name)
     }
 }
 
@@ -455,17 +459,17 @@ fn too_large_problem(spec: &JobSpec, size_bytes: usize) -> Problem {
         if is_mostly_rows { each::ROWS_TOO_LARGE_FIX } else { "move the data into separate files" };
     let field = if is_mostly_rows { "array.each" } else { "" };
     let issue = Issue::new(ErrorCode::FileTooLarge, message, fix);
-    issue_to_problem(issue, At::WHOLE_FILE, field.into(), String::new())
+    issue_to_problem(issue, Location::WHOLE_FILE, field.into(), String::new())
 }
 
 /// The location of a value that a flag has set.
-fn flag_location(flag: &str) -> At {
-    At { line: 0, column: 0, origin: Origin::Flag(flag.into()) }
+fn flag_location(flag: &str) -> Location {
+    Location { line: 0, column: 0, origin: Origin::Flag(flag.into()) }
 }
 
 /// Parses a job file as JSON if possible, and otherwise as YAML. A file that looks like JSON but is
 /// invalid gets the JSON parser's error.
-fn parse(text: &str, problems: &mut Problems) -> Option<Node> {
+fn parse_job_file(text: &str, problems: &mut Problems) -> Option<Node> {
     let text = &*syntax::strip_code_fence(text);
     if let Some(after_brace) = skip_leading_comments(text).strip_prefix('{') {
         let mut json_problems = problems.clone();
@@ -543,7 +547,7 @@ fn insert_at_path(root: &mut Node, segments: &[String], node: Node) -> Result<()
                 item.ok_or_else(|| invalid_path("the list in the file has no such item"))?
             }
             Value::Scalar(text, _) => {
-                let message = format!("the parent field is already {}", shown(text));
+                let message = format!("the parent field is already {}", escaped_excerpt(text));
                 let fix = "set the parent field as a whole";
                 return Err(Issue::new(ErrorCode::Conflict, message, fix));
             }

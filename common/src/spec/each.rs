@@ -4,7 +4,7 @@ use super::json::Json;
 use super::problem::Issue;
 use super::text::{Ident, LocalPath, Text};
 use super::tree::{Node, Value};
-use super::walk::{Detail, Reading, Scalar, SpecValue, UserKey, Walk, read_user_entries};
+use super::walk::{Detail, ReadMode, Scalar, SpecValue, UserKey, Walk, read_user_entries};
 use crate::ErrorCode;
 use crate::id::TaskIndex;
 use crate::limits::EACH_ROWS_MAX;
@@ -31,7 +31,7 @@ pub(super) struct ParamName(Ident);
 
 impl Scalar for ParamName {
     const EXPECTED: &'static str = <Ident as Scalar>::EXPECTED;
-    const READING: Reading = Reading::Name;
+    const READ_MODE: ReadMode = ReadMode::Name;
 
     fn parse(text: &str) -> Result<ParamName, Issue> {
         Ident::parse(&text.replace('.', "_")).map(ParamName)
@@ -115,7 +115,7 @@ impl SpecValue for Row {
             return None;
         }
         let params: Vec<(Ident, Text)> = read_params(node, walk)?;
-        check_names(node, params.iter().map(|(name, _)| name), "lr: 1e-4", walk);
+        check_param_names(node, params.iter().map(|(name, _)| name), "lr: 1e-4", walk);
         let is_complete =
             walk.read_entries(node).is_some_and(|entries| entries.len() == params.len());
         is_complete.then_some(Row(params))
@@ -141,7 +141,7 @@ fn different_names_issue(row: &Row, first_row: &Row) -> Issue {
 
 /// Reports a problem if there are no parameters, or if two would set the same variable. `example`
 /// is a sample parameter for the fix.
-pub(super) fn check_names<'a>(
+pub(super) fn check_param_names<'a>(
     node: &Node,
     names: impl Iterator<Item = &'a Ident>,
     example: &str,

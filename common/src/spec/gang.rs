@@ -9,7 +9,7 @@ use super::run::{Command, Launch};
 use super::scalar::{Auto, Count, parse_integer};
 use super::text::{LabelKey, LabelValue, Name, NodeName};
 use super::tree::Node;
-use super::walk::{Detail, MapView, Outline, Scalar, SpecValue, Walk};
+use super::walk::{Detail, FieldOutline, MapView, Scalar, SpecValue, Walk};
 use crate::gpu::{GpuCount, GpuRequest, MigProfile};
 use crate::limits::{GANG_NODES_MAX, GROUPS_MAX, NODE_DEVICES_MAX, RANKS_PER_NODE_MAX};
 use crate::{Bytes, Cpus, ErrorCode};
@@ -258,7 +258,7 @@ impl SpecValue for Alternative {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Alternative::fields()
     }
 }
@@ -293,7 +293,7 @@ impl SpecValue for Role {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Role::fields()
     }
 }

@@ -11,7 +11,7 @@ use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::{is_whole_node_keyword, parse_integer, without_exponent};
 use super::tree::{Key, Node, Value};
-use super::walk::{Detail, Outline, Reading, Scalar, SpecValue, Walk};
+use super::walk::{Detail, FieldOutline, ReadMode, Scalar, SpecValue, Walk};
 use crate::gpu::{GPU_PARTS, GpuCount, MigProfile, model_name, model_words};
 use crate::limits::{GPU_MODELS_MAX, NODE_DEVICES_MAX};
 use crate::name::is_name;
@@ -87,7 +87,7 @@ impl std::fmt::Display for Model {
 impl Scalar for Model {
     const EXPECTED: &'static str = "a GPU model such as h100";
     const LIST_MAX: usize = GPU_MODELS_MAX;
-    const READING: Reading = Reading::Name;
+    const READ_MODE: ReadMode = ReadMode::Name;
 
     fn parse(text: &str) -> Result<Model, Issue> {
         let name = text.trim().to_ascii_lowercase().replace([' ', '_'], "-");
@@ -221,7 +221,7 @@ impl SpecValue for Gpus {
                     let text = walk.read_text(
                         item,
                         "a model and a count such as h100:8",
-                        Reading::Structured,
+                        ReadMode::Structured,
                     )?;
                     items.push((text.into_owned(), item));
                 }
@@ -231,7 +231,7 @@ impl SpecValue for Gpus {
                 let text = walk.read_text(
                     node,
                     "a number of GPUs such as 8 or h100:8",
-                    Reading::Structured,
+                    ReadMode::Structured,
                 )?;
                 let text = without_exponent(&text).into_owned();
                 let normalized_node = Node { value: Value::Scalar(text, *style), ..node.clone() };
@@ -252,7 +252,7 @@ impl SpecValue for Gpus {
         if has_only_count { self.count.to_json() } else { self.write_record(detail) }
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Gpus::fields()
     }
 

@@ -113,7 +113,7 @@ const LONG_VALUE_OPTIONS: [&str; 3] = ["rcfile", "init-file", "init-command"];
 
 /// An argument of a command that an interpreter runs as inline code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Code {
+pub struct InlineCode {
     /// The argument's index in the command. The program has index 0.
     pub at: usize,
     /// The interpreter that runs the code.
@@ -123,8 +123,8 @@ pub struct Code {
 /// Finds all arguments that are run as inline code. Programs before the interpreter, such as `env`
 /// or `timeout`, are skipped.
 #[must_use]
-pub fn code(words: &[&str]) -> Vec<Code> {
-    let mut code_arguments: Vec<Code> = Vec::new();
+pub fn find_inline_code(words: &[&str]) -> Vec<InlineCode> {
+    let mut code_arguments: Vec<InlineCode> = Vec::new();
     let mut is_after_script = false;
     for (index, word) in words.iter().enumerate() {
         let is_code = code_arguments.iter().any(|code| code.at == index);
@@ -189,9 +189,9 @@ impl Interpreter {
         &'static self,
         words: &[&str],
         first_index: usize,
-        code_arguments: &mut Vec<Code>,
+        code_arguments: &mut Vec<InlineCode>,
     ) -> bool {
-        let mut mark_as_code = |index| code_arguments.push(Code { at: index, by: self });
+        let mut mark_as_code = |index| code_arguments.push(InlineCode { at: index, by: self });
         let mut operand_is_code = self.code_position == FirstOperand;
         let mut has_seen_operand = false;
         let mut next_index = first_index;
@@ -320,7 +320,7 @@ enum OptionGroup {
 /// Normalizes a script for interpreters on Linux: strips a byte-order mark, and converts `\r\n` to
 /// `\n`. Windows editors add both, and a shell would treat them as parts of words.
 #[must_use]
-pub fn plain_text(text: &str) -> Cow<'_, str> {
+pub fn normalize_script(text: &str) -> Cow<'_, str> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if text.contains("\r\n") || text.ends_with('\r') {
         Cow::Owned(text.replace("\r\n", "\n").trim_end_matches('\r').to_string())
@@ -333,7 +333,7 @@ pub fn plain_text(text: &str) -> Cow<'_, str> {
 /// `[/usr/bin/env, python3, -uc]` becomes `[/usr/bin/env, python3, -u]`. Also returns the
 /// interpreter. Returns `None` if the prefix is not known to have such an equivalent.
 #[must_use]
-pub fn with_file(command_prefix: &[&str]) -> Option<(&'static Interpreter, Vec<String>)> {
+pub fn script_file_command(command_prefix: &[&str]) -> Option<(&'static Interpreter, Vec<String>)> {
     let (last_word, leading_words) = command_prefix.split_last()?;
     let is_env = |word: &&str| word.rsplit('/').next() == Some("env");
     let program_index = match leading_words.first() {
@@ -360,6 +360,13 @@ pub fn with_file(command_prefix: &[&str]) -> Option<(&'static Interpreter, Vec<S
     Some((interpreter, words))
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    InlineCode as Code, find_inline_code as code, normalize_script as plain_text,
+    script_file_command as with_file,
+};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -367,7 +374,7 @@ mod tests {
     /// The inline code of a space-separated command line, joined by `|`.
     fn inline_code(line: &str) -> String {
         let words: Vec<&str> = line.split(' ').collect();
-        let code_arguments = code(&words);
+        let code_arguments = find_inline_code(&words);
         code_arguments.iter().map(|code| words[code.at]).collect::<Vec<_>>().join("|")
     }
 
@@ -435,9 +442,9 @@ mod tests {
 
     #[test]
     fn byte_order_marks_and_crlf_are_stripped() {
-        assert_eq!(plain_text("\u{feff}a\r\nb\r\n"), "a\nb\n");
-        assert_eq!(plain_text("a\r\nb\r"), "a\nb");
-        assert_eq!(plain_text("printf 'a\rb'\n"), "printf 'a\rb'\n");
+        assert_eq!(normalize_script("\u{feff}a\r\nb\r\n"), "a\nb\n");
+        assert_eq!(normalize_script("a\r\nb\r"), "a\nb");
+        assert_eq!(normalize_script("printf 'a\rb'\n"), "printf 'a\rb'\n");
     }
 
     #[test]
@@ -456,7 +463,7 @@ mod tests {
             ("/opt/run -c", None),
         ] {
             let words: Vec<&str> = inline_prefix.split(' ').collect();
-            let file_prefix = with_file(&words).map(|(_, words)| words.join(" "));
+            let file_prefix = script_file_command(&words).map(|(_, words)| words.join(" "));
             assert_eq!(file_prefix.as_deref(), expected_prefix, "{inline_prefix}");
         }
     }

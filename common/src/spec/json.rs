@@ -5,7 +5,9 @@
 //! a job must not depend on that, so JSON has its own parser.
 
 use super::problem::{Issue, Problems};
-use super::tree::{At, Key, Node, Origin, Style, Value, duplicate_key_problem, issue_to_problem};
+use super::tree::{
+    Key, Location, Node, Origin, Style, Value, duplicate_key_problem, issue_to_problem,
+};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, JOB_FILE_NODES_MAX};
 use std::collections::BTreeSet;
@@ -157,12 +159,12 @@ struct Parser<'a> {
 impl Parser<'_> {
     /// The location of the next byte. The column is counted from the last cached location, so that
     /// a file with one long line takes linear time.
-    fn location(&mut self) -> At {
+    fn location(&mut self) -> Location {
         let (cached_position, cached_chars) = self.column_cache;
         let preceding_chars =
             cached_chars + self.text[cached_position..self.position].chars().count() as u32;
         self.column_cache = (self.position, preceding_chars);
-        At { line: self.line, column: preceding_chars + 1, origin: Origin::File }
+        Location { line: self.line, column: preceding_chars + 1, origin: Origin::File }
     }
 
     fn peek(&self) -> Option<u8> {
@@ -274,7 +276,7 @@ impl Parser<'_> {
             if seen_keys.insert(key.text.clone()) {
                 entries.push((key, node));
             } else {
-                let field = super::problem::shown(&key.text);
+                let field = super::problem::escaped_excerpt(&key.text);
                 self.problems.push(duplicate_key_problem(key.at, field, &node));
             }
             if self.consume(b'}') {

@@ -5,10 +5,10 @@
 
 use super::job::JobFields;
 use super::json::Json;
-use super::walk::Outline;
+use super::walk::FieldOutline;
 
 /// The newest draft of JSON Schema that all versions of yaml-language-server support.
-const DRAFT: &str = "http://json-schema.org/draft-07/schema#";
+const SCHEMA_DIALECT: &str = "http://json-schema.org/draft-07/schema#";
 
 /// The JSON types of a YAML scalar. Our parser reads a scalar's text, whatever its type.
 const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
@@ -18,9 +18,9 @@ const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
 pub fn json_schema() -> String {
     let extension_keys = vec![(r"^(x-|\$schema$)".into(), Json::Bool(true))];
     Schema::record(JobFields::fields())
-        .with("$schema", text(DRAFT))
-        .with("title", text("Trainyard job file"))
-        .with("patternProperties", Json::Map(extension_keys))
+        .with_keyword("$schema", json_string(SCHEMA_DIALECT))
+        .with_keyword("title", json_string("Trainyard job file"))
+        .with_keyword("patternProperties", Json::Map(extension_keys))
         .into_json()
         .to_string()
 }
@@ -41,42 +41,48 @@ impl Schema {
 
     /// One of `words`, in any case. Editors suggest the lowercase spelling.
     pub(crate) fn words(words: &[&str]) -> Schema {
-        let patterns: Vec<String> = words.iter().map(|word| case_insensitive(word)).collect();
-        let enum_values = Json::List(words.iter().map(|word| text(word)).collect());
-        let pattern = text(&format!("^({})$", patterns.join("|")));
+        let patterns: Vec<String> =
+            words.iter().map(|word| case_insensitive_pattern(word)).collect();
+        let enum_values = Json::List(words.iter().map(|word| json_string(word)).collect());
+        let pattern = json_string(&format!("^({})$", patterns.join("|")));
         Schema::any_of([
-            Schema::default().with("enum", enum_values),
-            Schema::of_types(&["string"]).with("pattern", pattern),
+            Schema::default().with_keyword("enum", enum_values),
+            Schema::from_types(&["string"]).with_keyword("pattern", pattern),
         ])
     }
 
     /// A list, or its items as one scalar with commas.
     pub(crate) fn list(item: Schema) -> Schema {
-        Schema::of_types(&["array", "null"]).with("items", item.into_json()).or_scalar()
+        Schema::from_types(&["array", "null"]).with_keyword("items", item.into_json()).or_scalar()
     }
 
     /// A mapping whose keys the user chooses.
     pub(crate) fn map(value: Schema) -> Schema {
-        Schema::of_types(&["object", "null"]).with("additionalProperties", value.into_json())
+        Schema::from_types(&["object", "null"])
+            .with_keyword("additionalProperties", value.into_json())
     }
 
     /// A mapping that has only these fields.
-    pub(crate) fn record(fields: Vec<Outline>) -> Schema {
+    pub(crate) fn record(fields: Vec<FieldOutline>) -> Schema {
         let required_fields = fields.iter().filter(|field| field.default.is_none());
-        let required_keys: Vec<Json> = required_fields.map(|field| text(field.key)).collect();
-        let schema = Schema::of_types(&["object", "null"])
+        let required_keys: Vec<Json> =
+            required_fields.map(|field| json_string(field.key)).collect();
+        let schema = Schema::from_types(&["object", "null"])
             .with_fields(fields)
-            .with("additionalProperties", Json::Bool(false));
+            .with_keyword("additionalProperties", Json::Bool(false));
         if required_keys.is_empty() {
             schema
         } else {
-            schema.with("required", Json::List(required_keys))
+            schema.with_keyword("required", Json::List(required_keys))
         }
     }
 
     /// Describes these fields of a mapping, without forbidding other keys.
-    pub(crate) fn with_fields(self, fields: Vec<Outline>) -> Schema {
-        self.with("properties", Json::Map(fields.into_iter().map(property).collect()))
+    pub(crate) fn with_fields(self, fields: Vec<FieldOutline>) -> Schema {
+        self.with_keyword(
+            "properties",
+            Json::Map(fields.into_iter().map(field_to_property).collect()),
+        )
     }
 
     pub(crate) fn or_scalar(mut self) -> Schema {
@@ -87,31 +93,31 @@ impl Schema {
     /// Also accepts a list of scalars.
     pub(crate) fn or_list(mut self) -> Schema {
         self.types.push("array");
-        self.with("items", Schema::scalar().into_json())
+        self.with_keyword("items", Schema::scalar().into_json())
     }
 
     /// Also accepts the values that leave an optional field unset.
     pub(crate) fn or_none(self) -> Schema {
-        let unset_values = Json::List(vec![Json::Null, text("none")]);
-        Schema::any_of([self, Schema::default().with("enum", unset_values)])
+        let unset_values = Json::List(vec![Json::Null, json_string("none")]);
+        Schema::any_of([self, Schema::default().with_keyword("enum", unset_values)])
     }
 
-    fn of_types(types: &[&'static str]) -> Schema {
+    fn from_types(types: &[&'static str]) -> Schema {
         Schema { types: types.to_vec(), keywords: Vec::new() }
     }
 
     fn any_of(choices: [Schema; 2]) -> Schema {
-        Schema::default().with("anyOf", Json::List(choices.map(Schema::into_json).into()))
+        Schema::default().with_keyword("anyOf", Json::List(choices.map(Schema::into_json).into()))
     }
 
-    fn with(mut self, keyword: &str, value: Json) -> Schema {
+    fn with_keyword(mut self, keyword: &str, value: Json) -> Schema {
         self.keywords.push((keyword.into(), value));
         self
     }
 
     fn into_json(mut self) -> Json {
         if !self.types.is_empty() {
-            let types = Json::List(self.types.into_iter().map(text).collect());
+            let types = Json::List(self.types.into_iter().map(json_string).collect());
             self.keywords.push(("type".into(), types));
         }
         Json::Map(self.keywords)
@@ -119,19 +125,19 @@ impl Schema {
 }
 
 /// The entry for a field in `properties`: its key and its schema.
-fn property(field: Outline) -> (String, Json) {
+fn field_to_property(field: FieldOutline) -> (String, Json) {
     let description = format!("{}\n\nType: {}", field.description, field.type_name);
-    let schema = (field.schema)().with("description", Json::Text(description));
+    let schema = (field.schema)().with_keyword("description", Json::Text(description));
     let schema = match field.default {
         // The fields of a mapping have their own defaults.
         None | Some(Json::Null | Json::Map(_)) => schema,
-        Some(default) => schema.with("default", default),
+        Some(default) => schema.with_keyword("default", default),
     };
     (field.key.into(), schema.into_json())
 }
 
 /// A pattern that matches `word` in any case; the patterns of JSON Schema have no flags.
-fn case_insensitive(word: &str) -> String {
+fn case_insensitive_pattern(word: &str) -> String {
     let to_character_class = |character: char| {
         if character.is_ascii_alphabetic() {
             format!("[{}{}]", character.to_ascii_lowercase(), character.to_ascii_uppercase())
@@ -142,6 +148,6 @@ fn case_insensitive(word: &str) -> String {
     word.chars().map(to_character_class).collect()
 }
 
-fn text(text: &str) -> Json {
+fn json_string(text: &str) -> Json {
     Json::Text(text.into())
 }

@@ -45,7 +45,7 @@ fn lint_env(env: &Node, walk: &mut Walk<'_>) {
         Value::List(_) | Value::Map(_) => String::new(),
     };
     let unexpanded_entries: Vec<_> =
-        entries.iter().filter(|(_, node)| expects_shell(&text_of(node))).collect();
+        entries.iter().filter(|(_, node)| needs_shell_expansion(&text_of(node))).collect();
     if let Some((_, first_node)) = unexpanded_entries.first() {
         // The message names only the first few.
         let names: Vec<&str> =
@@ -77,7 +77,7 @@ fn quote_for_shell(value: &str) -> String {
 }
 
 /// Whether a value starts with `~/`, or refers to a shell variable such as `$PATH` or `${HOME}`.
-fn expects_shell(value: &str) -> bool {
+fn needs_shell_expansion(value: &str) -> bool {
     let is_variable = |after_dollar: &str| {
         let name = after_dollar.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next();
         let name = name.unwrap_or_default();

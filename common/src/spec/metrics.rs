@@ -6,7 +6,7 @@ use super::problem::Issue;
 use super::scalar::Count;
 use super::text::Word;
 use super::tree::{Node, Value};
-use super::walk::{Detail, Scalar, SpecValue, Walk, long_form};
+use super::walk::{Detail, Scalar, SpecValue, Walk, expand_short_form};
 use crate::ErrorCode;
 use regex_lite::RegexBuilder;
 

@@ -7,7 +7,7 @@
 
 use super::feature::Feature;
 use super::gang::ranks_per_node;
-use super::interpreter::{Interpreter, plain_text};
+use super::interpreter::{Interpreter, normalize_script};
 use super::job::JobFields;
 use super::problem::Issue;
 use super::run::{Command, Launch};
@@ -85,7 +85,7 @@ struct CommandCopies<'a> {
 
 /// Checks the job's command, and that of each role, for a launcher program that conflicts with
 /// `launch`.
-pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     // The `custom` launcher exists for commands that start the other processes themselves.
     if job.launch == Launch::Custom {
         return;
@@ -202,7 +202,7 @@ fn find_launcher_program(command: &Command) -> Option<&'static LauncherProgram> 
     match command {
         Command::Exec(words) => launcher_program_of(words.iter().map(|word| word.as_str())),
         Command::Shell(text) => {
-            let text = plain_text(text.as_str()).replace("\\\n", " ");
+            let text = normalize_script(text.as_str()).replace("\\\n", " ");
             let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
             let mut parts = lines.flat_map(|line| line.split([';', '&', '|']));
             let main_command = parts.find(|part| {

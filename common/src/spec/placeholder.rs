@@ -112,7 +112,10 @@ pub fn expand<'v>(word: &str, lookup: impl Fn(&str) -> Option<&'v str>) -> Strin
 }
 
 /// Checks that each placeholder in an argument is closed, and is built in or declared by the job.
-pub(crate) fn check(word: &str, is_declared: &dyn Fn(&str) -> bool) -> Result<(), Issue> {
+pub(crate) fn check_placeholders(
+    word: &str,
+    is_declared: &dyn Fn(&str) -> bool,
+) -> Result<(), Issue> {
     for piece in pieces(word) {
         match piece {
             Piece::Text(text) if text.contains("${") => {
@@ -132,7 +135,7 @@ pub(crate) fn check(word: &str, is_declared: &dyn Fn(&str) -> bool) -> Result<()
 fn unknown_placeholder_issue(name: &str) -> Issue {
     let has_job_prefix =
         [PARAM_PREFIX, INPUT_PREFIX, OUTPUT_PREFIX].iter().any(|prefix| name.starts_with(prefix));
-    let shown_name = super::problem::shown(name);
+    let shown_name = super::problem::escaped_excerpt(name);
     let message = if has_job_prefix {
         format!("the job declares nothing that sets {shown_name}")
     } else {
@@ -168,23 +171,23 @@ mod tests {
     #[test]
     fn unknown_placeholders_are_rejected() {
         let nothing_declared = |_: &str| false;
-        assert_eq!(check("x${YARD_RANK}", &nothing_declared), Ok(()));
-        assert_eq!(check("$HOME", &nothing_declared), Ok(()));
-        let issue = check("${YARD_RNAK}", &nothing_declared).unwrap_err();
+        assert_eq!(check_placeholders("x${YARD_RANK}", &nothing_declared), Ok(()));
+        assert_eq!(check_placeholders("$HOME", &nothing_declared), Ok(()));
+        let issue = check_placeholders("${YARD_RNAK}", &nothing_declared).unwrap_err();
         assert_eq!(issue.nearest.as_deref(), Some("${YARD_RANK}"));
         for invalid in ["${HOME}", "${", "${}", "${YARD_PARAM_LR}", "a${YARD_RANK"] {
             assert_eq!(
-                check(invalid, &nothing_declared).unwrap_err().code,
+                check_placeholders(invalid, &nothing_declared).unwrap_err().code,
                 ErrorCode::BadPlaceholder,
                 "{invalid}"
             );
         }
-        assert_eq!(check("${YARD_PARAM_LR}", &|name| name == "YARD_PARAM_LR"), Ok(()));
+        assert_eq!(check_placeholders("${YARD_PARAM_LR}", &|name| name == "YARD_PARAM_LR"), Ok(()));
     }
 
     #[test]
     fn the_fix_for_a_hydra_interpolation_shows_how_to_escape_it() {
-        let fix = check("dir=${now:%H}", &|_| false).unwrap_err().fix;
+        let fix = check_placeholders("dir=${now:%H}", &|_| false).unwrap_err().fix;
         assert!(fix.ends_with("name=\\${now:%H}'"), "{fix}");
     }
 

@@ -12,8 +12,8 @@ use super::problem::Issue;
 use super::scalar::parse_integer;
 use super::text::{AbsPath, Name, Word};
 use super::time::DurationMs;
-use super::tree::{At, Node, Value};
-use super::walk::{Detail, MapView, Outline, Scalar, SpecValue, Walk, long_form};
+use super::tree::{Location, Node, Value};
+use super::walk::{Detail, FieldOutline, MapView, Scalar, SpecValue, Walk, expand_short_form};
 use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{DEPENDENCIES_MAX, PRIORITY_ABS_MAX};
@@ -115,7 +115,7 @@ impl SpecValue for After {
         match &node.value {
             Value::Map(_) => After::read_record(node, walk),
             _ if node.is_null() => After::read_record(node, walk),
-            Value::List(_) => After::read_record(&long_form(node, "ok"), walk),
+            Value::List(_) => After::read_record(&expand_short_form(node, "ok"), walk),
             Value::Scalar(text, style) => {
                 let slurm_form = text.split_once(':').and_then(|(dependency_type, jobs)| {
                     let entry = SLURM_DEPENDENCY_TYPES
@@ -126,7 +126,7 @@ impl SpecValue for After {
                 let (key, jobs) = slurm_form.unwrap_or(("ok", text));
                 let value = Value::Scalar(jobs.to_string(), *style);
                 let jobs_node = Node { value, at: node.at.clone() };
-                After::read_record(&long_form(&jobs_node, key), walk)
+                After::read_record(&expand_short_form(&jobs_node, key), walk)
             }
         }
     }
@@ -135,7 +135,7 @@ impl SpecValue for After {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         After::fields()
     }
 
@@ -386,7 +386,7 @@ fn check_stall(stall: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if let (Some(warn), Some(kill)) = (stall.warn, stall.kill)
         && kill < warn
     {
-        let at: &At = map.get("kill").map_or(map.at, |node| &node.at);
+        let at: &Location = map.get("kill").map_or(map.at, |node| &node.at);
         let message = format!("the attempt would be killed before the warning at {warn}");
         let issue = Issue::new(
             ErrorCode::Conflict,

@@ -7,7 +7,7 @@ use super::job::JobFields;
 use super::json::Json;
 use super::scalar::check_unambiguous;
 use super::tree::{Node, Origin, Value};
-use super::walk::{Detail, Outline};
+use super::walk::{Detail, FieldOutline};
 use std::fmt::Write;
 
 /// The width to which a line is padded before its comment.
@@ -79,7 +79,7 @@ impl SchemaWriter<'_> {
     /// text before the key: indentation, and possibly a `#` or the dash of a list item.
     fn write_field(
         &mut self,
-        field: &Outline,
+        field: &FieldOutline,
         value: Option<&Json>,
         parent_path: &str,
         margin: String,
@@ -161,7 +161,7 @@ fn origin_comment(source_node: Option<&Node>) -> String {
     match &node.at.origin {
         Origin::File => format!("line {}", node.at.line),
         Origin::Directive => format!("#YARD, line {}", node.at.line),
-        Origin::Flag(flag) => super::problem::shown(flag),
+        Origin::Flag(flag) => super::problem::escaped_excerpt(flag),
         Origin::Rows(file) => file.to_string(),
     }
 }

@@ -3,13 +3,13 @@
 //! All problems of a file are reported together, in line order. Beyond a limit, they are only
 //! counted.
 
-use super::tree::{At, Origin};
+use super::tree::{Location, Origin};
 use crate::ErrorCode;
 use crate::limits::JOB_FILE_PROBLEMS_MAX;
 use std::fmt;
 
 /// The length to which [`shown`] truncates a text, in characters.
-const SHOWN_CHARS_MAX: usize = 60;
+const EXCERPT_CHARS_MAX: usize = 60;
 
 /// An error in a job file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Problem {
     /// The error code. Its page in `docs/errors` explains the cause and the fix.
     pub code: ErrorCode,
     /// Where the value was given: file, directive or flag.
-    pub at: At,
+    pub at: Location,
     /// The field, such as `resources.gpus` or `roles[1].command`. Empty if the problem concerns the
     /// whole file.
     pub field: String,
@@ -35,7 +35,7 @@ pub struct Problem {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Warning {
     /// The location of the value.
-    pub at: At,
+    pub at: Location,
     /// The field. Empty if the warning concerns the whole file.
     pub field: String,
     /// The effect of the value as written, in lower case and without a final period.
@@ -146,7 +146,7 @@ impl Problems {
     /// Sorts the problems by location, and records the file name for display.
     pub(crate) fn into_sorted(mut self, file: Option<&str>) -> Problems {
         self.list.sort_by_key(|problem| problem.at.sort_key());
-        self.file = file.map(shown);
+        self.file = file.map(escaped_excerpt);
         self
     }
 }
@@ -199,10 +199,10 @@ impl std::error::Error for Problems {}
 /// Prepares user input for a message: truncates it, and escapes the characters that could move the
 /// terminal's cursor, be invisible or disguise the text.
 #[must_use]
-pub fn shown(text: &str) -> String {
+pub fn escaped_excerpt(text: &str) -> String {
     let mut excerpt = String::new();
     for (index, c) in text.chars().enumerate() {
-        if index == SHOWN_CHARS_MAX {
+        if index == EXCERPT_CHARS_MAX {
             excerpt.push_str("...");
             break;
         }
@@ -214,6 +214,10 @@ pub fn shown(text: &str) -> String {
     excerpt
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::escaped_excerpt as shown;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -221,7 +225,7 @@ mod tests {
     fn unknown_field_problem(line: u32, field: &str) -> Problem {
         Problem {
             code: ErrorCode::UnknownField,
-            at: At { line, column: 1, origin: Origin::File },
+            at: Location { line, column: 1, origin: Origin::File },
             field: field.into(),
             value: String::new(),
             message: "there is no such field".into(),
@@ -257,8 +261,8 @@ mod tests {
     }
 
     #[test]
-    fn shown_text_is_escaped_and_truncated() {
-        assert_eq!(shown("a\x1b[2J\u{202e}b\n\"q\""), "a\\u{1b}[2J\\u{202e}b\\n\"q\"");
-        assert_eq!(shown(&"x".repeat(100)).len(), SHOWN_CHARS_MAX + "...".len());
+    fn an_excerpt_is_escaped_and_truncated() {
+        assert_eq!(escaped_excerpt("a\x1b[2J\u{202e}b\n\"q\""), "a\\u{1b}[2J\\u{202e}b\\n\"q\"");
+        assert_eq!(escaped_excerpt(&"x".repeat(100)).len(), EXCERPT_CHARS_MAX + "...".len());
     }
 }

@@ -105,10 +105,10 @@ impl Input {
         let path = self.path.as_str();
         let (producer, path) = match &self.job {
             Some(producer) => (producer.clone(), path),
-            None => job_and_path(path)
+            None => split_job_and_path(path)
                 .and_then(|(job, path)| Some((Producer::parse_reference(job)?, path)))?,
         };
-        let (output_name, _) = output_and_path(path);
+        let (output_name, _) = split_output_and_path(path);
         Ident::parse(output_name).is_ok().then_some((producer, path))
     }
 }
@@ -125,7 +125,7 @@ pub fn strip_best(text: &str) -> (&str, bool) {
 
 /// Splits `train:model` or `tune:best:model` at the colon before the path.
 #[must_use]
-pub fn job_and_path(text: &str) -> Option<(&str, &str)> {
+pub fn split_job_and_path(text: &str) -> Option<(&str, &str)> {
     let (job, path) = text.split_once(':')?;
     match path.strip_prefix("best:") {
         Some(path) => Some((&text[..job.len() + BEST_SUFFIX.len()], path)),
@@ -135,7 +135,7 @@ pub fn job_and_path(text: &str) -> Option<(&str, &str)> {
 
 /// Splits `model/best.pt` into the name of an output and the path below it.
 #[must_use]
-pub fn output_and_path(path: &str) -> (&str, &str) {
+pub fn split_output_and_path(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
@@ -147,6 +147,10 @@ pub(super) fn check_input(input: &Input, map: &MapView<'_>, walk: &mut Walk<'_>)
         walk.report(map.at, input.path.to_string(), issue);
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{split_job_and_path as job_and_path, split_output_and_path as output_and_path};
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,9 @@ use super::json_schema::Schema;
 use super::problem::{Issue, Problems};
 use super::text::RelPath;
 use super::tree::{Key, Node, Origin, Style, Value, parse_yaml};
-use super::walk::{Detail, MapView, Outline, Reading, Scalar, SpecValue, Walk, long_form};
+use super::walk::{
+    Detail, FieldOutline, MapView, ReadMode, Scalar, SpecValue, Walk, expand_short_form,
+};
 use crate::ErrorCode;
 use crate::limits::NAME_BYTES_MAX;
 use minicbor::{Decode, Encode};
@@ -123,7 +125,7 @@ pub fn parse_conda_file(text: &str) -> Result<Node, String> {
 impl SpecValue for Python {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Python> {
         let mut mapping = match &node.value {
-            Value::Scalar(..) if !node.is_null() => long_form(node, "file"),
+            Value::Scalar(..) if !node.is_null() => expand_short_form(node, "file"),
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node.clone(),
         };
         move_extras_to_own_field(&mut mapping);
@@ -136,7 +138,7 @@ impl SpecValue for Python {
         if self.options().is_some() { self.write_record(detail) } else { self.file.write(detail) }
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Python::fields()
     }
 
@@ -190,7 +192,7 @@ fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
 
 impl Scalar for ExtraName {
     const EXPECTED: &'static str = "the name of an extra or a dependency group";
-    const READING: Reading = Reading::Name;
+    const READ_MODE: ReadMode = ReadMode::Name;
 
     fn parse(text: &str) -> Result<ExtraName, Issue> {
         let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
@@ -211,7 +213,7 @@ impl Scalar for ExtraName {
 
 impl Scalar for Requirement {
     const EXPECTED: &'static str = "a requirement such as torch==2.6.0";
-    const READING: Reading = Reading::Text;
+    const READ_MODE: ReadMode = ReadMode::Text;
 
     fn parse(text: &str) -> Result<Requirement, Issue> {
         // YAML splits `[torch>=2,<3]` at the comma, which leaves the fragment `<3`.

@@ -3,7 +3,7 @@
 use super::job::JobFields;
 use super::json::Json;
 use super::print::to_flow_style;
-use super::walk::Outline;
+use super::walk::FieldOutline;
 
 const INTRODUCTION: &str = "\
 # Job file reference
@@ -39,7 +39,7 @@ pub fn reference_page() -> String {
 }
 
 /// Adds a row for every field below `parent`, at any depth.
-fn push_nested_rows(path: &str, parent: &Outline, lines: &mut Vec<String>) {
+fn push_nested_rows(path: &str, parent: &FieldOutline, lines: &mut Vec<String>) {
     let list_suffix = if matches!(parent.default, Some(Json::List(_))) { "[]" } else { "" };
     for field in &parent.subfields {
         let path = format!("{path}{list_suffix}.{}", field.key);
@@ -51,7 +51,7 @@ fn push_nested_rows(path: &str, parent: &Outline, lines: &mut Vec<String>) {
     }
 }
 
-fn table_row(name: &str, field: &Outline) -> String {
+fn table_row(name: &str, field: &FieldOutline) -> String {
     let default = match &field.default {
         None => "required".to_string(),
         Some(Json::Null) => "not set".to_string(),

@@ -5,10 +5,10 @@ use super::declare::record;
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
-use super::scalar::{Count, is_unlimited, parse_integer};
+use super::scalar::{Count, is_unlimited_keyword, parse_integer};
 use super::time::DurationMs;
 use super::tree::{Node, Value};
-use super::walk::{Detail, Outline, Scalar, SpecValue, Walk, long_form};
+use super::walk::{Detail, FieldOutline, Scalar, SpecValue, Walk, expand_short_form};
 use crate::ErrorCode;
 use crate::cause::ExitCause;
 use crate::limits::{RETRIES_MAX, RETRY_RULES_MAX};
@@ -26,7 +26,7 @@ impl Scalar for Budget {
     const EXPECTED: &'static str = "a number of retries, or unlimited";
 
     fn parse(text: &str) -> Result<Budget, Issue> {
-        if is_unlimited(&text.to_ascii_lowercase()) {
+        if is_unlimited_keyword(&text.to_ascii_lowercase()) {
             return Ok(Budget::Unlimited);
         }
         parse_integer(text, 0, RETRIES_MAX.into()).map(|count| Budget::Times(count as u16))
@@ -333,7 +333,7 @@ impl SpecValue for Retry {
             Value::Scalar(text, _) if text == "none" => Some(Retry::never()),
             // A bare number is the budget for the job's own failures, as in other schedulers.
             Value::Scalar(..) if !node.is_null() => {
-                Retry::read_record(&long_form(node, "user"), walk)
+                Retry::read_record(&expand_short_form(node, "user"), walk)
             }
             _ => Retry::read_record(node, walk),
         }
@@ -343,7 +343,7 @@ impl SpecValue for Retry {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Retry::fields()
     }
 

@@ -29,7 +29,7 @@ pub(super) fn check_roles(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_
     });
 }
 
-fn conflict(message: impl Into<String>, fix: &str) -> Option<Issue> {
+fn conflict_issue(message: impl Into<String>, fix: &str) -> Option<Issue> {
     Some(Issue::new(ErrorCode::Conflict, message, fix))
 }
 
@@ -42,7 +42,10 @@ fn unsupported_launcher_issue(job: &JobFields) -> Option<Issue> {
     if !runs_single_command {
         return None;
     }
-    conflict(format!("launch {launch} does not support roles"), "write nodes instead of roles")
+    conflict_issue(
+        format!("launch {launch} does not support roles"),
+        "write nodes instead of roles",
+    )
 }
 
 fn tensorflow_name_issue(job: &JobFields) -> Option<Issue> {
@@ -52,7 +55,7 @@ fn tensorflow_name_issue(job: &JobFields) -> Option<Issue> {
     let role =
         job.roles.iter().find(|role| !TENSORFLOW_TASK_TYPES.contains(&role.name.as_str()))?;
     let message = format!("TensorFlow has no task type {}", role.name);
-    conflict(message, "write chief, master, worker, ps or evaluator")
+    conflict_issue(message, "write chief, master, worker, ps or evaluator")
 }
 
 /// Requires that either all roles are deciding roles, or only the first, which must then have a
@@ -64,7 +67,7 @@ fn deciding_roles_issue(job: &JobFields) -> Option<Issue> {
     if all_decide || only_first_decides && first.nodes.max() == 1 {
         return None;
     }
-    conflict(
+    conflict_issue(
         "either every role decides when the job finishes, or only the first, which must have \
          one node",
         "put the role that decides first, and write decides: false in all others",

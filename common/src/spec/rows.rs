@@ -2,10 +2,10 @@
 //! table such as CSV.
 
 use super::json::{parse_lenient_json, skip_leading_comments};
-use super::problem::{Issue, Problem, Problems, shown};
+use super::problem::{Issue, Problem, Problems, escaped_excerpt};
 use super::syntax::strip_code_fence;
 use super::table;
-use super::tree::{At, Key, Node, Origin, Value, decode_text, issue_to_problem};
+use super::tree::{Key, Location, Node, Origin, Value, decode_text, issue_to_problem};
 use crate::ErrorCode;
 use crate::limits::EACH_ROWS_MAX;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// `problems`, with its location in that file.
 pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Rows {
     let mut rows = Rows {
-        file: shown(file).into(),
+        file: escaped_excerpt(file).into(),
         list: Vec::new(),
         notes: Vec::new(),
         single_column_note: None,
@@ -33,7 +33,7 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
         }
     }
     for file_problem in file_problems.list() {
-        let At { line, column, .. } = file_problem.at;
+        let Location { line, column, .. } = file_problem.at;
         problems.push(Problem { at: rows.location(line, column), ..file_problem.clone() });
     }
     (0..file_problems.left_out()).for_each(|_| problems.increment_left_out());
@@ -51,7 +51,7 @@ fn is_json(file: &str, text: &str) -> bool {
 /// A syntax error at a position in the parameter file; line 0 means the whole file. [`read_rows`]
 /// fills in the file name.
 pub(super) fn syntax_problem(line: u32, column: u32, message: &str, fix: &str) -> Problem {
-    let at = At { line, column, origin: Origin::File };
+    let at = Location { line, column, origin: Origin::File };
     issue_to_problem(Issue::new(ErrorCode::Syntax, message, fix), at, String::new(), String::new())
 }
 
@@ -68,8 +68,8 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
-    pub(super) fn location(&self, line: u32, column: u32) -> At {
-        At { line, column, origin: Origin::Rows(self.file.clone()) }
+    pub(super) fn location(&self, line: u32, column: u32) -> Location {
+        Location { line, column, origin: Origin::Rows(self.file.clone()) }
     }
 
     /// Adds a row, and returns whether the limit allows reading more. The first row beyond the
@@ -105,7 +105,10 @@ impl Rows {
             let mut line_problems = Problems::default();
             let node = parse_lenient_json(line, &mut line_problems);
             for line_problem in line_problems.list() {
-                let at = At { line: line_problem.at.line + line_offset, ..line_problem.at.clone() };
+                let at = Location {
+                    line: line_problem.at.line + line_offset,
+                    ..line_problem.at.clone()
+                };
                 problems.push(Problem { at, ..line_problem.clone() });
             }
             if let Some(node) = node {

@@ -10,7 +10,9 @@ use super::interpreter;
 use super::job::{JobFields, REGROW_AFTER_DEFAULT};
 use super::lints;
 use super::nested;
-use super::placeholder::{INPUT_PREFIX, OUTPUT_PREFIX, PARAM_PREFIX, Piece, check, pieces};
+use super::placeholder::{
+    INPUT_PREFIX, OUTPUT_PREFIX, PARAM_PREFIX, Piece, check_placeholders, pieces,
+};
 use super::policy::check_not_zero;
 use super::problem::Issue;
 use super::roles;
@@ -18,7 +20,7 @@ use super::run::{Command, Launch, default_shell};
 use super::scalar::Auto;
 use super::storage::{is_at_or_below, normalize_path};
 use super::text::{Ident, Text};
-use super::tree::{At, Node, Value};
+use super::tree::{Location, Node, Value};
 use super::walk::{MapView, Walk};
 use crate::ErrorCode;
 use crate::gpu::GpuCount;
@@ -57,13 +59,13 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
     checker.check_relative_inputs();
     checker.check_durations();
     roles::check_roles(job, map, walk);
-    nested::check(job, map, walk);
+    nested::check_nested_launchers(job, map, walk);
     lints::lint_job(job, map, walk);
 }
 
 impl<'n> RuleChecker<'_, '_, 'n> {
     /// The location of a top-level field, or of the whole job if the field is absent.
-    fn field_location(&self, key: &str) -> &'n At {
+    fn field_location(&self, key: &str) -> &'n Location {
         self.map.get(key).map_or(self.map.at, |node| &node.at)
     }
 
@@ -261,7 +263,7 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         // `python -c`, in which placeholders are not replaced.
         let expandable_args = |args: &[Text], first_index: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
-            let code_arguments = interpreter::code(&texts);
+            let code_arguments = interpreter::find_inline_code(&texts);
             let is_inline_code =
                 |index: usize| code_arguments.iter().any(|code_argument| code_argument.at == index);
             let args = args.iter().cloned().enumerate().skip(first_index);
@@ -287,7 +289,7 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         let mut issues = Vec::new();
         for (key, role_index, args) in arg_lists {
             for (index, arg) in args {
-                let result = check(arg.as_str(), &is_declared);
+                let result = check_placeholders(arg.as_str(), &is_declared);
                 if let Some(issue) =
                     result.err().or_else(|| self.first_unset_placeholder_issue(key, arg.as_str()))
                 {

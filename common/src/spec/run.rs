@@ -8,8 +8,8 @@ use super::problem::Issue;
 use super::scalar::{Count, Limit};
 use super::text::{EnvPattern, ImageRef, Interface, Name, Text, Word};
 use super::tree::{Node, Value};
-use super::walk::{Detail, MapView, SpecValue, Walk, long_form};
-use crate::image::HOST;
+use super::walk::{Detail, MapView, SpecValue, Walk, expand_short_form};
+use crate::image::NO_IMAGE;
 use crate::{Bytes, ErrorCode};
 
 words! {
@@ -204,7 +204,7 @@ impl SpecValue for Command {
             Value::List(_) => Vec::read(node, walk).map(Command::Exec),
             Value::Map(_) => {
                 let fix = "write a shell command line, or a list of arguments";
-                walk.reject(node, super::walk::wrong_type(node, "a command", fix));
+                walk.reject(node, super::walk::wrong_type_issue(node, "a command", fix));
                 None
             }
         }
@@ -382,7 +382,7 @@ impl JobFields {
     /// The image in which the job's ranks run, or `None` if they run directly on the node.
     #[must_use]
     pub fn container(&self) -> Option<&Image> {
-        self.image.as_ref().filter(|image| image.reference.as_str() != HOST)
+        self.image.as_ref().filter(|image| image.reference.as_str() != NO_IMAGE)
     }
 }
 

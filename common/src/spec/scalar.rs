@@ -186,7 +186,7 @@ impl<const MIN: u32, const MAX: u32> Scalar for Count<MIN, MAX> {
     }
 
     fn is_unlimited(text: &str) -> bool {
-        is_unlimited(text)
+        is_unlimited_keyword(text)
     }
 
     fn scalar_name() -> String {
@@ -199,7 +199,7 @@ impl<const MIN: u32, const MAX: u32> Scalar for Count<MIN, MAX> {
 }
 
 /// Whether the lower-case `text` is a keyword for "no limit".
-pub(crate) fn is_unlimited(text: &str) -> bool {
+pub(crate) fn is_unlimited_keyword(text: &str) -> bool {
     matches!(text, "unlimited" | "infinite" | "infinity" | "inf" | "never")
 }
 
@@ -320,7 +320,7 @@ impl Scalar for Bytes {
     }
 
     fn is_unlimited(text: &str) -> bool {
-        is_unlimited(text)
+        is_unlimited_keyword(text)
     }
 }
 
@@ -429,12 +429,12 @@ macro_rules! keyword_or_value {
     };
 }
 
-fn is_default(keyword: &str) -> bool {
+fn is_default_keyword(keyword: &str) -> bool {
     keyword == "default"
 }
 
-keyword_or_value!(Auto, "auto", is_default, Auto, Fixed);
-keyword_or_value!(Limit, "max", is_unlimited, Max, At);
+keyword_or_value!(Auto, "auto", is_default_keyword, Auto, Fixed);
+keyword_or_value!(Limit, "max", is_unlimited_keyword, Max, At);
 
 #[cfg(test)]
 mod tests {

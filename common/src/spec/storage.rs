@@ -9,7 +9,7 @@ use super::scalar::Count;
 use super::text::{AbsPath, AnyPath, Ident, Name, RelPath};
 use super::time::DurationMs;
 use super::tree::{Node, Value};
-use super::walk::{Detail, MapView, Outline, Scalar, SpecValue, Walk, long_form};
+use super::walk::{Detail, FieldOutline, MapView, Scalar, SpecValue, Walk, expand_short_form};
 use crate::{Bytes, ErrorCode};
 use std::collections::BTreeMap;
 
@@ -282,7 +282,7 @@ impl SpecValue for Outputs {
         self.0.write(detail)
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         BTreeMap::<Ident, OutputForm>::outline()
     }
 

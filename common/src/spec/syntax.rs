@@ -5,7 +5,7 @@
 //! gets a generic message.
 
 use super::problem::{Issue, Problem};
-use super::tree::{At, Node, Origin, Style, Value, issue_to_problem};
+use super::tree::{Location, Node, Origin, Style, Value, issue_to_problem};
 use crate::ErrorCode;
 use std::borrow::Cow;
 
@@ -102,7 +102,7 @@ pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
             (root.at.line as usize, "a field is a key, a colon, a space and a value".into(), fix)
         }
     };
-    let at = At { line: line_number as u32, column: 1, origin: Origin::File };
+    let at = Location { line: line_number as u32, column: 1, origin: Origin::File };
     let issue = Issue::new(ErrorCode::WrongType, message, fix);
     Some(issue_to_problem(issue, at, String::new(), String::new()))
 }

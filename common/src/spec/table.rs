@@ -7,7 +7,7 @@
 
 use super::csv::{Field, Record, Records};
 use super::each::ParamName;
-use super::problem::{Issue, Problem, Problems, shown};
+use super::problem::{Issue, Problem, Problems, escaped_excerpt};
 use super::rows::{Rows, syntax_problem};
 use super::text::Ident;
 use super::tree::{Key, Node, Style, Value};
@@ -152,7 +152,7 @@ fn validate_columns(
         if let Some(index) =
             (0..filled_len).find(|index| header[*index].is_blank() && !fields[*index].is_blank())
         {
-            let value = shown(&fields[index].text);
+            let value = escaped_excerpt(&fields[index].text);
             let message = format!(
                 "column {} has no name, but contains {value} in line {row_line}",
                 index + 1
@@ -178,13 +178,14 @@ fn validate_columns(
             ParamName::parse(text).err()
         };
         if let Some(Issue { code, message, nearest, fix }) = name_issue {
-            let message = format!("{} is not a valid parameter name: {message}", shown(text));
+            let message =
+                format!("{} is not a valid parameter name: {message}", escaped_excerpt(text));
             let name_problem =
                 syntax_problem(header_line, *column, &message, &format!("{fix} in this line"));
             problems.push(Problem { code, nearest, ..name_problem });
         } else if let Some(earlier_index) = named_indexes[..position].iter().find(has_same_name) {
             let message = if header[*earlier_index].text == *text {
-                format!("two columns are named {}", shown(text))
+                format!("two columns are named {}", escaped_excerpt(text))
             } else {
                 format!("{} and {text} would be one variable", header[*earlier_index].text)
             };
@@ -218,8 +219,10 @@ fn check_first_line(
         return reject(message, "remove the lines above the header, or name every column here");
     }
     if text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.' | '/')) {
-        let message =
-            format!("the first line must name the parameters, and {} is a value", shown(text));
+        let message = format!(
+            "the first line must name the parameters, and {} is a value",
+            escaped_excerpt(text)
+        );
         return reject(&message, "write a line with their names above it, such as lr,layers");
     }
     let has_same_word_count = |field: &Field| field.text.split_whitespace().count() == word_count;
@@ -272,7 +275,7 @@ fn header_like_row_note(
         "line {line_number} becomes a task, but looks like a row of units: {} is {}, and a \
          number in the other rows; remove the line unless you mean it",
         header[index].text,
-        shown(&first_row[index].text)
+        escaped_excerpt(&first_row[index].text)
     ))
 }
 

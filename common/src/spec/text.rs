@@ -4,7 +4,7 @@
 use super::json::Json;
 use super::problem::Issue;
 use super::typography::split_shell_words;
-use super::walk::{Reading, Scalar, UserKey};
+use super::walk::{ReadMode, Scalar, UserKey};
 use crate::ErrorCode;
 use crate::image::Reference;
 use crate::limits::{LABELS_MAX, NAME_BYTES_MAX, NODE_LIST_MAX, SPEC_BYTES_MAX};
@@ -55,7 +55,7 @@ macro_rules! checked_text {
 
         impl Scalar for $name {
             const EXPECTED: &'static str = $description;
-            const READING: Reading = Reading::$reading;
+            const READ_MODE: ReadMode = ReadMode::$reading;
             $(const LIST_MAX: usize = $max;)?
 
             fn parse(text: &str) -> Result<$name, Issue> {
@@ -79,7 +79,7 @@ checked_text! {
     /// Any text without a NUL.
     Text Text: "a string", check_text, split by split_arguments;
     /// Text that is not blank and has no NUL. It may contain spaces.
-    Text Word: "a string", check_word, split by split_shell;
+    Text Word: "a string", check_non_blank, split by split_shell_invocation;
     /// The name of an environment variable that the user sets.
     Name EnvName: "a variable name", check_variable;
     /// The name of a variable, in which `*` stands for any characters.
@@ -92,15 +92,15 @@ checked_text! {
     Text LabelValue: "a label value", check_label_value;
     /// The name of a node: a DNS name in lower case.
     Name NodeName: "a node name", check_node_name,
-        at most NODE_LIST_MAX, split by split_nodes;
+        at most NODE_LIST_MAX, split by expand_node_list;
     /// An absolute path without `..`.
-    Text AbsPath: "an absolute path", check_absolute;
+    Text AbsPath: "an absolute path", check_absolute_path;
     /// A relative path without `..`.
-    Text RelPath: "a relative path", check_relative;
+    Text RelPath: "a relative path", check_relative_path;
     /// An absolute or relative path without `..`. Each field defines the base of a relative path.
-    Text AnyPath: "a path", check_path;
+    Text AnyPath: "a path", check_path_without_dot_dot;
     /// A path on the submitter's machine. A relative path starts at the job file's directory.
-    Text LocalPath: "a path", check_local;
+    Text LocalPath: "a path", check_path_text;
     /// A reference to a container image.
     Name ImageRef: "an image reference", check_image;
     /// A network interface: `ib0`.
@@ -114,7 +114,7 @@ impl Name {
     }
 
     /// The name of a job for which no name is given and none can be derived.
-    pub(crate) fn fallback() -> Name {
+    pub(crate) fn fallback_job_name() -> Name {
         Name("job".into())
     }
 
@@ -209,7 +209,7 @@ fn check_text(text: &str) -> Result<(), Issue> {
     Ok(())
 }
 
-fn check_word(text: &str) -> Result<(), Issue> {
+fn check_non_blank(text: &str) -> Result<(), Issue> {
     if text.trim().is_empty() {
         return Err(Issue::new(ErrorCode::OutOfRange, "the value is empty", "write a value"));
     }
@@ -293,7 +293,7 @@ fn split_arguments(line: &str) -> Result<Vec<String>, String> {
 /// Splits a line such as `/bin/bash -c` into the shell and its options. A shell without options is
 /// rejected, because without `-c` it would treat the command as a file name. The error is the fix
 /// to suggest.
-fn split_shell(line: &str) -> Result<Vec<String>, String> {
+fn split_shell_invocation(line: &str) -> Result<Vec<String>, String> {
     match split_shell_words(line) {
         Some(words) if words.len() > 1 => Ok(words),
         Some(words) if words.len() == 1 => Err(format!("write [{}, -c]", words[0])),
@@ -303,7 +303,7 @@ fn split_shell(line: &str) -> Result<Vec<String>, String> {
 
 /// Expands a list of node names, which may use Slurm's hostlist syntax: `n1,n2` or `n[1-4,7]`. The
 /// error is the fix to suggest.
-fn split_nodes(text: &str) -> Result<Vec<String>, String> {
+fn expand_node_list(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     let mut rest = text.trim();
     while !rest.is_empty() {
@@ -347,7 +347,7 @@ fn bad_path(message: impl Into<String>, fix: impl Into<String>) -> Issue {
 
 /// The checks for every path: a valid length, no control characters, and no leading `~` or `$`,
 /// which would not be expanded.
-fn check_local(text: &str) -> Result<(), Issue> {
+fn check_path_text(text: &str) -> Result<(), Issue> {
     if text.is_empty() || text.len() > PATH_BYTES_MAX {
         let message = format!("a path has 1 to {PATH_BYTES_MAX} bytes");
         return Err(bad_path(message, "write a path"));
@@ -362,8 +362,8 @@ fn check_local(text: &str) -> Result<(), Issue> {
     Ok(())
 }
 
-fn check_path(text: &str) -> Result<(), Issue> {
-    check_local(text)?;
+fn check_path_without_dot_dot(text: &str) -> Result<(), Issue> {
+    check_path_text(text)?;
     if text.split('/').any(|part| part == "..") {
         let message = "the path cannot have a .. component";
         return Err(bad_path(message, "write the path without .."));
@@ -371,8 +371,8 @@ fn check_path(text: &str) -> Result<(), Issue> {
     Ok(())
 }
 
-fn check_absolute(text: &str) -> Result<(), Issue> {
-    check_path(text)?;
+fn check_absolute_path(text: &str) -> Result<(), Issue> {
+    check_path_without_dot_dot(text)?;
     if text.starts_with('/') {
         return Ok(());
     }
@@ -380,8 +380,8 @@ fn check_absolute(text: &str) -> Result<(), Issue> {
     Err(bad_path("the path must be absolute", "start it with /").with_nearest(Some(nearest)))
 }
 
-fn check_relative(text: &str) -> Result<(), Issue> {
-    check_path(text)?;
+fn check_relative_path(text: &str) -> Result<(), Issue> {
+    check_path_without_dot_dot(text)?;
     let relative = text.trim_start_matches('/');
     if relative.len() == text.len() {
         return Ok(());
@@ -420,7 +420,7 @@ impl Umask {
 
 impl Scalar for Umask {
     const EXPECTED: &'static str = "a umask such as \"0022\"";
-    const READING: Reading = Reading::Octal;
+    const READ_MODE: ReadMode = ReadMode::Octal;
 
     fn parse(text: &str) -> Result<Umask, Issue> {
         let is_octal =
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_stay_below_their_root() {
+    fn paths_are_validated_according_to_their_type() {
         assert_eq!(parse_error_code::<AbsPath>("/ckpt/run7"), None);
         assert_eq!(parse_error_code::<RelPath>("a/b..c"), None);
         assert_eq!(parse_error_code::<LocalPath>("../src"), None);
@@ -480,7 +480,7 @@ mod tests {
 
     #[test]
     fn node_lists_accept_slurm_hostlist_syntax() {
-        let expand = |text| split_nodes(text).map(|names| names.join(" "));
+        let expand = |text| expand_node_list(text).map(|names| names.join(" "));
         assert_eq!(expand("n1"), Ok("n1".into()));
         assert_eq!(expand("n1, n2"), Ok("n1 n2".into()));
         assert_eq!(expand("n[1-3,07].x,m"), Ok("n1.x n2.x n3.x n07.x m".into()));

@@ -9,7 +9,7 @@ pub use point::{Day, Direction, Time};
 
 use super::json::Json;
 use super::problem::Issue;
-use super::scalar::{is_unlimited, with_decimal_point};
+use super::scalar::{is_unlimited_keyword, with_decimal_point};
 use super::typography::normalize_typography;
 use super::walk::Scalar;
 use crate::ErrorCode;
@@ -161,7 +161,7 @@ impl Scalar for DurationMs {
         } else {
             parse_units(text)
         }?;
-        DurationMs::new(ms).ok_or_else(too_long)
+        DurationMs::new(ms).ok_or_else(too_long_issue)
     }
 
     fn to_json(&self) -> Json {
@@ -169,16 +169,16 @@ impl Scalar for DurationMs {
     }
 
     fn is_unlimited(text: &str) -> bool {
-        is_unlimited(text)
+        is_unlimited_keyword(text)
     }
 }
 
-fn not_a_duration() -> Issue {
+fn not_a_duration_issue() -> Issue {
     let fix = "write for example 90m, 2d, 1h30m, 1-12:00:00 or P7D";
     Issue::new(ErrorCode::WrongType, "this is not a duration", fix)
 }
 
-fn too_long() -> Issue {
+fn too_long_issue() -> Issue {
     Issue::new(ErrorCode::OutOfRange, "longer than 400 days", "write 400d")
         .with_nearest(Some("400d".into()))
 }
@@ -189,7 +189,7 @@ fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
     let (whole, fraction) = count.split_once('.').unwrap_or((count, ""));
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     if count.is_empty() || !is_digits(whole) || !is_digits(fraction) || count.ends_with('.') {
-        return Err(not_a_duration());
+        return Err(not_a_duration_issue());
     }
     let sub_millisecond_issue =
         || Issue::new(ErrorCode::OutOfRange, "finer than a millisecond", "use a smaller unit");
@@ -197,7 +197,7 @@ fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
         return Err(sub_millisecond_issue());
     }
     let whole = if whole.is_empty() { "0" } else { whole };
-    let whole: u64 = whole.parse().map_err(|_| too_long())?;
+    let whole: u64 = whole.parse().map_err(|_| too_long_issue())?;
     let scale = 10u64.pow(fraction.len() as u32);
     // No overflow: 9 digits times a week in milliseconds is below 2^60.
     let scaled_fraction_ms = fraction.parse::<u64>().unwrap_or(0) * unit_ms;
@@ -208,7 +208,7 @@ fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
         .checked_mul(unit_ms)
         .and_then(|ms| ms.checked_add(scaled_fraction_ms / scale))
         .filter(|ms| *ms <= DURATION_MS_MAX)
-        .ok_or_else(too_long)
+        .ok_or_else(too_long_issue)
 }
 
 /// The issue for a trailing `number` without a unit. The unit is not guessed, because a wrong guess
@@ -244,7 +244,7 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
         return Ok(0);
     }
     if !text.strip_prefix('.').unwrap_or(text).starts_with(|c: char| c.is_ascii_digit()) {
-        return Err(not_a_duration());
+        return Err(not_a_duration_issue());
     }
     let mut rest = text;
     let mut total_ms = 0u64;
@@ -256,7 +256,7 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
             return Err(if is_number {
                 missing_unit_issue(text, rest, previous_unit_ms)
             } else {
-                not_a_duration()
+                not_a_duration_issue()
             });
         };
         let (number, tail) = rest.split_at(number_end);
@@ -264,7 +264,7 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
         let unit_end = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(unit_end);
         if unit.is_empty() {
-            let issue = not_a_duration();
+            let issue = not_a_duration_issue();
             return Err(match with_decimal_point(text) {
                 Some(text) => Issue { fix: format!("write {text}"), ..issue },
                 None => issue,
@@ -272,10 +272,11 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
         }
         let unit_ms = unit_length_ms(unit).ok_or_else(|| unknown_unit_issue(number, unit))?;
         if unit_ms >= previous_unit_ms {
-            return Err(not_a_duration());
+            return Err(not_a_duration_issue());
         }
         previous_unit_ms = unit_ms;
-        total_ms = total_ms.checked_add(count_to_ms(number, unit_ms)?).ok_or_else(too_long)?;
+        total_ms =
+            total_ms.checked_add(count_to_ms(number, unit_ms)?).ok_or_else(too_long_issue)?;
         // Skip the separators in `1 day, 2 hours and 3 minutes`.
         rest = tail.trim_start_matches([' ', ',']);
         rest = rest.strip_prefix("and ").unwrap_or(rest).trim_start_matches(' ');
@@ -299,7 +300,7 @@ fn parse_clock(text: &str) -> Result<u64, Issue> {
         (1..=4).contains(&component.len()) && component.bytes().all(|byte| byte.is_ascii_digit())
     };
     if !days.iter().chain(&parts).all(is_valid_component) || parts.len() > 3 {
-        return Err(not_a_duration());
+        return Err(not_a_duration_issue());
     }
     if days.is_none() && parts.len() == 2 {
         let message = "this may be minutes and seconds, or hours and minutes";
@@ -329,12 +330,12 @@ fn parse_clock(text: &str) -> Result<u64, Issue> {
 fn parse_iso(text: &str) -> Result<u64, Issue> {
     let body = &text[1..];
     let (date, time) = match body.split_once(['T', 't']) {
-        Some((_, "")) => return Err(not_a_duration()),
+        Some((_, "")) => return Err(not_a_duration_issue()),
         Some((date, time)) => (date, time),
         None => (body, ""),
     };
     if body.is_empty() {
-        return Err(not_a_duration());
+        return Err(not_a_duration_issue());
     }
     let mut total_ms = 0u64;
     for (part, allowed_units) in [(date, "WD"), (time, "HMS")] {
@@ -342,7 +343,7 @@ fn parse_iso(text: &str) -> Result<u64, Issue> {
         let mut allowed_units = allowed_units;
         while !rest.is_empty() {
             let number_end =
-                rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(not_a_duration)?;
+                rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(not_a_duration_issue)?;
             let unit = rest[number_end..].chars().next().map_or(' ', |c| c.to_ascii_uppercase());
             let Some(unit_index) = allowed_units.find(unit) else {
                 let message = "only weeks, days, hours, minutes and seconds have a fixed length";
@@ -358,7 +359,7 @@ fn parse_iso(text: &str) -> Result<u64, Issue> {
             };
             total_ms = total_ms
                 .checked_add(count_to_ms(&rest[..number_end], unit_ms)?)
-                .ok_or_else(too_long)?;
+                .ok_or_else(too_long_issue)?;
             allowed_units = &allowed_units[unit_index + 1..];
             rest = &rest[number_end + 1..];
         }
@@ -380,7 +381,7 @@ impl Scalar for NotBefore {
 
     /// Parses a timestamp with its UTC offset, or a delay: `+2h`, `in 2 hours`, `now`.
     fn parse(text: &str) -> Result<NotBefore, Issue> {
-        match Time::read(text, Direction::Future)? {
+        match Time::parse_normalized(text, Direction::Future)? {
             Time::At(wall_ms) => Ok(NotBefore::At(wall_ms)),
             Time::After(delay) => Ok(NotBefore::After(delay)),
             // These forms need a time zone, which a job file lacks. Parsing the text as RFC 3339
@@ -436,7 +437,7 @@ pub fn month_of_day(day: u32) -> std::ops::Range<u32> {
 
 /// Parses an RFC 3339 timestamp into milliseconds since 1970. Returns `None` if it is invalid.
 #[must_use]
-pub fn read_rfc3339(text: &str) -> Option<u64> {
+pub fn rfc3339_to_wall_ms(text: &str) -> Option<u64> {
     parse_rfc3339(text).ok()
 }
 
@@ -554,6 +555,10 @@ pub fn format_rfc3339(wall_ms: u64) -> String {
         fraction_ms => format!("{timestamp}.{fraction_ms:03}Z"),
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::rfc3339_to_wall_ms as read_rfc3339;
 
 #[cfg(test)]
 #[path = "time_tests.rs"]

@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 
 #[test]
-fn durations_are_read_in_every_form() {
+fn durations_are_parsed_in_every_form() {
     for (text, ms, displayed) in [
         ("10s", 10_000, "10s"),
         ("90m", 5_400_000, "1h30m"),
@@ -109,7 +109,7 @@ fn the_direction_decides_the_meaning_of_ambiguous_times() {
 }
 
 #[test]
-fn a_job_file_refuses_times_that_need_a_time_zone() {
+fn a_job_file_rejects_times_that_need_a_time_zone() {
     for text in ["2027-01-31 08:00", "2027-01-31", "2027-01", "mon 09:00", "08:30:00"] {
         assert!(Time::parse(text, Direction::Future).is_ok(), "{text}");
         assert!(NotBefore::parse(text).is_err(), "{text}");
@@ -124,7 +124,7 @@ fn only_a_bare_number_gets_the_default_unit() {
 }
 
 #[test]
-fn durations_beyond_the_limit_are_formatted_too() {
+fn durations_above_400_days_can_be_formatted() {
     assert_eq!(format_duration(500 * DAY_MS + 1), "500d1ms");
     assert_eq!(format_rounded_duration(500 * DAY_MS + 61 * MINUTE_MS), "500d1h");
 }
@@ -132,9 +132,9 @@ fn durations_beyond_the_limit_are_formatted_too() {
 /// 10000-01-01T00:00:00Z, the first time that RFC 3339 cannot express.
 const YEAR_10000_WALL_MS: u64 = 253_402_300_800_000;
 /// 0000-03-01, in days since 1970-01-01.
-const FIRST_DAY: i64 = -719_468;
+const FIRST_TESTED_DAY: i64 = -719_468;
 /// 9999-12-31, in days since 1970-01-01.
-const LAST_DAY: i64 = 2_932_896;
+const LAST_TESTED_DAY: i64 = 2_932_896;
 
 proptest! {
     #[test]
@@ -149,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn dates_round_trip_and_increase_with_the_day(days in FIRST_DAY..LAST_DAY) {
+    fn dates_round_trip_and_increase_with_the_day(days in FIRST_TESTED_DAY..LAST_TESTED_DAY) {
         let (year, month, day) = civil_from_days(days);
         prop_assert_eq!(days_from_civil(year, month, day), days);
         prop_assert!(civil_from_days(days + 1) > (year, month, day));

@@ -5,10 +5,10 @@
 //! recursion. Anchors, aliases, tags, merge keys and further documents are rejected, because they
 //! would hide the meaning of a file from a person who reads it.
 
-use super::problem::{Issue, Problem, Problems, shown};
+use super::problem::{Issue, Problem, Problems, escaped_excerpt};
 use super::syntax;
 use crate::ErrorCode;
-use crate::decode::NoText;
+use crate::decode::TextDecodeError;
 use crate::limits::{JOB_FILE_BYTES_MAX, JOB_FILE_DEPTH_MAX, JOB_FILE_NODES_MAX};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 use std::borrow::Cow;
@@ -31,7 +31,7 @@ pub enum Origin {
 
 /// A source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct At {
+pub struct Location {
     /// The line, counted from 1, or 0 if the location is not a line of a file.
     pub line: u32,
     /// The column, counted in characters from 1, or 0 if it is unknown or does not apply.
@@ -40,9 +40,9 @@ pub struct At {
     pub origin: Origin,
 }
 
-impl At {
+impl Location {
     /// The location of the job file as a whole.
-    pub(crate) const WHOLE_FILE: At = At { line: 0, column: 0, origin: Origin::File };
+    pub(crate) const WHOLE_FILE: Location = Location { line: 0, column: 0, origin: Origin::File };
 
     /// The key that sorts locations by input, line and column.
     pub(crate) fn sort_key(&self) -> (Origin, u32, u32) {
@@ -50,10 +50,10 @@ impl At {
     }
 }
 
-impl fmt::Display for At {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.origin {
-            Origin::Flag(flag) => f.write_str(&shown(flag)),
+            Origin::Flag(flag) => f.write_str(&escaped_excerpt(flag)),
             Origin::Rows(file) if self.line == 0 => f.write_str(file),
             Origin::Rows(file) if self.column == 0 => write!(f, "{file}:{}", self.line),
             Origin::Rows(file) => write!(f, "{file}:{}:{}", self.line, self.column),
@@ -80,7 +80,7 @@ pub struct Node {
     /// The scalar, list or mapping.
     pub value: Value,
     /// The location at which the value starts.
-    pub at: At,
+    pub at: Location,
 }
 
 /// The content of a tree node.
@@ -100,14 +100,14 @@ pub struct Key {
     /// The key.
     pub text: String,
     /// The location at which the key starts.
-    pub at: At,
+    pub at: Location,
 }
 
 impl Node {
     /// A mapping without entries.
     #[must_use]
     pub fn empty_map() -> Node {
-        Node { value: Value::Map(Vec::new()), at: At::WHOLE_FILE }
+        Node { value: Value::Map(Vec::new()), at: Location::WHOLE_FILE }
     }
 
     /// Whether this is YAML's null: an empty value, `~` or `null`, without quotes.
@@ -136,8 +136,8 @@ impl Node {
     #[must_use]
     pub fn shown(&self) -> String {
         match &self.value {
-            Value::Scalar(text, Style::Quoted) => format!("\"{}\"", shown(text)),
-            Value::Scalar(text, Style::Plain | Style::Bare) => shown(text),
+            Value::Scalar(text, Style::Quoted) => format!("\"{}\"", escaped_excerpt(text)),
+            Value::Scalar(text, Style::Plain | Style::Bare) => escaped_excerpt(text),
             Value::List(items) => format!("a list of {}", items.len()),
             Value::Map(entries) => format!("a mapping of {}", entries.len()),
         }
@@ -201,7 +201,7 @@ pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -
 /// text, or contains control characters.
 pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow<'a, str>> {
     let mut report = |code, (line, column), message: String, fix: &str| {
-        let at = At { line, column, origin: Origin::File };
+        let at = Location { line, column, origin: Origin::File };
         problems.push(issue_to_problem(
             Issue::new(code, message, fix),
             at,
@@ -217,7 +217,7 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Optio
     }
     let text = match crate::decode::text(bytes) {
         Ok(text) => text,
-        Err(NoText { line, column, message, fix }) => {
+        Err(TextDecodeError { line, column, message, fix }) => {
             report(ErrorCode::Syntax, (line, column), message, fix);
             return None;
         }
@@ -226,7 +226,7 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Optio
         |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r' | '\u{85}');
     if let Some((position, c)) = text.char_indices().find(|(_, c)| is_forbidden_control(*c)) {
         let line = text[..position].matches('\n').count() as u32 + 1;
-        let message = format!("unexpected control character {}", shown(&c.to_string()));
+        let message = format!("unexpected control character {}", escaped_excerpt(&c.to_string()));
         let fix = "remove it, or write it as an escape in quotes";
         report(ErrorCode::Syntax, (line, 1), message, fix);
         return None;
@@ -235,7 +235,12 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Optio
 }
 
 /// Turns an issue into a problem, by adding its location, field and value.
-pub(crate) fn issue_to_problem(issue: Issue, at: At, field: String, value: String) -> Problem {
+pub(crate) fn issue_to_problem(
+    issue: Issue,
+    at: Location,
+    field: String,
+    value: String,
+) -> Problem {
     let Issue { code, message, nearest, fix } = issue;
     Problem { code, at, field, value, message, nearest, fix }
 }
@@ -265,21 +270,21 @@ struct TreeBuilder<'a> {
     origin: &'a Origin,
     problems: &'a mut Problems,
     /// The enclosing lists and mappings with their locations, innermost last.
-    open_collections: Vec<(OpenCollection, At)>,
+    open_collections: Vec<(OpenCollection, Location)>,
     root: Option<Node>,
     node_count: usize,
 }
 
 impl TreeBuilder<'_> {
-    fn location(&self, span: &Span) -> At {
+    fn location(&self, span: &Span) -> Location {
         match self.origin {
-            Origin::File | Origin::Directive => At {
+            Origin::File | Origin::Directive => Location {
                 line: span.start.line() as u32,
                 column: span.start.col() as u32 + 1,
                 origin: self.origin.clone(),
             },
             Origin::Flag(_) | Origin::Rows(_) => {
-                At { line: 0, column: 0, origin: self.origin.clone() }
+                Location { line: 0, column: 0, origin: self.origin.clone() }
             }
         }
     }
@@ -292,7 +297,7 @@ impl TreeBuilder<'_> {
                 OpenCollection::List(items) => path.push_str(&format!("[{}]", items.len())),
                 OpenCollection::Map { pending_key: Some(key), .. } => {
                     let dot = if path.is_empty() { "" } else { "." };
-                    path.push_str(&format!("{dot}{}", shown(&key.text)));
+                    path.push_str(&format!("{dot}{}", escaped_excerpt(&key.text)));
                 }
                 OpenCollection::Map { pending_key: None, .. } => {}
             }
@@ -300,7 +305,7 @@ impl TreeBuilder<'_> {
         path
     }
 
-    fn report(&mut self, code: ErrorCode, at: At, message: &str, fix: &str) {
+    fn report(&mut self, code: ErrorCode, at: Location, message: &str, fix: &str) {
         let field = self.field_path();
         self.problems.push(issue_to_problem(
             Issue::new(code, message, fix),
@@ -364,7 +369,7 @@ impl TreeBuilder<'_> {
 
     /// Reports a problem for an anchor and for a tag. The YAML parser sets `anchor_id` to 0 for a
     /// value without an anchor.
-    fn reject_anchor_and_tag(&mut self, anchor_id: usize, has_tag: bool, at: &At) {
+    fn reject_anchor_and_tag(&mut self, anchor_id: usize, has_tag: bool, at: &Location) {
         if anchor_id != 0 {
             let fix = "write the value out where it is needed";
             self.report(ErrorCode::Syntax, at.clone(), "YAML anchors are not supported", fix);
@@ -375,7 +380,7 @@ impl TreeBuilder<'_> {
         }
     }
 
-    fn open_collection(&mut self, collection: OpenCollection, at: At) -> ParseFlow {
+    fn open_collection(&mut self, collection: OpenCollection, at: Location) -> ParseFlow {
         if let Some((OpenCollection::Map { pending_key: None, .. }, _)) =
             self.open_collections.last()
         {
@@ -446,16 +451,20 @@ impl TreeBuilder<'_> {
     fn report_duplicate_key(&mut self, key: Key, second_value: &Node) {
         let path = self.field_path();
         let dot = if path.is_empty() { "" } else { "." };
-        let field = format!("{path}{dot}{}", shown(&key.text));
+        let field = format!("{path}{dot}{}", escaped_excerpt(&key.text));
         self.problems.push(duplicate_key_problem(key.at, field, second_value));
     }
 }
 
 /// The problem for a key that occurs twice in a mapping.
-pub(crate) fn duplicate_key_problem(at: At, field: String, second_value: &Node) -> Problem {
+pub(crate) fn duplicate_key_problem(at: Location, field: String, second_value: &Node) -> Problem {
     let issue = Issue::new(ErrorCode::DuplicateKey, "duplicate key", "keep one of the two");
     issue_to_problem(issue, at, field, second_value.shown())
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::Location as At;
 
 #[cfg(test)]
 mod tests {

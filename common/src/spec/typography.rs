@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_become_words_as_in_a_shell() {
+    fn lines_are_split_into_words_as_in_a_shell() {
         let split = |line| split_shell_words(line).map(|words| words.join("|"));
         assert_eq!(split("--epochs 10"), Some("--epochs|10".into()));
         assert_eq!(

@@ -13,9 +13,9 @@ use super::feature::{Feature, Features};
 use super::json::Json;
 use super::json_schema::Schema;
 use super::nearest::nearest;
-use super::problem::{Issue, Problems, Warning, shown};
+use super::problem::{Issue, Problems, Warning, escaped_excerpt};
 use super::scalar::{check_decimal, check_unambiguous};
-use super::tree::{At, Key, Node, Style, Value, issue_to_problem};
+use super::tree::{Key, Location, Node, Style, Value, issue_to_problem};
 use super::typography::normalize_typography;
 use crate::ErrorCode;
 use crate::limits::SPEC_ENTRIES_MAX;
@@ -51,7 +51,7 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     }
 
     /// The fields of a mapping, for the schema and the reference.
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Vec::new()
     }
 
@@ -65,7 +65,7 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
 
 /// The description of a field, for `yard schema` and the job file reference.
 #[derive(Clone, Debug)]
-pub(crate) struct Outline {
+pub(crate) struct FieldOutline {
     pub(crate) key: &'static str,
     /// See [`SpecValue::type_name`].
     pub(crate) type_name: String,
@@ -74,14 +74,14 @@ pub(crate) struct Outline {
     /// The field's documentation for users.
     pub(crate) description: String,
     /// The subfields, if the field is a mapping or a list of mappings.
-    pub(crate) subfields: Vec<Outline>,
+    pub(crate) subfields: Vec<FieldOutline>,
     /// See [`SpecValue::schema`].
     pub(crate) schema: fn() -> Schema,
 }
 
 /// How the text of a scalar is checked and normalized before it is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub(crate) enum ReadMode {
     /// A value with a fixed syntax, such as a number, a duration or a keyword. Typographic
     /// characters are converted to ASCII. Quotes are needed only for a number that YAML could read
     /// in another base.
@@ -102,7 +102,7 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     /// The maximum length of a list of this type.
     const LIST_MAX: usize = SPEC_ENTRIES_MAX;
     /// How the text is checked and normalized before [`Scalar::parse`] receives it.
-    const READING: Reading = Reading::Structured;
+    const READ_MODE: ReadMode = ReadMode::Structured;
     /// Whether a YAML list is also accepted, and parsed as its items joined by commas.
     const IS_LIST: bool = false;
 
@@ -146,7 +146,7 @@ impl<T: Scalar> SpecValue for T {
         let joined = if T::IS_LIST { node.joined() } else { None };
         let text = match joined {
             Some(text) => text.into(),
-            None => walk.read_text(node, T::EXPECTED, T::READING)?,
+            None => walk.read_text(node, T::EXPECTED, T::READ_MODE)?,
         };
         let value = walk.ok_or_reject(node, T::parse(&text))?;
         if let Some(feature) = value.required_feature() {
@@ -215,7 +215,7 @@ impl Walk<'_> {
             match segment {
                 PathSegment::Key(key) => {
                     let dot = if path.is_empty() { "" } else { "." };
-                    path.push_str(&format!("{dot}{}", shown(key)));
+                    path.push_str(&format!("{dot}{}", escaped_excerpt(key)));
                 }
                 PathSegment::Index(index) => path.push_str(&format!("[{index}]")),
             }
@@ -251,13 +251,18 @@ impl Walk<'_> {
 
     /// Reports a problem in the current field. `value` is the invalid value, formatted for the
     /// message.
-    pub(crate) fn report(&mut self, at: &At, value: String, issue: Issue) {
+    pub(crate) fn report(&mut self, at: &Location, value: String, issue: Issue) {
         let field = self.field_path();
         self.problems.push(issue_to_problem(issue, at.clone(), field, value));
     }
 
     /// Adds a warning for the current field.
-    pub(crate) fn warn(&mut self, at: &At, message: impl Into<String>, fix: impl Into<String>) {
+    pub(crate) fn warn(
+        &mut self,
+        at: &Location,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) {
         let field = self.field_path();
         let message = message.into();
         let fix = fix.into();
@@ -275,7 +280,7 @@ impl Walk<'_> {
     }
 
     /// Reports a problem in the current field if this version lacks `feature`.
-    pub(crate) fn require_feature(&mut self, feature: Feature, at: &At) {
+    pub(crate) fn require_feature(&mut self, feature: Feature, at: &Location) {
         if let Some(issue) = self.missing_feature_issue(feature) {
             self.report(at, String::new(), issue);
         }
@@ -294,28 +299,30 @@ impl Walk<'_> {
         &mut self,
         node: &'n Node,
         expected: &str,
-        mode: Reading,
+        mode: ReadMode,
     ) -> Option<Cow<'n, str>> {
         let issue = match &node.value {
-            _ if node.is_null() && mode == Reading::Text => {
-                wrong_type(node, expected, "write \"\" for an empty string")
+            _ if node.is_null() && mode == ReadMode::Text => {
+                wrong_type_issue(node, expected, "write \"\" for an empty string")
             }
             _ if node.is_null() => {
-                wrong_type(node, expected, "write a value, or leave the field out")
+                wrong_type_issue(node, expected, "write a value, or leave the field out")
             }
             Value::Scalar(text, style) => {
                 let ambiguity_check = match (style, mode) {
-                    (Style::Quoted | Style::Bare, _) | (_, Reading::Octal) => Ok(()),
-                    (Style::Plain, Reading::Structured) => check_decimal(text),
-                    (Style::Plain, Reading::Name | Reading::Text) => check_unambiguous(text),
+                    (Style::Quoted | Style::Bare, _) | (_, ReadMode::Octal) => Ok(()),
+                    (Style::Plain, ReadMode::Structured) => check_decimal(text),
+                    (Style::Plain, ReadMode::Name | ReadMode::Text) => check_unambiguous(text),
                 };
                 match ambiguity_check {
                     Err(issue) => issue,
-                    Ok(()) if mode == Reading::Text => return Some(text.into()),
+                    Ok(()) if mode == ReadMode::Text => return Some(text.into()),
                     Ok(()) => return Some(normalize_typography(text)),
                 }
             }
-            Value::List(_) | Value::Map(_) => wrong_type(node, expected, "write a single value"),
+            Value::List(_) | Value::Map(_) => {
+                wrong_type_issue(node, expected, "write a single value")
+            }
         };
         self.reject(node, issue);
         None
@@ -339,12 +346,12 @@ impl Walk<'_> {
             Value::Scalar(..) => {
                 self.reject(
                     node,
-                    wrong_type(node, "a list", "write its items in brackets: [a, b]"),
+                    wrong_type_issue(node, "a list", "write its items in brackets: [a, b]"),
                 );
                 None
             }
             Value::Map(_) => {
-                self.reject(node, wrong_type(node, "a list", "start each item with a dash"));
+                self.reject(node, wrong_type_issue(node, "a list", "start each item with a dash"));
                 None
             }
         }
@@ -357,7 +364,7 @@ impl Walk<'_> {
             _ if node.is_null() => Some(&[]),
             Value::Scalar(..) | Value::List(_) => {
                 let fix = "write key: value pairs, indented below, or {key: value}";
-                self.reject(node, wrong_type(node, "a mapping", fix));
+                self.reject(node, wrong_type_issue(node, "a mapping", fix));
                 None
             }
         }
@@ -369,14 +376,14 @@ impl Walk<'_> {
     }
 }
 
-pub(crate) fn wrong_type(node: &Node, expected: &str, fix: &str) -> Issue {
+pub(crate) fn wrong_type_issue(node: &Node, expected: &str, fix: &str) -> Issue {
     Issue::new(ErrorCode::WrongType, format!("this is {}, not {expected}", node.kind()), fix)
 }
 
 /// A mapping that is read field by field. It records the keys that were looked up as fields, so
 /// that the remaining keys can be reported as unknown.
 pub(crate) struct MapView<'n> {
-    pub(crate) at: &'n At,
+    pub(crate) at: &'n Location,
     entries: &'n [(Key, Node)],
     known_keys: Vec<&'static str>,
 }
@@ -527,7 +534,7 @@ impl<T: SpecValue> SpecValue for Option<T> {
         self.as_ref().map_or(Json::Null, |value| value.write(detail))
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         T::outline()
     }
 
@@ -548,7 +555,7 @@ impl<T: SpecValue> SpecValue for Vec<T> {
                 let items = match T::split(text) {
                     Ok(items) => items,
                     Err(fix) => {
-                        walk.reject(node, wrong_type(node, "a list", &fix));
+                        walk.reject(node, wrong_type_issue(node, "a list", &fix));
                         return None;
                     }
                 };
@@ -576,7 +583,7 @@ impl<T: SpecValue> SpecValue for Vec<T> {
         Json::List(self.iter().map(|item| item.write(detail)).collect())
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         T::outline()
     }
 
@@ -613,8 +620,9 @@ pub(crate) fn read_user_entries<K: UserKey, V: SpecValue>(
     for (key, node) in entries {
         walk.within(&key.text, |walk| {
             let parsed_key = K::parse(&normalize_typography(&key.text));
-            let parsed_key =
-                parsed_key.map_err(|issue| walk.report(&key.at, shown(&key.text), issue)).ok();
+            let parsed_key = parsed_key
+                .map_err(|issue| walk.report(&key.at, escaped_excerpt(&key.text), issue))
+                .ok();
             let value = V::read(node, walk);
             valid_entries.extend(parsed_key.zip(value));
         });
@@ -632,8 +640,8 @@ impl<K: UserKey, V: SpecValue> SpecValue for BTreeMap<K, V> {
         Json::Map(self.iter().map(write_entry).collect())
     }
 
-    fn outline() -> Vec<Outline> {
-        let entry = Outline {
+    fn outline() -> Vec<FieldOutline> {
+        let entry = FieldOutline {
             key: "NAME",
             type_name: V::type_name(),
             default: None,
@@ -654,7 +662,7 @@ impl<K: UserKey, V: SpecValue> SpecValue for BTreeMap<K, V> {
 }
 
 /// Expands the short form of a field: wraps the scalar `node` in a mapping with the single `key`.
-pub(crate) fn long_form(node: &Node, key: &str) -> Node {
+pub(crate) fn expand_short_form(node: &Node, key: &str) -> Node {
     let key = Key { text: key.into(), at: node.at.clone() };
     Node { value: Value::Map(vec![(key, node.clone())]), at: node.at.clone() }
 }

@@ -19,7 +19,7 @@ fn spec_with_rows(file_name: &str, text: &str) -> JobSpec {
     spec.unwrap_or_else(|problems| panic!("{text}\n{problems}"))
 }
 
-fn problems_of_rows(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
+fn parameter_file_problems(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
     draft_with_rows(None, file_name, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
 }
 
@@ -29,7 +29,7 @@ fn locations_and_fields(problems: &[Problem]) -> Vec<String> {
 }
 
 #[test]
-fn rows_keep_their_values_as_they_are_written() {
+fn row_values_are_kept_verbatim() {
     let json_lines =
         "{\"lr\": 1e-4, \"ok\": true, \"s\": \"a b\"}\r\n\n{\"s\":\"\",\"ok\":false,\"lr\":2}\n";
     let csv = "lr,ok,s\r\n1e-4,true,a b\r\n\r\n2,false,\r\n";
@@ -48,7 +48,7 @@ fn rows_keep_their_values_as_they_are_written() {
 }
 
 #[test]
-fn csv_is_read_with_its_quotes() {
+fn csv_quoting_is_parsed_and_errors_have_a_location() {
     let spec = spec_with_rows("p.csv", "\"a\",b\n\"x, \"\"y\"\"\",\"two\nlines\"\n\"\",last");
     let expected = [("a", "x, \"y\"".to_string()), ("b", "two\nlines".to_string())];
     assert_eq!(spec.parameters(0), expected);
@@ -63,7 +63,7 @@ fn csv_is_read_with_its_quotes() {
         ("", "p.csv "),
     ] {
         assert_eq!(
-            locations_and_fields(&problems_of_rows("p.csv", text.as_bytes())),
+            locations_and_fields(&parameter_file_problems("p.csv", text.as_bytes())),
             [location],
             "{text:?}"
         );
@@ -90,7 +90,7 @@ fn every_problem_in_a_parameter_file_has_its_line() {
         reported_problems.list().iter().all(|problem| !problem.fix.is_empty()),
         "{reported_problems}"
     );
-    let reported_problems = problems_of_rows("p.jsonl", b"{\"a\": 1}\n\xff\n");
+    let reported_problems = parameter_file_problems("p.jsonl", b"{\"a\": 1}\n\xff\n");
     assert_eq!(locations_and_fields(&reported_problems), ["p.jsonl:2:1 "]);
 }
 
@@ -121,7 +121,7 @@ fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
     let too_many_bytes: String =
         too_many_rows.lines().take(EACH_ROWS_MAX + 1).map(|line| format!("{line}\n")).collect();
     for text in [too_many_rows, one_huge_row, too_many_bytes] {
-        let reported_problems = problems_of_rows("p.csv", text.as_bytes());
+        let reported_problems = parameter_file_problems("p.csv", text.as_bytes());
         assert_eq!(reported_problems.len(), 1, "{reported_problems:?}");
         assert_eq!(reported_problems[0].field, "array.each");
         assert!(

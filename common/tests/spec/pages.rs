@@ -6,7 +6,7 @@ use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Feature, Features};
 
 /// The contents of the YAML code blocks of a page.
-fn examples(page: &str) -> Vec<String> {
+fn yaml_examples(page: &str) -> Vec<String> {
     let blocks = page.split("```yaml\n").skip(1);
     blocks.map(|block| block.split("```").next().unwrap().to_string()).collect()
 }
@@ -30,7 +30,7 @@ fn each_page_has_an_invalid_and_a_fixed_example() {
     for code in ErrorCode::ALL.iter().copied().filter(|code| code.number() < JOB_FILE_CODES_END) {
         let page = std::fs::read_to_string(pages_directory.join(format!("{code}.md"))).unwrap();
         assert!(page.starts_with(&format!("# {code}: {}\n", code.title())), "{code}");
-        let [invalid_example, fixed_example] = examples(&page).try_into().unwrap();
+        let [invalid_example, fixed_example] = yaml_examples(&page).try_into().unwrap();
         let features = match code {
             ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
             _ => Features::all(),

@@ -75,11 +75,11 @@ const VALID_VALUES: &[(&str, &[&str])] = &[
 
 /// Generates pairs of an index into [`VALID_VALUES`] and an index into that field's values. The
 /// second index wraps around.
-fn settings() -> impl Strategy<Value = Vec<(usize, usize)>> {
+fn any_value_choices() -> impl Strategy<Value = Vec<(usize, usize)>> {
     proptest::collection::vec((0..VALID_VALUES.len(), 0..8usize), 0..12)
 }
 
-fn draft_with_settings(choices: &[(usize, usize)]) -> Draft {
+fn draft_with_choices(choices: &[(usize, usize)]) -> Draft {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
     for (field_index, value_index) in choices {
@@ -90,7 +90,7 @@ fn draft_with_settings(choices: &[(usize, usize)]) -> Draft {
 }
 
 /// The text of `defaults.yaml`, which contains every field.
-fn defaults_file() -> String {
+fn defaults_file_text() -> String {
     std::fs::read_to_string(fixture_directory().join("defaults.yaml")).unwrap()
 }
 
@@ -98,7 +98,7 @@ fn defaults_file() -> String {
 fn each_valid_value_is_accepted_and_round_trips() {
     for (field_index, (path, values)) in VALID_VALUES.iter().enumerate() {
         for (value_index, value) in values.iter().enumerate() {
-            let mut draft = draft_with_settings(&[(field_index, value_index)]);
+            let mut draft = draft_with_choices(&[(field_index, value_index)]);
             // Some fields are valid only in combination with another.
             match *path {
                 "regrow_after" => draft.set("nodes", "1..2", "--nodes"),
@@ -124,8 +124,8 @@ fn each_valid_value_is_accepted_and_round_trips() {
 
 proptest! {
     #[test]
-    fn valid_jobs_round_trip(choices in settings()) {
-        let draft = draft_with_settings(&choices);
+    fn valid_jobs_round_trip(choices in any_value_choices()) {
+        let draft = draft_with_choices(&choices);
         if let Ok(spec) = draft.validate(&Features::all()) {
             let json = spec.to_json();
             prop_assert!(json.len() <= SPEC_BYTES_MAX);
@@ -154,7 +154,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_recipe_round_trips_or_has_fixes(
+    fn randomly_edited_recipe_round_trips_or_has_a_fix_for_each_problem(
         recipe in any::<prop::sample::Index>(),
         edits in proptest::collection::vec(
             (any::<prop::sample::Index>(), 0..3u8, "[ -~\n]"), 1..6,
@@ -202,7 +202,7 @@ proptest! {
                 problems.list().iter().filter(|problem| problem.code == ErrorCode::UnknownField);
             for nearest in unknown_fields.filter_map(|problem| problem.nearest.as_deref()) {
                 let last_key = nearest.rsplit('.').next().unwrap();
-                prop_assert!(defaults_file().contains(&format!("{last_key}:")), "{nearest}");
+                prop_assert!(defaults_file_text().contains(&format!("{last_key}:")), "{nearest}");
             }
         }
     }

@@ -15,7 +15,7 @@ fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn assert_current(name: &str, generated: &str) {
+fn assert_page_is_current(name: &str, generated: &str) {
     let path = repository_root().join("docs/reference").join(name);
     if std::env::var_os("UPDATE").is_some() {
         fs::write(&path, generated).unwrap();
@@ -41,7 +41,7 @@ fn collect_product_sources(directory: &Path, source_paths: &mut Vec<PathBuf>) {
 }
 
 /// The `YARD_` names that start a string literal or are exported by a script, outside unit tests.
-fn variables_in(source: &str) -> Vec<&str> {
+fn find_variable_names(source: &str) -> Vec<&str> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let offsets = code.match_indices("YARD_").map(|(offset, _)| offset);
     offsets
@@ -67,12 +67,12 @@ fn the_job_file_page_is_current() {
     for field in ["image.ref", "mounts[].options.nconnect", "inputs.NAME.cache", "roles[].name"] {
         assert!(page.contains(&format!("\n| `{field}` |")), "{field} is missing:\n{page}");
     }
-    assert_current("job-file.md", &page);
+    assert_page_is_current("job-file.md", &page);
 }
 
 #[test]
 fn the_environment_page_is_current() {
-    assert_current("environment.md", &environment::reference_page());
+    assert_page_is_current("environment.md", &environment::reference_page());
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn every_variable_in_the_code_is_documented() {
     let mut undocumented = Vec::new();
     for path in paths {
         let source = fs::read_to_string(&path).unwrap();
-        for name in variables_in(&source) {
+        for name in find_variable_names(&source) {
             use_count += 1;
             if !is_documented(name) && !UNUSED_VARIABLES.contains(&name) {
                 undocumented.push(format!("{name} in {}", path.display()));
@@ -104,7 +104,7 @@ fn every_variable_in_the_code_is_documented() {
 #[test]
 fn an_undocumented_variable_is_detected() {
     let variables =
-        variables_in(r#"set("YARD_RANK"); set("YARD_NEW"); format!("YARD_OUTPUT_{id}")"#);
+        find_variable_names(r#"set("YARD_RANK"); set("YARD_NEW"); format!("YARD_OUTPUT_{id}")"#);
     let results: Vec<_> = variables.into_iter().map(|name| (name, is_documented(name))).collect();
     assert_eq!(results, [("YARD_RANK", true), ("YARD_NEW", false), ("YARD_OUTPUT_", true)]);
 }

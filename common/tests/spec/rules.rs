@@ -167,7 +167,7 @@ fn every_job_file_error_code_is_tested() {
 }
 
 #[test]
-fn mistake_causes_no_follow_up_problems() {
+fn mistake_causes_no_secondary_problems() {
     // For example, an invalid command must not also be reported as missing, and an invalid input
     // must not also make its placeholder unknown.
     for text in [

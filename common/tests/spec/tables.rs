@@ -185,7 +185,7 @@ fn a_row_of_units_or_a_repeated_header_does_not_silently_become_a_task() {
 }
 
 #[test]
-fn numbers_with_an_exponent_are_read_in_job_files() {
+fn numbers_with_an_exponent_are_accepted_in_flags_and_job_files() {
     let json_from_flags = |cpus: &str, gpus: &str, nodes: &str| {
         let mut draft = Draft::empty();
         draft.set("command", "a", "--command");

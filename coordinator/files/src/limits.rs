@@ -47,7 +47,7 @@ pub const CODE_READERS_PER_NODE_MAX: usize = 2;
 /// evicted, starting with the user who stores the most; then uploads are refused.
 pub const BUNDLES_BYTES_MAX: u64 = 16 << 30;
 /// One owner's quota: a quarter of [`BUNDLES_BYTES_MAX`].
-pub const BUNDLES_OWNER_BYTES_MAX: u64 = BUNDLES_BYTES_MAX / 4;
+pub const BUNDLES_PER_OWNER_BYTES_MAX: u64 = BUNDLES_BYTES_MAX / 4;
 /// Number of bundles. Enforced like [`BUNDLES_BYTES_MAX`].
 pub const BUNDLES_MAX: usize = 40_000;
 /// One owner's quota: a quarter of [`BUNDLES_MAX`].

@@ -35,7 +35,7 @@ impl DamagedRows {
         lock(&self.0).len()
     }
 
-    fn snapshot(&self) -> BTreeSet<i64> {
+    fn to_set(&self) -> BTreeSet<i64> {
         lock(&self.0).clone()
     }
 }
@@ -67,7 +67,7 @@ impl Reader<'_> {
     /// that were repaired or deleted.
     pub fn repair_request(&self) -> Result<FetchHistoryRequest> {
         let mut request = FetchHistoryRequest::default();
-        for seq in self.damaged_rows.snapshot() {
+        for seq in self.damaged_rows.to_set() {
             let sql = "SELECT body, seq, key FROM records WHERE seq = ?";
             let inspect_row =
                 |row: &Row<'_>| Ok((self.verify_row(row)?, row.get::<_, String>(2).ok()));
@@ -105,7 +105,7 @@ impl Reader<'_> {
     /// entries are wrong. Returns (sequence number, record) pairs.
     pub fn misindexed_records(&self) -> Result<Vec<(i64, HistoryRecord)>> {
         let mut misindexed_records = Vec::new();
-        for seq in self.damaged_rows.snapshot() {
+        for seq in self.damaged_rows.to_set() {
             let sql = "SELECT body FROM records WHERE seq = ? AND recording IS NULL";
             let record = self.query_rows(sql, [seq], |row| Ok(decode_record(row)))?.pop().flatten();
             let Some(record) = record.filter(|record| !record.key.is_empty()) else { continue };

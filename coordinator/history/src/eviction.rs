@@ -80,7 +80,7 @@ impl Reader<'_> {
 
     /// The latest finish time, in milliseconds since 1970, among the evicted jobs that a search
     /// with these filters might have found. An empty `owner` matches all owners.
-    pub fn last_evicted_job_end(
+    pub fn last_evicted_job_end_wall_ms(
         &self,
         scopes: &Scopes,
         owner: &str,
@@ -117,7 +117,7 @@ impl Reader<'_> {
 
     /// Whether a job's metrics with the timestamp `cluster_ms` were evicted. Metrics from after the
     /// eviction are stored as usual.
-    pub(crate) fn are_evicted_metrics(&self, job: JobId, cluster_ms: u64) -> Result<bool> {
+    pub(crate) fn were_metrics_evicted(&self, job: JobId, cluster_ms: u64) -> Result<bool> {
         Ok(self.record_version(&metrics_tombstone_key(job))? >= Some(saturating_i64(cluster_ms)))
     }
 

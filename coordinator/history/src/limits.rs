@@ -1,7 +1,7 @@
 //! The limits of the history database.
 
 /// The default retention period of the history, in days.
-pub const HISTORY_DAYS: u64 = 366;
+pub const HISTORY_RETENTION_DAYS: u64 = 366;
 /// The default size at which the history database evicts metrics and job records.
 pub const HISTORY_BYTES_MAX: u64 = 64 << 30;
 /// Free disk space below which the history database evicts instead of growing.

@@ -106,7 +106,7 @@ fn copy_changes(from: &Database, to: &Database) -> usize {
 }
 
 #[test]
-fn every_combination_of_filters_finds_what_a_scan_finds() {
+fn every_combination_of_filters_matches_a_full_scan() {
     let database = database_with(1, &(0..500).map(job_record).collect::<Vec<_>>());
     // Each bit enables one option: owner, experiment, state, label `a`, label `b`, period,
     // workspaces, and newest first.
@@ -185,7 +185,7 @@ fn databases_with_different_records_converge_and_stop_sending() {
 }
 
 #[test]
-fn cursor_returns_only_new_points_but_all_in_another_database() {
+fn cursor_skips_known_points_only_in_the_database_that_issued_it() {
     let all_batches = metric_batches(1, 0, 3);
     let first = database_with(1, &all_batches[..2]);
     let cursor = read_metrics(&first, 1, "").cursor;
@@ -195,7 +195,7 @@ fn cursor_returns_only_new_points_but_all_in_another_database() {
 }
 
 #[test]
-fn a_quota_downsamples_first_and_reports_what_it_drops() {
+fn quota_downsamples_metrics_before_dropping_them_with_a_warning() {
     for (job_bytes, user_bytes) in [(8_000, u64::MAX), (u64::MAX, 8_000)] {
         let database = Database::open(None, 1, Quotas { job_bytes, user_bytes }).unwrap();
         let add_metrics =

@@ -73,7 +73,7 @@ impl Api {
             BudgetScope::Workspace(id) => view.can_see_workspace(id),
         };
         let budgets = yard_convert::budgets_with_spending(&view.state, view.stamp(), is_visible);
-        Ok(v1::ListBudgetsResponse { budgets, now: view.now() })
+        Ok(v1::ListBudgetsResponse { budgets, now: view.now_proto() })
     }
 
     async fn change_budget(

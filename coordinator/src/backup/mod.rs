@@ -6,7 +6,7 @@ mod plan;
 mod tests;
 
 use crate::secrets::SealingKeys;
-pub(crate) use plan::{Scope, fetch, plan};
+pub(crate) use plan::{BackupScope, fetch, plan};
 use std::path::Path;
 pub use yard_coordinator_files::backup::*;
 use yard_runtime::seal::SealingKey;

@@ -3,14 +3,16 @@
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::member::Member;
 use crate::member::attempts::Page;
-use crate::replication::{self, Chunk, EVACUATED, Item, PinCache, ReplicationError, Row, Survey};
+use crate::replication::{
+    self, Chunk, EVACUATED_VERSION, Item, PinCache, ReplicationError, Row, Survey,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use yard_common::id::{AllocationId, MemberId};
 use yard_coordinator_files::backup::{
-    DataKind, FORMAT, FORMAT_PLAIN, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, FetchError, FetchedChunk,
-    ItemKey, PlannedItem, Summary,
+    DataKind, FORMAT_CURRENT, FORMAT_PLAIN, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, FetchError,
+    FetchedChunk, ItemKey, PlannedItem, Summary,
 };
 use yard_core::state::State;
 
@@ -20,7 +22,7 @@ const READ_TRIES_MAX: usize = 3;
 
 /// The data that a client has requested in a backup.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scope {
+pub(crate) struct BackupScope {
     /// The client reads only formats 1 to 3, so it gets no stored items except the code of
     /// unfinished jobs.
     pub(crate) is_legacy: bool,
@@ -39,7 +41,7 @@ pub(crate) struct Scope {
 pub(crate) async fn plan(
     member: &Arc<Member>,
     state: &State,
-    scope: &Scope,
+    scope: &BackupScope,
 ) -> Result<BackupPlan, ReplicationError> {
     let survey = replication::survey(member).await?;
     let unreachable: BTreeSet<MemberId> = survey.unreachable().map(|(id, _)| id).collect();
@@ -54,7 +56,7 @@ pub(crate) async fn plan(
         plan.code = code_items(state, &survey.rows, &coordinators, scope.is_legacy);
     }
     plan.format = if !scope.is_legacy {
-        FORMAT
+        FORMAT_CURRENT
     } else if scope.key_ids.is_some() {
         FORMAT_WITH_KEYS
     } else if plan.code.is_empty() {
@@ -190,7 +192,7 @@ fn backup_key(item: &Item) -> Option<ItemKey> {
 fn is_only_copy(row: &Row, state: &State) -> bool {
     let Item::Output(label) = &row.item else { return false };
     let node = state.nodes.get(label.node);
-    row.version == EVACUATED
+    row.version == EVACUATED_VERSION
         || node.is_none_or(|node| node.state != yard_common::state::NodeState::Up)
 }
 
@@ -219,7 +221,7 @@ async fn add_copies(
             continue;
         }
         if let ItemKey::Copy(label) = &key
-            && row.version == EVACUATED
+            && row.version == EVACUATED_VERSION
         {
             for source in sources.iter().filter(|id| row.holders.contains(id)) {
                 if pin.is_none() {

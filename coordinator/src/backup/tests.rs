@@ -3,7 +3,7 @@ use crate::storage::Position;
 use futures_util::FutureExt;
 use std::path::{Path, PathBuf};
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, LeaderId, LogIndex, MemberId};
-use yard_coordinator_files::backup::{FORMAT, FORMAT_PLAIN, FORMAT_WITH_KEYS, MAGIC};
+use yard_coordinator_files::backup::{FORMAT_CURRENT, FORMAT_PLAIN, FORMAT_WITH_KEYS, MAGIC};
 use yard_core::state::State;
 use yard_runtime::identity::Authority;
 use yard_runtime::passphrase::KdfParams;
@@ -41,7 +41,7 @@ fn state_with_settings(setting_count: usize) -> State {
 }
 
 fn encode_backup(head: &BackupHead, state: &State) -> Vec<u8> {
-    encode_backup_in_format(FORMAT, head, state, None)
+    encode_backup_in_format(FORMAT_CURRENT, head, state, None)
 }
 
 fn encode_backup_in_format(
@@ -152,7 +152,7 @@ fn truncation_at_any_offset_is_detected() {
 #[test]
 fn corruption_of_any_byte_is_detected() {
     let mut damaged_parts = std::collections::BTreeSet::new();
-    for format in [FORMAT_PLAIN, FORMAT] {
+    for format in [FORMAT_PLAIN, FORMAT_CURRENT] {
         let bytes = encode_backup_in_format(format, &head(), &state_with_settings(0), None);
         for (offset, bit_mask) in (0..bytes.len()).flat_map(|offset| [(offset, 1), (offset, 0x80)])
         {
@@ -195,16 +195,18 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     assert!(matches!(open_from_file(b"#!/bin/sh\n"), Err(BackupError::NotABackup)));
     assert!(matches!(open_from_file(b""), Err(BackupError::Truncated { .. })));
     let mut newer_format = encode_backup(&head(), &state_with_settings(0));
-    newer_format[MAGIC.len()] = FORMAT + 1;
+    newer_format[MAGIC.len()] = FORMAT_CURRENT + 1;
     assert!(matches!(
         open_from_file(&newer_format),
-        Err(BackupError::UnsupportedFormat { found: 5 })
+        Err(BackupError::UnsupportedFormat { format: 5 })
     ));
     let level = FeatureLevel(1_000);
     let newer_state = State { feature_level: level, ..state_with_settings(0) };
     let bytes = encode_backup(&BackupHead { feature_level: level, ..head() }, &newer_state);
     let result = open_from_file(&bytes);
-    assert!(matches!(result, Err(BackupError::UnsupportedLevel { found, .. }) if found == level));
+    assert!(
+        matches!(result, Err(BackupError::UnsupportedLevel { level: found, .. }) if found == level)
+    );
     let other_cluster_state =
         State { cluster: Some(ClusterId::from_u128(12)), ..state_with_settings(0) };
     let result = open_from_file(&encode_backup(&head(), &other_cluster_state));

@@ -11,22 +11,22 @@ pub(crate) type Label = [(&'static str, &'static str); 1];
 
 /// The counters of a coordinator.
 #[derive(Default)]
-pub(crate) struct Metrics {
+pub(crate) struct Counters {
     /// RPC calls, by status code.
     pub(crate) calls: Family<Label, Counter>,
     /// Rounds of the scheduler.
-    pub(crate) plans: Counter,
+    pub(crate) scheduler_rounds: Counter,
     /// Scheduler rounds that panicked.
-    pub(crate) plan_panics: Counter,
+    pub(crate) scheduler_panics: Counter,
     /// The total time of scheduler rounds, in microseconds.
-    pub(crate) plan_us: Counter,
+    pub(crate) scheduler_time_us: Counter,
     /// Requests of nodes for job code, by the source that they were directed to.
     code_reads: Family<Label, Counter>,
     /// The counters of managed pools.
-    pub(crate) provisioning: provisioning::Metrics,
+    pub(crate) provisioning: provisioning::ProvisioningCounters,
 }
 
-impl Metrics {
+impl Counters {
     /// Counts a call.
     pub(crate) fn count_call(&self, code: tonic::Code) {
         self.calls.get_or_create(&[("code", status_label(code))]).inc();
@@ -62,12 +62,12 @@ fn status_label(code: tonic::Code) -> &'static str {
     }
 }
 
-pub(crate) fn register_counters(counters: &Metrics, registry: &mut Registry) {
+pub(crate) fn register_counters(counters: &Counters, registry: &mut Registry) {
     registry.register("calls", "RPC calls by status code", counters.calls.clone());
-    registry.register("plans", "Scheduler rounds", counters.plans.clone());
-    let panics = counters.plan_panics.clone();
+    registry.register("plans", "Scheduler rounds", counters.scheduler_rounds.clone());
+    let panics = counters.scheduler_panics.clone();
     registry.register("plans_broken", "Scheduler rounds that panicked", panics);
-    let scheduler_time_us = counters.plan_us.clone();
+    let scheduler_time_us = counters.scheduler_time_us.clone();
     registry.register("plan_microseconds", "Time spent in the scheduler", scheduler_time_us);
     // Create the series, so that they are exported as 0 before the first request.
     for source in ["coordinator", "node"] {

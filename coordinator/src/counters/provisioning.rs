@@ -8,9 +8,9 @@ use yard_core::provision::{Observation, ProviderFailureKind};
 
 /// The counters of managed pools. Except for `downloads`, only the leader increases them.
 #[derive(Default)]
-pub(crate) struct Metrics {
+pub(crate) struct ProvisioningCounters {
     rounds: Counter,
-    round_us: Counter,
+    autoscaler_time_us: Counter,
     /// Rounds in which the autoscaler panicked.
     pub(crate) panics: Counter,
     /// Decisions that were rejected or not committed.
@@ -22,11 +22,11 @@ pub(crate) struct Metrics {
     pub(crate) downloads: Counter,
 }
 
-impl Metrics {
+impl ProvisioningCounters {
     /// Counts a round of the autoscaler.
     pub(crate) fn count_round(&self, elapsed: Duration) {
         self.rounds.inc();
-        self.round_us.inc_by(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
+        self.autoscaler_time_us.inc_by(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Counts a committed order.
@@ -39,7 +39,7 @@ impl Metrics {
     pub(crate) fn count_provider_error(&self, observation: &Observation) {
         let (Observation::CreateFailed(_, error)
         | Observation::Retrying(_, Some(error))
-        | Observation::Shape(_, Err(error))) = observation
+        | Observation::ShapeDescribed(_, Err(error))) = observation
         else {
             return;
         };
@@ -57,7 +57,7 @@ impl Metrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
         for (name, help, counter) in [
             ("autoscaler_rounds", "Autoscaler rounds", &self.rounds),
-            ("autoscaler_microseconds", "Time spent in the autoscaler", &self.round_us),
+            ("autoscaler_microseconds", "Time spent in the autoscaler", &self.autoscaler_time_us),
             ("autoscaler_failures", "Autoscaler rounds that panicked", &self.panics),
             ("autoscaler_rejections", "Decisions that were not accepted", &self.rejections),
             ("machine_orders", "Orders of machines", &self.orders),

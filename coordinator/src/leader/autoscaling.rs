@@ -70,7 +70,7 @@ async fn autoscale(member: &Member) {
         }
         // Hash the `yard` binary that machines download, before the first order needs the hash. An
         // error is ignored here: only orders depend on the hash, and they log it.
-        let _ = member.program.open(&*member.env).await;
+        let _ = member.executable.open(&*member.env).await;
         applied_index_rx.borrow_and_update();
         let (_, state) = member.raft.state();
         let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
@@ -81,14 +81,14 @@ async fn autoscale(member: &Member) {
             Ok(decisions) => decisions,
             Err(error) => {
                 tracing::error!(%error, "the autoscaler failed");
-                member.metrics.provisioning.panics.inc();
+                member.counters.provisioning.panics.inc();
                 sleep(panic_backoff.next_delay(member.env.random())).await;
                 continue;
             }
         };
         panic_backoff.reset();
         let run_time = started_at.elapsed();
-        member.metrics.provisioning.count_round(run_time);
+        member.counters.provisioning.count_round(run_time);
         // Add a millisecond, since the cluster time is rounded down.
         let time_until =
             |next_at_ms: u64| Duration::from_millis(next_at_ms.saturating_sub(now_ms) + 1);
@@ -123,12 +123,12 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
                 proposals.push(propose(member, command.clone()));
                 // Delay it even if it is accepted: if the autoscaler makes the same decision again,
                 // the command had no effect.
-                delays.delay(decision, Instant::now(), member.env.random());
+                delays.postpone(decision, Instant::now(), member.env.random());
             }
         }
     }
     join_all(proposals).await;
-    let mut last_machine = MachineId(state.machine_last);
+    let mut last_machine = MachineId(state.last_machine_id);
     for request in requests {
         let is_accepted = match build_order(member, state, &request, last_machine).await {
             Ok(order) => propose(member, ProvisionCommand::Order(Box::new(order))).await,
@@ -143,11 +143,11 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
             let count = request.count;
             let shape = &*request.offering.shape;
             tracing::info!(pool, count, shape, "machines ordered");
-            member.metrics.provisioning.count_order(count);
+            member.counters.provisioning.count_order(count);
             last_machine = MachineId(last_machine.0 + u64::from(count));
             delays.entries.retain(|delay| delay.decision != decision);
         } else {
-            delays.delay(decision, Instant::now(), member.env.random());
+            delays.postpone(decision, Instant::now(), member.env.random());
         }
     }
 }
@@ -164,7 +164,7 @@ async fn propose(member: &Member, command: ProvisionCommand) -> bool {
         }
         Err(error) => tracing::info!(%error, "autoscaling decision not committed"),
     }
-    member.metrics.provisioning.rejections.inc();
+    member.counters.provisioning.rejections.inc();
     false
 }
 
@@ -180,7 +180,7 @@ impl Delays {
     }
 
     /// Starts or lengthens the delay of a decision.
-    fn delay(&mut self, decision: Decision, now: Instant, random: u64) {
+    fn postpone(&mut self, decision: Decision, now: Instant, random: u64) {
         let existing_index = self.entries.iter().position(|delay| delay.decision == decision);
         let mut backoff =
             existing_index.map_or(RETRY_BACKOFF, |index| self.entries.swap_remove(index).backoff);
@@ -205,7 +205,7 @@ mod tests {
         let mut now = Instant::now();
         for delay_ms in [200, 400, 800] {
             assert_eq!(delays.select_ready(vec![cancel_drain(1)], now), [cancel_drain(1)]);
-            delays.delay(cancel_drain(1), now, u64::MAX);
+            delays.postpone(cancel_drain(1), now, u64::MAX);
             assert_eq!(
                 delays.select_ready(vec![cancel_drain(1), cancel_drain(2)], now),
                 [cancel_drain(2)]

@@ -19,7 +19,7 @@ use yard_core::lease::{DetectorVerdict, FailureDetector};
 use yard_core::state::State;
 
 /// The normal time between two sweeps.
-const SWEEP_PERIOD: Duration = Duration::from_millis(500);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The base time between two sweeps while a node is about to be marked `Lost`.
 const FAST_SWEEP_PAUSE: Duration = Duration::from_millis(30);
 /// Added to that time for each node of the cluster, since a sweep covers all of them.
@@ -34,21 +34,21 @@ struct Sweeper {
     is_loss_imminent: bool,
     /// The previous number of nodes that cannot be marked `Lost` because too few of their arbiters
     /// are reachable. A warning is logged when the number grows.
-    undecided_count: usize,
+    awaiting_arbiters_count: usize,
 }
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
-    let mut ticker = Ticker::every(SWEEP_PERIOD, stop);
+    let mut ticker = Ticker::every(SWEEP_INTERVAL, stop);
     let detector = FailureDetector::default();
     let mut sweeper =
-        Sweeper { member, leader, detector, is_loss_imminent: false, undecided_count: 0 };
+        Sweeper { member, leader, detector, is_loss_imminent: false, awaiting_arbiters_count: 0 };
     while ticker.tick().await && ticker.run_unless_stopped(sweeper.sweep()).await {
         if sweeper.is_loss_imminent {
             let (_, state) = sweeper.member.raft.state();
             let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
             ticker.reset_after(
-                SWEEP_PERIOD.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count),
+                SWEEP_INTERVAL.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count),
             );
         }
     }
@@ -70,7 +70,7 @@ impl Sweeper {
         }
         let member = &self.member;
         let sessions = &self.member.sessions;
-        for (arbiter_id, ack) in sessions.arbiters.take_receipts() {
+        for (arbiter_id, ack) in sessions.arbiters.take_acks() {
             self.detector.on_terms_ack(arbiter_id, ack);
         }
         let (_, state) = member.raft.state();
@@ -96,7 +96,7 @@ impl Sweeper {
         }
         // Do not warn while a loss is imminent, since arbiters may still be answering.
         if !is_loss_imminent
-            && std::mem::replace(&mut self.undecided_count, awaiting_arbiters.len())
+            && std::mem::replace(&mut self.awaiting_arbiters_count, awaiting_arbiters.len())
                 < awaiting_arbiters.len()
         {
             let advice = "their jobs are not rescheduled until they reconnect or you run \

@@ -31,7 +31,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         let pauses_ms = policies.map(|policy| {
             policy
                 .idle_gpus
-                .warn_after_ms()
+                .effective_warn_timeout_ms()
                 .map_or(PAUSE_MS_MAX, |warn_after_ms| warn_after_ms / 10)
         });
         if pauses_ms
@@ -40,7 +40,12 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         {
             polled_at_ms = now_ms;
             ticker
-                .run_unless_stopped(poll(&member, &state, now_ms, &mut idle_since_by_attempt))
+                .run_unless_stopped(poll_utilization(
+                    &member,
+                    &state,
+                    now_ms,
+                    &mut idle_since_by_attempt,
+                ))
                 .await;
         }
     }
@@ -48,7 +53,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 /// Samples the attempts that a policy applies to, and commits warnings and stops.
 /// `idle_since_by_attempt` has the cluster time at which each idle attempt became idle.
-async fn poll(
+async fn poll_utilization(
     member: &Arc<Member>,
     state: &State,
     now_ms: u64,
@@ -58,8 +63,8 @@ async fn poll(
         state.queues[state.jobs[attempt.job].queue].settings.policy().idle_gpus
     };
     let monitored = state.allocations.iter().filter(|(_, attempt)| {
-        let has_policy_or_warning =
-            policy_of(attempt).warn_after_ms().is_some() || attempt.gpus_idle_since_ms.is_some();
+        let has_policy_or_warning = policy_of(attempt).effective_warn_timeout_ms().is_some()
+            || attempt.gpus_idle_since_ms.is_some();
         let is_running =
             attempt.stop_cause.is_none() && attempt.started_tasks > attempt.ended_tasks;
         has_policy_or_warning && is_running
@@ -103,7 +108,7 @@ fn next_command(
         duration_ms > 0
             && idle_since_ms.is_some_and(|idle_since_ms| idle_since_ms + duration_ms <= now_ms)
     };
-    let should_warn = policy.warn_after_ms().is_some_and(is_idle_for);
+    let should_warn = policy.effective_warn_timeout_ms().is_some_and(is_idle_for);
     if should_warn != is_warned {
         return Some(SharingCommand::MarkIdle(id, idle_since_ms.filter(|_| should_warn)));
     }

@@ -16,16 +16,16 @@ use yard_core::command::{Actor, ClusterCommand, Command};
 use yard_core::voters::MembershipStep;
 
 /// How often the membership is compared with the state.
-const PERIOD: Duration = Duration::from_millis(100);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a step may take before the next step is computed again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut ticker = Ticker::every(PERIOD, stop);
+    let mut ticker = Ticker::every(RECONCILE_INTERVAL, stop);
     let mut promotions = PromotionChecks::default();
     while ticker.tick().await
-        && ticker.run_unless_stopped(take_next_step(&member, &mut promotions)).await
+        && ticker.run_unless_stopped(execute_next_step(&member, &mut promotions)).await
     {}
 }
 
@@ -40,12 +40,12 @@ async fn commit_member_left(member: &Member, id: MemberId) -> Result<(), Members
 }
 
 /// Executes the next step, if there is one.
-async fn take_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) {
+async fn execute_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) {
     let (_, state) = member.raft.state();
     let Some(view) = member.raft.leader_view() else { return };
     let mut membership = view.membership;
     let mut next_step = membership.next_step(&state.members);
-    while let MembershipStep::Vote(voters) = &next_step {
+    while let MembershipStep::ChangeVoters(voters) = &next_step {
         let new_voters = voters.difference(&membership.voters).copied();
         let unready_learners: Vec<MemberId> =
             new_voters.filter(|id| !promotions.poll_may_vote(member, *id)).collect();
@@ -57,7 +57,7 @@ async fn take_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) 
         membership.caught_up.retain(|id| !unready_learners.contains(id));
         next_step = membership.next_step(&state.members);
     }
-    if next_step != MembershipStep::Nothing {
+    if next_step != MembershipStep::NoChange {
         tracing::info!(next = ?next_step, "changing Raft membership");
     }
     let address_of = |id| {
@@ -66,16 +66,16 @@ async fn take_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) 
     };
     let execute_step = async {
         match &next_step {
-            MembershipStep::Nothing => Ok(()),
-            MembershipStep::Listen(id) => {
+            MembershipStep::NoChange => Ok(()),
+            MembershipStep::AddLearner(id) => {
                 member.raft.add_learner_without_waiting(*id, Peer { address: address_of(id) }).await
             }
-            MembershipStep::Forget(id) => member.raft.remove_learner(*id).await,
-            MembershipStep::Vote(voters) => member.raft.change_membership(voters.clone()).await,
-            MembershipStep::HandOver(successor) => {
+            MembershipStep::RemoveLearner(id) => member.raft.remove_learner(*id).await,
+            MembershipStep::ChangeVoters(voters) => member.raft.change_voters(voters.clone()).await,
+            MembershipStep::TransferLeadership(successor) => {
                 member.raft.transfer_leadership(*successor).await
             }
-            MembershipStep::Left(id) => commit_member_left(member, *id).await,
+            MembershipStep::DeleteRecord(id) => commit_member_left(member, *id).await,
         }
     };
     match timeout(STEP_TIMEOUT, execute_step).await {

@@ -30,7 +30,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Performs the leader's duties whenever this coordinator leads, until `stop` is cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut leadership = member.raft.leadership();
+    let mut leadership = member.raft.watch_leadership();
     loop {
         let current_leadership = *leadership.borrow_and_update();
         if let Leadership::Leader { id, .. } = current_leadership {
@@ -49,7 +49,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 /// Runs the leader's Tokio tasks for as long as this coordinator leads under `id`.
 async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
-    let mut leadership = member.raft.leadership();
+    let mut leadership = member.raft.watch_leadership();
     member.sessions.open(id);
     member.instances.set_accepting(true);
     loop {

@@ -111,12 +111,12 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
     let Some(round_result) =
         run_scheduler(member, cache, std::mem::take(cursor), state, now_ms).await
     else {
-        member.metrics.plan_panics.inc();
+        member.counters.scheduler_panics.inc();
         return RoundOutcome::Panicked;
     };
-    member.metrics.plans.inc();
+    member.counters.scheduler_rounds.inc();
     let run_time_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-    member.metrics.plan_us.inc_by(run_time_us);
+    member.counters.scheduler_time_us.inc_by(run_time_us);
     let RoundResult { plan, is_complete, wake_at_ms, .. } = round_result;
     *cursor = round_result.cursor;
     // A resumed round skips the jobs before its cursor, and the state may have changed for them. So

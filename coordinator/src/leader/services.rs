@@ -7,7 +7,7 @@
 use crate::instances::{Candidate, CloseReason};
 use crate::member::Member;
 use crate::proposer::ProposeError;
-use crate::provisioning::provider::check_account;
+use crate::provisioning::provider::check_cloud_account;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -28,7 +28,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 async fn supervise(member: &Member) {
     loop {
-        let mut wake_at = member.instances.expire();
+        let mut wake_at = member.instances.remove_timed_out();
         let (_, state) = member.raft.state();
         for (id, service) in state.services.iter() {
             if let Err(error) = reconcile_active_instance(member, &state, *id, service).await {
@@ -68,7 +68,7 @@ async fn reconcile_active_instance(
     }
     // Check the cloud account again: the service may have created machines while this instance was
     // on standby.
-    let mut acceptance = check_account(state, id, &instance);
+    let mut acceptance = check_cloud_account(state, id, &instance);
     if acceptance.is_ok() && service.active_instance.as_ref() != Some(&instance) {
         let outcome = commit_active_instance(member, id, Some(instance.clone())).await?;
         acceptance = outcome.map_err(|rejection| CloseReason::Refuse(rejection.describe(state)));

@@ -9,13 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 /// How often to check whether a renewal is due. Unlike one long sleep, polling follows corrections
 /// of the wall clock.
-const CHECK_PERIOD: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewalOutcome {
     /// The certificate was replaced.
-    Done,
+    Renewed,
     /// This coordinator does not have the CA keys.
     NoAuthority,
     /// This coordinator was removed from the cluster, so no peer would accept its certificate.
@@ -30,7 +30,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     loop {
         if certificate.is_renewal_due(member.env.wall_ms(), jitter) {
             match renew(&member) {
-                Ok(RenewalOutcome::Done) => tracing::info!("coordinator certificate renewed"),
+                Ok(RenewalOutcome::Renewed) => tracing::info!("coordinator certificate renewed"),
                 Ok(RenewalOutcome::NoAuthority) => {
                     tracing::warn!(
                         "the coordinator certificate expires soon, and cannot be renewed \
@@ -48,7 +48,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(CHECK_PERIOD) => (),
+            () = tokio::time::sleep(CHECK_INTERVAL) => (),
         }
     }
 }
@@ -65,5 +65,5 @@ pub(crate) fn renew(member: &Member) -> Result<RenewalOutcome, ReplaceError> {
     let identity =
         issue_identity(authority, principal, &member.own_address(), member.env.wall_ms())?;
     member.certificate.save_and_replace(identity)?;
-    Ok(RenewalOutcome::Done)
+    Ok(RenewalOutcome::Renewed)
 }

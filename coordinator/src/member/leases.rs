@@ -41,7 +41,7 @@ pub(crate) struct Leases {
 
 /// A batch of promises to persist, and the channel that returns them once they are durable.
 struct PromiseBatch {
-    intents: Vec<PendingPromise>,
+    pending_promises: Vec<PendingPromise>,
     promises_tx: oneshot::Sender<Vec<Promise>>,
 }
 
@@ -176,7 +176,7 @@ impl Leases {
         }
         if let Some(queue_slot) = queue_slot.filter(|_| !pending_promises.is_empty()) {
             let (promises_tx, promises_rx) = oneshot::channel();
-            queue_slot.send(PromiseBatch { intents: pending_promises, promises_tx });
+            queue_slot.send(PromiseBatch { pending_promises, promises_tx });
             // This fails only if the coordinator is stopping, and then the response is not needed.
             if let Ok(promises) = promises_rx.await {
                 response.votes.extend(promises.into_iter().map(LeaseVote::Promised));
@@ -206,7 +206,7 @@ impl PromiseWriter {
                 () = stop.cancelled() => return,
                 batch = self.queue.recv() => batch,
             };
-            let Some(PromiseBatch { intents: pending_promises, promises_tx }) = batch else {
+            let Some(PromiseBatch { pending_promises, promises_tx }) = batch else {
                 return;
             };
             let records: Vec<PromiseRecord> =
@@ -214,7 +214,7 @@ impl PromiseWriter {
             // On a full disk, keep retrying: a promise does not count as made until it is durable.
             while let Err(error) = self.raft.promises().persist(records.clone()).await {
                 if !error.is_disk_full() {
-                    return self.raft.fail(FatalError::Storage(error));
+                    return self.raft.stop_with_error(FatalError::Storage(error));
                 }
                 tracing::warn!(%error, "cannot persist a lease promise yet; retrying");
                 tokio::select! {
@@ -262,7 +262,11 @@ mod tests {
         // The write queue is full, and the leader cancels its first sweep while the sweep waits for
         // a slot.
         let (promises_tx, _) = oneshot::channel();
-        leases.write_tx.try_send(PromiseBatch { intents: Vec::new(), promises_tx }).ok().unwrap();
+        leases
+            .write_tx
+            .try_send(PromiseBatch { pending_promises: Vec::new(), promises_tx })
+            .ok()
+            .unwrap();
         let mut first_sweep = Box::pin(leases.answer_sweep(&state, &sweep));
         assert!(poll!(&mut first_sweep).is_pending());
         drop(first_sweep);
@@ -270,6 +274,6 @@ mod tests {
         let mut second_sweep = Box::pin(leases.answer_sweep(&state, &sweep));
         assert!(poll!(&mut second_sweep).is_pending());
         let batch = queue.try_recv().expect("the promise is queued for writing");
-        assert_eq!(batch.intents.len(), 1);
+        assert_eq!(batch.pending_promises.len(), 1);
     }
 }

@@ -19,14 +19,14 @@ use self::attempts::AttemptHistory;
 use self::catch_up::CatchUp;
 use self::dry_runs::DryRunLimiter;
 use self::leases::Leases;
-use self::read_index::ReadIndex;
+use self::read_index::ReadIndexHandle;
 use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
 use crate::bundles::BundleStore;
 use crate::certificate::Certificate;
-use crate::counters::Metrics;
+use crate::counters::Counters;
 use crate::env::Env;
-use crate::executable::Program;
+use crate::executable::ServedExecutable;
 use crate::history::History;
 use crate::instances::Instances;
 use crate::log_replicas::LogReplicas;
@@ -81,7 +81,7 @@ pub(crate) struct Member {
     /// Limits the number of backups that are written concurrently.
     pub(crate) backup_permits: Arc<Semaphore>,
     /// Provides the read index for linearizable reads.
-    pub(crate) read_index: ReadIndex,
+    pub(crate) read_index: ReadIndexHandle,
     /// Whether this coordinator has caught up with the cluster since it started.
     pub(crate) catch_up: CatchUp,
     /// The control streams of agents. Only the leader has any.
@@ -93,7 +93,7 @@ pub(crate) struct Member {
     /// Wakes the sampler of trial parameters when a search may have been submitted.
     pub(crate) sampler_wakeup: Notify,
     /// This coordinator's executable, which new machines download.
-    pub(crate) program: Program,
+    pub(crate) executable: ServedExecutable,
     /// Requests that wait for an agent to open a data stream, by their one-time ticket.
     pub(crate) tickets: Tickets,
     /// Counts the connections that this coordinator relays for agents.
@@ -105,7 +105,7 @@ pub(crate) struct Member {
     /// The uploaded code of jobs.
     pub(crate) code_bundles: BundleStore,
     /// Copies of the outputs of jobs.
-    pub(crate) outputs: BundleStore,
+    pub(crate) output_copies: BundleStore,
     /// Keeps enough copies of keys, code, outputs, logs and attempt records on the coordinators.
     pub(crate) replication: Replication,
     /// Notified whenever a job is removed from the state.
@@ -117,7 +117,7 @@ pub(crate) struct Member {
     /// This coordinator's TLS certificate.
     pub(crate) certificate: Arc<Certificate>,
     /// The counters for `/metrics`.
-    pub(crate) metrics: Metrics,
+    pub(crate) counters: Counters,
     /// Cancelled when the coordinator must stop.
     pub(crate) stop: CancellationToken,
 }
@@ -125,7 +125,7 @@ pub(crate) struct Member {
 impl Member {
     /// The current leader, as far as this coordinator knows.
     pub(crate) fn leader(&self) -> Option<MemberId> {
-        match *self.raft.leadership().borrow() {
+        match *self.raft.watch_leadership().borrow() {
             Leadership::Leader { id, .. } => Some(id.member),
             Leadership::Follower { leader } => leader,
         }
@@ -133,7 +133,7 @@ impl Member {
 
     /// Whether this coordinator is the leader, and is ready to act as one.
     pub(crate) fn is_leader(&self) -> bool {
-        matches!(*self.raft.leadership().borrow(), Leadership::Leader { .. })
+        matches!(*self.raft.watch_leadership().borrow(), Leadership::Leader { .. })
     }
 
     /// Whether this coordinator can serve calls: it knows a leader, and has caught up.

@@ -32,10 +32,10 @@ pub(crate) enum ReadIndexError {
 type ReplySender = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
 
 /// The handle through which reads request a read index.
-pub(crate) struct ReadIndex(mpsc::Sender<ReplySender>);
+pub(crate) struct ReadIndexHandle(mpsc::Sender<ReplySender>);
 
 /// Obtains one read index from the leader for each batch of waiting reads.
-pub(crate) struct ReadConfirmer {
+pub(crate) struct ReadIndexFetcher {
     queue: mpsc::Receiver<ReplySender>,
     raft: Handle,
     peers: Arc<Peers>,
@@ -44,16 +44,16 @@ pub(crate) struct ReadConfirmer {
     leader_timeout: Duration,
 }
 
-impl ReadIndex {
+impl ReadIndexHandle {
     pub(crate) fn new(
         raft: Handle,
         peers: Arc<Peers>,
         env: Arc<dyn Env>,
         timeouts: Timeouts,
-    ) -> (ReadIndex, ReadConfirmer) {
+    ) -> (ReadIndexHandle, ReadIndexFetcher) {
         let (queue_tx, queue) = mpsc::channel(READS_WAITING_MAX);
         let leader_timeout = timeouts.leader_search();
-        (ReadIndex(queue_tx), ReadConfirmer { queue, raft, peers, env, leader_timeout })
+        (ReadIndexHandle(queue_tx), ReadIndexFetcher { queue, raft, peers, env, leader_timeout })
     }
 
     /// Requests a read index: a state that has applied it contains every write that was
@@ -68,7 +68,7 @@ impl ReadIndex {
     }
 }
 
-impl ReadConfirmer {
+impl ReadIndexFetcher {
     /// Serves waiting reads until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         loop {
@@ -85,7 +85,7 @@ impl ReadConfirmer {
             // them.
             let result = tokio::select! {
                 () = stop.cancelled() => return,
-                result = timeout(self.leader_timeout, self.confirm()) => {
+                result = timeout(self.leader_timeout, self.fetch_with_retries()) => {
                     result.unwrap_or(Err(ReadIndexError::NoLeader))
                 }
             };
@@ -97,9 +97,9 @@ impl ReadConfirmer {
     }
 
     /// Obtains a read index from the leader, and retries until there is one.
-    async fn confirm(&self) -> Result<LogIndex, ReadIndexError> {
+    async fn fetch_with_retries(&self) -> Result<LogIndex, ReadIndexError> {
         let mut backoff = Backoff::new(20, 500);
-        let mut leadership_rx = self.raft.leadership();
+        let mut leadership_rx = self.raft.watch_leadership();
         loop {
             let leadership = *leadership_rx.borrow_and_update();
             let mut leader_change_rx = leadership_rx.clone();

@@ -2,7 +2,7 @@
 //!
 //! Its size is limited. A watch that requests evicted events gets [`Page::Compacted`].
 
-use crate::limits::EVENTS_KEPT_MAX;
+use crate::limits::RECENT_EVENTS_MAX;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -65,7 +65,7 @@ impl RecentEvents {
             ring.event_count += entry.events.len();
             ring.entries.push_back(entry);
         }
-        while ring.event_count > EVENTS_KEPT_MAX && ring.entries.len() > 1 {
+        while ring.event_count > RECENT_EVENTS_MAX && ring.entries.len() > 1 {
             if let Some(oldest) = ring.entries.pop_front() {
                 ring.event_count -= oldest.events.len();
                 ring.first_index = oldest.index.0 + 1;
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_gets_everything_once_and_in_order() {
+    fn watch_gets_each_event_once_and_in_order() {
         let recent = RecentEvents::new(LogIndex(4));
         for index in 5..9 {
             recent.push(entry_events(index, usize::from(index != 6)));
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn evicted_events_are_reported_as_compacted() {
         let recent = RecentEvents::new(LogIndex(0));
-        let over_half_capacity = EVENTS_KEPT_MAX / 2 + 1;
+        let over_half_capacity = RECENT_EVENTS_MAX / 2 + 1;
         recent.push(entry_events(1, over_half_capacity));
         recent.push(entry_events(2, over_half_capacity));
         assert_eq!(recent.read_from(1, 1), Page::Compacted(2));

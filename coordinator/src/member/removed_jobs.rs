@@ -118,8 +118,8 @@ async fn delete_copies_of_removed_jobs(
         }
         is_absent
     };
-    member.log_replicas.remove_forgotten(is_removed.clone()).await;
-    if let Err(error) = member.outputs.remove_forgotten(is_removed).await {
+    member.log_replicas.remove_replicas_of_jobs(is_removed.clone()).await;
+    if let Err(error) = member.output_copies.remove_copies_of_jobs(is_removed).await {
         tracing::debug!(%error, "cannot scan output replicas");
     }
     std::mem::take(&mut *retained_jobs.lock().unwrap_or_else(PoisonError::into_inner))

@@ -201,7 +201,7 @@ mod tests {
 
     const ANN: PrincipalId = PrincipalId(1);
     const BOB: PrincipalId = PrincipalId(2);
-    const CAS: PrincipalId = PrincipalId(3);
+    const CAROL: PrincipalId = PrincipalId(3);
 
     #[tokio::test]
     async fn user_waits_only_for_their_own_permits() {
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!([delay(ANN, now), delay(ANN, now)], [cost, 2 * cost]);
         assert!(delay(BOB, now).is_zero());
         assert_eq!(delay(ANN, now + 3 * cost), Duration::ZERO);
-        assert!(delay(CAS, now + 20 * cost).is_zero());
+        assert!(delay(CAROL, now + 20 * cost).is_zero());
         assert_eq!(rate.busy_until.lock().unwrap().len(), 1, "idle users have no entry");
     }
 }

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_format_names_counters_like_their_samples() {
+    fn text_format_appends_total_to_counter_names() {
         let seconds = "# HELP yard_plan_seconds_total Time.\n\
                        # TYPE yard_plan_seconds_total counter\n\
                        yard_plan_seconds_total 0.0015\n";

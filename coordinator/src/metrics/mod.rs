@@ -18,7 +18,7 @@ use yard_core::state::State;
 
 /// Renders the response to a scrape.
 pub(crate) fn render(member: &Member, format: Format) -> String {
-    let counters = &member.metrics;
+    let counters = &member.counters;
     let mut registry = Registry::with_prefix("yard");
     register_counters(counters, &mut registry);
     let (applied_index, state) = member.raft.state();
@@ -51,12 +51,12 @@ pub(crate) fn render(member: &Member, format: Format) -> String {
     for (name, help, value) in member.history.health().gauges() {
         add_gauge(name, help, value);
     }
-    add_gauge("sessions", "Control streams of agents", member.sessions.count() as u64);
+    add_gauge("sessions", "Control streams of agents", member.sessions.stream_count() as u64);
     add_gauge("jobs", "Jobs in the state, ended ones included", state.jobs.len() as u64);
     add_gauge(
         "jobs_pending",
         "Jobs with a task that waits in its queue",
-        state.pending.len() as u64,
+        state.pending_jobs.len() as u64,
     );
     add_gauge("allocations", "Allocations that hold resources", state.allocations.len() as u64);
     let allocations = state.allocations.iter().map(|(_, allocation)| allocation);

@@ -16,23 +16,23 @@ use yard_proto::internal::{ForwardRequest, ForwardResponse, RaftMessage};
 use yard_runtime::tls::ConnectError;
 
 /// The limit on cached connections: one for each of the six purposes and each coordinator.
-const CHANNELS_MAX: usize = 6 * MEMBERS_MAX;
+const CONNECTIONS_MAX: usize = 6 * MEMBERS_MAX;
 
 /// The kind of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     /// Raft's small, urgent messages, such as votes.
-    Control,
+    RaftControl,
     /// Raft log entries.
-    Log,
+    RaftLog,
     /// Raft snapshots.
     Snapshot,
     /// Short calls outside Raft, such as forwarded commands.
-    Work,
+    ShortCalls,
     /// Slow or large transfers, such as job code, output copies and history records.
-    Code,
+    BulkTransfers,
     /// Probes of whether a coordinator is at a given address.
-    Search,
+    AddressProbes,
 }
 
 /// The peer of a connection, and its purpose.
@@ -86,7 +86,7 @@ impl Connections {
         if let Some(cached) = cache.get(&key).filter(|cached| cached.address == address) {
             return Ok((cached.channel.clone(), Arc::clone(&cached.streams)));
         }
-        if cache.len() >= CHANNELS_MAX {
+        if cache.len() >= CONNECTIONS_MAX {
             // Some entries belong to removed coordinators. Clear all; the others will reconnect.
             cache.clear();
         }
@@ -150,7 +150,7 @@ mod tests {
     use tonic::transport::Endpoint;
 
     const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-    const KEY: ConnectionKey = (MemberId(2), Purpose::Log);
+    const KEY: ConnectionKey = (MemberId(2), Purpose::RaftLog);
 
     /// Requests the connection, and returns whether a new one was opened.
     fn opens_new_connection(connections: &Connections) -> bool {

@@ -15,7 +15,7 @@ pub(crate) enum OrderError {
     #[error("this coordinator does not have the certificate authority's keys")]
     NoAuthority,
     #[error("cannot read this coordinator's program: {0}")]
-    Program(#[from] io::Error),
+    Executable(#[from] io::Error),
     #[error("the pool is not managed")]
     UnmanagedPool,
 }
@@ -36,13 +36,13 @@ pub(crate) async fn build_order(
     last_machine_id: MachineId,
 ) -> Result<Order, OrderError> {
     let authority = member.authority.as_ref().ok_or(OrderError::NoAuthority)?;
-    let program_sha256 = member.program.open(&*member.env).await?.sha256;
+    let program_sha256 = member.executable.open(&*member.env).await?.sha256;
     let settings =
         &state.managed_pools.get(&request.pool).ok_or(OrderError::UnmanagedPool)?.settings;
     let new_machine = |_| {
         let name = generate_machine_name(&state.pools[request.pool].name, member.env.random());
         let token = join_token(authority, &name);
-        NewMachine { name, token: token.id, secret_sha256: token.secret.sha256() }
+        NewMachine { name, token_id: token.id, secret_sha256: token.secret.sha256() }
     };
     // List the leader first: during an upgrade, it may be the only one with this executable.
     let mut coordinators = member.member_addresses().members;
@@ -54,12 +54,12 @@ pub(crate) async fn build_order(
             .collect(),
         program_sha256,
         vm_image: settings.vm_image.clone(),
-        create_accounts: settings.create_accounts,
+        should_create_accounts: settings.should_create_accounts,
     };
     Ok(Order {
         pool: request.pool,
         offering: request.offering.clone(),
-        gang_job: request.gang,
+        gang_job: request.gang_job,
         workspace: request.workspace,
         bootstrap,
         machines: (0..request.count).map(new_machine).collect(),

@@ -42,7 +42,7 @@ struct Download {
 }
 
 /// A refused download: the HTTP status, and a message for the machine's console.
-type Denial = (StatusCode, &'static str);
+type DownloadRefusal = (StatusCode, &'static str);
 
 /// Answers a `GET` whose path begins with [`PATH_PREFIX`].
 pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> Response<Body> {
@@ -65,7 +65,7 @@ async fn admit_download(
     member: Arc<Member>,
     path: &str,
     caller: Caller,
-) -> Result<Download, Denial> {
+) -> Result<Download, DownloadRefusal> {
     let unavailable = |text| (StatusCode::SERVICE_UNAVAILABLE, text);
     if caller.peer.is_some() {
         // An authenticated connection has no time limit, so it could hold a download slot forever.
@@ -76,7 +76,7 @@ async fn admit_download(
     }
     let (machine, expected_sha256) = booting_machine(&member, path)
         .ok_or((StatusCode::NOT_FOUND, "no such machine is expected to boot"))?;
-    let executable = member.program.open(&*member.env).await.cloned().map_err(|error| {
+    let executable = member.executable.open(&*member.env).await.cloned().map_err(|error| {
         tracing::error!(%error, "cannot read this coordinator's program");
         unavailable("this coordinator cannot read its program")
     })?;
@@ -84,10 +84,10 @@ async fn admit_download(
         let text = "this coordinator runs another program than the one that the machine expects";
         return Err((StatusCode::CONFLICT, text));
     }
-    if !member.program.try_begin_download(machine) {
+    if !member.executable.try_begin_download(machine) {
         return Err(unavailable("too many downloads are in progress"));
     }
-    member.metrics.provisioning.downloads.inc();
+    member.counters.provisioning.downloads.inc();
     let deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
     Ok(Download { member, machine, caller, executable, offset: 0, deadline })
 }
@@ -99,7 +99,7 @@ fn booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
     let token = token.parse::<TokenId>().ok()?;
     let (_, state) = member.raft.state();
     let (id, machine) = state.machine_named(name)?;
-    let is_expected = machine.token == token && machine.phase <= MachinePhase::Booting;
+    let is_expected = machine.token_id == token && machine.phase <= MachinePhase::Booting;
     is_expected.then_some((id, machine.bootstrap.program_sha256))
 }
 
@@ -125,6 +125,6 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        self.member.program.finish_download(self.machine);
+        self.member.executable.finish_download(self.machine);
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn live_machines(state: &State, service: PrincipalId) -> impl Iterato
 
 /// Refuses an instance that uses another cloud account than the one with the service's VMs. It
 /// would report those VMs as deleted while they keep running.
-pub(crate) fn check_account(
+pub(crate) fn check_cloud_account(
     state: &State,
     service: PrincipalId,
     instance: &ServiceInstance,
@@ -83,7 +83,7 @@ pub(crate) async fn commit_observations(
         let reason = match member.raft.propose(Actor::User(service), None, &command).await {
             Ok(Ok(_)) => {
                 chunk.iter().for_each(|observation| {
-                    member.metrics.provisioning.count_provider_error(observation)
+                    member.counters.provisioning.count_provider_error(observation)
                 });
                 continue;
             }

@@ -1,8 +1,8 @@
 //! Lists the stored items of one coordinator (its *inventory*), and exchanges inventories between
 //! coordinators.
 
-use super::item::{self, EVACUATED, Item, Requirement};
-use super::source::address;
+use super::item::{self, EVACUATED_VERSION, Item, Requirement};
+use super::source::coordinator_address;
 use super::survey::Scope;
 use super::{ReplicationError, legacy, lock};
 use crate::env::run_blocking;
@@ -142,7 +142,7 @@ pub(super) async fn fetch(
     let request = InventoryRequest { applied_index: query.applied_index.0, required_only };
     let inventory = match member
         .peers
-        .open_inventory(id, &address(member, id)?, request, query.response_timeout)
+        .open_inventory(id, &coordinator_address(member, id)?, request, query.response_timeout)
         .await
     {
         Ok(pages) => timeout(LIST_TIMEOUT, receive_pages(member, pages))
@@ -195,7 +195,7 @@ async fn build_pages(
     member: &Arc<Member>,
     request: InventoryRequest,
 ) -> Result<Vec<InventoryPage>, ReplicationError> {
-    wait_for_index(member, LogIndex(request.applied_index)).await?;
+    wait_for_applied_index(member, LogIndex(request.applied_index)).await?;
     let scope = if request.required_only { Scope::Required } else { Scope::All };
     let (_, state) = member.raft.state();
     let referenced_items = item::scan_referenced_items(member, state, scope).await?;
@@ -214,7 +214,7 @@ async fn build_pages(
 }
 
 /// Waits briefly until this coordinator has applied `index`, the position of the caller's state.
-pub(super) async fn wait_for_index(
+pub(super) async fn wait_for_applied_index(
     member: &Member,
     index: LogIndex,
 ) -> Result<(), ReplicationError> {
@@ -245,11 +245,13 @@ async fn list_local(
     }
     let complete_code_trees = member.code_bundles.complete_trees(code_trees).await?;
     let (outputs, logs) = match scope {
-        Scope::All => (member.outputs.inventory().await?, member.log_replicas.inventory().await?),
+        Scope::All => {
+            (member.output_copies.inventory().await?, member.log_replicas.inventory().await?)
+        }
         Scope::Required => (Vec::new(), Vec::new()),
     };
     let damaged_copies =
-        if scope == Scope::All { member.outputs.damaged_copies().await? } else { Vec::new() };
+        if scope == Scope::All { member.output_copies.damaged_copies().await? } else { Vec::new() };
     let shared_member = Arc::clone(member);
     let build_entries = move || {
         if scope == Scope::All {
@@ -263,7 +265,7 @@ async fn list_local(
             },
         ));
         entries.extend(outputs.into_iter().map(|copy| InventoryEntry {
-            version: if copy.is_evacuated { EVACUATED } else { 0 },
+            version: if copy.is_evacuated { EVACUATED_VERSION } else { 0 },
             bytes: copy.bytes,
             last_used_wall_ms: copy.stored_wall_ms,
             expires_wall_ms: copy.expires_wall_ms,

@@ -17,11 +17,11 @@ use yard_runtime::digest::Hash;
 use yard_runtime::seal::sealing_key_id_of;
 
 /// The version of an evacuated output copy. It replaces an ordinary copy, whose version is 0.
-pub(crate) const EVACUATED: u64 = 1;
+pub(crate) const EVACUATED_VERSION: u64 = 1;
 
 /// The kind of an [`Item`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum ItemKind {
     Key,
     Attempt,
     Code,
@@ -29,29 +29,29 @@ pub(crate) enum Kind {
     Log,
 }
 
-impl Kind {
-    pub(crate) const ALL: [Kind; 5] =
-        [Kind::Key, Kind::Attempt, Kind::Code, Kind::Output, Kind::Log];
+impl ItemKind {
+    pub(crate) const ALL: [ItemKind; 5] =
+        [ItemKind::Key, ItemKind::Attempt, ItemKind::Code, ItemKind::Output, ItemKind::Log];
 
     /// The kind's stable name in the API.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Kind::Key => "keys",
-            Kind::Attempt => "attempts",
-            Kind::Code => "code",
-            Kind::Output => "outputs",
-            Kind::Log => "logs",
+            ItemKind::Key => "keys",
+            ItemKind::Attempt => "attempts",
+            ItemKind::Code => "code",
+            ItemKind::Output => "outputs",
+            ItemKind::Log => "logs",
         }
     }
 
     /// The singular noun for this kind in messages. Callers add an "s" for the plural.
     pub(crate) fn noun(self) -> &'static str {
         match self {
-            Kind::Key => "encryption key",
-            Kind::Attempt => "attempt record",
-            Kind::Code => "code bundle",
-            Kind::Output => "output",
-            Kind::Log => "log stream",
+            ItemKind::Key => "encryption key",
+            ItemKind::Attempt => "attempt record",
+            ItemKind::Code => "code bundle",
+            ItemKind::Output => "output",
+            ItemKind::Log => "log stream",
         }
     }
 }
@@ -77,13 +77,13 @@ pub(crate) enum Item {
 }
 
 impl Item {
-    pub(crate) fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> ItemKind {
         match self {
-            Item::Key(_) => Kind::Key,
-            Item::Attempt(..) => Kind::Attempt,
-            Item::Code(..) => Kind::Code,
-            Item::Output(_) => Kind::Output,
-            Item::Log(_) => Kind::Log,
+            Item::Key(_) => ItemKind::Key,
+            Item::Attempt(..) => ItemKind::Attempt,
+            Item::Code(..) => ItemKind::Code,
+            Item::Output(_) => ItemKind::Output,
+            Item::Log(_) => ItemKind::Log,
         }
     }
 }
@@ -107,11 +107,11 @@ pub(crate) struct Requirement {
 }
 
 /// How many coordinators must have an item; `None` means all of them.
-pub(super) fn required_copies(kind: Kind, requirement: &Requirement) -> Option<usize> {
+pub(super) fn required_copies(kind: ItemKind, requirement: &Requirement) -> Option<usize> {
     match kind {
-        Kind::Key | Kind::Attempt => None,
-        Kind::Code if requirement.is_required => None,
-        Kind::Code | Kind::Output | Kind::Log => Some(REPLICATION_COPIES),
+        ItemKind::Key | ItemKind::Attempt => None,
+        ItemKind::Code if requirement.is_required => None,
+        ItemKind::Code | ItemKind::Output | ItemKind::Log => Some(REPLICATION_COPIES),
     }
 }
 
@@ -162,7 +162,7 @@ pub(super) fn derive_requirement(state: &State, item: &Item) -> Option<Requireme
             (stream.job, is_running(state, stream.job, stream.task, stream.attempt))
         }
     };
-    let owner = Some(state.jobs.get(job)?.owner).filter(|_| item.kind() != Kind::Attempt);
+    let owner = Some(state.jobs.get(job)?.owner).filter(|_| item.kind() != ItemKind::Attempt);
     Some(Requirement { owner, jobs: vec![job], is_changing, ..Requirement::default() })
 }
 

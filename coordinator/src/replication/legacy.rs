@@ -2,8 +2,8 @@
 //! RPCs reveal keys, attempt records, evacuated copies and the code of unfinished jobs.
 
 use super::inventory::{Inventory, InventoryEntry, Query};
-use super::item::{EVACUATED, Item};
-use super::source::{address, fetch_evacuated_page};
+use super::item::{EVACUATED_VERSION, Item};
+use super::source::{coordinator_address, fetch_evacuated_page};
 use super::survey::Scope;
 use super::{ReplicationError, pull, quorum};
 use crate::member::Member;
@@ -42,7 +42,7 @@ pub(super) async fn inventory(
             }
             after_label = last_label;
             entries.extend(page.into_iter().map(|copy| InventoryEntry {
-                version: EVACUATED,
+                version: EVACUATED_VERSION,
                 last_used_wall_ms: member.env.wall_ms(),
                 expires_wall_ms: copy.pin.expires_wall_ms,
                 ..InventoryEntry::new(Item::Output(copy.label))
@@ -56,7 +56,10 @@ async fn has_item(member: &Member, id: MemberId, item: &Item) -> Result<bool, Re
     match item {
         Item::Key(key_id) => {
             let request = SealingKeyRequest { id: *key_id, key: None };
-            let response = member.peers.sealing_key(id, &address(member, id)?, request).await;
+            let response = member
+                .peers
+                .fetch_or_send_sealing_key(id, &coordinator_address(member, id)?, request)
+                .await;
             let key = response.map_err(|error| ReplicationError::Peer(id, error))?.key;
             // Only the key's presence matters. `Zeroizing` wipes its text from memory.
             Ok(key.map(|key| Zeroizing::new(key.text)).is_some())

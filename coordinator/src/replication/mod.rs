@@ -38,11 +38,11 @@ mod survey;
 mod uncopied;
 
 pub(crate) use inventory::serve_inventory;
-pub(crate) use item::{EVACUATED, Item, Kind, code_of_unfinished_jobs, serving_nodes};
+pub(crate) use item::{EVACUATED_VERSION, Item, ItemKind, code_of_unfinished_jobs, serving_nodes};
 pub(crate) use promotion::PromotionChecks;
 pub(crate) use pull::merge_attempts;
 pub(crate) use quorum::{QuorumOutcome, replicate_code, replicate_key};
-pub(crate) use removal::{DrainStatus, Outcome};
+pub(crate) use removal::{DrainOutcome, DrainStatus};
 pub(crate) use repair::{run, serve_repair};
 pub(crate) use report::{affected_jobs, status};
 pub(crate) use source::{Chunk, PinCache, read_chunk};
@@ -88,7 +88,7 @@ pub(crate) enum ReplicationError {
     NoQuorum,
     /// An earlier step, or the repair on another coordinator, failed with this message.
     #[error("{0}")]
-    Other(String),
+    Message(String),
 }
 
 /// The replication state of one coordinator. All of it is derived, and lost at a restart.
@@ -99,9 +99,9 @@ pub(crate) struct Replication {
     /// Signals to [`recopy`] that an output copy was found damaged.
     damage_found: Notify,
     /// One lock per item kind, held while an item of that kind is pulled.
-    pull_locks: [tokio::sync::Mutex<()>; Kind::ALL.len()],
+    pull_locks: [tokio::sync::Mutex<()>; ItemKind::ALL.len()],
     /// Why this coordinator's last repair of each kind failed.
-    problems: Mutex<BTreeMap<Kind, String>>,
+    problems: Mutex<BTreeMap<ItemKind, String>>,
     survey_cache: Mutex<survey::SurveyCache>,
     push_locks: quorum::PushLocks,
     status_cache: report::StatusCache,

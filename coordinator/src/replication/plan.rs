@@ -1,7 +1,7 @@
 //! Decides which copies to add, and which items are at risk. Every coordinator computes the same
 //! replication plan from the same survey, so they need no further agreement.
 
-use super::item::{Kind, required_copies};
+use super::item::{ItemKind, required_copies};
 use super::survey::{InventoryStatus, Row, Site, Sites};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MemberId};
@@ -29,7 +29,7 @@ pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) 
     // An outdated log replica of a running attempt needs no repair: the node is still sending data
     // to that replica.
     let is_being_written =
-        row.item.kind() == Kind::Log && row.requirement.is_changing && leaving.is_none();
+        row.item.kind() == ItemKind::Log && row.requirement.is_changing && leaving.is_none();
     if row.holders.is_empty() || (is_being_written && !row.outdated.is_empty()) {
         return Vec::new();
     }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_coordinator_steps_in_for_one_that_cannot_store() {
+    fn next_coordinator_becomes_a_target_if_the_first_cannot_store() {
         let row = code_row(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
         let first_target = pull_targets(&row, &sites, None)[0];

@@ -82,5 +82,5 @@ impl PromotionChecks {
 async fn repair_required_items(member: &Arc<Member>, id: MemberId) -> Result<(), ReplicationError> {
     let request = RepairRequest { required_only: true, ..RepairRequest::default() };
     let problem = request_repair(member, id, request).await?.problem;
-    if problem.is_empty() { Ok(()) } else { Err(ReplicationError::Other(problem)) }
+    if problem.is_empty() { Ok(()) } else { Err(ReplicationError::Message(problem)) }
 }

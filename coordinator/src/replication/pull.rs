@@ -5,8 +5,8 @@
 
 use super::ReplicationError;
 use super::inventory::{InventoryEntry, LogExtent};
-use super::item::{EVACUATED, Item, Kind};
-use super::source::{self, ArchiveHeader, ArchiveReader, PinCache, address};
+use super::item::{EVACUATED_VERSION, Item, ItemKind};
+use super::source::{self, ArchiveHeader, ArchiveReader, PinCache, coordinator_address};
 use super::survey::{InventoryStatus, Row, Survey};
 use crate::bundles::{CopyLabel, TreeId};
 use crate::limits::REPAIR_CALL_FAILURES_MAX;
@@ -86,7 +86,7 @@ pub(super) async fn pull_required_code(
     tree: TreeId,
     holders: &[MemberId],
 ) -> Result<(), ReplicationError> {
-    let _pull_lock = member.replication.pull_locks[Kind::Code as usize].lock().await;
+    let _pull_lock = member.replication.pull_locks[ItemKind::Code as usize].lock().await;
     let mut outcome = Ok(());
     for holder in holders {
         outcome = pull_code(member, *holder, tree, None).await;
@@ -140,8 +140,8 @@ async fn pull_output(
     (row, label): (&Row, &CopyLabel),
     pins: &mut PinCache,
 ) -> Result<(), ReplicationError> {
-    let is_evacuated = row.version == EVACUATED;
-    let local_copy = member.outputs.describe_copy(label.clone()).await?;
+    let is_evacuated = row.version == EVACUATED_VERSION;
+    let local_copy = member.output_copies.describe_copy(label.clone()).await?;
     // A local copy is enough if it is an evacuated one (it has a pin), or if the source's is not.
     if local_copy.is_some_and(|(_, pin, _)| pin.is_some() || !is_evacuated) {
         return Ok(());
@@ -163,7 +163,7 @@ async fn pull_output(
     let label = Some(label.clone());
     let last_used_wall_ms = row.last_used_wall_ms;
     let upload = member
-        .outputs
+        .output_copies
         .begin_replica(owner, file_list, contents, label, pin, last_used_wall_ms)
         .await?;
     archive.copy_ranges(ranges, upload).await
@@ -209,8 +209,10 @@ async fn pull_attempt(
     (id, version): (AllocationId, u64),
     sources: &mut SourceState,
 ) -> Result<(), ReplicationError> {
-    let local_version =
-        member.attempts.record(id).map(|record| InventoryEntry::for_attempt(id, &record).version);
+    let local_version = member
+        .attempts
+        .get_record(id)
+        .map(|record| InventoryEntry::for_attempt(id, &record).version);
     if local_version.is_none_or(|local_version| local_version < version)
         && !sources.merged_sources.contains(&from)
     {
@@ -223,7 +225,7 @@ async fn pull_attempt(
 /// Fetches the names of removed nodes that the local attempt records lack. The version of a record
 /// cannot reveal missing names, because coordinators of all releases must compute the same version.
 pub(super) async fn pull_node_names(member: &Member, survey: &Survey) {
-    let Some(last_unnamed_allocation) = member.attempts.latest_missing_names() else { return };
+    let Some(last_unnamed_allocation) = member.attempts.latest_with_missing_names() else { return };
     let mut is_complete = true;
     for (id, site) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
         let is_reachable = !matches!(site.inventory_status, InventoryStatus::Unreachable { .. });
@@ -257,7 +259,10 @@ pub(super) async fn fetch_attempt_page(
     from: MemberId,
     page_start: AllocationId,
 ) -> Result<(Vec<AllocationEntry>, Option<AllocationId>), ReplicationError> {
-    let page = member.peers.read_attempt_records(from, &address(member, from)?, page_start).await;
+    let page = member
+        .peers
+        .read_attempt_records(from, &coordinator_address(member, from)?, page_start)
+        .await;
     let page = page.map_err(|error| ReplicationError::Peer(from, error))?;
     let last_id = page
         .entries

@@ -2,7 +2,7 @@
 //! needs it is committed. The state does not reference the item yet, so no coordinator would pull
 //! it. Instead, the coordinator that has the item pushes it.
 
-use super::source::address;
+use super::source::coordinator_address;
 use super::{Item, ReplicationError, lock, pull};
 use crate::bundles::{BundleError, ContentReader, TreeId};
 use crate::env::Env;
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, Weak};
 use yard_common::id::{MemberId, PrincipalId};
 use yard_proto::internal::put_pack_request::What;
 use yard_proto::internal::{HoldTreeRequest, PackHead, PutPackRequest, SealingKeyRequest};
-use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::archive::{ContentId, Manifest};
 
 /// The result of replicating a job's code.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,7 +135,10 @@ pub(super) async fn push(
             let Some(key) = member.sealing_keys.get(*id) else { return Ok(false) };
             let key = Some(yard_proto::v1::Secret::from(key.to_text().to_string()));
             let request = SealingKeyRequest { id: *id, key };
-            let response = member.peers.sealing_key(to, &address(member, to)?, request).await;
+            let response = member
+                .peers
+                .fetch_or_send_sealing_key(to, &coordinator_address(member, to)?, request)
+                .await;
             response.map(|_| true).map_err(|error| ReplicationError::Peer(to, error))
         }
         Item::Code(owner, tree) => push_code(member, to, (*owner, *tree)).await,
@@ -151,7 +154,8 @@ pub(super) async fn holds_code(
     tree: TreeId,
 ) -> Result<bool, ReplicationError> {
     let request = hold_request(tree, Bytes::new());
-    let response = member.peers.query_missing_code(id, &address(member, id)?, request).await;
+    let response =
+        member.peers.query_missing_code(id, &coordinator_address(member, id)?, request).await;
     Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.is_whole)
 }
 
@@ -170,7 +174,7 @@ async fn push_code(member: &Member, to: MemberId, tree: TreeId) -> Result<bool, 
     let Some(file_list) = member.code_bundles.touch_and_read_list(tree).await? else {
         return Ok(false);
     };
-    let address = address(member, to)?;
+    let address = coordinator_address(member, to)?;
     let peer_error = |error| ReplicationError::Peer(to, error);
     let response =
         member.peers.query_missing_code(to, &address, hold_request(tree, file_list.clone())).await;
@@ -182,7 +186,7 @@ async fn push_code(member: &Member, to: MemberId, tree: TreeId) -> Result<bool, 
     let contents = Manifest::from_bytes(&file_list).map_err(|_| no_local_copy())?.contents();
     let missing_contents =
         response.missing.iter().filter_map(|position| contents.get(*position as usize).copied());
-    let missing_contents: Vec<Content> = missing_contents.collect();
+    let missing_contents: Vec<ContentId> = missing_contents.collect();
     let reader = member
         .code_bundles
         .open_contents(owner, missing_contents)

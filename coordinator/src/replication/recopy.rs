@@ -65,7 +65,7 @@ async fn request_copies(
     let (_, state) = member.raft.state();
     pending_nodes.retain(|node| node_exists(&state, *node));
     let nodes_of_damaged_copies =
-        member.outputs.damaged_copies().await?.into_iter().map(|label| label.node);
+        member.output_copies.damaged_copies().await?.into_iter().map(|label| label.node);
     let mut nodes: BTreeSet<NodeId> =
         nodes_of_damaged_copies.filter(|node| node_exists(&state, *node)).collect();
     nodes.extend(pending_nodes.iter().copied());

@@ -1,7 +1,7 @@
 //! Drains a coordinator before it is removed: the others verify and pull its items, and the leader
 //! then determines what would be lost with it.
 
-use super::item::Kind;
+use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
 use super::repair::{SURVEY_PAUSE_FACTOR, request_repair};
 use super::report::affected_by_rows;
@@ -45,7 +45,7 @@ struct Drain {
     last_polled_at: Instant,
     progress: Arc<Mutex<Progress>>,
     /// Receives the outcome, and the time at which the drain finished.
-    outcome_rx: oneshot::Receiver<(Result<Outcome, ReplicationError>, Instant)>,
+    outcome_rx: oneshot::Receiver<(Result<DrainOutcome, ReplicationError>, Instant)>,
     _cancel: DropGuard,
 }
 
@@ -63,12 +63,12 @@ pub(crate) enum DrainStatus {
     /// Another coordinator is being drained.
     Busy(MemberId),
     /// The drain has finished: every item that can be moved was moved.
-    Done(Outcome),
+    Done(DrainOutcome),
 }
 
 /// The consequences of removing the coordinator now.
 #[derive(Default)]
-pub(crate) struct Outcome {
+pub(crate) struct DrainOutcome {
     /// Descriptions of the data that would be lost.
     pub(crate) losses: Vec<String>,
     /// Other messages for the operator, such as the reasons why data was not moved.
@@ -103,7 +103,7 @@ impl Removal {
                 // The outcome is stale, left by an interrupted command. Start a new drain.
                 Ok(_) => {}
                 Err(_) => {
-                    return Err(ReplicationError::Other("the coordinator is stopping".into()));
+                    return Err(ReplicationError::Message("the coordinator is stopping".into()));
                 }
             }
         }
@@ -135,8 +135,8 @@ async fn run_drain(
     member: &Arc<Member>,
     leaving: MemberId,
     progress: &Mutex<Progress>,
-) -> Result<Outcome, ReplicationError> {
-    let mut current_survey = survey_including(member, leaving).await?;
+) -> Result<DrainOutcome, ReplicationError> {
+    let mut current_survey = survey_including_leaving(member, leaving).await?;
     if !is_reachable(&current_survey, leaving) {
         // Nothing can be moved from an unreachable coordinator, and replacing it must not wait for
         // a repair.
@@ -155,8 +155,10 @@ async fn run_drain(
             problems = repairs => problems,
             () = track_progress(member, leaving, progress) => BTreeMap::new(),
         };
-        let previous_survey =
-            std::mem::replace(&mut current_survey, survey_including(member, leaving).await?);
+        let previous_survey = std::mem::replace(
+            &mut current_survey,
+            survey_including_leaving(member, leaving).await?,
+        );
         let trusted = remaining_coordinators(&current_survey, leaving)
             .intersection(&verified_coordinators)
             .copied()
@@ -183,7 +185,7 @@ async fn run_drain(
 
 /// Runs a survey, and repeats it while the leaving coordinator is alive but has not listed its
 /// items.
-async fn survey_including(
+async fn survey_including_leaving(
     member: &Arc<Member>,
     leaving: MemberId,
 ) -> Result<Survey, ReplicationError> {
@@ -280,9 +282,9 @@ fn build_outcome(
     leaving: MemberId,
     lost_rows: &[&Row],
     problems: BTreeMap<MemberId, String>,
-) -> Outcome {
-    let mut outcome = Outcome::default();
-    for kind in Kind::ALL {
+) -> DrainOutcome {
+    let mut outcome = DrainOutcome::default();
+    for kind in ItemKind::ALL {
         let rows: Vec<&Row> =
             lost_rows.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {

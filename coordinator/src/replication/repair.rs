@@ -1,10 +1,10 @@
 //! Executes this coordinator's part of the replication plan: in the background, and on request.
 
-use super::inventory::wait_for_index;
-use super::item::{Item, Kind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
+use super::inventory::wait_for_applied_index;
+use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
 use super::plan::pull_targets;
 use super::pull::SourceState;
-use super::source::address;
+use super::source::coordinator_address;
 use super::survey::{Row, Scope, Survey, survey, survey_within};
 use super::{ReplicationError, lock, pull, quorum, recopy};
 use crate::env::run_blocking;
@@ -60,13 +60,13 @@ async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
         move || Ok::<_, io::Error>((code_of_unfinished_jobs(&state), serving_nodes(&state)));
     let (needed_code, up_nodes) = run_blocking(&*member.env, find_in_use).await?;
     member.code_bundles.collect_garbage(needed_code).await?;
-    member.outputs.set_serving_nodes(up_nodes).await?;
-    Ok(member.outputs.collect_garbage(BTreeSet::new()).await?)
+    member.output_copies.set_serving_nodes(up_nodes).await?;
+    Ok(member.output_copies.collect_garbage(BTreeSet::new()).await?)
 }
 
 async fn repair_on_changes(member: &Arc<Member>) {
     let code_damaged = member.code_bundles.damage_signal();
-    let output_damaged = member.outputs.damage_signal();
+    let output_damaged = member.output_copies.damage_signal();
     let log_damaged = member.log_replicas.damage_signal();
     let mut attempt_gaps = member.attempts.watch_gaps();
     let mut backoff = RETRY_BACKOFF;
@@ -153,7 +153,7 @@ async fn pull_assigned_items(
     survey: &Survey,
     leaving: Option<MemberId>,
 ) -> Result<(), ReplicationError> {
-    let pulls_by_kind = Kind::ALL.map(|kind| pull_kind(member, survey, leaving, kind));
+    let pulls_by_kind = ItemKind::ALL.map(|kind| pull_kind(member, survey, leaving, kind));
     let (results, ()) = join(join_all(pulls_by_kind), pull::pull_node_names(member, survey)).await;
     results.into_iter().collect()
 }
@@ -162,7 +162,7 @@ async fn pull_kind(
     member: &Member,
     survey: &Survey,
     leaving: Option<MemberId>,
-    kind: Kind,
+    kind: ItemKind,
 ) -> Result<(), ReplicationError> {
     let mut assigned_rows: Vec<&Row> = Vec::new();
     for row in &survey.rows {
@@ -223,7 +223,7 @@ pub(super) async fn request_repair(
     if id == member.id {
         return Ok(serve_repair(member, request).await);
     }
-    match member.peers.repair(id, &address(member, id)?, request).await {
+    match member.peers.request_repair(id, &coordinator_address(member, id)?, request).await {
         Err(error) if error.is_unimplemented() => {
             let problem =
                 push_required_items(member, id).await.err().map(|error| error.to_string());
@@ -261,12 +261,12 @@ async fn repair(
     request: &RepairRequest,
     is_verified: &mut bool,
 ) -> Result<(), ReplicationError> {
-    wait_for_index(member, LogIndex(request.applied_index)).await?;
+    wait_for_applied_index(member, LogIndex(request.applied_index)).await?;
     let leaving = (request.leaving_member_id != 0).then_some(MemberId(request.leaving_member_id));
     let scope = if request.required_only { Scope::Required } else { Scope::All };
     let mut survey = survey_within(member, scope, member.timeouts.leader_search()).await?;
     if let Some(leaving) = leaving.filter(|_| request.verify) {
-        crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Other)?;
+        crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Message)?;
         let is_intact = verify_shared_copies(member, &survey, leaving).await?;
         *is_verified = true;
         if !is_intact {
@@ -276,7 +276,7 @@ async fn repair(
     // Fail if the local inventory could not be listed. The plan would then assign nothing to this
     // coordinator, although it may lack every item.
     if let Some((_, reason)) = survey.unreachable().find(|(id, _)| *id == member.id) {
-        return Err(ReplicationError::Other(reason.into()));
+        return Err(ReplicationError::Message(reason.into()));
     }
     pull_assigned_items(member, &survey, leaving).await?;
     // A required item was stored on a majority, so it takes a majority to prove that it is lost.
@@ -307,7 +307,7 @@ async fn verify_shared_copies(
         }
         is_intact &= match &row.item {
             Item::Code(owner, tree) => member.code_bundles.verify_tree((*owner, *tree)).await?,
-            Item::Output(label) => member.outputs.verify_copy(label.clone()).await?,
+            Item::Output(label) => member.output_copies.verify_copy(label.clone()).await?,
             Item::Log(stream) => member.log_replicas.verify(*stream).await,
             // Listing the inventory has already read the keys, and attempt records are in memory.
             Item::Key(_) | Item::Attempt(..) => true,

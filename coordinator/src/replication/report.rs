@@ -1,7 +1,7 @@
 //! Summarizes a survey for `yard cluster status`.
 
 use super::inventory::HISTORY_PROBLEM_PREFIX;
-use super::item::Kind;
+use super::item::ItemKind;
 use super::plan::{Health, health};
 use super::repair::SURVEY_PAUSE_FACTOR;
 use super::survey::{InventoryStatus, Row, Scope, Site, Survey, survey_within};
@@ -49,7 +49,7 @@ pub(crate) async fn status(
 }
 
 fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationStatusResponse {
-    let summarize_kind = |kind: Kind| {
+    let summarize_kind = |kind: ItemKind| {
         let mut item_count = 0;
         let mut under_replicated = vec![];
         let mut unavailable = vec![];
@@ -74,7 +74,7 @@ fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationS
     };
     let members = survey.sites.iter().map(|(id, site)| coordinator_summary(survey, *id, site));
     v1::ReplicationStatusResponse {
-        kinds: Kind::ALL.map(summarize_kind).into(),
+        kinds: ItemKind::ALL.map(summarize_kind).into(),
         members: members.collect(),
         uncopied: Some(affected_jobs(uncopied_jobs)),
         ..v1::ReplicationStatusResponse::default()

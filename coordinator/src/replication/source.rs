@@ -16,7 +16,7 @@ use std::sync::Arc;
 use yard_common::id::MemberId;
 use yard_proto::internal::{ReadLogCopyRequest, ReadOutputRequest};
 use yard_proto::v1::LogStream;
-use yard_runtime::archive::{Content, Manifest, manifest_byte_range};
+use yard_runtime::archive::{ContentId, Manifest, manifest_byte_range};
 
 /// A piece of an item.
 #[derive(Default)]
@@ -29,13 +29,16 @@ pub(crate) struct Chunk {
     /// Empty if the item ends at this offset, or if the coordinator has no intact copy.
     pub(crate) data: Bytes,
     /// For code and outputs: the hash of the file list.
-    pub(crate) tree: Bytes,
+    pub(crate) tree_hash: Bytes,
     /// After the last byte of a log: the end of the stream, if it is known.
     pub(crate) end: Option<StreamEnd>,
 }
 
 /// The address of a coordinator.
-pub(super) fn address(member: &Member, id: MemberId) -> Result<String, ReplicationError> {
+pub(super) fn coordinator_address(
+    member: &Member,
+    id: MemberId,
+) -> Result<String, ReplicationError> {
     member.address_of(id).map(|entry| entry.address).ok_or(ReplicationError::Removed(id))
 }
 
@@ -50,7 +53,7 @@ pub(crate) async fn read_chunk(
     if from == member.id {
         return read_local_chunk(member, item, offset).await;
     }
-    let address = address(member, from)?;
+    let address = coordinator_address(member, from)?;
     let peer_error = |error| ReplicationError::Peer(from, error);
     let mut request = ReadOutputRequest { offset, ..ReadOutputRequest::default() };
     match item {
@@ -86,12 +89,12 @@ pub(crate) async fn read_chunk(
             let is_found = response.found;
             let offset = response.offset;
             let data = response.data;
-            return Ok(Chunk { is_found, offset, data, tree: Bytes::new(), end });
+            return Ok(Chunk { is_found, offset, data, tree_hash: Bytes::new(), end });
         }
     }
     let response = member.peers.pull_output(from, &address, request).await.map_err(peer_error)?;
     let is_found = !response.data.is_empty() || !response.tree.is_empty();
-    Ok(Chunk { is_found, offset, data: response.data, tree: response.tree, end: None })
+    Ok(Chunk { is_found, offset, data: response.data, tree_hash: response.tree, end: None })
 }
 
 async fn read_local_chunk(
@@ -106,19 +109,19 @@ async fn read_local_chunk(
             .open_tree((*owner, *tree))
             .await?
             .map(|reader| (*tree, Arc::new(reader))),
-        Item::Output(label) => member.outputs.open_copy(label.clone()).await?,
+        Item::Output(label) => member.output_copies.open_copy(label.clone()).await?,
         Item::Log(stream) => {
             let piece = member.log_replicas.read(*stream, offset).await;
             let is_found = piece.is_some();
             let (offset, data) = piece.unwrap_or_default();
             let end =
                 if data.is_empty() { member.log_replicas.stream_end(*stream).await } else { None };
-            return Ok(Chunk { is_found, offset, data, tree: Bytes::new(), end });
+            return Ok(Chunk { is_found, offset, data, tree_hash: Bytes::new(), end });
         }
     };
     let Some((tree, reader)) = archive else { return Ok(Chunk::default()) };
     let data = reader.read_piece(&*member.env, offset).await?;
-    Ok(Chunk { is_found: true, offset, data, tree: tree.to_vec().into(), end: None })
+    Ok(Chunk { is_found: true, offset, data, tree_hash: tree.to_vec().into(), end: None })
 }
 
 /// Reads the *archive stream* of code or an output from a coordinator: the file list, followed by
@@ -136,7 +139,7 @@ pub(super) struct ArchiveHeader {
     /// The encoded file list.
     pub(super) file_list: Bytes,
     /// The hash and length of each distinct file content.
-    pub(super) contents: Vec<Content>,
+    pub(super) contents: Vec<ContentId>,
     /// The byte range of each of `contents` in the stream.
     pub(super) ranges: Vec<Range<u64>>,
 }
@@ -162,7 +165,7 @@ impl<'a> ArchiveReader<'a> {
         let mut offset = range.end as u64;
         let file_list = bytes.freeze().slice(range);
         let list_to_parse = file_list.clone();
-        let expected_hash = self.buffered_chunk.tree.clone();
+        let expected_hash = self.buffered_chunk.tree_hash.clone();
         let parse = move || {
             let is_intact = Manifest::hash_of(&list_to_parse)[..] == expected_hash[..];
             let manifest = Manifest::from_bytes(&list_to_parse).ok().filter(|_| is_intact);
@@ -267,11 +270,12 @@ pub(super) async fn fetch_evacuated_page(
     after_label: Option<CopyLabel>,
 ) -> Result<Vec<EvacuatedCopy>, ReplicationError> {
     if from == member.id {
-        return Ok(member.outputs.list_evacuated(after_label).await?);
+        return Ok(member.output_copies.list_evacuated(after_label).await?);
     }
     let evacuated_after = minicbor::to_vec(after_label).map_err(io::Error::other)?.into();
     let request = ReadOutputRequest { evacuated_after, ..ReadOutputRequest::default() };
-    let response = member.peers.pull_output(from, &address(member, from)?, request).await;
+    let response =
+        member.peers.pull_output(from, &coordinator_address(member, from)?, request).await;
     let page = response.and_then(|response| {
         minicbor::decode::<Vec<EvacuatedCopy>>(&response.data)
             .map_err(|_| PeerError::UnknownResponse)

@@ -1,7 +1,7 @@
 //! Combines the inventories of all coordinators into one table.
 
 use super::inventory::{self, Inventory, InventoryEntry};
-use super::item::{self, Item, Kind, Requirement};
+use super::item::{self, Item, ItemKind, Requirement};
 use super::{ReplicationError, lock};
 use crate::env::run_blocking;
 use crate::limits::{
@@ -206,10 +206,10 @@ pub(super) async fn survey_within(
             wall_ms,
         );
         // Stores evict old attempt records and logs, so replicating those would never finish.
-        remove_excess_rows(&mut rows, Kind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
+        remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
         let excess_logs = remove_excess_rows(
             &mut rows,
-            Kind::Log,
+            ItemKind::Log,
             LOG_REPLICAS_STREAMS_MAX,
             LOG_REPLICAS_BYTES_MAX,
         );
@@ -219,7 +219,7 @@ pub(super) async fn survey_within(
     run_blocking(&*member.env, combine).await
 }
 
-type Entries = BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>;
+type EntriesByCoordinator = BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>;
 
 impl SurveyCache {
     /// Records the results of a survey. Returns the status and the entries of each coordinator; for
@@ -229,11 +229,11 @@ impl SurveyCache {
         inventories: BTreeMap<MemberId, Result<Inventory, ReplicationError>>,
         scope: Scope,
         now_ms: u64,
-    ) -> (Sites, Entries) {
+    ) -> (Sites, EntriesByCoordinator) {
         self.last_known_entries.retain(|id, _| inventories.contains_key(id));
         self.unreachable_since_ms.retain(|id, _| inventories.get(id).is_some_and(Result::is_err));
         let mut sites = Sites::new();
-        let mut entries = Entries::new();
+        let mut entries = EntriesByCoordinator::new();
         for (id, result) in inventories {
             let mut site = Site::default();
             match result {
@@ -268,7 +268,7 @@ fn build_rows(
     referenced_items: BTreeMap<Item, Requirement>,
     derive_requirement: impl Fn(&Item) -> Option<Requirement>,
     sites: &Sites,
-    entries: &Entries,
+    entries: &EntriesByCoordinator,
     wall_ms: u64,
 ) -> Vec<Row> {
     let keyed_row =
@@ -299,7 +299,7 @@ fn build_rows(
 /// had them: the oldest rows of the owners who store the most.
 fn remove_excess_rows(
     rows: &mut Vec<Row>,
-    kind: Kind,
+    kind: ItemKind,
     count_max: usize,
     bytes_max: u64,
 ) -> Vec<Row> {
@@ -406,7 +406,7 @@ mod tests {
         let all_rows = [vec![key_row], [(1, 30), (2, 10), (3, 20)].map(row).into()].concat();
         for (count_max, bytes_max) in [(2, u64::MAX), (9, 29)] {
             let mut rows = all_rows.clone();
-            remove_excess_rows(&mut rows, Kind::Attempt, count_max, bytes_max);
+            remove_excess_rows(&mut rows, ItemKind::Attempt, count_max, bytes_max);
             let items: Vec<Item> = rows.into_iter().map(|row| row.item).collect();
             assert_eq!(items, [Item::Key(1), attempt(1), attempt(3)]);
         }
@@ -423,7 +423,7 @@ mod tests {
         };
         for (count_max, bytes_max) in [(3, u64::MAX), (9, 30)] {
             let mut rows: Vec<Row> = (1..=5).map(row).collect();
-            let excess = remove_excess_rows(&mut rows, Kind::Attempt, count_max, bytes_max);
+            let excess = remove_excess_rows(&mut rows, ItemKind::Attempt, count_max, bytes_max);
             assert_eq!(rows, [1, 4, 5].map(row));
             assert_eq!(excess, [2, 3].map(row));
         }

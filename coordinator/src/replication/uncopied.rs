@@ -85,8 +85,10 @@ pub(super) async fn find_candidates(
         let is_damaged = row.holders.is_empty() && row.unreachable.is_empty();
         match &row.item {
             Item::Output(label) if is_damaged => copies.damaged.insert(label.clone()),
-            Item::Output(label) => copies.outputs.insert(label.clone()),
-            Item::Log(stream) => copies.logs.insert((stream.job, stream.task, stream.attempt)),
+            Item::Output(label) => copies.intact.insert(label.clone()),
+            Item::Log(stream) => {
+                copies.attempts_with_log_replica.insert((stream.job, stream.task, stream.attempt))
+            }
             Item::Key(_) | Item::Attempt(..) | Item::Code(..) => continue,
         };
     }

@@ -159,7 +159,7 @@ fn choose_params(
     }
     let used_ids = head.members.iter().map(|(id, _)| id.0);
     let voters = state.membership.voters.iter().chain(state.membership.new_voters.iter().flatten());
-    let used_ids = used_ids.chain(voters.map(|id| id.0)).chain([state.member_last]);
+    let used_ids = used_ids.chain(voters.map(|id| id.0)).chain([state.last_member_id]);
     let highest_id = used_ids.max().unwrap_or(0);
     let member = MemberId(u64::from(incarnation.0).max(highest_id.saturating_add(1)));
     let snapshot_position = Position { index: LogIndex(first_index), ..head.last_applied };
@@ -257,7 +257,7 @@ async fn bootstrap(
         storage::Identity { cluster: authority.trust().cluster(), incarnation, member };
     let members = Members {
         voters: BTreeSet::from([member]),
-        joint: None,
+        new_voters: None,
         peers: BTreeMap::from([(member, Peer { address: address.clone() })]),
     };
     storage::seed(env, &dir.data, storage_identity, (snapshot_position, state_bytes), members)
@@ -279,7 +279,7 @@ async fn bootstrap(
     let service = proposer::Service::start(raft_options, Arc::clone(env), peers).await?;
     let handle = service.handle();
     let restored_command = ClusterCommand::Restored { incarnation, backup_age_ms };
-    let propose_result = handle.propose_once_leader(&Command::Cluster(restored_command)).await;
+    let propose_result = handle.propose_when_leader(&Command::Cluster(restored_command)).await;
     let next_job_id = handle.state().1.jobs.next_id();
     handle.shutdown();
     service.wait().await.map_err(RestoreError::Fatal)?;

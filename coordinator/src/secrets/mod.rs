@@ -23,7 +23,7 @@ use yard_runtime::seal::{SealError, SealingKey, sealing_key_id_of};
 use zeroize::Zeroizing;
 
 /// The file name suffix of key files.
-const SUFFIX: &str = ".key";
+const KEY_FILE_SUFFIX: &str = ".key";
 /// The length of a key as text, including the newline.
 const KEY_LINE_BYTES: usize = 65;
 /// In a lookup, this id selects any available key.
@@ -78,7 +78,7 @@ pub(crate) fn remove_keys(keys_dir: &Path) -> io::Result<()> {
     };
     for entry in entries {
         let path = entry?.path();
-        if path.to_string_lossy().ends_with(SUFFIX) {
+        if path.to_string_lossy().ends_with(KEY_FILE_SUFFIX) {
             std::fs::remove_file(path)?;
         }
     }
@@ -97,7 +97,7 @@ pub(crate) struct SealingKeys {
 impl SealingKeys {
     /// Loads the keys from `directory`.
     pub(crate) fn new(directory: PathBuf) -> SealingKeys {
-        let loaded = Mutex::new(read_all(&directory));
+        let loaded = Mutex::new(read_all_keys(&directory));
         SealingKeys { directory, loaded }
     }
 
@@ -108,10 +108,10 @@ impl SealingKeys {
     }
 }
 
-fn read_all(directory: &Path) -> BTreeMap<u64, Arc<SealingKey>> {
+fn read_all_keys(directory: &Path) -> BTreeMap<u64, Arc<SealingKey>> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
-    let key_paths = paths.filter(|path| path.to_string_lossy().ends_with(SUFFIX));
+    let key_paths = paths.filter(|path| path.to_string_lossy().ends_with(KEY_FILE_SUFFIX));
     let keys = key_paths.filter_map(|path| {
         read_key_file(&path)
             .inspect_err(
@@ -137,7 +137,7 @@ pub(crate) async fn find_local_key(member: &Member, id: u64) -> Option<Arc<Seali
         return Some(key);
     }
     let directory = keys.directory.clone();
-    let read = move || Ok::<_, io::Error>(read_all(&directory));
+    let read = move || Ok::<_, io::Error>(read_all_keys(&directory));
     let keys_on_disk = run_blocking(&*member.env, read).await.ok()?;
     keys.loaded.lock().unwrap_or_else(PoisonError::into_inner).extend(keys_on_disk);
     keys.get(id)
@@ -207,7 +207,7 @@ pub(crate) async fn seal(
 }
 
 /// Decrypts a secret's value. Fetches the key from another coordinator if necessary.
-pub(crate) async fn open(
+pub(crate) async fn unseal(
     member: &Member,
     secret_name: &SecretName,
     secret: &Secret,
@@ -274,7 +274,7 @@ pub fn write_keys(keys_dir: &Path, keys: &[SealingKey]) -> io::Result<()> {
 }
 
 fn key_file_path(keys_dir: &Path, key: &SealingKey) -> PathBuf {
-    keys_dir.join(format!("{:016x}{SUFFIX}", key.id()))
+    keys_dir.join(format!("{:016x}{KEY_FILE_SUFFIX}", key.id()))
 }
 
 /// Fetches a key from another coordinator, and stores it locally.
@@ -294,7 +294,7 @@ async fn request_key_from_peers(
     for (peer_id, peer) in member.raft.peers().iter().filter(|(peer_id, _)| **peer_id != member.id)
     {
         let request = SealingKeyRequest { id, key: None };
-        match member.peers.sealing_key(*peer_id, &peer.address, request).await {
+        match member.peers.fetch_or_send_sealing_key(*peer_id, &peer.address, request).await {
             Ok(SealingKeyResponse { key: Some(key) }) => return Ok(Zeroizing::new(key.text)),
             Ok(SealingKeyResponse { key: None }) => {}
             Err(error) => {

@@ -17,18 +17,18 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The requests to arbiters, and their acknowledgments.
 #[derive(Default)]
-pub(crate) struct ArbiterExchange(Mutex<Pending>);
+pub(crate) struct ArbiterExchange(Mutex<ExchangeState>);
 
 #[derive(Default)]
-struct Pending {
+struct ExchangeState {
     /// For each arbiter, the leases that it must never vouch for again.
     requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The latest acknowledgment of each node, until the failure detector takes it.
-    receipts: BTreeMap<NodeId, TermsAck>,
+    acks: BTreeMap<NodeId, TermsAck>,
 }
 
 impl ArbiterExchange {
-    fn lock(&self) -> MutexGuard<'_, Pending> {
+    fn lock(&self) -> MutexGuard<'_, ExchangeState> {
         // No code panics while it holds the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -36,7 +36,7 @@ impl ArbiterExchange {
     /// Discards the requests and acknowledgments from the last time that this coordinator was the
     /// leader.
     pub(super) fn clear(&self) {
-        *self.lock() = Pending::default();
+        *self.lock() = ExchangeState::default();
     }
 
     /// Replaces the promises that are requested from each arbiter. Returns the arbiters whose
@@ -54,13 +54,13 @@ impl ArbiterExchange {
     }
 
     /// Records a node's confirmation that it has persisted its terms.
-    pub(crate) fn on_receipt(&self, node: NodeId, ack: TermsAck) {
-        self.lock().receipts.insert(node, ack);
+    pub(crate) fn record_ack(&self, node: NodeId, ack: TermsAck) {
+        self.lock().acks.insert(node, ack);
     }
 
     /// Takes the acknowledgments that have arrived since the last call.
-    pub(crate) fn take_receipts(&self) -> BTreeMap<NodeId, TermsAck> {
-        std::mem::take(&mut self.lock().receipts)
+    pub(crate) fn take_acks(&self) -> BTreeMap<NodeId, TermsAck> {
+        std::mem::take(&mut self.lock().acks)
     }
 }
 

@@ -9,7 +9,7 @@ use super::arbiters::SentTerms;
 use super::evacuation::SentEvacuation;
 use super::report_batches::ReportBatcher;
 use super::{ResponseStream, StreamHandle};
-use crate::limits::{NODE_DETAILS_BYTES_MAX, SESSION_IDLE_TIMEOUT_MS};
+use crate::limits::{CONTROL_STREAM_IDLE_TIMEOUT_MS, NODE_DETAILS_BYTES_MAX};
 use crate::member::Member;
 use crate::proposer::ProposeError;
 use futures_util::future::BoxFuture;
@@ -61,8 +61,8 @@ pub(crate) fn serve_control_stream(
         let goodbye = wrap_message(What::Goodbye(Goodbye { leader, reason, removed: false }));
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
-    let control_stream = Session {
-        batches: ReportBatcher::new(node, member.raft.clone()),
+    let control_stream = ControlStream {
+        report_batcher: ReportBatcher::new(node, member.raft.clone()),
         last_received_at: Instant::now(),
         member,
         node,
@@ -70,7 +70,7 @@ pub(crate) fn serve_control_stream(
         handle,
         inbound,
         outbox: VecDeque::new(),
-        agent_boot: None,
+        agent_boot_id: None,
         is_confirmed: false,
         reported_inventory: None,
         reads_packed_gang: false,
@@ -137,7 +137,7 @@ async fn sleep_until_optional(deadline: Option<Instant>) {
 }
 
 /// The state of one control stream.
-struct Session {
+struct ControlStream {
     member: Arc<Member>,
     node: NodeId,
     peer: Arc<Peer>,
@@ -145,7 +145,7 @@ struct Session {
     inbound: Streaming<AgentMessage>,
     outbox: VecDeque<CoordinatorMessage>,
     /// The boot id that the agent has reported; `None` before its hello.
-    agent_boot: Option<BootId>,
+    agent_boot_id: Option<BootId>,
     /// Whether the agent has sent more than its first hello. That proves that the agent is still
     /// connected, and that the hello was not a delayed message.
     is_confirmed: bool,
@@ -177,13 +177,13 @@ struct Session {
     /// The arbiter terms that were sent last; `None` if the agent does not support arbiters.
     sent_terms: Option<SentTerms>,
     sent_evacuation: SentEvacuation,
-    batches: ReportBatcher,
+    report_batcher: ReportBatcher,
     batches_received: u64,
     last_received_at: Instant,
     is_closed: bool,
 }
 
-impl Session {
+impl ControlStream {
     /// The next message to the agent; `None` once the stream is closed.
     async fn next_message(&mut self) -> Option<Result<CoordinatorMessage, Status>> {
         loop {
@@ -210,8 +210,9 @@ impl Session {
 
     /// Waits for one event, and handles it.
     async fn step(&mut self) -> Result<(), CloseReason> {
-        let idle_deadline = self.last_received_at + Duration::from_millis(SESSION_IDLE_TIMEOUT_MS);
-        let has_batch_in_flight = self.batches.has_in_flight();
+        let idle_deadline =
+            self.last_received_at + Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
+        let has_batch_in_flight = self.report_batcher.has_in_flight();
         let update_finished = async {
             match &mut self.inventory_update {
                 Some(proposal) => proposal.await,
@@ -227,7 +228,7 @@ impl Session {
                 Err("this coordinator is no longer the leader, or the agent has a newer \
                      stream".into())
             }
-            result = self.batches.next_committed(), if has_batch_in_flight => {
+            result = self.report_batcher.next_committed(), if has_batch_in_flight => {
                 if let Some(committed_sequence) = result.map_err(|error| error.to_string())? {
                     // Send the desired set first: it shows the agent which checkpoints were
                     // refused.
@@ -258,7 +259,7 @@ impl Session {
                 Ok(())
             }
             () = sleep_until(idle_deadline) => {
-                let idle_timeout = format_duration(SESSION_IDLE_TIMEOUT_MS);
+                let idle_timeout = format_duration(CONTROL_STREAM_IDLE_TIMEOUT_MS);
                 Err(format!("no message was received for {idle_timeout}"))
             }
         }
@@ -280,7 +281,7 @@ impl Session {
         self.is_confirmed = true;
         let (_, state) = self.member.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
-        if self.agent_boot != Some(node.inventory.boot_id) {
+        if self.agent_boot_id != Some(node.inventory.boot_id) {
             self.sync_inventory(&state, node);
             while let Some(proposal) = self.inventory_update.take() {
                 self.on_inventory_updated(proposal.await)?;
@@ -290,13 +291,13 @@ impl Session {
     }
 
     async fn on_message(&mut self, message: AgentMessage) -> Result<(), CloseReason> {
-        if self.agent_boot.is_some() && !self.is_confirmed {
+        if self.agent_boot_id.is_some() && !self.is_confirmed {
             self.confirm().await?;
         }
         match message.what {
             Some(AgentBody::Hello(hello)) => self.on_hello(&hello).await,
             Some(AgentBody::Reports(reports)) => {
-                if self.agent_boot.is_none() {
+                if self.agent_boot_id.is_none() {
                     return Err("the agent sent reports before its hello".into());
                 }
                 // A working stream loses no message, so a missing batch means that it is broken.
@@ -310,7 +311,7 @@ impl Session {
                 self.batches_received = batch_number;
                 let reports = Vec::<Report>::from_payload(&reports.payload);
                 let reports = reports.map_err(|error| error.to_string())?;
-                self.batches.enqueue(reports).await.map_err(|error| error.to_string())
+                self.report_batcher.enqueue(reports).await.map_err(|error| error.to_string())
             }
             Some(AgentBody::Ping(ping)) => {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
@@ -323,7 +324,7 @@ impl Session {
             Some(AgentBody::Receipt(encoded)) => {
                 let ack = TermsAck::from_payload(&encoded.payload);
                 let ack = ack.map_err(|error| error.to_string())?;
-                self.member.sessions.arbiters.on_receipt(self.node, ack);
+                self.member.sessions.arbiters.record_ack(self.node, ack);
                 Ok(())
             }
             Some(AgentBody::Facts(report)) => {
@@ -348,7 +349,7 @@ impl Session {
     }
 
     async fn on_hello(&mut self, hello: &Hello) -> Result<(), CloseReason> {
-        if self.agent_boot.is_none() {
+        if self.agent_boot_id.is_none() {
             // The welcome carries the sequence number of the node's last committed report, by which
             // the agent detects that its disk is out of date. A deposed leader might send a stale
             // number, so confirm leadership.
@@ -365,7 +366,7 @@ impl Session {
         self.member.sessions.set_relay(self.node, relay);
         let (_, state) = self.member.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
-        if self.agent_boot.is_none() {
+        if self.agent_boot_id.is_none() {
             let members = self.member.member_addresses();
             self.sent_membership = Some(state.membership.id);
             if self.lease_ms(&state) < state.lease_ms(node.pool) {
@@ -397,7 +398,7 @@ impl Session {
             self.sent_terms =
                 inventory.has_capability(capability::FENCING).then(SentTerms::default);
         }
-        self.agent_boot = Some(inventory.boot_id);
+        self.agent_boot_id = Some(inventory.boot_id);
         self.reads_packed_gang = hello.reads_packed_gang;
         self.reported_inventory = Some(inventory);
         self.sync_inventory(&state, node);
@@ -433,7 +434,7 @@ impl Session {
         // Do not trust a new boot id on an unconfirmed stream. A reboot ends all attempts of the
         // node, and a first hello may be the delayed message of an agent that has since been
         // replaced.
-        if !self.is_confirmed && self.agent_boot != Some(node.inventory.boot_id) {
+        if !self.is_confirmed && self.agent_boot_id != Some(node.inventory.boot_id) {
             return;
         }
         let inventory = self
@@ -473,7 +474,7 @@ impl Session {
     }
 
     fn on_wake(&mut self) -> Result<(), CloseReason> {
-        if self.agent_boot.is_none() {
+        if self.agent_boot_id.is_none() {
             return Ok(());
         }
         let (_, state) = self.member.raft.state();
@@ -597,7 +598,7 @@ impl Session {
     /// Sends the evacuation request of a managed machine, if it has changed.
     fn send_evacuation(&mut self, state: &State) {
         if let Some(request) =
-            self.agent_boot.and_then(|_| self.sent_evacuation.take_if_changed(state, self.node))
+            self.agent_boot_id.and_then(|_| self.sent_evacuation.take_if_changed(state, self.node))
         {
             self.enqueue(What::Evacuate(request));
         }
@@ -612,14 +613,14 @@ impl Session {
         self.send_evacuation(&state);
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         let fence = Fence { incarnation: state.incarnation, generation: node.generation };
-        if self.agent_boot != Some(node.inventory.boot_id) || fence <= self.highest_fence {
+        if self.agent_boot_id != Some(node.inventory.boot_id) || fence <= self.highest_fence {
             return Ok(());
         }
         let Some(desired) = state.desired_set(self.node) else { return Ok(()) };
         let ids: BTreeSet<AssignmentId> =
             desired.assignments.iter().map(|assignment| assignment.id).collect();
         let new_ids = ids.difference(&self.sent_assignments);
-        let details = new_ids.filter_map(|id| self.detail(&state, *id)).collect();
+        let details = new_ids.filter_map(|id| self.assignment_detail(&state, *id)).collect();
         let parts = desired_set_messages(&desired, details).map_err(|error| error.to_string())?;
         self.outbox.extend(parts.into_iter().map(|part| wrap_message(What::Desired(part))));
         self.sent_assignments = ids;
@@ -628,7 +629,7 @@ impl Session {
     }
 
     /// The data that the agent needs to run an assignment, such as its launch spec.
-    fn detail(&self, state: &State, id: AssignmentId) -> Option<Detail> {
+    fn assignment_detail(&self, state: &State, id: AssignmentId) -> Option<Detail> {
         let now_ms = self.member.env.boot_ms();
         self.member.sessions.details.build_detail(
             state,

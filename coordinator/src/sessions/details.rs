@@ -19,7 +19,7 @@ const LAYOUT_LIFETIME_MS: u64 = 1_000;
 #[derive(Default)]
 pub(super) struct DetailCache {
     /// Keyed by job and revision.
-    job_texts: FifoCache<(JobId, u32), ParsedSpec>,
+    parsed_specs: FifoCache<(JobId, u32), ParsedSpec>,
     /// Keyed by allocation and by the current time divided by [`LAYOUT_LIFETIME_MS`].
     layouts: FifoCache<(AllocationId, u64), GangLayout>,
 }
@@ -37,7 +37,7 @@ impl DetailCache {
     ) -> Option<Detail> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
-        let parsed_spec = self.job_texts.entry((allocation.job, job.revision));
+        let parsed_spec = self.parsed_specs.entry((allocation.job, job.revision));
         let parsed_spec = parsed_spec.get_or_init(|| ParsedSpec::parse(job));
         let layout = if allocation.assignments.len() >= CACHED_GANG_NODES_MIN {
             self.layouts.entry((id.allocation, now_ms / LAYOUT_LIFETIME_MS))

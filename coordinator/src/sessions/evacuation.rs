@@ -21,7 +21,7 @@ impl SentEvacuation {
     pub(super) fn take_if_changed(&mut self, state: &State, id: NodeId) -> Option<Evacuate> {
         let node = state.nodes.get(id)?;
         let machine = state.machine_of(node)?;
-        let has_unsaved_data = machine.unsaved.is_some();
+        let has_unsaved_data = machine.unsaved_data.is_some();
         let evacuation_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
             .then_some(machine.evacuation_number);
         if let Some((sent, computed_at)) = &self.0

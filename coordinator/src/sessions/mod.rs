@@ -240,7 +240,7 @@ impl Sessions {
     }
 
     /// How many streams are open.
-    pub(crate) fn count(&self) -> usize {
+    pub(crate) fn stream_count(&self) -> usize {
         lock(&self.registry).streams.len()
     }
 }

@@ -8,7 +8,7 @@
 
 use super::ResponseStream;
 use crate::limits::{
-    RELAYS_MAX, RELAYS_PER_NODE_MAX, SESSION_IDLE_TIMEOUT_MS, STREAM_QUEUE_LEN_MAX,
+    CONTROL_STREAM_IDLE_TIMEOUT_MS, RELAYS_MAX, RELAYS_PER_NODE_MAX, STREAM_QUEUE_LEN_MAX,
 };
 use crate::member::Member;
 use bytes::Bytes;
@@ -29,7 +29,7 @@ use yard_runtime::tls::Tunnel;
 
 /// A relayed connection is closed after this time without data. Agents and leaders send pings
 /// several times within it.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(SESSION_IDLE_TIMEOUT_MS);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
 /// Bytes that are read at a time.
 const PIECE_BYTES: usize = 16 * 1024;
 

@@ -41,7 +41,7 @@ impl DiskSpace {
     }
 
     /// Whether the log has space for `bytes` more, and for votes afterwards.
-    pub fn log_can_take(&self, bytes: u64) -> bool {
+    pub fn log_has_space_for(&self, bytes: u64) -> bool {
         let Inner { log, reserve, .. } = &*self.0;
         let needed_bytes =
             bytes.saturating_add(log.queued_bytes()).saturating_add(LOG_VOTE_HEADROOM_BYTES);

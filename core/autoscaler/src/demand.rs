@@ -32,7 +32,7 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
         pool,
         offering,
         count,
-        gang: gang_job,
+        gang_job,
         workspace,
     };
     let pause_end_times_ms = state.managed_pools.iter().flat_map(|(_, pool)| {

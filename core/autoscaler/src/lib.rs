@@ -29,7 +29,7 @@ pub struct OrderRequest {
     /// The number of machines.
     pub count: u32,
     /// The job whose gang needs all of the machines. `None` if each is useful alone.
-    pub gang: Option<JobId>,
+    pub gang_job: Option<JobId>,
     /// The workspace that pays for the machines' boot time. `None` if they are ordered for the
     /// pool's minimum or initial size.
     pub workspace: Option<WorkspaceId>,

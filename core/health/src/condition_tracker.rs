@@ -55,7 +55,7 @@ pub struct HealthAssessment {
 struct ConditionDetails {
     reason: String,
     /// Whether only a reboot clears the condition.
-    until_boot: bool,
+    persists_until_reboot: bool,
 }
 
 /// A condition that has appeared or disappeared, but perhaps not for long enough to be reported.
@@ -70,7 +70,7 @@ struct PendingChange {
 #[derive(Clone, Copy, Debug)]
 struct XidEvent {
     /// The index of the device.
-    device: u16,
+    device_index: u16,
     xid: u32,
     at_ms: u64,
 }
@@ -80,7 +80,7 @@ struct XidEvent {
 pub struct ConditionTracker {
     xid_overrides: XidOverrides,
     /// The conditions that stay active until a health check or a reboot clears them.
-    sticky: BTreeMap<ConditionKey, ConditionDetails>,
+    sticky_conditions: BTreeMap<ConditionKey, ConditionDetails>,
     pending_changes: BTreeMap<ConditionKey, PendingChange>,
     /// The XIDs of the last day, oldest first.
     recent_xids: Vec<XidEvent>,
@@ -96,13 +96,13 @@ impl ConditionTracker {
             .map(|condition| {
                 let details = ConditionDetails {
                     reason: condition.reason.clone(),
-                    until_boot: condition.persists_until_reboot,
+                    persists_until_reboot: condition.persists_until_reboot,
                 };
                 ((condition.kind, condition.device_index), details)
             });
         ConditionTracker {
             xid_overrides: overrides,
-            sticky: sticky_conditions.collect(),
+            sticky_conditions: sticky_conditions.collect(),
             ..ConditionTracker::default()
         }
     }
@@ -111,22 +111,24 @@ impl ConditionTracker {
     /// returns its consequences.
     pub fn record_xid(&mut self, device_index: u16, xid: u32, now_ms: u64) -> XidVerdict {
         self.recent_xids.retain(|event| event.at_ms.saturating_add(XID_WINDOW_MS) > now_ms);
-        let is_same_error = |event: &&XidEvent| event.device == device_index && event.xid == xid;
+        let is_same_error =
+            |event: &&XidEvent| event.device_index == device_index && event.xid == xid;
         let earlier_count = self.recent_xids.iter().filter(is_same_error).count();
         let verdict = evaluate_xid(xid, earlier_count, &self.xid_overrides);
         if self.recent_xids.len() >= XID_EVENTS_MAX {
             self.recent_xids.remove(0);
         }
-        self.recent_xids.push(XidEvent { device: device_index, xid, at_ms: now_ms });
+        self.recent_xids.push(XidEvent { device_index, xid, at_ms: now_ms });
         if let Some(kind) = verdict.condition {
-            let reason = format!("XID {xid}: {}", xid_rule(xid, &self.xid_overrides).meaning);
-            let new_details = ConditionDetails { reason, until_boot: verdict.until_boot };
+            let reason = format!("XID {xid}: {}", xid_rule(xid, &self.xid_overrides).description);
+            let new_details =
+                ConditionDetails { reason, persists_until_reboot: verdict.persists_until_reboot };
             let stored_details = self
-                .sticky
+                .sticky_conditions
                 .entry((kind, Some(device_index)))
                 .or_insert_with(|| new_details.clone());
             // A fault that lasts until the next boot replaces one that a health check can clear.
-            if new_details.until_boot && !stored_details.until_boot {
+            if new_details.persists_until_reboot && !stored_details.persists_until_reboot {
                 *stored_details = new_details;
             }
         }
@@ -150,11 +152,11 @@ impl ConditionTracker {
                     && recovery_conditions(reading).is_empty()
             })
         };
-        let count_before = self.sticky.len();
-        self.sticky.retain(|(_, device_index), details| {
-            details.until_boot || !device_index.is_none_or(is_healthy)
+        let count_before = self.sticky_conditions.len();
+        self.sticky_conditions.retain(|(_, device_index), details| {
+            details.persists_until_reboot || !device_index.is_none_or(is_healthy)
         });
-        self.sticky.len() < count_before
+        self.sticky_conditions.len() < count_before
     }
 
     /// Records the results of a poll, and returns the conditions that are now active.
@@ -171,8 +173,10 @@ impl ConditionTracker {
             device_index
                 .is_none_or(|device_index| usize::from(device_index) < observation.devices.len())
         };
-        for (key, details) in
-            self.sticky.iter().filter(|((_, device_index), _)| is_known_device(*device_index))
+        for (key, details) in self
+            .sticky_conditions
+            .iter()
+            .filter(|((_, device_index), _)| is_known_device(*device_index))
         {
             active_conditions.insert(*key, details.clone());
         }
@@ -243,7 +247,8 @@ impl ConditionTracker {
                     previous_condition.map(|condition| condition.reason.clone()).unwrap_or_default()
                 };
                 let reason = detected_reason.cloned().unwrap_or_else(previous_reason);
-                active_conditions.insert(key, ConditionDetails { reason, until_boot: false });
+                active_conditions
+                    .insert(key, ConditionDetails { reason, persists_until_reboot: false });
             }
         }
         active_conditions
@@ -277,7 +282,7 @@ fn condition_to_report(
     previous: Option<&Condition>,
     wall_ms: u64,
 ) -> Condition {
-    let persists_until_reboot = details.until_boot;
+    let persists_until_reboot = details.persists_until_reboot;
     let unchanged_previous = previous.filter(|previous| {
         let has_setup_progressed =
             kind == ConditionKind::Setup && previous.reason != truncated_reason(&details.reason);
@@ -343,8 +348,8 @@ fn device_conditions(
         return vec![(ConditionKind::GpuUnresponsive, reason)];
     }
     let mut conditions = Vec::new();
-    if reading.uncorrected_errors > 0 {
-        let reason = format!("{} uncorrected memory errors", reading.uncorrected_errors);
+    if reading.uncorrected_error_count > 0 {
+        let reason = format!("{} uncorrected memory errors", reading.uncorrected_error_count);
         conditions.push((ConditionKind::GpuMemory, reason));
     }
     conditions.extend(recovery_conditions(reading));
@@ -360,7 +365,7 @@ fn device_conditions(
         let reason = format!("{} MiB in use by no visible process", reading.used_bytes >> 20);
         conditions.push((ConditionKind::GpuDirty, reason));
     }
-    if let Some(link) = reading.narrow_link() {
+    if let Some(link) = reading.degraded_link() {
         let reason = format!("the PCI link uses {} of {} lanes", link.width, link.width_max);
         conditions.push((ConditionKind::GpuSlow, reason));
     } else if !reading.throttle_reason.is_empty() {
@@ -511,7 +516,7 @@ mod tests {
 
     fn reading_with_recovery_action(nvml_action: u64) -> GpuReading {
         GpuReading {
-            recovery: RecoveryAction::from_nvml(nvml_action),
+            recovery_action: RecoveryAction::from_nvml(nvml_action),
             ..GpuReading::healthy("a", GIB)
         }
     }
@@ -580,10 +585,10 @@ mod tests {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
         let mut readings = healthy_readings();
-        readings[0].uncorrected_errors = 1;
+        readings[0].uncorrected_error_count = 1;
         poll(&mut tracker, &mut reported, &readings, None);
         let first_report = reported.clone();
-        readings[0].uncorrected_errors = 2;
+        readings[0].uncorrected_error_count = 2;
         poll(&mut tracker, &mut reported, &readings, None);
         assert_eq!(reported, first_report, "a new error count must not cause a new report");
     }

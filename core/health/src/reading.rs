@@ -45,13 +45,13 @@ pub struct GpuReading {
     /// The GPU's utilization. Also 0 if the driver does not report it.
     pub busy_percent: u32,
     /// The number of uncorrectable memory errors since the driver was loaded.
-    pub uncorrected_errors: u64,
+    pub uncorrected_error_count: u64,
     /// Whether a memory repair is pending: it takes effect only after the GPU is reset.
     pub is_repair_pending: bool,
     /// Whether a memory repair has failed.
     pub has_repair_failed: bool,
     /// The recovery action that the driver recommends.
-    pub recovery: RecoveryAction,
+    pub recovery_action: RecoveryAction,
     /// The GPU's PCI link, if the driver reports it.
     pub link: Option<PciLink>,
     /// Why the GPU is abnormally throttled, as text for users. Empty if it is not.
@@ -75,10 +75,10 @@ impl GpuReading {
             used_bytes: 0,
             is_system_memory: false,
             busy_percent: 0,
-            uncorrected_errors: 0,
+            uncorrected_error_count: 0,
             is_repair_pending: false,
             has_repair_failed: false,
-            recovery: RecoveryAction::None,
+            recovery_action: RecoveryAction::None,
             link: None,
             throttle_reason: String::new(),
             can_list_processes: true,
@@ -100,7 +100,7 @@ impl GpuReading {
     /// The PCI link, if it has fewer lanes than its maximum while the GPU is busy. An idle GPU
     /// drops lanes to save power.
     #[must_use]
-    pub fn narrow_link(&self) -> Option<PciLink> {
+    pub fn degraded_link(&self) -> Option<PciLink> {
         const BUSY_PERCENT_MIN: u32 = 10;
         let is_busy = self.busy_percent >= BUSY_PERCENT_MIN;
         self.link.filter(|link| is_busy && link.width > 0 && link.width < link.width_max)

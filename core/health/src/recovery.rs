@@ -65,7 +65,7 @@ pub fn driver_reported_fault(reading: &GpuReading) -> Option<String> {
     if reading.has_repair_failed {
         return Some("a memory repair failed: replace the GPU".to_string());
     }
-    let action = match reading.recovery {
+    let action = match reading.recovery_action {
         RecoveryAction::None => return None,
         RecoveryAction::DrainAndReset => "a drain, followed by a reset",
         RecoveryAction::Reset => "a reset",

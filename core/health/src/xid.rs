@@ -48,7 +48,7 @@ pub struct XidRule {
     /// Which party the XID is attributed to.
     pub blame: XidBlame,
     /// A description for users.
-    pub meaning: &'static str,
+    pub description: &'static str,
 }
 
 /// The consequences of one XID on one GPU.
@@ -62,7 +62,7 @@ pub struct XidVerdict {
     /// The condition to raise for the GPU.
     pub condition: Option<ConditionKind>,
     /// Whether only a reboot clears the condition.
-    pub until_boot: bool,
+    pub persists_until_reboot: bool,
 }
 
 /// The XID of a memory repair that takes effect at the next reset.
@@ -182,7 +182,7 @@ const DEFAULT_RULES: &[TableRow] = {
 /// The rule for XIDs that are not in the table: the GPU is drained and checked, and no attempt is
 /// killed.
 const UNKNOWN_XID_RULE: XidRule =
-    XidRule { action: XidAction::Drain, blame: XidBlame::Undetermined, meaning: "unknown XID" };
+    XidRule { action: XidAction::Drain, blame: XidBlame::Undetermined, description: "unknown XID" };
 
 /// The actions that the agent's configuration sets for individual XIDs, instead of the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -232,7 +232,7 @@ pub fn xid_rule(xid: u32, overrides: &XidOverrides) -> XidRule {
     let rule = row.map_or(UNKNOWN_XID_RULE, |(_, action, blame, description)| XidRule {
         action: *action,
         blame: *blame,
-        meaning: description,
+        description,
     });
     match overrides.0.get(&xid) {
         None => rule,
@@ -261,7 +261,12 @@ pub fn evaluate_xid(xid: u32, earlier_count: usize, overrides: &XidOverrides) ->
         XidAction::Reset | XidAction::Reboot => (true, Some(ConditionKind::GpuFault)),
     };
     let blames_gpu = is_fatal || rule.blame == XidBlame::Node;
-    XidVerdict { is_fatal, blames_gpu, condition, until_boot: rule.action == XidAction::Reboot }
+    XidVerdict {
+        is_fatal,
+        blames_gpu,
+        condition,
+        persists_until_reboot: rule.action == XidAction::Reboot,
+    }
 }
 
 impl FromStr for XidAction {
@@ -315,10 +320,10 @@ mod tests {
     #[test]
     fn a_gpu_that_fell_off_the_bus_is_fatal_and_needs_a_reboot() {
         let verdict = evaluate_xid(79, 0, &XidOverrides::default());
-        assert!(verdict.is_fatal && verdict.blames_gpu && verdict.until_boot);
+        assert!(verdict.is_fatal && verdict.blames_gpu && verdict.persists_until_reboot);
         assert_eq!(verdict.condition, Some(ConditionKind::GpuFault));
         let verdict = evaluate_xid(119, 0, &XidOverrides::default());
-        assert!(verdict.is_fatal && !verdict.until_boot);
+        assert!(verdict.is_fatal && !verdict.persists_until_reboot);
     }
 
     #[test]
@@ -430,7 +435,7 @@ mod tests {
 
     #[test]
     fn descriptions_match_the_meaning_of_their_xids() {
-        let description = |xid| xid_rule(xid, &XidOverrides::default()).meaning;
+        let description = |xid| xid_rule(xid, &XidOverrides::default()).description;
         for (xid, word) in [
             (136, "training"),
             (155, "taken down"),

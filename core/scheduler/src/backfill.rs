@@ -186,9 +186,9 @@ impl Round<'_> {
                 sooner_nodes.into_iter().filter(is_unheld).take(node_count).collect()
             }
         };
-        let assignments = nodes
-            .into_iter()
-            .filter_map(|candidate| self.held_assignment_from(option, group_index, candidate));
+        let assignments = nodes.into_iter().filter_map(|candidate| {
+            self.choose_open_ended_assignment(option, group_index, candidate)
+        });
         // If the start is known, jobs that finish before it may still run on these nodes.
         let extension = Hold {
             starts_at_ms,
@@ -234,7 +234,7 @@ impl Round<'_> {
 
     /// Chooses the resources to hold on a node where the group fits from `moment` on. The hold's
     /// start time is treated as unknown.
-    pub(crate) fn held_assignment_from(
+    pub(crate) fn choose_open_ended_assignment(
         &self,
         option: &PoolOption<'_>,
         group_index: usize,
@@ -307,7 +307,7 @@ impl Round<'_> {
                 *index < busy_nodes_needed || *moment == Moment::NOW
             });
             let assignments = nodes.filter_map(|(_, candidate)| {
-                self.held_assignment_from(option, group_index, candidate)
+                self.choose_open_ended_assignment(option, group_index, candidate)
             });
             (option, assignments.collect::<Vec<_>>())
         });

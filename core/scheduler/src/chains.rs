@@ -38,8 +38,10 @@ pub(crate) fn build_chains(
     job: &Job,
     chain_lens: impl IntoIterator<Item = u32>,
 ) -> Vec<Vec<TaskRange>> {
-    let mut ranges =
-        job.tasks.queued().map(|(range, status)| (range, status.tries == RetryCounts::default()));
+    let mut ranges = job
+        .tasks
+        .queued()
+        .map(|(range, status)| (range, status.retry_counts == RetryCounts::default()));
     let mut next_range = ranges.next();
     let mut chains = Vec::new();
     for requested_len in chain_lens {

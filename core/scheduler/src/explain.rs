@@ -243,7 +243,7 @@ pub fn explain(
         start_estimate = result
             .start_estimate
             .clone()
-            .map(|estimate| dry_run.estimate_after_min_run(&estimate).unwrap_or(estimate));
+            .map(|estimate| dry_run.estimate_later_preemption(&estimate).unwrap_or(estimate));
         let view_with_chosen_shape = result
             .start_estimate
             .as_ref()
@@ -373,7 +373,7 @@ struct DryRun<'a> {
 
 /// The outcome of the task's turn in a dry run.
 struct DryRunResult {
-    does_start: bool,
+    would_start: bool,
     /// Why the turn left tasks waiting, if it did.
     wait_reason: Option<WaitReason>,
     /// The number of the job's placements in the round.
@@ -410,12 +410,12 @@ impl DryRun<'_> {
             }
             _ => return None,
         };
-        self.starts_in(&changed_view).then_some(suggestion)
+        self.would_start_in(&changed_view).then_some(suggestion)
     }
 
     /// Whether the task would start if the state were `view`.
-    fn starts_in(self, view: &State) -> bool {
-        DryRun { view, ..self }.run().does_start
+    fn would_start_in(self, view: &State) -> bool {
+        DryRun { view, ..self }.run().would_start
     }
 
     fn job(&self) -> &Job {
@@ -426,7 +426,7 @@ impl DryRun<'_> {
 impl DryRunResult {
     /// Whether the task starts, or else its pending reason.
     fn outlook(&self, dry_run: &DryRun<'_>) -> Outlook {
-        if self.does_start {
+        if self.would_start {
             return Outlook::Starts;
         }
         Outlook::Waits(match &self.wait_reason {
@@ -448,9 +448,9 @@ impl DryRunResult {
         let view = dry_run.view;
         if !what_if::could_ever_start(dry_run) {
             PendingReason::Unsatisfiable
-        } else if dry_run.starts_in(&what_if::with_nodes_recovered(view)) {
+        } else if dry_run.would_start_in(&what_if::with_nodes_recovered(view)) {
             PendingReason::NodesInDoubt
-        } else if dry_run.starts_in(&what_if::without_planned_drains(view, dry_run.now_ms)) {
+        } else if dry_run.would_start_in(&what_if::without_planned_drains(view, dry_run.now_ms)) {
             PendingReason::PlannedDrain
         } else if self.held_nodes.is_empty() {
             PendingReason::Resources

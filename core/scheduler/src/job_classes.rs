@@ -153,7 +153,7 @@ impl JobClasses {
             let Timer::Backoff(job_id, _) = timer else { return None };
             view.jobs.get(job_id).is_some_and(is_pending).then_some(job_id)
         });
-        for job_id in view.pending.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
+        for job_id in view.pending_jobs.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
             jobs_by_class
                 .entry(ClassKey::for_job(job_id, &view.jobs[job_id]))
                 .or_default()

@@ -98,7 +98,7 @@ pub fn lint(
         .plan
         .policy_decisions
         .as_ref()
-        .map(|decisions| view.with_alternatives(&decisions.alternatives));
+        .map(|decisions| view.copy_with_switched_shapes(&decisions.alternatives));
     let view = view_with_new_shapes.as_ref().unwrap_or(view);
     let mut linter = Linter::new(view, now_ms, inputs, result);
     if let Some(first_excess_placement) = placements.get(PLAN_PLACEMENTS_MAX) {
@@ -218,7 +218,7 @@ impl<'a> Linter<'a> {
             placements: &result.plan.placements,
             positions: BTreeMap::new(),
             used_nodes: BTreeMap::new(),
-            quotas: view.holdings.clone(),
+            quotas: view.quota_table.clone(),
             jobs_with_holds: Vec::new(),
             active_holds: Vec::new(),
             violations: Vec::new(),
@@ -260,7 +260,7 @@ impl<'a> Linter<'a> {
     }
 
     fn shape(&self, job: &Job) -> &'a TaskShape {
-        self.view.shapes.get(job.request_shape)
+        self.view.request_shapes.get(job.request_shape)
     }
 
     fn demand(&self, shape: &'a TaskShape, group_index: usize, pool: PoolId) -> Demand<'a> {
@@ -400,8 +400,9 @@ impl<'a> Linter<'a> {
         let tasks: Vec<_> = placement.tasks.iter().flat_map(|range| range.indices()).collect();
         let status_of = |task: &TaskIndex| job.tasks.get(*task);
         let is_chain = tasks.len() > 1;
-        let is_first_try =
-            |task| status_of(task).is_some_and(|status| status.tries == RetryCounts::default());
+        let is_first_try = |task| {
+            status_of(task).is_some_and(|status| status.retry_counts == RetryCounts::default())
+        };
         if tasks.is_empty()
             || tasks.len() > chain_len_max(self.view, job, self.inputs) as usize
             || is_chain && !(job.compiled.can_chain() && tasks.iter().all(is_first_try))

@@ -17,9 +17,9 @@ impl Round<'_> {
     pub(crate) fn add_nodes_to_running_attempts(&mut self) {
         let view = self.view;
         // Expandable allocations are those that have spares or can grow.
-        let requests = view.flexible.iter().filter_map(|(allocation_id, ())| {
+        let requests = view.expandable_allocations.iter().filter_map(|(allocation_id, ())| {
             let allocation = &view.allocations[*allocation_id];
-            let node_count = view.extra_nodes_wanted(allocation, self.now_ms) as usize;
+            let node_count = view.usable_extra_node_count(allocation, self.now_ms) as usize;
             let precedence = || Precedence::without_policies(view, allocation.job);
             (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
         });

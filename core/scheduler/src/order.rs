@@ -106,13 +106,13 @@ struct FamilyRemainder {
     /// The first jobs of the remaining classes all have a higher id than this job.
     after_job: JobId,
     /// Classes of this duration or longer get no turn.
-    skipped_from: Option<JobDuration>,
+    skipped_from_duration: Option<JobDuration>,
 }
 
 impl FamilyRemainder {
     fn includes(&self, (job_id, duration): (JobId, JobDuration)) -> bool {
         job_id > self.after_job
-            && self.skipped_from.is_none_or(|limit| !duration.is_at_least(limit))
+            && self.skipped_from_duration.is_none_or(|limit| !duration.is_at_least(limit))
     }
 }
 
@@ -165,7 +165,7 @@ impl<'a> TurnOrder<'a> {
             remainder: None,
             used_promotions: BTreeSet::new(),
             fair_share_usage: BTreeMap::new(),
-            guarantee_usage: guaranteed_keys.map(|key| (key, view.holdings.get(key))).collect(),
+            guarantee_usage: guaranteed_keys.map(|key| (key, view.quota_table.get(key))).collect(),
             next_promotion_at_ms: None,
         };
         let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &view.jobs[id])));
@@ -211,7 +211,7 @@ impl<'a> TurnOrder<'a> {
         heads: &BTreeMap<LanePosition, FamilyHead>,
         now_ms: u64,
     ) {
-        let period_ms = self.view.queues[lane.queue].settings.policy().promotes_after_ms();
+        let period_ms = self.view.queues[lane.queue].settings.policy().effective_aging_ms();
         let Some(period_ms) = period_ms.filter(|_| !mutant!("never_promoted")) else { return };
         let last_promoted_at_ms = self.view.sharing.account(user_account(lane)).promoted_at_ms;
         let view = self.view;
@@ -303,9 +303,10 @@ impl<'a> TurnOrder<'a> {
 
     /// Skips the classes of the last turn's family that have at least this duration.
     pub(crate) fn skip_classes_from(&mut self, duration: JobDuration) {
-        self.remainder = self
-            .remainder
-            .map(|remainder| FamilyRemainder { skipped_from: Some(duration), ..remainder });
+        self.remainder = self.remainder.map(|remainder| FamilyRemainder {
+            skipped_from_duration: Some(duration),
+            ..remainder
+        });
     }
 
     /// The current precedence of a lane's first job; `None` if the lane is empty.
@@ -374,7 +375,7 @@ impl<'a> TurnOrder<'a> {
             self.remainder = has_more_classes.then_some(FamilyRemainder {
                 previous_class: class,
                 after_job: job,
-                skipped_from: None,
+                skipped_from_duration: None,
             });
             let is_for_one_gang =
                 (lane.uses_fair_share || tier == Tier::Guaranteed) && !self.ranking.is_empty();

@@ -101,7 +101,7 @@ pub(crate) struct OverQuota {
 
 impl<'a> PlacementRequest<'a> {
     pub(crate) fn new(view: &'a State, job: &Job, now_ms: u64) -> PlacementRequest<'a> {
-        PlacementRequest::for_shape(view, job, view.shapes.get(job.request_shape), now_ms)
+        PlacementRequest::for_shape(view, job, view.request_shapes.get(job.request_shape), now_ms)
     }
 
     /// The request of a job in one of its task shapes.
@@ -177,7 +177,7 @@ impl<'a> PlacementRequest<'a> {
         let lacking_nodes = view.nodes_lacking_paths(job);
         let node_names =
             lacking_nodes.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
-        let has_missed_path = !view.managed_pools.is_empty() && has_missed_path(job);
+        let has_missed_path = !view.managed_pools.is_empty() && recently_missed_a_path(job);
         PlacementRequest { nodes_lacking_paths: node_names.collect(), has_missed_path, ..self }
     }
 
@@ -285,7 +285,7 @@ impl<'a> PlacementRequest<'a> {
         let machine_resources =
             self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
         let orderable_models = machine_resources
-            .filter(|resources| resources.gpus > 0)
+            .filter(|resources| resources.gpu_count > 0)
             .map(|resources| &*resources.gpu_model);
         let models: BTreeSet<&str> = present_models.chain(orderable_models).collect();
         // `None` comes first for an exclusive job that requests no GPUs, so that it prefers nodes
@@ -383,7 +383,7 @@ impl PoolOptions<'_> {
 
 /// The position of a pool in a queue's capacity order; lower is used first.
 pub(crate) fn capacity_rank(view: &State, order: CapacityOrder, pool: PoolId) -> u8 {
-    match (view.purchase_option_of_pool(pool), order) {
+    match (view.capacity_type_of_pool(pool), order) {
         (Capacity::Spot, CapacityOrder::SpotFirst) => 0,
         (Capacity::Reserved, _) => 1,
         (Capacity::Dedicated, _) => 2,
@@ -392,7 +392,7 @@ pub(crate) fn capacity_rank(view: &State, order: CapacityOrder, pool: PoolId) ->
 }
 
 /// Whether the next task of a job, or a recent attempt of it, did not find a path.
-fn has_missed_path(job: &Job) -> bool {
+fn recently_missed_a_path(job: &Job) -> bool {
     let Some(required_paths) = &job.compiled.required_paths else { return false };
     let next_task_cause = job.tasks.queued().next().and_then(|(_, status)| status.cause);
     let failure_causes =

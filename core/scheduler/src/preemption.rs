@@ -78,7 +78,7 @@ pub(crate) struct PreemptionRights {
 /// The preemptions of one round.
 #[derive(Default)]
 pub(crate) struct RoundPreemptions {
-    pub(crate) decided: Vec<Preemption>,
+    pub(crate) new_preemptions: Vec<Preemption>,
     pub(crate) victims: BTreeSet<AllocationId>,
     /// How many nodes the searches for victims have examined.
     pub(crate) examined_node_count: Cell<usize>,
@@ -202,7 +202,7 @@ impl Round<'_> {
                 .is_some_and(|progress| progress.new_shape_index.is_some());
             let revision = self.view.jobs[job_id].revision + u32::from(switches_shape);
             let choices = assignments.iter().map(to_choice).collect();
-            self.preemptions.decided.push(Preemption {
+            self.preemptions.new_preemptions.push(Preemption {
                 job: job_id,
                 revision,
                 assignments: choices,
@@ -293,7 +293,7 @@ impl Round<'_> {
                 )
             })
             && waiting_profiles.filter(|other| other.workspace != profile.workspace).any(|other| {
-                let other_usage = view.holdings.get(QuotaKey::Workspace(other.workspace));
+                let other_usage = view.quota_table.get(QuotaKey::Workspace(other.workspace));
                 let may_reclaim =
                     view.sharing.entitlement(other.workspace).covers(&other_usage, other.uses_gpus);
                 view.may_preempt(other, may_reclaim, profile, &usage_after)
@@ -367,7 +367,8 @@ impl Round<'_> {
         profile: PreemptionProfile,
         min_usage: &QuotaUsage,
     ) -> bool {
-        let underway_count = self.view.sharing.preemptions.len() + self.preemptions.decided.len();
+        let underway_count =
+            self.view.sharing.preemptions.len() + self.preemptions.new_preemptions.len();
         if !self.view.queues[profile.queue].settings.policy().may_preempt
             || underway_count >= PREEMPTIONS_MAX
         {
@@ -397,7 +398,8 @@ impl Round<'_> {
             .get(&victim_profile.workspace)
             .copied()
             .unwrap_or_default();
-        let workspace_usage = self.view.holdings.get(QuotaKey::Workspace(victim_profile.workspace));
+        let workspace_usage =
+            self.view.quota_table.get(QuotaKey::Workspace(victim_profile.workspace));
         let workspace_usage =
             workspace_usage.minus_resources(&stopping_usage).minus_resources(already_preempted);
         !(rights.exempts_own_workspace && victim_profile.workspace == rights.profile.workspace)

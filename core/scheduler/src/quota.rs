@@ -103,7 +103,7 @@ impl Round<'_> {
     /// Whether a task could start if all other jobs finished, and managed pools grew.
     fn could_start_alone(&self, request: &PlacementRequest<'_>) -> bool {
         let options = request
-            .pool_options(self.view, &self.ledger.kinds, &self.view.holdings.without_usage())
+            .pool_options(self.view, &self.ledger.kinds, &self.view.quota_table.without_usage())
             .allowed;
         options.iter().any(|option| {
             self.could_start_when_empty(request, option)

@@ -128,9 +128,9 @@ impl<'a> Round<'a> {
             cache,
             ledger: Ledger::new(cache, view, now_ms),
             turn_order: TurnOrder::new(&cache.job_classes, view, now_ms, explained_job),
-            quota_used_or_claimed: view.holdings.clone(),
-            quota_used: view.holdings.clone(),
-            quota_projected: view.holdings.clone(),
+            quota_used_or_claimed: view.quota_table.clone(),
+            quota_used: view.quota_table.clone(),
+            quota_projected: view.quota_table.clone(),
             quota_claims: BTreeMap::new(),
             placements: Vec::new(),
             node_additions: Vec::new(),
@@ -190,7 +190,12 @@ impl<'a> Round<'a> {
     /// decided anything.
     fn decision_counts(&self) -> (usize, u32, usize, usize) {
         let hold_count = self.hold_counts_by_queue.values().sum();
-        (self.placements.len(), hold_count, self.preemptions.decided.len(), self.quota_claims.len())
+        (
+            self.placements.len(),
+            hold_count,
+            self.preemptions.new_preemptions.len(),
+            self.quota_claims.len(),
+        )
     }
 
     fn take_promoted_turn(&mut self, turn: Turn) {
@@ -344,7 +349,7 @@ impl<'a> Round<'a> {
 
     pub(crate) fn finish(mut self, is_complete: bool) -> RoundResult {
         self.select_tasks();
-        let preemptions = self.preemptions.decided;
+        let preemptions = self.preemptions.new_preemptions;
         let shape_switches = self.job_progress.iter().filter_map(|(job_id, progress)| {
             let shape_index = progress.new_shape_index?;
             let is_used = !progress.placed_gangs.is_empty()

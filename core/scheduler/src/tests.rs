@@ -80,7 +80,7 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
         drained_gpus: Vec::new(),
         cordon_details: None,
         cordon_count: 0,
-        health_check_requested: 0,
+        requested_health_check: 0,
         is_unhealthy: false,
         is_setup_due: false,
         failure_streak_at_ms: None,
@@ -187,7 +187,7 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         task_duration: None,
         failures: None,
         checkpoints: None,
-        last_eviction: None,
+        last_preemption: None,
         image_pins: None,
         attempt_floor: None,
         search: None,
@@ -201,7 +201,7 @@ fn retried_tasks_are_not_chained() {
     let mut tasks = Tasks::new(TaskRange::between(0, 12), TaskPhase::Queued);
     let first_try_status = *tasks.get(0).unwrap();
     let one_retry = RetryCounts { user: 1, ..RetryCounts::default() };
-    tasks.set(TaskRange::between(4, 6), TaskStatus { tries: one_retry, ..first_try_status });
+    tasks.set(TaskRange::between(4, 6), TaskStatus { retry_counts: one_retry, ..first_try_status });
     let preparing_status =
         TaskStatus { phase: TaskPhase::Preparing(AllocationId(1)), ..first_try_status };
     tasks.set(TaskRange::between(8, 9), preparing_status);

@@ -77,7 +77,7 @@ pub(crate) struct Release {
 pub(crate) fn expected_release_at_ms(job: &Job, allocation: &Allocation) -> u64 {
     let compiled = &job.compiled;
     match (allocation.stop_cause, allocation.checkpoint_wait()) {
-        (Some(_), Some(wait)) => wait.until_ms.saturating_add(compiled.grace_ms),
+        (Some(_), Some(wait)) => wait.expires_at_ms.saturating_add(compiled.grace_ms),
         (Some(_), None) => Moment::SOON.at_ms,
         (None, _) => match allocation.task_started_at_ms.zip(compiled.time_limit_ms) {
             Some((started_at_ms, time_limit_ms)) => started_at_ms

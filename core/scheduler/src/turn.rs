@@ -29,9 +29,9 @@ pub(crate) enum TurnEnd {
 
 /// Counts the tasks of a job that are not being repaired, and have neither a placement nor a hold.
 pub(crate) struct Backlog {
-    queued: u32,
+    queued_count: u32,
     /// Multi-node tasks whose backoff ends soon.
-    retrying: u32,
+    retrying_count: u32,
     /// How many more tasks the array's throttle allows.
     allowed_by_throttle: u32,
 }
@@ -39,12 +39,12 @@ pub(crate) struct Backlog {
 impl Backlog {
     /// How many tasks may be placed now.
     pub(crate) fn startable_count(&self) -> u32 {
-        self.queued.min(self.allowed_by_throttle)
+        self.queued_count.min(self.allowed_by_throttle)
     }
 
     /// How many tasks may get a hold.
     pub(crate) fn waiting_count(&self) -> u32 {
-        self.queued.saturating_add(self.retrying).min(self.allowed_by_throttle)
+        self.queued_count.saturating_add(self.retrying_count).min(self.allowed_by_throttle)
     }
 }
 
@@ -94,7 +94,7 @@ impl<'a> Round<'a> {
             }
         }
         let backlog = self.backlog(job_id);
-        if backlog.queued > 0 {
+        if backlog.queued_count > 0 {
             return TurnEnd::Waiting(WaitReason::Throttle);
         }
         self.hold_for_tasks(job_id, &request, &options.allowed, backlog.waiting_count());
@@ -197,8 +197,9 @@ impl<'a> Round<'a> {
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.filter(|_| !mutant!("throttle_ignored"));
         Backlog {
-            queued: queued_count.saturating_sub(handled_count),
-            retrying: retrying_count.saturating_sub(handled_count.saturating_sub(queued_count)),
+            queued_count: queued_count.saturating_sub(handled_count),
+            retrying_count: retrying_count
+                .saturating_sub(handled_count.saturating_sub(queued_count)),
             allowed_by_throttle: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
         }
     }
@@ -221,7 +222,8 @@ impl<'a> Round<'a> {
         let progress = self.job_progress.get(&job_id);
         let new_shape = progress
             .and_then(|progress| job.compiled.alternatives().nth(progress.new_shape_index?.into()));
-        let mut shape = Cow::Borrowed(new_shape.unwrap_or(view.shapes.get(job.request_shape)));
+        let mut shape =
+            Cow::Borrowed(new_shape.unwrap_or(view.request_shapes.get(job.request_shape)));
         let sizing = job.compiled.sizing();
         if sizing.spares > 0 && view.feature_level >= feature::SHARING {
             let queued_tasks = job.tasks.queued().flat_map(|(range, _)| range.indices());

@@ -27,7 +27,7 @@ pub struct Agent {
     /// persistent state may be stale, and list work that finished long ago.
     is_confirmed: bool,
     /// The sequence number of the last report that was sent on this connection.
-    last_sent: Sequence,
+    last_sent_sequence: Sequence,
     /// When the last requested timer is due. `None` once it has fired.
     timer_at_ms: Option<u64>,
     pub(super) now_ms: u64,
@@ -55,7 +55,14 @@ impl Agent {
         now_ms: u64,
     ) -> Agent {
         let last_sent = persistent.last_sequence;
-        Agent { persistent, lease, is_confirmed: false, last_sent, timer_at_ms: None, now_ms }
+        Agent {
+            persistent,
+            lease,
+            is_confirmed: false,
+            last_sent_sequence: last_sent,
+            timer_at_ms: None,
+            now_ms,
+        }
     }
 
     /// The state that is on disk once the `Persist` or `WriteUnflushed` of the last step is done.
@@ -366,7 +373,7 @@ impl Agent {
     /// Handles a new control stream, whose leader has received reports up to `last_received`.
     fn on_connected(&mut self, last_received: Sequence, effects: &mut Effects) {
         if self.persistent.last_sequence_before_start.is_some()
-            || last_received > self.last_acknowledged()
+            || last_received > self.last_acknowledged_sequence()
         {
             let checkpoints_to_resend = self.checkpoints_up_to(last_received);
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(last_received));
@@ -377,7 +384,7 @@ impl Agent {
             // created while the state was unconfirmed.
             effects.must_flush = true;
         }
-        self.last_sent = self.last_acknowledged();
+        self.last_sent_sequence = self.last_acknowledged_sequence();
         if !self.is_confirmed {
             self.is_confirmed = true;
             let records_awaiting_start =
@@ -389,7 +396,7 @@ impl Agent {
     }
 
     /// The sequence number of the last acknowledged report.
-    fn last_acknowledged(&self) -> Sequence {
+    fn last_acknowledged_sequence(&self) -> Sequence {
         match self.persistent.outbox.front() {
             Some(oldest_report) => Sequence(oldest_report.sequence.0 - 1),
             None => self.persistent.last_sequence,
@@ -399,7 +406,7 @@ impl Agent {
     fn on_acknowledged(&mut self, up_to: Sequence, effects: &mut Effects) {
         // Until a leader has confirmed the state, an acknowledgment refers to reports of an earlier
         // agent process, so it is ignored.
-        if self.is_confirmed && up_to > self.last_acknowledged() {
+        if self.is_confirmed && up_to > self.last_acknowledged_sequence() {
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(up_to));
         }
     }
@@ -409,13 +416,14 @@ impl Agent {
         if !self.is_confirmed {
             return;
         }
-        let window_end =
-            Sequence(self.last_acknowledged().0.saturating_add(UNACKNOWLEDGED_REPORTS_MAX));
-        let last_sent = self.last_sent;
+        let window_end = Sequence(
+            self.last_acknowledged_sequence().0.saturating_add(UNACKNOWLEDGED_REPORTS_MAX),
+        );
+        let last_sent = self.last_sent_sequence;
         let unsent_reports =
             self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
         for report in unsent_reports.take_while(|report| report.sequence <= window_end) {
-            self.last_sent = report.sequence;
+            self.last_sent_sequence = report.sequence;
             actions.push(Action::Send(report.clone()));
         }
     }

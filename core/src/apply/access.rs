@@ -5,7 +5,8 @@
 
 use super::Context;
 use super::validation::{
-    check_capacity, check_max_bytes, check_name, check_plain_name, check_range, duration_between,
+    check_capacity, check_duration_range, check_legacy_name, check_max_bytes, check_name,
+    check_range,
 };
 use crate::command::{AccessCommand, Actor, Grant, Object, Rejection, Reply, Role, TokenScope};
 use crate::detail;
@@ -18,7 +19,7 @@ use yard_common::image::registry_host;
 use yard_common::name::is_user_name;
 
 /// The maximum length of a login that `useradd` allows.
-const PLAIN_LOGIN_BYTES_MAX: usize = 32;
+const LEGACY_LOGIN_BYTES_MAX: usize = 32;
 /// The reason shown for the held jobs of a disabled user. This text is part of the state's hash, so
 /// it must never change.
 const HOLD_REASON_OWNER_DISABLED: &str = "its owner was disabled";
@@ -225,7 +226,8 @@ impl State {
     /// Otherwise their next attempts would receive the workspace's current secrets.
     fn hold_unauthorized_jobs(&mut self, context: &mut Context, owner: PrincipalId) {
         let user = &self.principals[owner];
-        if user.has_role(Role::User, None) || self.holdings.get(QuotaKey::Owner(owner)).jobs == 0 {
+        if user.has_role(Role::User, None) || self.quota_table.get(QuotaKey::Owner(owner)).jobs == 0
+        {
             return;
         }
         let owned_jobs = self.jobs.iter().filter(|(_, job)| job.owner == owner);
@@ -280,7 +282,7 @@ impl State {
         scope: TokenScope,
         lifetime_ms: u64,
     ) -> Result<Reply, Rejection> {
-        duration_between("life_ms", lifetime_ms, 1, limits::TOKEN_LIFETIME_MS_MAX)?;
+        check_duration_range("life_ms", lifetime_ms, 1, limits::TOKEN_LIFETIME_MS_MAX)?;
         self.check_token_scope(scope)?;
         if self.tokens.contains(&id) {
             return Err(Rejection::AlreadyExists(Object::Token(id)));
@@ -520,7 +522,7 @@ fn next_certificate_cutoff_wall_ms(user: &Principal, now_wall_ms: u64) -> u64 {
 /// Checks that a user name is valid at a feature level.
 fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
-        return check_plain_name("name", name);
+        return check_legacy_name("name", name);
     }
     if is_user_name(name) {
         return Ok(());
@@ -535,7 +537,7 @@ fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
 fn check_unix_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(), Rejection> {
     let Some(login) = unix_login else { return Ok(()) };
     if level < feature::NODE_FAULTS {
-        return check_plain_login(login);
+        return check_legacy_login(login);
     }
     let is_valid_first_byte = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
     let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.@+\\".contains(&byte);
@@ -554,13 +556,13 @@ fn check_unix_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(),
 
 /// Checks a login by the rule that applies below the feature level `NODE_FAULTS`:
 /// `[a-z_][a-z0-9_-]{0,31}`, as in `useradd`.
-fn check_plain_login(login: &str) -> Result<(), Rejection> {
+fn check_legacy_login(login: &str) -> Result<(), Rejection> {
     let is_valid_first_byte = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
     let is_valid_byte =
         |byte: u8| is_valid_first_byte(byte) || byte.is_ascii_digit() || byte == b'-';
     let has_valid_bytes =
         login.bytes().next().is_some_and(is_valid_first_byte) && login.bytes().all(is_valid_byte);
-    if !has_valid_bytes || login.len() > PLAIN_LOGIN_BYTES_MAX {
+    if !has_valid_bytes || login.len() > LEGACY_LOGIN_BYTES_MAX {
         let problem = detail::invalid_plain_login();
         return Err(Rejection::invalid("unix", problem));
     }

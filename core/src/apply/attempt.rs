@@ -185,7 +185,7 @@ impl State {
             let retry_counts = reset_after_long_run(
                 level,
                 &self.jobs[job_id].compiled.retry,
-                status.tries,
+                status.retry_counts,
                 runtime_ms,
             );
             // A task may be relocated from nodes that lack a path only a few times in a row. Any
@@ -229,9 +229,13 @@ impl State {
     ) {
         let is_blocked = self.jobs[job_id].is_task_blocked(tasks.first);
         let (phase, retry_counts) = match verdict {
-            RetryVerdict::Finish(TaskOutcome::Succeeded) => (TaskPhase::Succeeded, status.tries),
-            RetryVerdict::Finish(TaskOutcome::Failed) => (TaskPhase::Failed, status.tries),
-            RetryVerdict::Finish(TaskOutcome::Cancelled) => (TaskPhase::Cancelled, status.tries),
+            RetryVerdict::Finish(TaskOutcome::Succeeded) => {
+                (TaskPhase::Succeeded, status.retry_counts)
+            }
+            RetryVerdict::Finish(TaskOutcome::Failed) => (TaskPhase::Failed, status.retry_counts),
+            RetryVerdict::Finish(TaskOutcome::Cancelled) => {
+                (TaskPhase::Cancelled, status.retry_counts)
+            }
             RetryVerdict::Retry { counts: retry_counts, .. } if is_blocked => {
                 (TaskPhase::Blocked, retry_counts)
             }
@@ -245,7 +249,7 @@ impl State {
         if let TaskPhase::Backoff(until_ms) = phase {
             self.timers.set(until_ms, Timer::Backoff(job_id, tasks.first));
         }
-        let new_status = TaskStatus { phase, tries: retry_counts, cause: Some(cause), ..status };
+        let new_status = TaskStatus { phase, retry_counts, cause: Some(cause), ..status };
         self.set_task_status(context, job_id, tasks, new_status);
     }
 
@@ -300,7 +304,7 @@ impl State {
             self.timers.cancel(at_ms, Timer::Stall(id));
         }
         if let Some(wait) = allocation.checkpoint_wait() {
-            self.timers.cancel(wait.until_ms, Timer::Checkpoint(id));
+            self.timers.cancel(wait.expires_at_ms, Timer::Checkpoint(id));
         }
         if let Some(since_ms) = allocation.chain_front_since_ms {
             self.timers.cancel(since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
@@ -317,7 +321,7 @@ impl State {
         if !(mutant!("usage_forgotten") && allocation.stop_cause == Some(ExitCause::NodeLost)) {
             self.record_usage(context, &allocation, &allocation.assignments);
         }
-        self.shapes.release(allocation.request_shape);
+        self.request_shapes.release(allocation.request_shape);
         context.events.push(Event::AllocationReleased(id));
     }
 
@@ -425,7 +429,7 @@ impl State {
     }
 
     /// Ends all attempts after a restore: they belong to an earlier incarnation.
-    pub(super) fn void_all_attempts(&mut self, context: &mut Context) {
+    pub(super) fn abandon_all_attempts(&mut self, context: &mut Context) {
         let nodes: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
         for node in nodes {
             self.abandon_assignments(context, node, |_, _| true);

@@ -65,7 +65,7 @@ impl State {
     /// needs the highest permission; otherwise the reply would reveal whether the token exists.
     fn permission_to_revoke_token(&self, token: TokenId) -> RequiredActor {
         let scope = self.tokens.get(&token).map(|token| token.scope);
-        scope.map_or(RequiredActor::ClusterRole(Role::Admin), RequiredActor::to_create_token)
+        scope.map_or(RequiredActor::ClusterRole(Role::Admin), RequiredActor::for_token_creation)
     }
 
     fn has_permission(&self, actor: Actor, required_actor: RequiredActor) -> bool {

@@ -39,7 +39,7 @@ impl State {
         }) {
             return;
         }
-        self.publish_checkpoint(context, node, job_id, (task, attempt), report);
+        self.store_checkpoint(context, node, job_id, (task, attempt), report);
         self.on_new_checkpoint(context, id, report);
     }
 
@@ -86,12 +86,12 @@ impl State {
         if let Some((job, task_and_attempt)) =
             ended_attempt.filter(|_| mutant!("late_checkpoint_published"))
         {
-            self.publish_checkpoint(context, node, job, task_and_attempt, report);
+            self.store_checkpoint(context, node, job, task_and_attempt, report);
         }
     }
 
     /// Stores a checkpoint as the one from which the task resumes.
-    fn publish_checkpoint(
+    fn store_checkpoint(
         &mut self,
         context: &mut Context,
         node: NodeId,

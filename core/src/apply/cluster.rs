@@ -53,7 +53,7 @@ impl State {
             ClusterCommand::SetVoters { voters, next_voters } => {
                 self.set_membership(context, voters, next_voters.as_ref())
             }
-            ClusterCommand::AddMember(member) => self.promote_to_voter(context, *member),
+            ClusterCommand::AddMember(member) => self.request_voter_promotion(context, *member),
             ClusterCommand::RemoveMember(member) => self.mark_member_leaving(context, *member),
             ClusterCommand::MemberLeft(member) => self.finish_member_removal(context, *member),
             ClusterCommand::RotateArbiters { persisted_set_number } => {
@@ -70,15 +70,15 @@ impl State {
         context: &mut Context,
         persisted_set_number: u64,
     ) -> Result<Reply, Rejection> {
-        if persisted_set_number != self.rolls.number {
+        if persisted_set_number != self.arbiter_sets.number {
             return Err(Rejection::Stale(Object::Cluster));
         }
-        let new_sets = self.rolls.followed_by(self.next_arbiter_set());
-        let old_sets = std::mem::replace(&mut self.rolls, new_sets);
+        let new_sets = self.arbiter_sets.followed_by(self.next_arbiter_set());
+        let old_sets = std::mem::replace(&mut self.arbiter_sets, new_sets);
         if !self.machines.is_empty() {
             // A draining machine can be deleted once its node has left both arbiter sets.
             let former_arbiters =
-                old_sets.previous.iter().filter(|node| !self.rolls.includes(**node));
+                old_sets.previous.iter().filter(|node| !self.arbiter_sets.includes(**node));
             for machine in former_arbiters.filter_map(|node| self.nodes.get(*node)?.machine) {
                 self.emit_changed_if_draining(context, machine);
             }
@@ -135,9 +135,9 @@ impl State {
         // Coordinators that joined belong to the old cluster, and must join again. Their ids are
         // not reused.
         self.members = OrderedMap::default();
-        self.rolls = ArbiterSets::default();
+        self.arbiter_sets = ArbiterSets::default();
         self.deactivate_services(context);
-        self.skip_drain_numbers();
+        self.skip_evacuation_numbers();
         let node_ids: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
         for id in node_ids {
             let node = &mut self.nodes[id];
@@ -150,7 +150,7 @@ impl State {
         if self.feature_level >= feature::OPERATIONS {
             self.skip_attempt_numbers(backup_age_ms);
         }
-        self.void_all_attempts(context);
+        self.abandon_all_attempts(context);
         context.emit_changed(Object::Cluster);
         Ok(Reply::Incarnation(self.incarnation))
     }
@@ -244,10 +244,10 @@ impl State {
     ) -> Result<Reply, Rejection> {
         check_range("voters", voters.len(), 1, VOTERS_MAX)?;
         check_range("joint", next_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
-        let id = MembershipId(context.index);
+        let id = MembershipId(context.log_index);
         self.membership =
             Membership { id, voters: voters.clone(), new_voters: next_voters.cloned() };
-        self.member_last = self.member_last.max(self.highest_voter_id());
+        self.last_member_id = self.last_member_id.max(self.highest_voter_id());
         context.emit_changed(Object::Cluster);
         Ok(Reply::Done)
     }

@@ -6,7 +6,7 @@
 use super::cluster::DEFAULT_NAME;
 use super::image::check_pool_images;
 use super::validation::{
-    check_capacity, check_max_bytes, check_name, check_range, duration_between,
+    check_capacity, check_duration_range, check_max_bytes, check_name, check_range,
 };
 use super::{Context, QUOTED_CHARS_MAX};
 use crate::command::{
@@ -67,7 +67,7 @@ impl State {
         }
         check_capacity(detail::too_many_workspaces, self.workspaces.len(), QUOTA_SCOPES_MAX)?;
         let workspace = Workspace { name: name.into(), job_count: 0, object_count: 0 };
-        Ok(announce_created(context, Object::Workspace(self.workspaces.push(name, workspace))))
+        Ok(emit_created(context, Object::Workspace(self.workspaces.push(name, workspace))))
     }
 
     fn remove_workspace(
@@ -87,7 +87,7 @@ impl State {
         self.workspaces.remove(id, &name);
         self.close_accounts(id);
         self.remove_budgets(BudgetScope::Workspace(id));
-        self.holdings.set_quota(QuotaScope::Workspace(id), None);
+        self.quota_table.set_quota(QuotaScope::Workspace(id), None);
         let users_with_role = self
             .principals
             .iter()
@@ -124,7 +124,7 @@ impl State {
             setup_id: SetupId::default(),
             node_sizes: (self.feature_level >= feature::NODE_FAULTS).then(Vec::new),
         };
-        Ok(announce_created(context, Object::Pool(self.pools.push(name, pool))))
+        Ok(emit_created(context, Object::Pool(self.pools.push(name, pool))))
     }
 
     fn set_pool_settings(
@@ -195,8 +195,8 @@ impl State {
 
     /// The definition of a volume that a pool mounts for all of its jobs.
     fn volume_of(&self, mount: &PoolMount) -> Option<MountSpec> {
-        let id = self.mount_names.get(&(mount.workspace, mount.name.as_str().into()))?;
-        parse_stored_volume(mount.workspace, &self.mounts.get(*id)?.definition)
+        let id = self.volume_names.get(&(mount.workspace, mount.name.as_str().into()))?;
+        parse_stored_volume(mount.workspace, &self.volumes.get(*id)?.definition)
     }
 
     /// Checks that the secret of a pool's volume exists: without it, no job in the pool could
@@ -240,7 +240,7 @@ impl State {
         check_required_mounts(&paths).map_err(|problem| Rejection::invalid("mounts", problem))?;
         let volume_key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
         if let Some(unknown_mount) =
-            mounts.iter().find(|mount| !self.mount_names.contains(&volume_key(mount)))
+            mounts.iter().find(|mount| !self.volume_names.contains(&volume_key(mount)))
         {
             let workspace_name = self.name_in_key(Object::Workspace(unknown_mount.workspace));
             let quoted_name = detail::quote(&unknown_mount.name, QUOTED_CHARS_MAX);
@@ -266,12 +266,12 @@ impl State {
         }
         check_pool_images(settings)?;
         if let Some(fence_ms) = settings.fence_ms.filter(|duration_ms| *duration_ms > 0) {
-            duration_between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
+            check_duration_range("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
         if settings.lease_ms == 0 {
             return Ok(());
         }
-        duration_between("lease_ms", settings.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
+        check_duration_range("lease_ms", settings.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
     }
 
     /// The pools that mount a volume for all of their jobs.
@@ -375,7 +375,7 @@ impl State {
         }
         check_capacity(detail::too_many_queues, self.queues.len(), QUOTA_SCOPES_MAX)?;
         let queue = Queue { name: name.into(), settings: settings.clone(), job_count: 0 };
-        Ok(announce_created(context, Object::Queue(self.queues.push(name, queue))))
+        Ok(emit_created(context, Object::Queue(self.queues.push(name, queue))))
     }
 
     fn set_queue_settings(
@@ -405,8 +405,8 @@ impl State {
             return Err(Rejection::InUse(object, problem));
         }
         self.queues.remove(id, &name);
-        self.holdings.set_quota(QuotaScope::Queue(id), None);
-        self.holdings.set_quota(QuotaScope::EachOwner(id), None);
+        self.quota_table.set_quota(QuotaScope::Queue(id), None);
+        self.quota_table.set_quota(QuotaScope::EachOwner(id), None);
         context.emit_changed(object);
         Ok(Reply::Done)
     }
@@ -418,9 +418,9 @@ impl State {
         let job_priority_max = settings.job_priority_max;
         check_range("job_priority_max", job_priority_max, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
         let time_limit_max_ms = settings.time_limit_max_ms.unwrap_or(DURATION_MS_MAX);
-        duration_between("time_limit_max_ms", time_limit_max_ms, 1, DURATION_MS_MAX)?;
+        check_duration_range("time_limit_max_ms", time_limit_max_ms, 1, DURATION_MS_MAX)?;
         let time_limit_default_ms = settings.time_limit_default_ms.unwrap_or(1);
-        duration_between("time_limit_default_ms", time_limit_default_ms, 1, time_limit_max_ms)?;
+        check_duration_range("time_limit_default_ms", time_limit_default_ms, 1, time_limit_max_ms)?;
         check_range("pools", settings.pools.len(), 0, QUOTA_SCOPES_MAX)?;
         let mut pools = settings.pools.clone();
         pools.sort_unstable();
@@ -447,7 +447,7 @@ impl State {
         if !exists {
             return Err(Rejection::NotFound(object));
         }
-        self.holdings.set_quota(scope, quota);
+        self.quota_table.set_quota(scope, quota);
         context.emit_changed(object);
         self.recall_tasks_over_quota(context, scope);
         Ok(Reply::Done)
@@ -492,16 +492,16 @@ impl State {
         check_name(self.feature_level, "name", name)?;
         check_max_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
         let key = (workspace, Box::from(name));
-        if let Some(existing_id) = self.mount_names.get(&key) {
+        if let Some(existing_id) = self.volume_names.get(&key) {
             return Err(Rejection::AlreadyExists(Object::Volume(*existing_id)));
         }
-        check_capacity(detail::too_many_volumes, self.mounts.len(), DEFINITIONS_MAX)?;
+        check_capacity(detail::too_many_volumes, self.volumes.len(), DEFINITIONS_MAX)?;
         let volume = VolumeRecord { workspace, name: name.into(), definition: definition.into() };
-        let id = self.mounts.push(volume);
-        self.mount_names.insert(key, id);
+        let id = self.volumes.push(volume);
+        self.volume_names.insert(key, id);
         self.workspaces[workspace].object_count += 1;
         self.require_volume_support(context, id);
-        Ok(announce_created(context, Object::Volume(id)))
+        Ok(emit_created(context, Object::Volume(id)))
     }
 
     fn set_volume(
@@ -511,7 +511,7 @@ impl State {
         definition: &str,
     ) -> Result<Reply, Rejection> {
         check_max_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
-        let volume = self.mounts.get(id).ok_or(Rejection::NotFound(Object::Volume(id)))?;
+        let volume = self.volumes.get(id).ok_or(Rejection::NotFound(Object::Volume(id)))?;
         let pools = self.pools_mounting(volume);
         if !pools.is_empty() {
             self.check_volume_secret(
@@ -519,7 +519,7 @@ impl State {
                 parse_stored_volume(volume.workspace, definition),
             )?;
         }
-        self.mounts[id].definition = definition.into();
+        self.volumes[id].definition = definition.into();
         context.emit_changed(Object::Volume(id));
         self.require_volume_support(context, id);
         for pool in pools {
@@ -530,13 +530,13 @@ impl State {
 
     fn remove_volume(&mut self, context: &mut Context, id: MountId) -> Result<Reply, Rejection> {
         let object = Object::Volume(id);
-        let volume = self.mounts.get(id).ok_or(Rejection::NotFound(object))?;
+        let volume = self.volumes.get(id).ok_or(Rejection::NotFound(object))?;
         if let Some(pool) = self.pools_mounting(volume).first() {
             let pool_name = self.name_in_key(Object::Pool(*pool));
             return Err(Rejection::InUse(object, detail::volume_used_by_pool(pool_name)));
         }
-        let volume = self.mounts.remove(id).ok_or(Rejection::NotFound(object))?;
-        self.mount_names.remove(&(volume.workspace, volume.name));
+        let volume = self.volumes.remove(id).ok_or(Rejection::NotFound(object))?;
+        self.volume_names.remove(&(volume.workspace, volume.name));
         self.workspaces[volume.workspace].object_count -= 1;
         context.emit_changed(Object::Volume(id));
         Ok(Reply::Done)
@@ -544,7 +544,7 @@ impl State {
 }
 
 /// Notifies watchers of a new object, and returns the reply that names it.
-fn announce_created(context: &mut Context, object: Object) -> Reply {
+fn emit_created(context: &mut Context, object: Object) -> Reply {
     context.emit_changed(object);
     Reply::Created(object)
 }

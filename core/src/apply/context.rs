@@ -8,7 +8,7 @@ use yard_common::limits::DURATION_MS_MAX;
 /// The context of one command while it is applied.
 pub(crate) struct Context {
     /// The command's position in the log.
-    pub(crate) index: LogIndex,
+    pub(crate) log_index: LogIndex,
     /// The actor that issued the command.
     pub(crate) actor: Actor,
     /// The leader that proposed the command.
@@ -33,7 +33,7 @@ impl Context {
     /// Creates the context of a command that is about to be applied.
     pub(crate) fn new(log_index: LogIndex, envelope: &Envelope) -> Context {
         Context {
-            index: log_index,
+            log_index,
             actor: envelope.actor,
             leader: envelope.leader,
             request_id: envelope.request_id,

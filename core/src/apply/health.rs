@@ -82,7 +82,7 @@ impl State {
 
     fn request_health_check(&mut self, context: &mut Context, id: NodeId) {
         let node = &mut self.nodes[id];
-        node.health_check_requested = node.health_check_requested.saturating_add(1);
+        node.requested_health_check = node.requested_health_check.saturating_add(1);
         context.bump_generation(id, node);
         context.emit_changed(Object::Node(id));
     }
@@ -118,13 +118,13 @@ impl State {
         // A check counts only if it is the latest one requested, was due, and has just completed.
         let is_due = cordon.check_at_ms <= context.now_ms;
         let has_just_completed = node.inventory.completed_health_check
-            == node.health_check_requested
+            == node.requested_health_check
             && node.inventory.completed_health_check != previous_check_number;
         if !is_due || !has_just_completed {
             return;
         }
         if node.is_unhealthy {
-            self.set_cordon_timer(context, id);
+            self.schedule_cordon_health_check(context, id);
         } else {
             self.lift_cordon(id);
             context.emit_changed(Object::Node(id));
@@ -144,7 +144,7 @@ impl State {
 
     /// Schedules the next health check of a cordoned node. The delay doubles with each repeated
     /// cordon.
-    pub(super) fn set_cordon_timer(&mut self, context: &Context, id: NodeId) {
+    pub(super) fn schedule_cordon_health_check(&mut self, context: &Context, id: NodeId) {
         let node = &mut self.nodes[id];
         let doublings = node.cordon_count.saturating_sub(1).min(CORDON_DOUBLINGS_MAX);
         let check_at_ms = context.now_plus_ms(CORDON_DURATION_MS << doublings);

@@ -5,7 +5,7 @@ use crate::command::{Object, PoolConfig, Rejection, Reply};
 use crate::detail;
 use crate::state::State;
 use yard_common::id::{AllocationId, NodeId};
-use yard_common::image::{Digest, HOST, Reference};
+use yard_common::image::{Digest, NO_IMAGE, Reference};
 use yard_common::limits::IMAGES_PRELOADED_MAX;
 
 impl State {
@@ -36,7 +36,7 @@ pub(super) fn check_pool_images(settings: &PoolConfig) -> Result<(), Rejection> 
     let check_image = |field: &'static str, text: &str| {
         let quoted_text = || detail::quote(text, QUOTED_CHARS_MAX);
         let problem = match text.parse::<Reference>() {
-            _ if text == HOST => detail::image_is_host(quoted_text()),
+            _ if text == NO_IMAGE => detail::image_is_host(quoted_text()),
             Err(error) => detail::invalid_image(quoted_text(), &error.key, error.to_string()),
             Ok(Reference::File(_)) if field == "preload" => detail::preload_of_file(quoted_text()),
             Ok(Reference::File(file)) if !file.path.starts_with('/') => {

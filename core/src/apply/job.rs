@@ -39,7 +39,7 @@ impl State {
             JobCommand::Release(job) => self.release_job(context, *job),
             JobCommand::Suspend { job, reason } => self.suspend_job(context, *job, reason),
             JobCommand::Resume(job) => self.resume_job(context, *job),
-            JobCommand::Interact { job, task, .. } => self.admit_exec_session(*job, *task),
+            JobCommand::Interact { job, task, .. } => self.check_interaction(*job, *task),
             JobCommand::AdvanceSearch { job, revision, trial_parameters } => {
                 self.advance_search(context, *job, *revision, trial_parameters)
             }
@@ -79,7 +79,7 @@ impl State {
         if adjustment.running_max.is_some() && job.compiled.array.is_none() {
             return Err(Rejection::invalid("array.max_running", detail::not_an_array()));
         }
-        self.pending.remove(&pending_key);
+        self.pending_jobs.remove(&pending_key);
         let job = &mut self.jobs[id];
         job.revision += 1;
         let compiled = job.compiled.make_mut();
@@ -118,7 +118,7 @@ impl State {
             .collect();
         running_allocations.dedup();
         for allocation in running_allocations {
-            self.shift_time_limit(allocation, old_limit_ms, limit_ms);
+            self.move_time_limit_deadline(allocation, old_limit_ms, limit_ms);
             if self.feature_level >= feature::NODE_FAULTS {
                 // The nodes also enforce the limit, so they need the new one.
                 self.bump_generations(context, allocation);
@@ -211,7 +211,7 @@ impl State {
     /// Checks that a user may exec into a task, forward a port to it or request a checkpoint from
     /// it. The agent decides which attempt that applies to, and whether that attempt is running
     /// yet.
-    fn admit_exec_session(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
+    fn check_interaction(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
         if !tasks.contains(task) {
@@ -227,7 +227,7 @@ impl State {
         let leader = LeaderId { term: 0, member: MemberId(0) };
         let stamp = Stamp { cluster_ms: self.now_ms(), ..Stamp::default() };
         let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
-        let mut context = Context::new(self.applied, &envelope);
+        let mut context = Context::new(self.applied_index, &envelope);
         copy.jobs[id].blockers.hold_reason = None;
         copy.jobs[id].blockers.suspend_reason = None;
         let range = copy.jobs[id].tasks.range();

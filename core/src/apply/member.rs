@@ -44,7 +44,7 @@ impl State {
         // The founding coordinator has no record, so count one more. Agents reject a list of more
         // than `MEMBERS_MAX` coordinators.
         check_capacity(detail::too_many_members, self.members.len() + 1, MEMBERS_MAX)?;
-        let last_id = self.member_last.max(self.highest_voter_id());
+        let last_id = self.last_member_id.max(self.highest_voter_id());
         let id = last_id
             .checked_add(1)
             .map(MemberId)
@@ -57,7 +57,7 @@ impl State {
             key_sha256: *key_sha256,
             expires_at_ms: token_expires_at_ms,
         };
-        self.member_last = id.0;
+        self.last_member_id = id.0;
         let address = address.into();
         let member = Member {
             address,
@@ -112,11 +112,11 @@ impl State {
     #[must_use]
     pub fn has_left(&self, id: MemberId) -> bool {
         let is_known = self.members.contains(&id) || self.membership.is_voter(id);
-        id.0 <= self.member_last && !is_known
+        id.0 <= self.last_member_id && !is_known
     }
 
     /// Requests that a coordinator becomes a voter. The leader then changes the Raft membership.
-    pub(super) fn promote_to_voter(
+    pub(super) fn request_voter_promotion(
         &mut self,
         context: &mut Context,
         id: MemberId,

@@ -31,9 +31,9 @@ impl State {
         let node = node_with_exit(self.allocations.get(allocation_id)?, cause)?;
         let login = self.principals.get(job.owner).and_then(|owner| owner.unix_login.clone());
         let path_index = self.find_or_insert_missing_path(&path, login, context.now_ms);
-        let is_new_node = !self.missing[path_index].has_status(node);
+        let is_new_node = !self.missing_paths[path_index].has_status(node);
         let is_check_renumbered =
-            self.missing[path_index].record_job_miss(node, context.now_ms, context.wall_ms);
+            self.missing_paths[path_index].record_job_miss(node, context.now_ms, context.wall_ms);
         if is_check_renumbered {
             self.resend_path_check(context, path_index);
         }
@@ -41,17 +41,17 @@ impl State {
         // Ask further nodes whenever a new node is blamed: it may turn out that most nodes lack the
         // path.
         let is_node_fault =
-            self.missing_path_verdict(path_index, job_id, context.now_ms) == PathBlame::Node;
+            self.missing_path_blame(path_index, job_id, context.now_ms) == PathBlame::Node;
         if is_new_node && is_node_fault
-            || self.count_asked_nodes(path_index, job_id, node) < MISSING_PATH_CHECK_NODES
+            || self.count_checking_nodes(path_index, job_id, node) < MISSING_PATH_CHECK_NODES
         {
             self.request_path_checks(context, job_id, node, path_index);
         }
-        match self.missing_path_verdict(path_index, job_id, context.now_ms) {
+        match self.missing_path_blame(path_index, job_id, context.now_ms) {
             PathBlame::Node => Some(Relocation::Now),
             PathBlame::Job => None,
             PathBlame::Undecided => {
-                let waiting_tasks = &mut self.missing[path_index].waiting_tasks;
+                let waiting_tasks = &mut self.missing_paths[path_index].waiting_tasks;
                 if waiting_tasks.len() < MISSING_PATH_WAITERS_MAX {
                     waiting_tasks.push((job_id, tasks));
                 }
@@ -61,14 +61,19 @@ impl State {
     }
 
     /// Whether the node or the job is at fault for a missing path.
-    fn missing_path_verdict(&self, path_index: usize, job_id: JobId, now_ms: u64) -> PathBlame {
-        self.blame_for_missing_path(&self.missing[path_index], &self.jobs[job_id], now_ms)
+    fn missing_path_blame(&self, path_index: usize, job_id: JobId, now_ms: u64) -> PathBlame {
+        self.blame_for_missing_path(&self.missing_paths[path_index], &self.jobs[job_id], now_ms)
     }
 
     /// How many other nodes that the job could use were asked to check the path.
-    fn count_asked_nodes(&self, path_index: usize, job_id: JobId, failing_node: NodeId) -> usize {
+    fn count_checking_nodes(
+        &self,
+        path_index: usize,
+        job_id: JobId,
+        failing_node: NodeId,
+    ) -> usize {
         let checking_nodes =
-            self.missing[path_index].node_statuses.iter().map(|(node_id, _)| *node_id);
+            self.missing_paths[path_index].node_statuses.iter().map(|(node_id, _)| *node_id);
         checking_nodes
             .filter(|node_id| {
                 *node_id != failing_node && self.job_allows_node(&self.jobs[job_id], *node_id)
@@ -90,7 +95,7 @@ impl State {
         let candidates = later_nodes.chain(earlier_nodes).filter(|(node_id, candidate)| {
             candidate.state == NodeState::Up
                 && !candidate.is_in_maintenance(context.now_ms)
-                && !self.missing[path_index].has_status(*node_id)
+                && !self.missing_paths[path_index].has_status(*node_id)
                 && self.job_allows_node(&self.jobs[job_id], *node_id)
         });
         let nodes_to_ask: Vec<NodeId> =
@@ -98,9 +103,9 @@ impl State {
         if nodes_to_ask.is_empty() {
             return;
         }
-        self.missing[path_index].check_requested_at_ms = context.now_ms;
+        self.missing_paths[path_index].check_requested_at_ms = context.now_ms;
         for node_id in nodes_to_ask {
-            self.missing[path_index].set_status(node_id, PathStatus::CheckPending);
+            self.missing_paths[path_index].set_status(node_id, PathStatus::CheckPending);
             self.bump_generation(context, node_id);
         }
         // The failing node also checks, so that the cluster learns when the path appears there.
@@ -110,7 +115,7 @@ impl State {
     /// Sends new desired sets to the nodes that check a path, after the check has changed.
     fn resend_path_check(&mut self, context: &mut Context, path_index: usize) {
         let nodes: Vec<NodeId> =
-            self.missing[path_index].node_statuses.iter().map(|(id, _)| *id).collect();
+            self.missing_paths[path_index].node_statuses.iter().map(|(id, _)| *id).collect();
         for id in nodes {
             self.bump_generation(context, id);
         }
@@ -118,11 +123,11 @@ impl State {
 
     /// Records the results of the path checks that a node has reported.
     pub(super) fn record_path_results(&mut self, context: &mut Context, id: NodeId) {
-        if self.missing.is_empty() {
+        if self.missing_paths.is_empty() {
             return;
         }
         let inventory = self.nodes[id].inventory.clone();
-        for record in self.missing.iter_mut().filter(|record| record.has_status(id)) {
+        for record in self.missing_paths.iter_mut().filter(|record| record.has_status(id)) {
             let check_result =
                 inventory.path_results.iter().flatten().find(|result| result.check == record.check);
             match check_result.map(|result| &result.absent_path) {
@@ -139,7 +144,7 @@ impl State {
 
     /// Drops the path check results of a removed node.
     pub(super) fn forget_path_results(&mut self, context: &mut Context, id: NodeId) {
-        self.missing
+        self.missing_paths
             .iter_mut()
             .for_each(|record| record.node_statuses.retain(|(node, _)| *node != id));
         self.review_missing_paths(context);
@@ -147,16 +152,16 @@ impl State {
 
     /// Resolves the waiting tasks whose blame is now decided, and drops obsolete records.
     fn review_missing_paths(&mut self, context: &mut Context) {
-        for path_index in 0..self.missing.len() {
-            let waiting_tasks = std::mem::take(&mut self.missing[path_index].waiting_tasks);
+        for path_index in 0..self.missing_paths.len() {
+            let waiting_tasks = std::mem::take(&mut self.missing_paths[path_index].waiting_tasks);
             for (job_id, tasks) in waiting_tasks {
                 if self.jobs.get(job_id).is_none() {
                     continue;
                 }
-                let blame = self.missing_path_verdict(path_index, job_id, context.now_ms);
+                let blame = self.missing_path_blame(path_index, job_id, context.now_ms);
                 match blame {
                     PathBlame::Undecided => {
-                        self.missing[path_index].waiting_tasks.push((job_id, tasks))
+                        self.missing_paths[path_index].waiting_tasks.push((job_id, tasks))
                     }
                     PathBlame::Node | PathBlame::Job => {
                         let is_node_fault = blame == PathBlame::Node;
@@ -178,7 +183,7 @@ impl State {
 
     /// Sets the timer for the next expiry of a missing path's record.
     fn set_missing_path_timer(&mut self, now_ms: u64) {
-        let expiry_times_ms = self.missing.iter().flat_map(|record| {
+        let expiry_times_ms = self.missing_paths.iter().flat_map(|record| {
             [MISSING_PATH_RETENTION_MS, PARTLY_MISSING_PATH_RETENTION_MS]
                 .map(|retention_ms| record.missed_at_ms.saturating_add(retention_ms))
         });
@@ -212,7 +217,8 @@ impl State {
                 self.set_task_status(context, job_id, subrange, new_status);
                 continue;
             }
-            let counts_without_relocations = RetryCounts { relocations: None, ..status.tries };
+            let counts_without_relocations =
+                RetryCounts { relocations: None, ..status.retry_counts };
             let policy = &self.jobs[job_id].compiled.retry;
             let verdict = decide(self.feature_level, cause, policy, counts_without_relocations);
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);

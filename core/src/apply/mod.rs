@@ -39,7 +39,7 @@ mod task;
 mod timer;
 mod user_quota;
 mod validation;
-mod volume_needs;
+mod volume_capabilities;
 
 pub(crate) use context::Context;
 
@@ -64,13 +64,13 @@ impl State {
     /// If the index decreases, or if the command breaks an invariant of the state. The state is
     /// then unusable; see [`State::apply_or_refuse`].
     pub fn apply(&mut self, index: LogIndex, envelope: &Envelope, command: &Command) -> Applied {
-        assert!(index >= self.applied, "index {index} applied after {}", self.applied);
-        self.applied = index;
+        assert!(index >= self.applied_index, "index {index} applied after {}", self.applied_index);
+        self.applied_index = index;
         let mut context = Context::new(index, envelope);
         let reply = self.admit_command(&mut context, command).and_then(|()| {
             let previous_stamp = self.clock;
             context.now_ms = self.advance_clock(envelope);
-            self.follow_wall_clock(&context, previous_stamp);
+            self.realign_wall_clock_timers(&context, previous_stamp);
             let reply = self.run_deduplicated(&mut context, envelope, command);
             self.process_consequences(&mut context);
             reply
@@ -180,7 +180,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let command_preconditions = preconditions(command);
         self.authorize(context.actor, command_preconditions.required_actor)?;
-        let required_level = command_preconditions.level;
+        let required_level = command_preconditions.required_level;
         let current_level = self.feature_level;
         if required_level > current_level {
             // The proposer should have checked the level. This check protects only coordinators
@@ -227,7 +227,7 @@ fn with_audit_record(
     reply: Result<Reply, Rejection>,
 ) -> Applied {
     let audit = Audit {
-        index: context.index,
+        index: context.log_index,
         actor: envelope.actor,
         request_id: envelope.request_id,
         wall_ms: envelope.stamp.wall_ms,

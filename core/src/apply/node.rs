@@ -156,7 +156,7 @@ impl State {
             drained_gpus: Vec::new(),
             cordon_details: None,
             cordon_count: 0,
-            health_check_requested: 0,
+            requested_health_check: 0,
             is_unhealthy,
             is_setup_due,
             failure_streak_at_ms: None,
@@ -254,7 +254,7 @@ impl State {
             smallest_node = Some(SmallestNode::including_node(
                 smallest_node,
                 &shape.amounts,
-                shape.gpus.into(),
+                shape.gpu_count.into(),
             ));
             NodeSize::add_node(&mut sizes, &shape.amounts, &shape.devices());
         }
@@ -264,7 +264,7 @@ impl State {
     }
 
     /// Returns the node, or rejects a command that refers to a superseded lease.
-    fn check_lease(&self, id: NodeId, lease: LeaseId) -> Result<&Node, Rejection> {
+    fn node_with_lease(&self, id: NodeId, lease: LeaseId) -> Result<&Node, Rejection> {
         let node = self.node(id)?;
         if node.lease == lease { Ok(node) } else { Err(Rejection::Stale(Object::Node(id))) }
     }
@@ -277,7 +277,7 @@ impl State {
         id: NodeId,
         lease: LeaseId,
     ) -> Result<(), Rejection> {
-        if self.check_lease(id, lease)?.is_in_maintenance(context.now_ms) {
+        if self.node_with_lease(id, lease)?.is_in_maintenance(context.now_ms) {
             let problem = detail::in_maintenance();
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
@@ -307,7 +307,7 @@ impl State {
         let id = loss.node;
         // Refuse until the maintenance window ends, even if the agent is back: ranks that were
         // running when the agent stopped rely on the whole window.
-        if self.check_lease(id, loss.lease)?.maintenance_until_ms > context.now_ms {
+        if self.node_with_lease(id, loss.lease)?.maintenance_until_ms > context.now_ms {
             let problem = detail::maintenance_not_over();
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
@@ -621,7 +621,7 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
         return Err(Rejection::invalid("capabilities", problem));
     }
     if let Some(unsaved_data) =
-        inventory.evacuation.as_ref().and_then(|evacuation| evacuation.unsaved.as_ref())
+        inventory.evacuation.as_ref().and_then(|evacuation| evacuation.unsaved_data.as_ref())
     {
         check_range("evacuation.jobs", unsaved_data.jobs.len(), 0, limits::UNSAVED_JOBS_MAX)?;
         check_max_bytes(

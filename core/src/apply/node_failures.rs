@@ -214,7 +214,7 @@ impl State {
             cordon.reason_key = reason.into();
             cordon.duplicate_addresses = Some(addresses);
         }
-        self.set_cordon_timer(context, id);
+        self.schedule_cordon_health_check(context, id);
     }
 
     /// Whether a problem affects so many other nodes that the node `id` is not its cause.
@@ -288,7 +288,7 @@ impl State {
             check_at_ms: 0,
             duplicate_addresses: None,
         });
-        self.set_cordon_timer(context, id);
+        self.schedule_cordon_health_check(context, id);
         context.emit_changed(Object::Node(id));
         self.recall_node_tasks(context, id);
     }

@@ -31,7 +31,7 @@ struct CheckedPlacement {
     /// The resources that count toward quotas, excluding the spares.
     quota_usage: QuotaUsage,
     /// Set if the attempt follows a repair.
-    repaired: Option<Box<RepairOutcome>>,
+    repair_outcome: Option<Box<RepairOutcome>>,
 }
 
 impl State {
@@ -67,7 +67,7 @@ impl State {
         let allowed_preemptions = plan
             .preemptions()
             .iter()
-            .filter(|preemption| self.check_preemption(context.now_ms, preemption));
+            .filter(|preemption| self.is_preemption_allowed(context.now_ms, preemption));
         let allowed_preemptions: Vec<_> = allowed_preemptions.collect();
         let placement_results: Vec<_> = plan
             .placements
@@ -77,7 +77,7 @@ impl State {
         for job in decisions.iter().flat_map(|decisions| &decisions.promoted_jobs) {
             let mut results = plan.placements.iter().zip(&placement_results);
             if results.any(|(placement, result)| placement.job == *job && result.is_ok()) {
-                self.record_promotion(*job);
+                self.record_aging_promotion(*job);
             }
         }
         for preemption in allowed_preemptions {
@@ -87,7 +87,7 @@ impl State {
             // Nodes that no longer fit are skipped; the next round tries again.
             let _ = self.add_nodes(context, addition);
         }
-        self.reservations = Default::default();
+        self.resource_promises = Default::default();
         for promise in &plan.promises {
             self.record_promise(promise);
         }
@@ -101,7 +101,7 @@ impl State {
         let status = job.and_then(|job| job.tasks.get(promise.task));
         let is_queued = status.is_some_and(|status| status.phase == TaskPhase::Queued);
         if is_queued && promise.nodes.iter().all(|node| self.nodes.get(*node).is_some()) {
-            self.reservations.insert((promise.job, promise.task), promise.clone());
+            self.resource_promises.insert((promise.job, promise.task), promise.clone());
         }
     }
 
@@ -111,7 +111,7 @@ impl State {
         context: &mut Context,
         placement: &Placement,
     ) -> Result<AllocationId, Rejection> {
-        let checked_placement = self.check_placement(context.now_ms, placement)?;
+        let checked_placement = self.checked_placement(context.now_ms, placement)?;
         let id = self.allocations.next_id();
         let job = &self.jobs[placement.job];
         let quota_subjects = State::quota_subjects(job);
@@ -132,7 +132,7 @@ impl State {
         }
         self.charge_resources(&quota_subjects, &checked_placement.quota_usage);
         self.consume_preemption_hold(placement);
-        self.shapes.add_reference(request_shape);
+        self.request_shapes.add_reference(request_shape);
         self.jobs[placement.job].allocation_count += 1;
         self.grant_allocation(context, id, placement.job, &checked_placement.chain);
         // A single-node attempt has no peers to wait for: it starts as soon as it is prepared.
@@ -167,7 +167,7 @@ impl State {
             may_grow_until_ms: None,
             checkpoint_at_ms: None,
             gpus_idle_since_ms: None,
-            repair_outcome: checked_placement.repaired,
+            repair_outcome: checked_placement.repair_outcome,
         });
         self.init_spares(context, id, &checked_placement.spares);
         self.start_chain_task_timer(context.now_ms, id);
@@ -200,7 +200,7 @@ impl State {
     }
 
     /// Checks a placement against the current state.
-    fn check_placement(
+    fn checked_placement(
         &self,
         now_ms: u64,
         placement: &Placement,
@@ -211,7 +211,7 @@ impl State {
         if is_blocked || !self.queues[job.queue].settings.starts_tasks {
             return Err(Rejection::DoesNotFit(detail::job_not_startable()));
         }
-        let shape = self.shapes.get(job.request_shape);
+        let shape = self.request_shapes.get(job.request_shape);
         let chain = checked_chain(job, &placement.tasks)?;
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         let is_throttled =
@@ -243,8 +243,8 @@ impl State {
         }
         let repair_outcome = repair
             .filter(|_| has_sharing_level)
-            .map(|repair| repair.record_for_attempt(&assignments).into());
-        Ok(CheckedPlacement { chain, assignments, spares, quota_usage, repaired: repair_outcome })
+            .map(|repair| repair.outcome_for_attempt(&assignments).into());
+        Ok(CheckedPlacement { chain, assignments, spares, quota_usage, repair_outcome })
     }
 
     /// The quota usage of these assignments and `task_count` tasks. Fails if it would exceed one of
@@ -266,14 +266,15 @@ impl State {
             tasks: task_count,
             ..QuotaUsage::default()
         };
-        if let Some(excess) = self.holdings.first_excess(&State::quota_subjects(job), &quota_usage)
+        if let Some(excess) =
+            self.quota_table.first_excess(&State::quota_subjects(job), &quota_usage)
         {
             return Err(Rejection::LimitReached {
                 detail: detail::resource_quota(excess.resource),
                 limit: excess.limit,
             });
         }
-        if !self.holdings.can_add(&State::quota_subjects(job), &quota_usage) {
+        if !self.quota_table.can_add(&State::quota_subjects(job), &quota_usage) {
             let problem = detail::usage_overflow();
             return Err(Rejection::LimitReached { detail: problem, limit: u64::MAX });
         }

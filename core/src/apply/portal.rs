@@ -32,7 +32,7 @@ impl State {
                 self.link_subject(context, *id, subject, *role_source)
             }
             PortalCommand::SetWebhooks(webhooks) => self.set_webhooks(webhooks),
-            PortalCommand::Acknowledge(id, failure) => {
+            PortalCommand::AcknowledgeNotification(id, failure) => {
                 let failure_text = failure.as_deref().unwrap_or_default();
                 check_max_bytes("failure", failure_text.as_bytes(), REASON_BYTES_MAX)?;
                 let was_pending = self.outbox.pending.remove(id).is_some();
@@ -61,7 +61,7 @@ impl State {
     /// Adds a notification for each event of this command that its job has subscribed to.
     pub(super) fn queue_notifications(&mut self, context: &Context) {
         for event in &context.events {
-            if let Some(job) = self.first_started_job(event) {
+            if let Some(job) = self.newly_started_job(event) {
                 self.outbox.started_jobs.insert(job, ());
                 self.queue_notification(context, job, NotificationTrigger::Started);
             }
@@ -84,7 +84,7 @@ impl State {
                 let notification =
                     Notification { subscription: subscription.clone(), wall_ms: context.wall_ms };
                 pending_notifications.insert(
-                    NotificationId { job, log_index: context.index, subscription_index },
+                    NotificationId { job, log_index: context.log_index, subscription_index },
                     notification,
                 );
             }
@@ -93,7 +93,7 @@ impl State {
 
     /// The job that `event` shows to have started for the first time, if it has subscriptions. An
     /// exit also counts: a job is never `Running` if its start and its exit arrive in one report.
-    fn first_started_job(&self, event: &Event) -> Option<JobId> {
+    fn newly_started_job(&self, event: &Event) -> Option<JobId> {
         let (Event::Job { job, state: JobState::Running }
         | Event::AttemptEnded {
             job, cause: ExitCause::Exited(_) | ExitCause::Signaled(_), ..

@@ -29,7 +29,7 @@ pub(super) enum RecallScope {
 
 /// Whether it is too late to recall an allocation's current task. The ranks of a gang start
 /// together: once its nodes were instructed to start, none of the ranks is recalled.
-fn is_past_recall(allocation: &Allocation) -> bool {
+fn is_too_late_to_recall(allocation: &Allocation) -> bool {
     match allocation.state {
         AttemptState::Preparing => false,
         AttemptState::Running => allocation.assignments.len() > 1,
@@ -49,7 +49,7 @@ impl State {
         let allocation = &mut self.allocations[id];
         let startable_count = match scope {
             RecallScope::AllUnstarted
-                if !is_below_node_faults_level && !is_past_recall(allocation) =>
+                if !is_below_node_faults_level && !is_too_late_to_recall(allocation) =>
             {
                 allocation.started_tasks
             }
@@ -119,7 +119,7 @@ impl State {
     /// Recalls the unstarted tasks that would exceed a changed quota. Running tasks continue, and
     /// allocations that were granted earlier take precedence.
     pub(super) fn recall_tasks_over_quota(&mut self, context: &mut Context, scope: QuotaScope) {
-        let Some(quota) = self.holdings.quota(scope) else { return };
+        let Some(quota) = self.quota_table.quota(scope) else { return };
         if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
             return;
         }
@@ -127,7 +127,7 @@ impl State {
         let allocations = self.allocations.iter().map(|(id, allocation)| {
             let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
             let quota_usage = allocation.quota_usage();
-            let has_started = allocation.started_tasks > 0 || is_past_recall(allocation);
+            let has_started = allocation.started_tasks > 0 || is_too_late_to_recall(allocation);
             (id, quota_subjects, quota_usage, has_started)
         });
         let allocations = allocations.filter(|(_, quota_subjects, ..)| {
@@ -174,7 +174,8 @@ impl State {
         let counts_unreported_starts = self.feature_level >= feature::REQUIRED_PATHS;
         let has_started = |id: &AllocationId| {
             let allocation = &self.allocations[*id];
-            allocation.started_tasks > 0 || counts_unreported_starts && is_past_recall(allocation)
+            allocation.started_tasks > 0
+                || counts_unreported_starts && is_too_late_to_recall(allocation)
         };
         let (started_ids, unstarted_ids): (Vec<_>, Vec<_>) =
             self.allocations_of(id).into_iter().partition(has_started);

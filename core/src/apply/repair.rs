@@ -207,7 +207,7 @@ impl State {
 impl Repair {
     /// The outcome of this repair, which the new attempt keeps: the nodes of its `assignments` that
     /// a resize has added.
-    pub(super) fn record_for_attempt(&self, assignments: &[Assignment]) -> RepairOutcome {
+    pub(super) fn outcome_for_attempt(&self, assignments: &[Assignment]) -> RepairOutcome {
         let is_added = |assignment: &&Assignment| {
             self.cause == ExitCause::Resized
                 && !self.assignments.contains(&(assignment.group_index, Some(assignment.node)))

@@ -70,7 +70,7 @@ impl State {
     ) -> Applied {
         let reply = Err(Rejection::BreaksInvariant);
         let context = Context::new(index, envelope);
-        self.applied = index;
+        self.applied_index = index;
         self.history_hash = extend_history_hash(self.history_hash, index, &reply, &context);
         with_audit_record(context, envelope, command, reply)
     }

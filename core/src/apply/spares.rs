@@ -51,7 +51,7 @@ impl State {
         spares: &[Assignment],
     ) {
         let Some(sizing) = self.jobs[self.allocations[id].job].compiled.sizing else { return };
-        self.flexible.insert(id, ());
+        self.expandable_allocations.insert(id, ());
         if !spares.is_empty() {
             self.allocate_spares(context, id, spares);
             let nodes = spares.iter().map(|spare| spare.node).collect();
@@ -72,11 +72,12 @@ impl State {
     ) -> Result<(), Rejection> {
         let id = addition.allocation;
         let choices = &addition.assignments;
-        let allocation = self.allocations.get(id).filter(|_| self.flexible.contains(&id));
+        let allocation =
+            self.allocations.get(id).filter(|_| self.expandable_allocations.contains(&id));
         let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         let job = &self.jobs[allocation.job];
         let sizing = job.compiled.sizing();
-        let nodes_max = self.extra_nodes_wanted(allocation, context.now_ms) as usize;
+        let nodes_max = self.usable_extra_node_count(allocation, context.now_ms) as usize;
         let is_valid_addition = choices.len() <= nodes_max
             && choices.is_sorted_by(|left, right| left.node < right.node)
             && choices.iter().all(|choice| {
@@ -142,7 +143,7 @@ impl State {
             let spare = Spare { node, amounts, gpus, since_ms: context.now_ms };
             self.nodes[node].acquire(&amounts, &gpus);
             self.nodes[node].spare_of.get_or_insert_default().push(id);
-            self.charge_resources(&quota_subjects, &holding_of(&spare));
+            self.charge_resources(&quota_subjects, &quota_usage_of(&spare));
             self.allocations[id].spares.get_or_insert_default().push(spare);
             context.emit_changed(Object::Node(node));
         }
@@ -151,7 +152,7 @@ impl State {
 
     /// Releases the spares of an allocation that is about to end.
     pub(super) fn release_all_spares(&mut self, context: &mut Context, id: AllocationId) {
-        if self.flexible.remove(&id).is_some() {
+        if self.expandable_allocations.remove(&id).is_some() {
             for spare in self.allocations[id].spares().to_vec() {
                 self.release_spare(context, id, spare);
             }
@@ -169,7 +170,7 @@ impl State {
     /// Releases the spares that have become unusable on the nodes that this command changed. The
     /// scheduler finds replacements.
     pub(super) fn review_spares(&mut self, context: &mut Context) {
-        if self.flexible.is_empty() {
+        if self.expandable_allocations.is_empty() {
             return;
         }
         let changed_nodes = context.events.iter().filter_map(|event| match event {
@@ -210,7 +211,7 @@ impl State {
         let node = &mut self.nodes[spare.node];
         remove_matching(&mut node.spare_of, |allocation_id| *allocation_id == id);
         node.release(&spare.amounts, &spare.gpus);
-        let quota_usage = holding_of(&spare);
+        let quota_usage = quota_usage_of(&spare);
         let quota_subjects = State::quota_subjects(job);
         // Bill the spare: no other job could use it.
         let gpu_model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
@@ -234,7 +235,7 @@ impl State {
 }
 
 /// The resources of a spare that count toward quotas.
-fn holding_of(spare: &Spare) -> QuotaUsage {
+fn quota_usage_of(spare: &Spare) -> QuotaUsage {
     QuotaUsage {
         amounts: spare.amounts,
         gpu_parts: spare.gpus.total_parts(),

@@ -108,7 +108,7 @@ impl State {
             }
             self.add_user(context, self.feature_level, name, unix_login.as_deref(), grants)?;
             let id = self.principals.find(name).expect("the user was just added");
-            self.principals[id].sso = Some(sso_link(subject, RoleSource::Groups));
+            self.principals[id].sso = Some(sso_identity(subject, RoleSource::Groups));
             return Ok(Reply::Login(id));
         };
         // A user who matches by name only is accepted if an admin enabled sign-on without a
@@ -137,7 +137,7 @@ impl State {
                 user.unix_login.as_deref().or(sign_in.unix_login.as_deref()).map(String::from);
             self.set_user(context, id, unix_login.as_deref(), &sign_in.grants)?;
         }
-        self.principals[id].sso = Some(sso_link(&sign_in.subject, role_source));
+        self.principals[id].sso = Some(sso_identity(&sign_in.subject, role_source));
         Ok(Reply::Login(id))
     }
 
@@ -168,7 +168,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         check_range("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
         let linked_user =
-            Principal { sso: Some(sso_link(subject, role_source)), ..self.user(id)?.clone() };
+            Principal { sso: Some(sso_identity(subject, role_source)), ..self.user(id)?.clone() };
         self.check_subject_is_free(subject, id)?;
         let reply = self.replace_user(context, id, linked_user)?;
         self.drop_sso_tokens(context, id);
@@ -207,6 +207,6 @@ impl State {
     }
 }
 
-fn sso_link(subject: &str, role_source: RoleSource) -> SsoIdentity {
+fn sso_identity(subject: &str, role_source: RoleSource) -> SsoIdentity {
     SsoIdentity { subject: Some(subject.into()), role_source }
 }

@@ -53,10 +53,10 @@ impl State {
         let grace_max_ms = if reports_checkpoints { within_ms / GRACE_DIVISOR } else { within_ms };
         let signal_at_ms = kill_at_ms.saturating_sub(compiled.grace_ms.min(grace_max_ms));
         let wait = old_times.and_then(|times| times.checkpoint_wait).map(|wait| CheckpointWait {
-            until_ms: wait.until_ms.min(signal_at_ms),
-            until_max_ms: wait.until_max_ms.min(signal_at_ms),
+            expires_at_ms: wait.expires_at_ms.min(signal_at_ms),
+            latest_expiry_at_ms: wait.latest_expiry_at_ms.min(signal_at_ms),
         });
-        let wait = wait.filter(|wait| wait.until_ms > context.now_ms);
+        let wait = wait.filter(|wait| wait.expires_at_ms > context.now_ms);
         let times = StopTimes {
             checkpoint_wait: wait,
             kill_at_ms: Some(kill_at_ms),
@@ -89,8 +89,8 @@ impl State {
         let wait_end_at_ms =
             |wait_ms: u64| context.now_plus_ms(wait_ms.min(CHECKPOINT_WAIT_MS_MAX));
         let wait = CheckpointWait {
-            until_ms: wait_end_at_ms(policy.wait_ms),
-            until_max_ms: wait_end_at_ms(policy.wait_ms.max(policy.total_wait_ms_max)),
+            expires_at_ms: wait_end_at_ms(policy.wait_ms),
+            latest_expiry_at_ms: wait_end_at_ms(policy.wait_ms.max(policy.total_wait_ms_max)),
         };
         let times =
             StopTimes { checkpoint_wait: Some(wait), kill_at_ms: None, sent_at_ms: context.now_ms };
@@ -128,7 +128,7 @@ impl State {
         let policy = self.jobs[allocation.job].compiled.checkpoint;
         let Some((mut times, policy)) = allocation.stop_times().zip(policy) else { return };
         let Some(wait) = &mut times.checkpoint_wait else { return };
-        wait.until_ms = context.now_plus_ms(policy.wait_ms).min(wait.until_max_ms);
+        wait.expires_at_ms = context.now_plus_ms(policy.wait_ms).min(wait.latest_expiry_at_ms);
         self.set_stop_times(id, times);
     }
 
@@ -147,7 +147,7 @@ impl State {
     /// Ends a checkpoint wait that has timed out.
     pub(super) fn on_checkpoint_timer(&mut self, context: &mut Context, id: AllocationId) {
         let wait = self.allocations.get(id).and_then(Allocation::checkpoint_wait);
-        if wait.is_some_and(|wait| wait.until_ms <= context.now_ms) {
+        if wait.is_some_and(|wait| wait.expires_at_ms <= context.now_ms) {
             self.end_checkpoint_wait(context, id);
         }
     }
@@ -155,10 +155,10 @@ impl State {
     /// Replaces the timeline of a stop, and moves the timer of its checkpoint wait.
     fn set_stop_times(&mut self, id: AllocationId, times: StopTimes) {
         if let Some(old_wait) = self.allocations[id].checkpoint_wait() {
-            self.timers.cancel(old_wait.until_ms, Timer::Checkpoint(id));
+            self.timers.cancel(old_wait.expires_at_ms, Timer::Checkpoint(id));
         }
         if let Some(new_wait) = times.checkpoint_wait {
-            self.timers.set(new_wait.until_ms, Timer::Checkpoint(id));
+            self.timers.set(new_wait.expires_at_ms, Timer::Checkpoint(id));
         }
         self.allocations[id].stop_times = Some(Box::new(times));
     }

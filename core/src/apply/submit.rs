@@ -1,7 +1,7 @@
 //! Submission of jobs, and replacement of jobs that have not started.
 
 use super::Context;
-use super::validation::{check_name, check_range, duration_between, limit_reached};
+use super::validation::{check_duration_range, check_name, check_range, limit_reached};
 use crate::batch::WorkQueue;
 use crate::command::{Actor, JobSubmission, Object, Rejection, Reply};
 use crate::detail;
@@ -33,7 +33,7 @@ impl State {
         if self.jobs.len() as u64 >= limits::JOBS_MAX {
             return Err(limit_reached(detail::too_many_jobs(), limits::JOBS_MAX));
         }
-        let compiled = self.check_submission(id, submission)?;
+        let compiled = self.validated_compiled_job(id, submission)?;
         let quota_subjects =
             QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
         let job_bytes = self.quota_bytes_of(submission);
@@ -41,11 +41,11 @@ impl State {
             QuotaUsage { jobs: 1, job_bytes: job_bytes.unwrap_or(0), ..QuotaUsage::default() };
         self.check_quota(None, &quota_subjects, &quota_usage)?;
         let experiment = self.join_experiment(context, submission)?;
-        self.holdings.add(&quota_subjects, &quota_usage);
+        self.quota_table.add(&quota_subjects, &quota_usage);
         self.workspaces[submission.workspace].job_count += 1;
         self.queues[submission.queue].job_count += 1;
-        let shape_id = self.shapes.acquire(&compiled.shape);
-        let blockers = self.initial_waits(context, id, &compiled);
+        let shape_id = self.request_shapes.acquire(&compiled.shape);
+        let blockers = self.initial_blockers(context, id, &compiled);
         let phase = initial_phase(&compiled, &blockers);
         let task_range = compiled.tasks();
         self.jobs.push(Job {
@@ -70,14 +70,14 @@ impl State {
             task_duration: None,
             failures: None,
             checkpoints: None,
-            last_eviction: None,
+            last_preemption: None,
             image_pins: None,
             attempt_floor: None,
             quota_bytes: job_bytes,
         });
         context.events.push(Event::Job { job: id, state: JobState::Queued });
         context.mark_job_for_update(id);
-        self.register_waits(context, id);
+        self.register_blockers(context, id);
         Ok(Reply::Job(id))
     }
 
@@ -108,7 +108,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         check_replaceable(id, job, revision, replacement)?;
-        let compiled = self.check_submission(id, replacement)?;
+        let compiled = self.validated_compiled_job(id, replacement)?;
         self.check_index_change(id, compiled.tasks())?;
         let job = &self.jobs[id];
         let job_bytes = self.quota_bytes_of(replacement);
@@ -118,20 +118,20 @@ impl State {
         let new_quota_usage = QuotaUsage { job_bytes: job_bytes.unwrap_or(0), ..old_quota_usage };
         self.check_quota(Some(job), &new_quota_subjects, &new_quota_usage)?;
         let experiment = self.join_experiment(context, replacement)?;
-        self.unregister_waits(id);
+        self.unregister_blockers(id);
         let job = &self.jobs[id];
         let old_pending_key = job.pending_key(id);
         let old_shape_id = job.request_shape;
         let old_experiment = job.experiment;
-        self.pending.remove(&old_pending_key);
-        self.holdings.subtract(&old_quota_subjects, &old_quota_usage);
-        self.holdings.add(&new_quota_subjects, &new_quota_usage);
+        self.pending_jobs.remove(&old_pending_key);
+        self.quota_table.subtract(&old_quota_subjects, &old_quota_usage);
+        self.quota_table.add(&new_quota_subjects, &new_quota_usage);
         self.queues[old_quota_subjects.queue].job_count -= 1;
         self.queues[replacement.queue].job_count += 1;
         self.leave_experiment(context, old_experiment);
-        let shape_id = self.shapes.acquire(&compiled.shape);
-        self.shapes.release(old_shape_id);
-        let blockers = self.initial_waits(context, id, &compiled);
+        let shape_id = self.request_shapes.acquire(&compiled.shape);
+        self.request_shapes.release(old_shape_id);
+        let blockers = self.initial_blockers(context, id, &compiled);
         let phase = initial_phase(&compiled, &blockers);
         self.jobs[id].search = self.new_search(&compiled);
         let job = &mut self.jobs[id];
@@ -149,7 +149,7 @@ impl State {
         job.revision += 1;
         context.mark_job_for_update(id);
         context.emit_changed(Object::Job(id));
-        self.register_waits(context, id);
+        self.register_blockers(context, id);
         if self.feature_level >= feature::OPERATIONS {
             // The replacement has cleared any hold on the job, so put it on hold again if its owner
             // has lost access.
@@ -159,7 +159,12 @@ impl State {
     }
 
     /// The conditions that a new or replaced job must wait for before it may start.
-    fn initial_waits(&self, context: &Context, id: JobId, compiled: &CompiledJob) -> JobBlockers {
+    fn initial_blockers(
+        &self,
+        context: &Context,
+        id: JobId,
+        compiled: &CompiledJob,
+    ) -> JobBlockers {
         let unfinished_dependencies = compiled
             .dependencies
             .whole_jobs()
@@ -180,7 +185,7 @@ impl State {
 
     /// Registers a job's start time and dependencies, and resolves the dependencies that have
     /// already finished.
-    fn register_waits(&mut self, context: &mut Context, id: JobId) {
+    fn register_blockers(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
         let earliest_start_at_ms = job.blockers.earliest_start_at_ms;
         let task_range = job.tasks.range();
@@ -199,7 +204,7 @@ impl State {
     }
 
     /// Unregisters a job's start time and dependencies.
-    fn unregister_waits(&mut self, id: JobId) {
+    fn unregister_blockers(&mut self, id: JobId) {
         let job = &self.jobs[id];
         let earliest_start_at_ms = job.blockers.earliest_start_at_ms;
         let dependencies = job.compiled.dependencies.clone();
@@ -268,7 +273,7 @@ impl State {
     }
 
     /// Validates a submission, and returns its compiled job with the queue's defaults filled in.
-    fn check_submission(
+    fn validated_compiled_job(
         &self,
         id: JobId,
         submission: &JobSubmission,
@@ -457,7 +462,12 @@ fn check_field_limits(level: FeatureLevel, submission: &JobSubmission) -> Result
         let group = compiled.shape.groups.get(usize::from(sizing.group_index));
         let group = group.ok_or_else(|| Rejection::invalid("spares", detail::no_such_role()))?;
         check_range("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
-        duration_between("regrow_after", sizing.regrow_after_ms, 0, limits::REGROW_AFTER_MS_MAX)?;
+        check_duration_range(
+            "regrow_after",
+            sizing.regrow_after_ms,
+            0,
+            limits::REGROW_AFTER_MS_MAX,
+        )?;
     }
     if let Some(array) = &compiled.array {
         check_range("array", array.tasks.len, 1, limits::ARRAY_TASKS_MAX)?;
@@ -470,12 +480,12 @@ fn check_field_limits(level: FeatureLevel, submission: &JobSubmission) -> Result
 
 fn check_durations(compiled: &CompiledJob) -> Result<(), Rejection> {
     let max_ms = limits::DURATION_MS_MAX;
-    duration_between("stop.grace", compiled.grace_ms, 0, max_ms)?;
-    duration_between("prepare_timeout", compiled.prepare_timeout_ms, 0, max_ms)?;
-    duration_between("isolation.lease", compiled.isolation.lease_ms.unwrap_or(1), 1, max_ms)?;
-    duration_between("retry.backoff", compiled.retry.backoff_max_ms, 0, max_ms)?;
-    duration_between("retry.healthy", compiled.retry.reset_runtime_ms.unwrap_or(0), 0, max_ms)?;
-    duration_between(
+    check_duration_range("stop.grace", compiled.grace_ms, 0, max_ms)?;
+    check_duration_range("prepare_timeout", compiled.prepare_timeout_ms, 0, max_ms)?;
+    check_duration_range("isolation.lease", compiled.isolation.lease_ms.unwrap_or(1), 1, max_ms)?;
+    check_duration_range("retry.backoff", compiled.retry.backoff_max_ms, 0, max_ms)?;
+    check_duration_range("retry.healthy", compiled.retry.reset_runtime_ms.unwrap_or(0), 0, max_ms)?;
+    check_duration_range(
         "retry.backoff",
         compiled.retry.backoff_min_ms,
         0,

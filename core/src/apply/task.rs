@@ -201,9 +201,9 @@ impl State {
         let pending_key = job.pending_key(id);
         let has_queued_tasks = job.tasks.counts().in_state(TaskState::Queued) > 0;
         if !has_queued_tasks {
-            self.pending.remove(&pending_key);
-        } else if !self.pending.contains(&pending_key) {
-            self.pending.insert(pending_key, ());
+            self.pending_jobs.remove(&pending_key);
+        } else if !self.pending_jobs.contains(&pending_key) {
+            self.pending_jobs.insert(pending_key, ());
         }
         let old_state = job.state;
         let new_state = job.derived_state();
@@ -244,8 +244,8 @@ impl State {
         if earliest_start_at_ms > 0 {
             self.timers.cancel(earliest_start_at_ms, Timer::NotBefore(id));
         }
-        self.holdings.subtract(&quota_subjects, &quota_usage);
-        self.ended.insert((now_ms, id), ());
+        self.quota_table.subtract(&quota_subjects, &quota_usage);
+        self.finished_jobs.insert((now_ms, id), ());
         self.update_evictable(id);
         for dependency in dependencies.job_ids() {
             self.dependents.remove(&(dependency, id));
@@ -259,23 +259,23 @@ impl State {
     /// Drops the scheduler's resource promises (its holds for waiting tasks) that include a node
     /// which is being removed.
     pub(super) fn drop_promises_of_node(&mut self, node: NodeId) {
-        let promises = self.reservations.iter();
+        let promises = self.resource_promises.iter();
         let promises_on_node = promises.filter(|(_, promise)| promise.nodes.contains(&node));
         let keys: Vec<_> = promises_on_node.map(|(key, _)| *key).collect();
         for key in keys {
-            self.reservations.remove(&key);
+            self.resource_promises.remove(&key);
         }
     }
 
     /// Drops the scheduler's resource promises for these tasks, which no longer wait for resources.
     pub(super) fn drop_promises(&mut self, id: JobId, tasks: TaskRange) {
-        if self.reservations.is_empty() {
+        if self.resource_promises.is_empty() {
             return;
         }
         let range = (id, tasks.first)..(id, tasks.end());
-        let keys: Vec<_> = self.reservations.range(range).map(|(key, _)| *key).collect();
+        let keys: Vec<_> = self.resource_promises.range(range).map(|(key, _)| *key).collect();
         for key in keys {
-            self.reservations.remove(&key);
+            self.resource_promises.remove(&key);
         }
     }
 }

@@ -52,7 +52,7 @@ impl State {
     /// Recomputes reservation windows and `not_before` timers if the wall clock has shifted against
     /// cluster time since `previous_stamp`. That happens after a period without a leader, under a
     /// leader with a different clock, and when a clock is set.
-    pub(super) fn follow_wall_clock(&mut self, context: &Context, previous_stamp: Stamp) {
+    pub(super) fn realign_wall_clock_timers(&mut self, context: &Context, previous_stamp: Stamp) {
         let elapsed_ms = |now_ms: u64, earlier_ms: u64| i128::from(now_ms) - i128::from(earlier_ms);
         let wall_elapsed_ms = elapsed_ms(self.clock.wall_ms, previous_stamp.wall_ms);
         let shift_ms =
@@ -144,7 +144,7 @@ impl State {
     }
 
     /// Moves a running attempt's deadline after its time limit has changed.
-    pub(super) fn shift_time_limit(
+    pub(super) fn move_time_limit_deadline(
         &mut self,
         id: AllocationId,
         old_limit_ms: Option<u64>,

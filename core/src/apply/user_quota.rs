@@ -18,7 +18,8 @@ impl State {
     /// Starts the per-owner accounting, when the feature level is raised to `USER_QUOTAS`.
     pub(super) fn begin_user_quotas(&mut self) {
         self.dedup.enable_actor_index();
-        let finished_jobs: Vec<JobId> = self.ended.iter().map(|((_, id), ())| *id).collect();
+        let finished_jobs: Vec<JobId> =
+            self.finished_jobs.iter().map(|((_, id), ())| *id).collect();
         for id in finished_jobs {
             self.update_evictable(id);
         }
@@ -72,7 +73,7 @@ impl State {
     ) -> Result<(), Rejection> {
         if self.feature_level < feature::USER_QUOTAS {
             let excess = self
-                .holdings
+                .quota_table
                 .first_excess(quota_subjects, requested_usage)
                 .filter(|_| replaced_job.is_none());
             let reject =
@@ -91,10 +92,10 @@ impl State {
         let excess = keys.find_map(|key| {
             let is_charged =
                 charged_keys.as_ref().is_some_and(|charged_keys| charged_keys.contains(&key));
-            self.holdings.excess_of(key, addition_for(is_charged))
+            self.quota_table.excess_of(key, addition_for(is_charged))
         });
         let default_quota_excess = || {
-            self.holdings
+            self.quota_table
                 .default_quota_excess(quota_subjects.owner, addition_for(replaced_job.is_some()))
         };
         match excess.or_else(default_quota_excess) {
@@ -139,9 +140,9 @@ impl State {
         let weight = job.retention_weight();
         let Some(finished_at) = job.finished_at else { return };
         if self.has_dependents(id) {
-            self.past.remove(owner, finished_at.cluster_ms, id);
+            self.evictable_jobs.remove(owner, finished_at.cluster_ms, id);
         } else {
-            self.past.insert(owner, finished_at.cluster_ms, id, weight);
+            self.evictable_jobs.insert(owner, finished_at.cluster_ms, id, weight);
         }
     }
 
@@ -149,13 +150,14 @@ impl State {
     /// Jobs on which others still depend stay.
     pub(super) fn evict_finished_jobs(&mut self, context: &mut Context) {
         let surplus_count = if self.feature_level < feature::USER_QUOTAS {
-            self.ended.len().saturating_sub(FINISHED_JOBS_MAX)
+            self.finished_jobs.len().saturating_sub(FINISHED_JOBS_MAX)
         } else {
             // From the feature level `USER_QUOTAS` on, the loop at the end of this function limits
             // bytes instead of the count, and evicts from the owner whose jobs use the most.
             0
         };
-        let oldest_jobs = self.ended.iter().take(REMOVALS_PER_APPLY_MAX).map(|(key, ())| *key);
+        let oldest_jobs =
+            self.finished_jobs.iter().take(REMOVALS_PER_APPLY_MAX).map(|(key, ())| *key);
         let jobs_to_evict: Vec<_> = oldest_jobs
             .enumerate()
             .take_while(|(position, (finished_at_ms, _))| {
@@ -171,10 +173,12 @@ impl State {
             }
         }
         for _ in 0..REMOVALS_PER_APPLY_MAX {
-            if self.past.total_weight() <= FINISHED_JOBS_BYTES_MAX {
+            if self.evictable_jobs.total_weight() <= FINISHED_JOBS_BYTES_MAX {
                 return;
             }
-            let Some((_, finished_at_ms, id)) = self.past.next_to_evict().copied() else { return };
+            let Some((_, finished_at_ms, id)) = self.evictable_jobs.next_to_evict().copied() else {
+                return;
+            };
             self.evict_job(context, finished_at_ms, id);
         }
     }
@@ -207,14 +211,14 @@ impl State {
 
     /// Removes a finished job from the state, with all references to it.
     fn evict_job(&mut self, context: &mut Context, finished_at_ms: u64, id: JobId) {
-        self.ended.remove(&(finished_at_ms, id));
+        self.finished_jobs.remove(&(finished_at_ms, id));
         let Some(job) = self.jobs.remove(id) else { return };
-        self.past.remove(job.owner, finished_at_ms, id);
+        self.evictable_jobs.remove(job.owner, finished_at_ms, id);
         self.dedup.remove_job_request(crate::command::Actor::User(job.owner), job.request_id);
         self.workspaces[job.workspace].job_count -= 1;
         self.queues[job.queue].job_count -= 1;
         self.leave_experiment(context, job.experiment);
-        self.shapes.release(job.request_shape);
+        self.request_shapes.release(job.request_shape);
         self.forget_notifications(id);
         context.events.push(crate::event::Event::JobEvicted(id));
     }

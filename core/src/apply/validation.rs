@@ -38,7 +38,7 @@ pub(super) fn check_range<T: Ord + detail::KeyPart>(
 }
 
 /// Checks that `min_ms <= duration_ms <= max_ms`.
-pub(super) fn duration_between(
+pub(super) fn check_duration_range(
     field: &str,
     duration_ms: u64,
     min_ms: u64,
@@ -62,7 +62,7 @@ pub(super) fn check_max_bytes(field: &str, text: &[u8], bytes_max: usize) -> Res
 /// which may contain anything.
 pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
-        return check_plain_name(field, name);
+        return check_legacy_name(field, name);
     }
     if is_name(name) {
         return Ok(());
@@ -73,7 +73,7 @@ pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result
 
 /// Checks a name by the stricter rule that applies below the feature level `NODE_FAULTS`, which
 /// allows no underscore.
-pub(super) fn check_plain_name(field: &str, name: &str) -> Result<(), Rejection> {
+pub(super) fn check_legacy_name(field: &str, name: &str) -> Result<(), Rejection> {
     if is_name_without_underscore(name) {
         return Ok(());
     }

@@ -68,7 +68,7 @@ pub fn is_for_job_data(name: &str) -> bool {
 /// not identify a level.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version =
-        AGENT_FEATURES.iter().find(|agent_feature| agent_feature.name == name)?.since;
+        KNOWN_CAPABILITIES.iter().find(|agent_feature| agent_feature.name == name)?.since;
     let level = feature::LEVELS.iter().find(|level| level.version == first_version)?.number;
     (level >= feature::RESULTS).then_some(level)
 }
@@ -140,7 +140,7 @@ mod tests {
         let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(required_level);
         assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::OPERATIONS), None]);
         let mut newer_features =
-            AGENT_FEATURES.iter().filter(|agent_feature| agent_feature.since != "0.2.0");
+            KNOWN_CAPABILITIES.iter().filter(|agent_feature| agent_feature.since != "0.2.0");
         assert_eq!(
             newer_features.find(|agent_feature| required_level(agent_feature.name).is_none()),
             None

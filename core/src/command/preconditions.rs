@@ -56,7 +56,7 @@ pub struct Preconditions {
     pub(crate) required_actor: RequiredActor,
     /// The feature level that the command needs. If a field is set that older coordinators would
     /// skip, this is the level that introduced the field.
-    pub level: FeatureLevel,
+    pub required_level: FeatureLevel,
     /// Whether the command adds work or data, and so is refused while a coordinator's disk is
     /// nearly full. Commands that only stop, remove or maintain something add none.
     pub is_new_work: bool,
@@ -72,11 +72,11 @@ const BY_OPERATOR: Preconditions =
 
 impl Preconditions {
     const fn issued_by(required_actor: RequiredActor) -> Preconditions {
-        Preconditions { required_actor, level: feature::INITIAL, is_new_work: false }
+        Preconditions { required_actor, required_level: feature::INITIAL, is_new_work: false }
     }
 
     const fn since_level(self, level: FeatureLevel) -> Preconditions {
-        Preconditions { level, ..self }
+        Preconditions { required_level: level, ..self }
     }
 
     const fn adding_work(self) -> Preconditions {
@@ -87,7 +87,7 @@ impl Preconditions {
 /// The feature level that the cluster must have for a command.
 #[must_use]
 pub fn required_level(command: &Command) -> FeatureLevel {
-    preconditions(command).level
+    preconditions(command).required_level
 }
 
 /// Looks up the preconditions of a command.
@@ -155,7 +155,7 @@ fn needs_budgets_level(command: &ProvisionCommand) -> bool {
         command,
         ProvisionCommand::SetBudget(..)
             | ProvisionCommand::AcknowledgeAlert(..)
-            | ProvisionCommand::DeleteUnknown(..)
+            | ProvisionCommand::DeleteUnknownVm(..)
             | ProvisionCommand::Drain { reason: PhaseReason::KeptTooLong, .. }
             | ProvisionCommand::Delete { reason: PhaseReason::KeptTooLong, .. }
     )
@@ -169,7 +169,7 @@ fn provision_preconditions(command: &ProvisionCommand) -> Preconditions {
         // Not new work: scaling in must be possible even if a coordinator's disk is nearly full.
         ProvisionCommand::Configure { new_pool_settings: None, .. } => BY_OPERATOR,
         ProvisionCommand::ConfirmDeleted(_)
-        | ProvisionCommand::DeleteUnknown(..)
+        | ProvisionCommand::DeleteUnknownVm(..)
         | ProvisionCommand::SetBudget(..) => BY_OPERATOR,
         ProvisionCommand::AcknowledgeAlert(..) => {
             Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
@@ -220,7 +220,7 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
             BY_ADMIN.adding_work().since_level(feature::BUDGETS)
         }
         AccessCommand::AddToken { scope, .. } => {
-            Preconditions::issued_by(RequiredActor::to_create_token(*scope)).adding_work()
+            Preconditions::issued_by(RequiredActor::for_token_creation(*scope)).adding_work()
         }
         AccessCommand::DropToken(token) => {
             Preconditions::issued_by(RequiredActor::TokenCreator(*token))
@@ -243,7 +243,7 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
 
 impl RequiredActor {
     /// The actors that may create a token with this scope.
-    pub(crate) fn to_create_token(scope: TokenScope) -> RequiredActor {
+    pub(crate) fn for_token_creation(scope: TokenScope) -> RequiredActor {
         match scope {
             TokenScope::Join(_) | TokenScope::Renew(_) => {
                 RequiredActor::ClusterRole(Role::Operator)
@@ -264,12 +264,14 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
         ConfigCommand::SetSetup(_, Some(_)) => BY_ADMIN.adding_work(),
         ConfigCommand::SetSetup(_, None) => BY_ADMIN,
         ConfigCommand::AddPool(_, config) => {
-            BY_OPERATOR.adding_work().since_level(level_of_pool(config))
+            BY_OPERATOR.adding_work().since_level(required_level_of_pool(config))
         }
-        ConfigCommand::SetPool(_, config) => BY_OPERATOR.since_level(level_of_pool(config)),
+        ConfigCommand::SetPool(_, config) => {
+            BY_OPERATOR.since_level(required_level_of_pool(config))
+        }
         // A volume can expose any path of a node, so a workspace role is not enough.
         ConfigCommand::AddVolume { definition, .. } | ConfigCommand::SetVolume(_, definition) => {
-            BY_OPERATOR.adding_work().since_level(level_of_volume(definition))
+            BY_OPERATOR.adding_work().since_level(required_level_of_volume(definition))
         }
         ConfigCommand::AddQueue(_, config) if config.policy.is_some() => {
             BY_OPERATOR.adding_work().since_level(feature::SHARING)
@@ -296,7 +298,7 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
 }
 
 /// The feature level that a volume needs. An older leader could not read its definition.
-fn level_of_volume(definition: &str) -> FeatureLevel {
+fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
         Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
         Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
@@ -306,7 +308,7 @@ fn level_of_volume(definition: &str) -> FeatureLevel {
 }
 
 /// The feature level that introduced the newest field that a pool's configuration sets.
-fn level_of_pool(config: &PoolConfig) -> FeatureLevel {
+fn required_level_of_pool(config: &PoolConfig) -> FeatureLevel {
     if config.networks.is_some() {
         return feature::PORTAL;
     }
@@ -332,11 +334,11 @@ fn level_of_pool(config: &PoolConfig) -> FeatureLevel {
 fn node_preconditions(command: &NodeCommand) -> Preconditions {
     match command {
         NodeCommand::Join { inventory, .. } => {
-            BY_TOKEN_BEARER.adding_work().since_level(level_of_inventory(inventory))
+            BY_TOKEN_BEARER.adding_work().since_level(required_level_of_inventory(inventory))
         }
         NodeCommand::UpdateInventory { node, inventory } => {
             Preconditions::issued_by(RequiredActor::Agent(*node))
-                .since_level(level_of_inventory(inventory))
+                .since_level(required_level_of_inventory(inventory))
         }
         NodeCommand::Maintenance { node, .. } | NodeCommand::AgentBack(node) => {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
@@ -366,7 +368,7 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
     }
 }
 
-fn level_of_inventory(inventory: &Inventory) -> FeatureLevel {
+fn required_level_of_inventory(inventory: &Inventory) -> FeatureLevel {
     if inventory.evacuation.is_some() {
         return feature::PROVISIONING;
     }
@@ -383,12 +385,12 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
             let required_actor = RequiredActor::WorkspaceRole(Role::User, submission.workspace);
             Preconditions::issued_by(required_actor)
                 .adding_work()
-                .since_level(level_of_job(&submission.compiled))
+                .since_level(required_level_of_job(&submission.compiled))
         }
         JobCommand::Replace { job, replacement, .. } => {
             Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
                 .adding_work()
-                .since_level(level_of_job(&replacement.compiled))
+                .since_level(required_level_of_job(&replacement.compiled))
         }
         JobCommand::Requeue { job, .. } | JobCommand::Resume(job) => {
             Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job)).adding_work()
@@ -414,7 +416,7 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
 
 /// The feature level that introduced the newest feature that a job uses. The checks go from the
 /// newest features to the oldest.
-fn level_of_job(compiled: &CompiledJob) -> FeatureLevel {
+fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     if !compiled.other_shapes.is_empty() || compiled.preemptible.is_some() {
         return feature::SHARING;
     }

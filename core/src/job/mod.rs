@@ -349,7 +349,7 @@ pub struct TaskShape {
     pub is_exclusive: bool,
     /// The groups of the gang; they start together.
     #[n(2)]
-    #[cbor(decode_with = "crate::encoding::exact_list")]
+    #[cbor(decode_with = "crate::encoding::decode_list_with_exact_capacity")]
     pub groups: Vec<Group>,
     /// The constraints on the choice of nodes (`place` in a job file).
     #[n(3)]

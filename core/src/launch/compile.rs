@@ -3,8 +3,8 @@
 use super::data::{self, DataSources};
 use super::program::compile_command;
 use super::spec::{
-    Checkpoint, GpuView, LaunchSpec, LimitValue, Limits, Output, PrepareCommand, Program, RankPort,
-    StartMode, Stop, Variable,
+    CheckpointSettings, GpuVisibility, LaunchSpec, LimitValue, LogSettings, PrepareCommand,
+    Program, RendezvousPort, ResourceLimits, StartMode, StopSettings, Variable,
 };
 use super::{Gang, Network, Tracker, Wiring, find_launcher, search_and_batch, shared_temp};
 use crate::retry::CausePattern;
@@ -54,7 +54,7 @@ pub fn compile(
     let role_command = spec.roles.get(usize::from(node.group_index)).map(|role| &role.command);
     let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group)?;
     let Wiring {
-        starts: start_mode,
+        start_mode,
         has_rendezvous_port,
         mut variables,
         wrappers,
@@ -84,14 +84,14 @@ pub fn compile(
         workdir: spec.workdir.as_ref().map(|path| path.as_str().into()),
         umask: spec.umask.bits(),
         limits: compile_limits(&spec.limits),
-        stop: compile_stop(&spec.stop),
-        checkpoint: spec.checkpoint.as_ref().map(compile_checkpoint),
+        stop: compile_stop_settings(&spec.stop),
+        checkpoint: spec.checkpoint.as_ref().map(compile_checkpoint_settings),
         logs: compile_log_settings(spec),
-        gpu_view: GpuView {
-            by_rank: gpu_settings.visible == Visible::Rank,
-            by_index: gpu_settings.ids == GpuIds::Index,
+        gpu_visibility: GpuVisibility {
+            is_per_rank: gpu_settings.visible == Visible::Rank,
+            uses_indices: gpu_settings.ids == GpuIds::Index,
         },
-        port: has_rendezvous_port.then_some(RankPort { fixed: fixed_port }),
+        rendezvous_port: has_rendezvous_port.then_some(RendezvousPort { fixed_port }),
         expected_exits: expected_exits(spec),
         stall_threshold_ms: stall_threshold.map(|threshold| threshold.ms()),
         exec_shell: exec_shell(spec).into(),
@@ -141,11 +141,11 @@ fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
     extended_program
 }
 
-fn compile_stop(stop: &policy::Stop) -> Stop {
-    Stop {
+fn compile_stop_settings(stop: &policy::Stop) -> StopSettings {
+    StopSettings {
         signal: signal_number(stop.signal),
         grace_ms: stop.grace.ms(),
-        to_all: stop.to == StopTo::All,
+        signals_all_processes: stop.to == StopTo::All,
     }
 }
 
@@ -160,15 +160,15 @@ fn expected_exits(spec: &JobSpec) -> Vec<CausePattern> {
     causes.filter(is_process_exit).collect()
 }
 
-fn compile_limits(limits: &run::Limits) -> Limits {
+fn compile_limits(limits: &run::Limits) -> ResourceLimits {
     fn compile_limit<T>(limit: Limit<T>, to_number: impl Fn(T) -> u64) -> LimitValue {
         match limit {
             Limit::Max => LimitValue::Max,
-            Limit::At(limit) => LimitValue::At(to_number(limit)),
+            Limit::At(limit) => LimitValue::Exactly(to_number(limit)),
         }
     }
     let byte_limit = |limit| compile_limit(limit, |bytes: Bytes| bytes.0);
-    Limits {
+    ResourceLimits {
         nofile: compile_limit(limits.nofile, |count| count.get().into()),
         memlock: byte_limit(limits.memlock),
         core: byte_limit(limits.core),
@@ -185,23 +185,23 @@ fn exec_shell(spec: &JobSpec) -> &str {
     words.find(is_shell).unwrap_or("/bin/sh")
 }
 
-fn compile_checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
-    Checkpoint {
+fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSettings {
+    CheckpointSettings {
         dir: checkpoint.dir.as_str().into(),
         signal: checkpoint.signal.map(signal_number),
-        notice_ms: checkpoint.notice_ms(),
-        every_ms: checkpoint.every.map(|interval| interval.ms()),
-        published: checkpoint.mode == policy::CheckpointMode::Published,
+        time_limit_lead_ms: checkpoint.notice_ms(),
+        interval_ms: checkpoint.every.map(|interval| interval.ms()),
+        is_published_mode: checkpoint.mode == policy::CheckpointMode::Published,
         format: checkpoint.format.as_ref().map(|format| format.to_string().into()),
         resume_flag: checkpoint.resume_flag.as_ref().map(|flag| flag.as_str().into()),
         // The caller fills these in from the replicated state.
-        reports: false,
-        resume: None,
-        previous: None,
-        reported_by: None,
-        per_task: false,
-        checks_sharing: false,
-        restored: false,
+        are_reports_accepted: false,
+        last_checkpoint: None,
+        previous_checkpoint: None,
+        reporting_node: None,
+        has_task_directories: false,
+        should_check_sharing: false,
+        is_after_restore: false,
     }
 }
 
@@ -210,13 +210,13 @@ fn compile_tracker(tracker: metrics::Tracker) -> Box<Tracker> {
     Box::new(Tracker { name: tracker.as_str().into(), cluster: "".into() })
 }
 
-fn compile_log_settings(spec: &JobSpec) -> Output {
+fn compile_log_settings(spec: &JobSpec) -> LogSettings {
     let logs = &spec.logs;
-    Output {
-        bytes_max: logs.max_per_rank.0,
-        keep_ms: logs.keep.ms(),
-        dir: logs.dir.as_ref().map(|dir| dir.as_str().into()),
-        by_task: spec.is_array(),
+    LogSettings {
+        rank_bytes_max: logs.max_per_rank.0,
+        retention_ms: logs.keep.ms(),
+        export_dir: logs.dir.as_ref().map(|dir| dir.as_str().into()),
+        exports_per_task: spec.is_array(),
     }
 }
 
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn only_process_exits_are_expected_causes() {
+    fn expected_exits_include_only_process_exits() {
         let yaml = "command: a\nretry: {on: {exited: {75: 5}, node_lost: 1, signaled: 2}}";
         let compiled_patterns = compile_yaml(yaml, 0).unwrap().expected_exits;
         let expected_patterns = [

@@ -50,7 +50,7 @@ pub fn is_served_by_node(definition: &str) -> bool {
 pub fn exports_by_node(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
     let mut by_node: BTreeMap<NodeId, Vec<Export>> = BTreeMap::new();
     let served_volumes = state
-        .mounts
+        .volumes
         .iter()
         .filter(|(_, volume_record)| is_served_by_node(&volume_record.definition));
     for (id, volume_record) in served_volumes {

@@ -15,7 +15,7 @@ pub struct ImageSpec {
     pub digest: Option<Digest>,
     /// The source of the registry credentials; `None` for anonymous access.
     #[n(2)]
-    pub login: Option<ImageLogin>,
+    pub credential_source: Option<RegistryCredentialSource>,
     /// Whether the node contacts the registry to resolve the reference.
     #[n(3)]
     pub pull_policy: PullPolicy,
@@ -41,7 +41,7 @@ pub struct ImageSpec {
 
 /// Where a node gets the registry credentials.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum ImageLogin {
+pub enum RegistryCredentialSource {
     /// From this secret of the job's workspace.
     #[n(0)]
     Secret(#[n(0)] Box<str>),
@@ -72,12 +72,13 @@ pub enum PullPolicy {
 impl From<&Image> for ImageSpec {
     fn from(image: &Image) -> ImageSpec {
         let secret_source =
-            image.login.as_ref().map(|name| ImageLogin::Secret(name.as_str().into()));
+            image.login.as_ref().map(|name| RegistryCredentialSource::Secret(name.as_str().into()));
         ImageSpec {
             reference: image.reference.as_str().into(),
             digest: None,
             previous_digest: None,
-            login: secret_source.or(image.docker_config.then_some(ImageLogin::DockerConfig)),
+            credential_source: secret_source
+                .or(image.docker_config.then_some(RegistryCredentialSource::DockerConfig)),
             pull_policy: match image.pull {
                 run::Pull::Missing => PullPolicy::Missing,
                 run::Pull::Always => PullPolicy::Always,

@@ -2,7 +2,7 @@
 //! entry.
 
 use super::data::{DataSources, MountSpec, compile_mounts};
-use super::served::normal_components;
+use super::remote_and_pool_volumes::normal_components;
 use crate::locality::{LocalityKey, LocalityKeys};
 use yard_common::spec::JobSpec;
 
@@ -64,15 +64,15 @@ mod tests {
 
     /// Whether the cache entries of a volume are shared between accounts.
     #[derive(Clone, Copy, PartialEq)]
-    enum Volumes {
+    enum VolumeVisibility {
         Public,
         Private,
     }
 
     /// The keys of a job file, in a workspace in which a volume of every name exists.
-    fn keys_for(yaml: &str, account: &str, visibility: Volumes) -> LocalityKeys {
+    fn keys_for(yaml: &str, account: &str, visibility: VolumeVisibility) -> LocalityKeys {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let is_public = visibility == Volumes::Public;
+        let is_public = visibility == VolumeVisibility::Public;
         let find_volume = |name: &str| {
             let nfs_job = JobSpec::from_yaml("command: a\nmounts: [{nfs: 'nas:/x', path: /x}]");
             let template = compile_mounts(&nfs_job.unwrap(), &DataSources::NONE).unwrap().remove(0);
@@ -93,7 +93,7 @@ mod tests {
         let original_keys = keys_for(
             &job_with_cached_input("{name: sets, path: /data}", "/data/images/train"),
             "ann",
-            Volumes::Private,
+            VolumeVisibility::Private,
         );
         assert_eq!((original_keys.inputs.len(), original_keys.packages), (1, None));
         for (mount, path) in [
@@ -102,7 +102,7 @@ mod tests {
             ("{name: sets, path: /data}, {name: other, path: /mnt/x}", "/data/images/train"),
         ] {
             assert_eq!(
-                keys_for(&job_with_cached_input(mount, path), "ann", Volumes::Private),
+                keys_for(&job_with_cached_input(mount, path), "ann", VolumeVisibility::Private),
                 original_keys,
                 "{mount}"
             );
@@ -113,7 +113,7 @@ mod tests {
             ("{name: sets, path: /mnt/x}", "/data/images/train"),
         ] {
             assert_ne!(
-                keys_for(&job_with_cached_input(mount, path), "ann", Volumes::Private),
+                keys_for(&job_with_cached_input(mount, path), "ann", VolumeVisibility::Private),
                 original_keys,
                 "{mount}"
             );
@@ -124,14 +124,20 @@ mod tests {
     fn private_data_has_a_key_per_account() {
         let job = job_with_cached_input("{name: sets, path: /data}", "/data/images");
         assert_ne!(
-            keys_for(&job, "ann", Volumes::Private),
-            keys_for(&job, "bob", Volumes::Private)
+            keys_for(&job, "ann", VolumeVisibility::Private),
+            keys_for(&job, "bob", VolumeVisibility::Private)
         );
-        assert_eq!(keys_for(&job, "ann", Volumes::Public), keys_for(&job, "bob", Volumes::Public));
+        assert_eq!(
+            keys_for(&job, "ann", VolumeVisibility::Public),
+            keys_for(&job, "bob", VolumeVisibility::Public)
+        );
         let python_job = "command: a\ncode: .\npython: requirements.txt\ninputs: {a: /x}";
-        let keys_of = |account| keys_for(python_job, account, Volumes::Public);
+        let keys_of = |account| keys_for(python_job, account, VolumeVisibility::Public);
         assert!(keys_of("ann").packages.is_some() && keys_of("ann").inputs.is_empty());
         assert_ne!(keys_of("ann"), keys_of("bob"));
-        assert_eq!(keys_for("command: a", "ann", Volumes::Private), LocalityKeys::default());
+        assert_eq!(
+            keys_for("command: a", "ann", VolumeVisibility::Private),
+            LocalityKeys::default()
+        );
     }
 }

@@ -31,8 +31,8 @@ mod plain;
 mod port;
 mod program;
 mod ray;
+mod remote_and_pool_volumes;
 mod search_and_batch;
-mod served;
 mod shared_temp;
 mod spec;
 mod tensorflow;
@@ -48,21 +48,22 @@ pub use file_server::{
     Export, client_networks, exports_by_node, is_served_by_node, resolve_mount_on_node, server_of,
 };
 pub use finding::Finding;
-pub use image::{ImageLogin, ImageSpec, PullPolicy};
+pub use image::{ImageSpec, PullPolicy, RegistryCredentialSource};
 pub(crate) use locality::locality_keys;
 pub use metrics::{MetricSources, Tracker};
 pub use network::{BRIDGE_PREFIXES, Endpoint, Interface, Network, Route, is_local_interface};
 pub use port::{RENDEZVOUS_PORTS, default_port};
+pub(crate) use remote_and_pool_volumes::paths_overlap;
+pub(crate) use remote_and_pool_volumes::reachability_capabilities;
+pub use remote_and_pool_volumes::{is_disjoint_from, pool_volumes, with_pool_volumes};
 pub use search_and_batch::{TrialSpec, WorkerSpec};
-pub(crate) use served::paths_overlap;
-pub(crate) use served::reachability_capabilities;
-pub use served::{is_disjoint_from, pool_volumes, with_pool_volumes};
-pub use shared_temp::SHARED_TEMP;
-pub(crate) use shared_temp::is_needed;
+pub use shared_temp::SHARED_TEMP_VARIABLE;
+pub(crate) use shared_temp::needs_shared_directory;
 pub use spec::{
-    Argument, Checkpoint, CpuGroup, GpuView, InterpreterKind, LaunchSpec, LimitValue, Limits, Mpi,
-    MpiKind, Output, PrepareCommand, Program, RANK_PIPES_DIR, RankPort, Script, StartMode,
-    StarterProgram, Stop, Variable, Wrapper,
+    Argument, CheckpointSettings, CpuTopologyLevel, GpuVisibility, InterpreterKind, LaunchSpec,
+    LimitValue, LogSettings, MpiKind, MpiOptions, PrepareCommand, Program, RANK_PIPES_DIR,
+    RendezvousPort, ResourceLimits, Script, StartMode, StarterProgram, StopSettings, Variable,
+    Wrapper,
 };
 pub(crate) use volume::parse_stored_volume;
 pub use volume::workspace_volume;
@@ -191,7 +192,7 @@ pub struct GangNode<'a> {
 
 /// A launcher's part of a launch spec: how the ranks are started and find each other.
 struct Wiring {
-    starts: StartMode,
+    start_mode: StartMode,
     /// Whether the first rank listens on a rendezvous port.
     has_rendezvous_port: bool,
     variables: Vec<Variable>,
@@ -205,7 +206,7 @@ struct Wiring {
 impl Wiring {
     fn new(start_mode: StartMode) -> Wiring {
         Wiring {
-            starts: start_mode,
+            start_mode,
             has_rendezvous_port: false,
             variables: Vec::new(),
             wrappers: Vec::new(),

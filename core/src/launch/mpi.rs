@@ -9,8 +9,8 @@
 use super::network::is_loopback;
 use super::old_agents::command_texts;
 use super::{
-    Argument, CpuGroup, Gang, Launcher, Mpi, MpiKind, StartMode, StarterProgram, SuccessRule,
-    Variable, Wiring,
+    Argument, CpuTopologyLevel, Gang, Launcher, MpiKind, MpiOptions, StartMode, StarterProgram,
+    SuccessRule, Variable, Wiring,
 };
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::{self, Bind, Launch};
@@ -43,17 +43,21 @@ const RANK_SCRIPT: &str = "f=\"${YARD_HOSTFILE%/*}/output/$OMPI_COMM_WORLD_RANK\
     c=$?; case $c in 0 | 143) ;; *) echo $c >\"$f.end\";; esac; exit $c";
 
 /// The MPI options of the job.
-fn mpi_options(spec: &JobSpec) -> Mpi {
+fn mpi_options(spec: &JobSpec) -> MpiOptions {
     let kind = spec.launch_options.mpi.map(|kind| match kind {
         run::MpiKind::Openmpi => MpiKind::Openmpi,
         run::MpiKind::Mpich | run::MpiKind::Intel => MpiKind::Mpich,
     });
     let cpu_group = match spec.launch_options.bind {
         None | Some(Bind::None | Bind::Core) => None,
-        Some(Bind::Socket) => Some(CpuGroup::Socket),
-        Some(Bind::Numa) => Some(CpuGroup::Numa),
+        Some(Bind::Socket) => Some(CpuTopologyLevel::Socket),
+        Some(Bind::Numa) => Some(CpuTopologyLevel::Numa),
     };
-    Mpi { kind, binds: spec.launch_options.bind == Some(Bind::Core), within: cpu_group }
+    MpiOptions {
+        kind,
+        binds_to_cores: spec.launch_options.bind == Some(Bind::Core),
+        binding_level: cpu_group,
+    }
 }
 
 /// `mpirun` and its arguments, which precede the command.
@@ -157,7 +161,7 @@ mod tests {
     use yard_common::Amounts;
 
     #[test]
-    fn the_rank_script_writes_logs_to_the_rank_output_directory() {
+    fn the_rank_script_writes_logs_to_the_rank_pipes_directory() {
         assert!(RANK_SCRIPT.contains(&format!("%/*}}/{RANK_PIPES_DIR}/$OMPI_COMM_WORLD_RANK")));
     }
 

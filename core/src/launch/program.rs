@@ -6,7 +6,7 @@
 
 use super::spec::{Argument, InterpreterKind, Program, Script};
 use yard_common::spec::JobSpec;
-use yard_common::spec::interpreter::{self, Interpreter, plain_text};
+use yard_common::spec::interpreter::{self, Interpreter, normalize_script};
 use yard_common::spec::run::Command;
 use yard_common::spec::text::Text;
 
@@ -24,7 +24,7 @@ pub(super) fn compile_command(spec: &JobSpec, command: &Command, args: &[Text]) 
             Program { arguments: compile_argument_list(&arguments), script: None }
         }
         Command::Shell(text) => {
-            compile_shell_text(spec, &plain_text(text.as_str()), &args.collect::<Vec<_>>())
+            compile_shell_text(spec, &normalize_script(text.as_str()), &args.collect::<Vec<_>>())
         }
     }
 }
@@ -32,9 +32,11 @@ pub(super) fn compile_command(spec: &JobSpec, command: &Command, args: &[Text]) 
 /// Compiles an argument list. Placeholders are not expanded in arguments that are source code, such
 /// as that of `bash -c`, so that a value never becomes code.
 fn compile_argument_list(arguments: &[&str]) -> Vec<Argument> {
-    let code_arguments = interpreter::code(arguments);
+    let code_arguments = interpreter::find_inline_code(arguments);
     let is_code = |index: usize| {
-        code_arguments.iter().any(|&interpreter::Code { at: code_index, .. }| code_index == index)
+        code_arguments
+            .iter()
+            .any(|&interpreter::InlineCode { at: code_index, .. }| code_index == index)
     };
     let compile_argument = |(index, argument): (usize, &&str)| {
         if argument.contains("${") && !is_code(index) {
@@ -88,7 +90,7 @@ fn script_runner(
     if let Some(runner) = shebang_runner(text).filter(|_| shell_command == DEFAULT_SHELL) {
         return Some(runner);
     }
-    let (interpreter, file_runner) = interpreter::with_file(shell_command)?;
+    let (interpreter, file_runner) = interpreter::script_file_command(shell_command)?;
     let is_too_long = text.len() >= ARGUMENT_BYTES_MAX;
     let is_multiline = || text.trim_end().contains('\n');
     let prefers_file = match interpreter.name() {

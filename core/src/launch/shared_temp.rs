@@ -10,12 +10,12 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::run::Command;
 
 /// The name of the environment variable.
-pub const SHARED_TEMP: &str = "YARD_SHARED_TEMP";
+pub const SHARED_TEMP_VARIABLE: &str = "YARD_SHARED_TEMP";
 /// The name of the variable in scripts that were written for Azure Batch AI.
-const BATCH_AI_SHARED_TEMP: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
+const BATCH_AI_SHARED_TEMP_VARIABLE: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
 
 /// Whether the job cannot run without the directory.
-pub(crate) fn is_needed(spec: &JobSpec) -> bool {
+pub(crate) fn needs_shared_directory(spec: &JobSpec) -> bool {
     let placeholder = format!("${{{SHARED_TEMP}}}");
     let mut arguments = all_commands(spec).flat_map(|command| match command {
         Command::Exec(arguments) => arguments.as_slice(),
@@ -26,8 +26,9 @@ pub(crate) fn is_needed(spec: &JobSpec) -> bool {
 
 /// The variables that hold the directory's path, if the job mentions it and the gang has one.
 pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
-    let has_mention =
-        |text: &str| text.contains(SHARED_TEMP) || text.contains(BATCH_AI_SHARED_TEMP);
+    let has_mention = |text: &str| {
+        text.contains(SHARED_TEMP_VARIABLE) || text.contains(BATCH_AI_SHARED_TEMP_VARIABLE)
+    };
     let is_mentioned = all_commands(spec).any(|command| match command {
         Command::Exec(arguments) => arguments.iter().any(|argument| has_mention(argument.as_str())),
         Command::Shell(line) => has_mention(line.as_str()),
@@ -37,8 +38,8 @@ pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     };
     let path = format!("{directory}/yard-{}", gang.allocation.0);
     vec![
-        Variable::new(SHARED_TEMP, path.as_str()),
-        Variable::new(BATCH_AI_SHARED_TEMP, path.as_str()),
+        Variable::new(SHARED_TEMP_VARIABLE, path.as_str()),
+        Variable::new(BATCH_AI_SHARED_TEMP_VARIABLE, path.as_str()),
     ]
 }
 
@@ -65,9 +66,9 @@ mod tests {
         ] {
             let spec = JobSpec::from_yaml(yaml).unwrap();
             let actual = variables(&spec, &gang);
-            let expected = is_set.then(|| Variable::new(SHARED_TEMP, "/share/yard-0"));
+            let expected = is_set.then(|| Variable::new(SHARED_TEMP_VARIABLE, "/share/yard-0"));
             assert_eq!(
-                (actual.first(), is_needed(&spec)),
+                (actual.first(), needs_shared_directory(&spec)),
                 (expected.as_ref(), is_required),
                 "{yaml}"
             );

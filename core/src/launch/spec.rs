@@ -41,22 +41,22 @@ pub struct LaunchSpec {
     pub umask: u16,
     /// The resource limits of the ranks.
     #[n(7)]
-    pub limits: Limits,
+    pub limits: ResourceLimits,
     /// How ranks are stopped.
     #[n(8)]
-    pub stop: Stop,
+    pub stop: StopSettings,
     /// The checkpoint settings; `None` if the job has none.
     #[n(9)]
-    pub checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<CheckpointSettings>,
     /// How the ranks' logs are stored.
     #[n(10)]
-    pub logs: Output,
+    pub logs: LogSettings,
     /// How ranks see their GPUs.
     #[n(11)]
-    pub gpu_view: GpuView,
+    pub gpu_visibility: GpuVisibility,
     /// Present if the first rank listens on a rendezvous port, `YARD_MASTER_PORT`.
     #[n(12)]
-    pub port: Option<RankPort>,
+    pub rendezvous_port: Option<RendezvousPort>,
     /// The process exits for which the job has a retry rule, and which it therefore expects.
     #[n(13)]
     pub expected_exits: Vec<CausePattern>,
@@ -175,28 +175,28 @@ pub struct StarterProgram {
     /// another MPI starts the ranks directly; older agents do not detect it, and run `mpirun`.
     #[n(2)]
     #[cbor(default)]
-    pub mpi: Option<Mpi>,
+    pub mpi: Option<MpiOptions>,
 }
 
 /// The MPI options of a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Mpi {
+pub struct MpiOptions {
     /// The MPI implementation; `None` if the node must detect it.
     #[n(0)]
     pub kind: Option<MpiKind>,
     /// Whether each rank is bound to CPUs of its own.
     #[n(1)]
-    pub binds: bool,
+    pub binds_to_cores: bool,
     /// If present, each rank is bound to one socket or NUMA node, which other ranks may share.
     #[n(2)]
     #[cbor(default)]
-    pub within: Option<CpuGroup>,
+    pub binding_level: Option<CpuTopologyLevel>,
 }
 
 /// A level of the CPU topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum CpuGroup {
+pub enum CpuTopologyLevel {
     /// The CPUs of a socket.
     #[n(0)]
     Socket,
@@ -336,7 +336,7 @@ pub struct PrepareCommand {
 
 /// Resource limits, per process except for `pids`. `None` keeps the node's limit.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Limits {
+pub struct ResourceLimits {
     /// The number of open files (`RLIMIT_NOFILE`).
     #[n(0)]
     pub nofile: LimitValue,
@@ -362,12 +362,12 @@ pub enum LimitValue {
     Max,
     /// Exactly this value.
     #[n(1)]
-    At(#[n(0)] u64),
+    Exactly(#[n(0)] u64),
 }
 
 /// How ranks are stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Stop {
+pub struct StopSettings {
     /// The Linux number of the signal that requests the stop.
     #[n(0)]
     pub signal: i32,
@@ -376,13 +376,13 @@ pub struct Stop {
     pub grace_ms: u64,
     /// Whether every process gets the signal. Otherwise only the main process of each rank does.
     #[n(2)]
-    pub to_all: bool,
+    pub signals_all_processes: bool,
 }
 
 /// How ranks save checkpoints and resume from them. A checkpoint request always creates a file that
 /// the ranks can poll, and may also send a signal.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Checkpoint {
+pub struct CheckpointSettings {
     /// The directory for checkpoints.
     #[n(0)]
     pub dir: Box<str>,
@@ -391,29 +391,29 @@ pub struct Checkpoint {
     pub signal: Option<i32>,
     /// How long before the time limit a checkpoint is requested, in milliseconds.
     #[n(2)]
-    pub notice_ms: u64,
+    pub time_limit_lead_ms: u64,
     /// The interval of periodic requests, in milliseconds; `None` means only on demand.
     #[n(3)]
-    pub every_ms: Option<u64>,
+    pub interval_ms: Option<u64>,
     /// Whether `checkpoint.mode` is `published`, in which each attempt has its own directory below
     /// `dir`. The other mode is `simple`.
     #[n(4)]
     #[cbor(default)]
-    pub published: bool,
+    pub is_published_mode: bool,
     /// Whether the cluster accepts checkpoint reports.
     #[n(5)]
     #[cbor(default)]
-    pub reports: bool,
+    pub are_reports_accepted: bool,
     /// The location and step of the task's last checkpoint, from which it resumes; `None` if it has
     /// reported none.
     #[n(6)]
-    pub resume: Option<(Box<str>, u64)>,
+    pub last_checkpoint: Option<(Box<str>, u64)>,
     /// The location and step of the checkpoint before `last_checkpoint`.
     #[n(7)]
-    pub previous: Option<(Box<str>, u64)>,
+    pub previous_checkpoint: Option<(Box<str>, u64)>,
     /// The name of the node that reported the last checkpoint.
     #[n(8)]
-    pub reported_by: Option<Box<str>>,
+    pub reporting_node: Option<Box<str>>,
     /// `checkpoint.format`; `None` if the job reports its checkpoints itself.
     #[n(9)]
     pub format: Option<Box<str>>,
@@ -424,53 +424,53 @@ pub struct Checkpoint {
     /// Whether each task has its own directory below `dir`. Applies only in `simple` mode.
     #[n(11)]
     #[cbor(default)]
-    pub per_task: bool,
+    pub has_task_directories: bool,
     /// Whether the nodes check that they all see the same `dir`. It is set if the attempt has
     /// several nodes, and all of them support the check.
     #[n(12)]
     #[cbor(default)]
-    pub checks_sharing: bool,
+    pub should_check_sharing: bool,
     /// Whether the cluster was restored from a backup, and the task has published no checkpoint
     /// since. `dir` may then hold a newer checkpoint than `last_checkpoint`.
     #[n(13)]
     #[cbor(default)]
-    pub restored: bool,
+    pub is_after_restore: bool,
 }
 
 /// How the ranks' logs, their stdout and stderr, are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Output {
+pub struct LogSettings {
     /// The size limit of the logs of one rank.
     #[n(0)]
-    pub bytes_max: u64,
+    pub rank_bytes_max: u64,
     /// The retention period of the logs, counted from the end of the attempt.
     #[n(1)]
-    pub keep_ms: u64,
+    pub retention_ms: u64,
     /// The user's directory for the log export.
     #[n(2)]
-    pub dir: Option<Box<str>>,
+    pub export_dir: Option<Box<str>>,
     /// Whether the export has a directory per task, because the job is an array.
     #[n(3)]
-    pub by_task: bool,
+    pub exports_per_task: bool,
 }
 
 /// How ranks see their GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct GpuView {
+pub struct GpuVisibility {
     /// Whether each rank sees only its own GPUs, rather than all GPUs of the assignment.
     #[n(0)]
-    pub by_rank: bool,
+    pub is_per_rank: bool,
     /// Whether GPUs are identified by index rather than by UUID.
     #[n(1)]
-    pub by_index: bool,
+    pub uses_indices: bool,
 }
 
 /// The rendezvous port on which the first rank listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct RankPort {
+pub struct RendezvousPort {
     /// The port that the job file names; `None` means any free port.
     #[n(0)]
-    pub fixed: Option<u16>,
+    pub fixed_port: Option<u16>,
 }
 
 #[cfg(test)]

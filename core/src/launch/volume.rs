@@ -5,15 +5,15 @@ use super::file_server::{EXPORT_OPTION, export_name};
 use crate::command::capability::CUSTOM_VOLUME_KIND;
 use crate::state::State;
 use yard_common::id::WorkspaceId;
-use yard_common::spec::volume::{PROGRAM, Volume, VolumeKind};
+use yard_common::spec::volume::{PROGRAM_OPTION, Volume, VolumeKind};
 
 /// Looks up a workspace volume by name. `None` if it does not exist, or if only a later version can
 /// parse its definition. The result has no mount point, since the job sets that.
 /// [`super::resolve_mount_on_node`] adapts it to a node.
 #[must_use]
 pub fn workspace_volume(state: &State, workspace: WorkspaceId, name: &str) -> Option<MountSpec> {
-    let volume_id = *state.mount_names.get(&(workspace, name.into()))?;
-    let volume = Volume::read(&state.mounts.get(volume_id)?.definition).ok()?;
+    let volume_id = *state.volume_names.get(&(workspace, name.into()))?;
+    let volume = Volume::read(&state.volumes.get(volume_id)?.definition).ok()?;
     let mut mount_spec = to_mount_spec(workspace, &volume);
     if volume.kind == VolumeKind::Node {
         // The export name is added after the reachability capability is computed, so that volumes
@@ -33,7 +33,7 @@ fn to_mount_spec(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
     let mut options: Vec<(Box<str>, Box<str>)> =
         volume.plain_options().map(|(name, value)| (name.into(), value.into())).collect();
     // The mount program becomes part of the kind, so that only nodes that have it mount the volume.
-    let program_index = options.iter().position(|(name, _)| **name == *PROGRAM);
+    let program_index = options.iter().position(|(name, _)| **name == *PROGRAM_OPTION);
     let kind = match program_index.filter(|_| volume.kind == VolumeKind::Custom) {
         Some(index) => {
             let (_, mount_program) = options.remove(index);

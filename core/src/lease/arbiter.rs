@@ -104,7 +104,7 @@ impl State {
         };
         let fence_ms = self.fence_ms(pool, /* has_single_voter */ false);
         let single_voter_fence_ms = self.fence_ms(pool, /* has_single_voter */ true);
-        let arbiter_sets = &self.rolls;
+        let arbiter_sets = &self.arbiter_sets;
         let arbiters = choose_arbiters(&arbiter_sets.current, node_id);
         Some(ArbiterTerms {
             arbiter_set: self.arbiter_set_id(),

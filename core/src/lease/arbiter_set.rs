@@ -130,7 +130,7 @@ impl State {
     /// The id of the current arbiter set.
     #[must_use]
     pub fn arbiter_set_id(&self) -> ArbiterSetId {
-        ArbiterSetId { incarnation: self.incarnation, number: self.rolls.number }
+        ArbiterSetId { incarnation: self.incarnation, number: self.arbiter_sets.number }
     }
 
     /// The nodes that a new arbiter set would include now.

@@ -42,7 +42,7 @@ impl ArbiterTracker {
         requests: &mut BTreeMap<NodeId, Vec<NodeLease>>,
     ) {
         let (node, _) = lease;
-        for arbiter in state.rolls.arbiters_of(node).flatten() {
+        for arbiter in state.arbiter_sets.arbiters_of(node).flatten() {
             let requested_leases = requests.entry(arbiter).or_default();
             if !requested_leases.contains(&lease) && requested_leases.len() < ARBITER_PROMISES_MAX {
                 requested_leases.push(lease);
@@ -54,7 +54,7 @@ impl ArbiterTracker {
     /// uses, because enough of its arbiters have promised.
     pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
         let (node, _) = lease;
-        state.rolls.is_outvoted(node, |arbiter| {
+        state.arbiter_sets.is_outvoted(node, |arbiter| {
             self.acks.get(&arbiter).is_some_and(|ack| has_covering_promise(&ack.promises, lease))
         })
     }
@@ -70,7 +70,7 @@ impl ArbiterTracker {
             return None;
         }
         self.next_set_at_ms = now_ms + SET_INTERVAL_MS_PER_NODE * state.nodes.len() as u64;
-        let arbiter_sets = &state.rolls;
+        let arbiter_sets = &state.arbiter_sets;
         if arbiter_sets.previous == arbiter_sets.current
             && *arbiter_sets.current == state.next_arbiter_set()
         {

@@ -226,11 +226,11 @@ impl FailureDetector {
             let vote = self.votes.get(&id).filter(|_| node.state != NodeState::Lost);
             match vote.map_or(VoteOutcome::Undecided, |(_, _, vote)| vote.outcome()) {
                 VoteOutcome::Undecided => {}
-                VoteOutcome::Lift(lift_promises) if !is_unreachable => {
+                VoteOutcome::LiftPromises(lift_promises) if !is_unreachable => {
                     commands.push(NodeCommand::LiftLeasePromises(lift_promises))
                 }
                 // Only a minority can reach the node, so it could not hold a new lease either.
-                VoteOutcome::Lift(_) => {}
+                VoteOutcome::LiftPromises(_) => {}
                 // The lease expired, but the node is reachable again: it was in maintenance, was
                 // spared by the eviction limit, or has just returned. It needs a new lease.
                 VoteOutcome::Lost(_) if !is_unreachable => {
@@ -280,7 +280,7 @@ impl FailureDetector {
         };
         // Only reachable arbiters can promise. If they are too few, the others may keep the ranks
         // running.
-        if needs_arbiters && !state.rolls.is_outvoted(id, is_reachable) {
+        if needs_arbiters && !state.arbiter_sets.is_outvoted(id, is_reachable) {
             expired_lease.arbiters_unreachable_at_ms = Some(now_ms);
             verdict.awaiting_arbiters.push(id);
             return;

@@ -178,7 +178,7 @@ impl LeaseHolder {
     #[must_use]
     pub fn times(&self) -> LeaseTimes {
         self.fence_times_ms.map_or(self.times, |(fence_ms, single_voter_fence_ms)| {
-            self.times.with_fence(fence_ms, single_voter_fence_ms)
+            self.times.with_fence_times(fence_ms, single_voter_fence_ms)
         })
     }
 

@@ -37,7 +37,7 @@ pub enum VoteOutcome {
     Lost(MarkLost),
     /// Some coordinators have promised, but the node is alive. It gets a new lease, so that it can
     /// renew with all coordinators again.
-    Lift(LiftPromises),
+    LiftPromises(LiftPromises),
 }
 
 impl LossVote {
@@ -93,7 +93,7 @@ impl LossVote {
             Vote::NotPromised { heartbeat_age_ms } => *heartbeat_age_ms <= SUSPECT_AFTER_MS,
         });
         if has_promise && is_alive {
-            VoteOutcome::Lift(LiftPromises { node, lease })
+            VoteOutcome::LiftPromises(LiftPromises { node, lease })
         } else {
             VoteOutcome::Undecided
         }
@@ -163,7 +163,10 @@ mod tests {
         vote.on_not_promised(MemberId(2), 400);
         assert_eq!(vote.outcome(), VoteOutcome::Undecided, "nothing to lift");
         vote.on_promise(&promise(1));
-        assert_eq!(vote.outcome(), VoteOutcome::Lift(LiftPromises { node: NODE, lease: LEASE }));
+        assert_eq!(
+            vote.outcome(),
+            VoteOutcome::LiftPromises(LiftPromises { node: NODE, lease: LEASE })
+        );
         vote.on_not_promised(MemberId(2), 2_900);
         assert_eq!(
             vote.outcome(),

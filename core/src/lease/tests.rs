@@ -234,7 +234,7 @@ fn a_restart_keeps_promises_and_repeats_the_wait() {
 }
 
 #[test]
-fn a_restored_promise_waits_for_its_node_to_be_applied() {
+fn a_promise_loaded_from_disk_waits_for_its_node_to_be_applied() {
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1]), LeaseTimes::DEFAULT, 0);
     grantor.load_promises([PromiseRecord { node: NODE, lease: LEASE }]);
     assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(RenewalRefusal::UnknownNode));

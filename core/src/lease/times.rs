@@ -55,7 +55,7 @@ pub struct LeaseTimes {
     /// The self-kill time of `fenced` ranks in a cluster with a single coordinator.
     single_voter_fence_ms: u64,
     /// The self-kill time of `tolerant` ranks.
-    tolerance_ms: u64,
+    tolerant_self_kill_ms: u64,
 }
 
 /// Why lease times are invalid. Each message names the field, its value and the valid range.
@@ -65,7 +65,7 @@ pub enum LeaseTimesError {
     #[error(
         "lease_ms is {}", out_of_range(*.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
     )]
-    Lease {
+    LeaseDuration {
         /// The refused value.
         lease_ms: u64,
     },
@@ -73,7 +73,7 @@ pub enum LeaseTimesError {
     #[error(
         "renew_ms is {} for this lease", out_of_range(*.renew_ms, *.min_ms, *.max_ms)
     )]
-    Renew {
+    RenewInterval {
         /// The refused value.
         renew_ms: u64,
         /// The shortest valid interval.
@@ -83,7 +83,7 @@ pub enum LeaseTimesError {
     },
     /// The time for a kill is zero, or too long for the clock slack of this lease to cover.
     #[error("kill_ms is {} for this lease", out_of_range(*.kill_ms, 1, *.max_ms))]
-    Kill {
+    KillDuration {
         /// The refused value.
         kill_ms: u64,
         /// The longest valid time.
@@ -94,7 +94,7 @@ pub enum LeaseTimesError {
         "{field} is {}: lease, fenced, and fenced alone or tolerant must not shrink in this order",
         out_of_range(*.value_ms, *.min_ms, DURATION_MS_MAX)
     )]
-    SelfKill {
+    SelfKillTime {
         /// The name of the invalid field.
         field: &'static str,
         /// The refused value.
@@ -132,17 +132,24 @@ impl LeaseTimes {
         kill_duration_ms: u64,
     ) -> Result<Self, LeaseTimesError> {
         if lease_ms < LEASE_MS_MIN || lease_ms > LEASE_MS_MAX {
-            return Err(LeaseTimesError::Lease { lease_ms });
+            return Err(LeaseTimesError::LeaseDuration { lease_ms });
         }
         let min_ms = lease_ms.div_ceil(RENEWALS_PER_LEASE_MAX);
         let max_ms = lease_ms / RENEWALS_PER_LEASE_MIN;
         if renew_interval_ms < min_ms || renew_interval_ms > max_ms {
-            return Err(LeaseTimesError::Renew { renew_ms: renew_interval_ms, min_ms, max_ms });
+            return Err(LeaseTimesError::RenewInterval {
+                renew_ms: renew_interval_ms,
+                min_ms,
+                max_ms,
+            });
         }
         // lease (1 + 3e) + kill >= (1 + e) (lease / (1 - e) + kill), solved for kill.
         let kill_ms_max = lease_ms * (MILLION - 3 * DRIFT_PPM) / (MILLION - DRIFT_PPM);
         if kill_duration_ms == 0 || kill_duration_ms > kill_ms_max {
-            return Err(LeaseTimesError::Kill { kill_ms: kill_duration_ms, max_ms: kill_ms_max });
+            return Err(LeaseTimesError::KillDuration {
+                kill_ms: kill_duration_ms,
+                max_ms: kill_ms_max,
+            });
         }
         Ok(LeaseTimes {
             lease_ms,
@@ -150,7 +157,7 @@ impl LeaseTimes {
             kill_duration_ms,
             fence_ms: FENCE_MS_DEFAULT,
             single_voter_fence_ms: SINGLE_VOTER_FENCE_MS,
-            tolerance_ms: TOLERANT_ISOLATION_GRACE_MS,
+            tolerant_self_kill_ms: TOLERANT_ISOLATION_GRACE_MS,
         })
     }
 
@@ -162,7 +169,7 @@ impl LeaseTimes {
     /// # Errors
     /// Unless `lease_ms <= fence_ms <= single_voter_fence_ms` and `fence_ms <=
     /// tolerant_self_kill_ms`, all within [`DURATION_MS_MAX`].
-    pub const fn with_self_kill(
+    pub const fn with_self_kill_times(
         self,
         fence_ms: u64,
         single_voter_fence_ms: u64,
@@ -178,23 +185,19 @@ impl LeaseTimes {
         while index < checks.len() {
             let (field, value_ms, min_ms) = checks[index];
             if value_ms < min_ms || value_ms > DURATION_MS_MAX {
-                return Err(LeaseTimesError::SelfKill { field, value_ms, min_ms });
+                return Err(LeaseTimesError::SelfKillTime { field, value_ms, min_ms });
             }
             index += 1;
         }
-        Ok(LeaseTimes {
-            fence_ms,
-            single_voter_fence_ms,
-            tolerance_ms: tolerant_self_kill_ms,
-            ..self
-        })
+        Ok(LeaseTimes { fence_ms, single_voter_fence_ms, tolerant_self_kill_ms, ..self })
     }
 
     /// The same lease with the fence times that the leader has sent. If either is invalid, both
     /// are ignored.
     #[must_use]
-    pub fn with_fence(self, fence_ms: u64, single_voter_fence_ms: u64) -> Self {
-        self.with_self_kill(fence_ms, single_voter_fence_ms, self.tolerance_ms).unwrap_or(self)
+    pub fn with_fence_times(self, fence_ms: u64, single_voter_fence_ms: u64) -> Self {
+        self.with_self_kill_times(fence_ms, single_voter_fence_ms, self.tolerant_self_kill_ms)
+            .unwrap_or(self)
     }
 
     /// The longest grace period between the ranks' stop signal and their self-kill.
@@ -217,7 +220,7 @@ impl LeaseTimes {
         match kind {
             DeadlineKind::Strict => None,
             DeadlineKind::Fenced => Some(self.fence_ms),
-            DeadlineKind::Tolerant => Some(self.tolerance_ms),
+            DeadlineKind::Tolerant => Some(self.tolerant_self_kill_ms),
         }
     }
 
@@ -255,7 +258,7 @@ impl LeaseTimes {
             DeadlineKind::Strict => self.lease_ms,
             DeadlineKind::Fenced if membership.has_single_voter() => self.single_voter_fence_ms,
             DeadlineKind::Fenced => self.fence_ms,
-            DeadlineKind::Tolerant => self.tolerance_ms,
+            DeadlineKind::Tolerant => self.tolerant_self_kill_ms,
         }
     }
 }
@@ -308,7 +311,7 @@ mod tests {
         for lease_ms in LEASE_MS_MIN..=LEASE_MS_MAX {
             let renew_ms = lease_ms / 4;
             let kill_ms_max = match LeaseTimes::new(lease_ms, renew_ms, u64::MAX) {
-                Err(LeaseTimesError::Kill { max_ms, .. }) => max_ms,
+                Err(LeaseTimesError::KillDuration { max_ms, .. }) => max_ms,
                 other => panic!("an endless kill was accepted: {other:?}"),
             };
             for kill_ms in [1, kill_ms_max / 2, kill_ms_max] {
@@ -342,10 +345,19 @@ mod tests {
             (LeaseTimes::new(3_000, 46, 200), "renew_ms is 46ms"),
             (LeaseTimes::new(3_000, 500, 0), "kill_ms is 0s; use a duration from 1ms to 2s993ms"),
             (LeaseTimes::new(3_000, 500, 2_994), "kill_ms is 2s994ms"),
-            (LeaseTimes::DEFAULT.with_self_kill(2_999, 9_000, 9_000), "fenced_ms is 2s999ms"),
-            (LeaseTimes::DEFAULT.with_self_kill(9_000, 8_999, 9_000), "fenced_alone_ms is 8s999ms"),
-            (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, 8_999), "tolerant_ms is 8s999ms"),
-            (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, u64::MAX), "tolerant_ms is 2135039"),
+            (LeaseTimes::DEFAULT.with_self_kill_times(2_999, 9_000, 9_000), "fenced_ms is 2s999ms"),
+            (
+                LeaseTimes::DEFAULT.with_self_kill_times(9_000, 8_999, 9_000),
+                "fenced_alone_ms is 8s999ms",
+            ),
+            (
+                LeaseTimes::DEFAULT.with_self_kill_times(9_000, 9_000, 8_999),
+                "tolerant_ms is 8s999ms",
+            ),
+            (
+                LeaseTimes::DEFAULT.with_self_kill_times(9_000, 9_000, u64::MAX),
+                "tolerant_ms is 2135039",
+            ),
         ];
         for (result, expected_prefix) in cases {
             let error = result.unwrap_err().to_string();

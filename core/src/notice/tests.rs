@@ -20,17 +20,17 @@ fn event(kind: NoticeKind, name: &str, starts_in_ms: u64) -> PlannedEvent {
     }
 }
 
-fn respond_now(events: &[PlannedEvent]) -> NoticeResponse {
-    respond(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
+fn current_response(events: &[PlannedEvent]) -> NoticeResponse {
+    derive_response(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
 }
 
 fn reported_name(events: &[PlannedEvent]) -> String {
-    respond_now(events).notice.unwrap().name
+    current_response(events).notice.unwrap().name
 }
 
 #[test]
 fn the_most_urgent_event_is_reported() {
-    assert_eq!(respond_now(&[]), NoticeResponse::default());
+    assert_eq!(current_response(&[]), NoticeResponse::default());
     let distant_reboot = event(Down, "far", DAY_MS);
     let at_risk = event(AtRisk, "risk", 0);
     let imminent_reboot = event(Down, "near", 0);
@@ -44,7 +44,7 @@ fn the_most_urgent_event_is_reported() {
         "gone"
     );
     assert_eq!(
-        respond_now(&[distant_reboot]).notice.unwrap().drains_in_ms(),
+        current_response(&[distant_reboot]).notice.unwrap().drains_in_ms(),
         Some(DAY_MS - DRAIN_LEAD_MS)
     );
 }
@@ -55,27 +55,37 @@ fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
         duration_ms,
         ..event(Freeze, "f", starts_in_ms)
     };
-    assert_eq!(respond_now(&[freeze(FREEZE_LEAD_MS + 1, Some(9_000))]).freeze_duration_ms, None);
-    assert_eq!(respond_now(&[freeze(FREEZE_LEAD_MS, Some(9_000))]).freeze_duration_ms, Some(9_000));
     assert_eq!(
-        respond_now(&[freeze(0, Some(9)), freeze(0, None)]).freeze_duration_ms,
+        current_response(&[freeze(FREEZE_LEAD_MS + 1, Some(9_000))]).freeze_duration_ms,
+        None
+    );
+    assert_eq!(
+        current_response(&[freeze(FREEZE_LEAD_MS, Some(9_000))]).freeze_duration_ms,
+        Some(9_000)
+    );
+    assert_eq!(
+        current_response(&[freeze(0, Some(9)), freeze(0, None)]).freeze_duration_ms,
         Some(FREEZE_DEFAULT_DURATION_MS)
     );
-    let short_response = respond_now(&[freeze(0, Some(FREEZE_MS_MAX))]);
+    let short_response = current_response(&[freeze(0, Some(FREEZE_MS_MAX))]);
     assert_eq!(
         (short_response.notice.unwrap().drains_in_ms(), short_response.approval_ids.len()),
         (None, 0)
     );
-    let long_response = respond_now(&[freeze(0, Some(FREEZE_MS_MAX + 1))]);
+    let long_response = current_response(&[freeze(0, Some(FREEZE_MS_MAX + 1))]);
     assert_eq!(
         (long_response.notice.unwrap().stops_jobs_now(), long_response.freeze_duration_ms),
         (true, None)
     );
     // A freeze is also handled together with another event, unless that event stops the ranks.
     assert!(
-        respond_now(&[freeze(0, None), event(Down, "far", DAY_MS)]).freeze_duration_ms.is_some()
+        current_response(&[freeze(0, None), event(Down, "far", DAY_MS)])
+            .freeze_duration_ms
+            .is_some()
     );
-    assert!(respond_now(&[freeze(0, None), event(Gone, "gone", 0)]).freeze_duration_ms.is_none());
+    assert!(
+        current_response(&[freeze(0, None), event(Gone, "gone", 0)]).freeze_duration_ms.is_none()
+    );
 }
 
 #[test]
@@ -83,15 +93,18 @@ fn only_due_events_that_affect_no_other_machine_are_approved() {
     let shared_event = PlannedEvent { affects_other_machines: true, ..event(Down, "shared", 0) };
     let events =
         [shared_event, event(Down, "own", DRAIN_LEAD_MS), event(Down, "far", DRAIN_LEAD_MS + 1)];
-    assert_eq!(respond_now(&events).approval_ids, ["own"]);
-    assert!(respond_now(&events[2..]).approval_ids.is_empty());
+    assert_eq!(current_response(&events).approval_ids, ["own"]);
+    assert!(current_response(&events[2..]).approval_ids.is_empty());
 }
 
 #[test]
-fn an_overdue_event_expires_if_the_provider_cannot_be_polled() {
+fn an_overdue_event_expires_if_the_cloud_cannot_be_polled() {
     let events = [event(Down, "soon", 0), event(Down, "far", DAY_MS)];
     let reported_name_after = |polled_at_ms, elapsed_ms| {
-        respond(&events, polled_at_ms, DRAIN_LEAD_MS, NOW_MS + elapsed_ms).notice.unwrap().name
+        derive_response(&events, polled_at_ms, DRAIN_LEAD_MS, NOW_MS + elapsed_ms)
+            .notice
+            .unwrap()
+            .name
     };
     assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_TIMEOUT_MS), "soon");
     assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_TIMEOUT_MS + 1), "far");
@@ -99,11 +112,12 @@ fn an_overdue_event_expires_if_the_provider_cannot_be_polled() {
 }
 
 #[test]
-fn provider_input_is_sanitized_and_limited() {
+fn input_from_the_cloud_is_sanitized_and_limited() {
     let name = format!("a\u{1b}[2J\né{}", "x".repeat(2 * NOTICE_NAME_BYTES_MAX));
-    let notice = respond_now(&[PlannedEvent { starts_at_ms: u64::MAX, ..event(Down, &name, 0) }])
-        .notice
-        .unwrap();
+    let notice =
+        current_response(&[PlannedEvent { starts_at_ms: u64::MAX, ..event(Down, &name, 0) }])
+            .notice
+            .unwrap();
     assert!(notice.name.starts_with("a[2Jxx"), "{}", notice.name);
     assert_eq!((notice.name.len(), notice.starts_in_ms), (NOTICE_NAME_BYTES_MAX, DURATION_MS_MAX));
 }

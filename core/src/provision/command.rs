@@ -103,7 +103,7 @@ pub enum ProvisionCommand {
     /// machine record. The command is rejected unless this provider service has reported the VM,
     /// and the cluster could have generated its name.
     #[n(13)]
-    DeleteUnknown(#[n(0)] PrincipalId, #[n(1)] Box<str>),
+    DeleteUnknownVm(#[n(0)] PrincipalId, #[n(1)] Box<str>),
 }
 
 /// An order for machines of one shape in one zone.
@@ -142,7 +142,7 @@ pub struct NewMachine {
     pub name: Box<str>,
     /// The public part of its join token.
     #[n(1)]
-    pub token: TokenId,
+    pub token_id: TokenId,
     /// SHA-256 of the secret part of its join token.
     #[n(2)]
     pub secret_sha256: [u8; 32],
@@ -166,7 +166,7 @@ pub enum Observation {
         machine: Box<str>,
         /// Whether the cloud reclaimed it.
         #[n(1)]
-        reclaimed: bool,
+        was_reclaimed: bool,
     },
     /// The reboot with this number was carried out.
     #[n(3)]
@@ -183,10 +183,10 @@ pub enum Observation {
     Retrying(#[n(0)] Box<str>, #[n(1)] Option<ProviderError>),
     /// The provider's description of the shape with this name, or why it has none.
     #[n(7)]
-    Shape(#[n(0)] Box<str>, #[n(1)] Result<MachineResources, ProviderError>),
+    ShapeDescribed(#[n(0)] Box<str>, #[n(1)] Result<MachineResources, ProviderError>),
     /// The names of all VMs that have this cluster's tag but no machine record.
     #[n(8)]
-    Unknown(#[n(0)] Vec<Box<str>>),
+    UnknownVms(#[n(0)] Vec<Box<str>>),
 }
 
 impl Observation {
@@ -201,7 +201,7 @@ impl Observation {
             | Observation::BootLog(machine, _)
             | Observation::Deleted(machine)
             | Observation::Retrying(machine, _) => Some(machine),
-            Observation::Shape(..) | Observation::Unknown(_) => None,
+            Observation::ShapeDescribed(..) | Observation::UnknownVms(_) => None,
         }
     }
 }

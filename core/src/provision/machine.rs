@@ -40,7 +40,7 @@ pub struct Machine {
     pub bootstrap: Bootstrap,
     /// The public part of its join token.
     #[n(9)]
-    pub token: TokenId,
+    pub token_id: TokenId,
     /// Its lifecycle phase.
     #[n(10)]
     pub phase: MachinePhase,
@@ -92,7 +92,7 @@ pub struct Machine {
     /// The data of which it holds the only copy, if its last drain was cancelled because of that
     /// data.
     #[n(25)]
-    pub unsaved: Option<UnsavedData>,
+    pub unsaved_data: Option<UnsavedData>,
     /// The last error of a provider call that is still being retried.
     #[n(26)]
     pub last_retried_error: Option<ProviderError>,
@@ -231,7 +231,7 @@ pub struct Bootstrap {
     pub vm_image: Option<Box<str>>,
     /// Whether the node creates the Unix accounts that its jobs need.
     #[n(3)]
-    pub create_accounts: bool,
+    pub should_create_accounts: bool,
 }
 
 /// The drain policy: what happens to the jobs that run on a machine when it is drained for removal.
@@ -329,7 +329,7 @@ pub struct Evacuation {
     pub number: u32,
     /// The data that could not be copied; `None` if everything was copied.
     #[n(1)]
-    pub unsaved: Option<UnsavedData>,
+    pub unsaved_data: Option<UnsavedData>,
 }
 
 /// Outputs and logs of which a node holds the only copy.

@@ -18,7 +18,7 @@ pub struct ManagedPool {
     pub shape_infos: Vec<ShapeInfo>,
     /// The number of machines that are still to be ordered for the initial size (`--initial`).
     #[n(2)]
-    pub initial_remaining: u32,
+    pub initial_machines_remaining: u32,
     /// Offerings that failed recently, sorted. A quota error adds one for each zone of the shape.
     #[n(3)]
     pub backoffs: Vec<OfferingBackoff>,
@@ -32,7 +32,7 @@ pub struct ManagedPool {
     /// The recent cluster times at which machines were rebooted or replaced, to limit the rate of
     /// such repairs.
     #[n(6)]
-    pub repaired_at_ms: Vec<u64>,
+    pub repair_times_ms: Vec<u64>,
     /// The most recent errors, oldest first.
     #[n(7)]
     pub errors: Vec<PoolError>,
@@ -58,7 +58,8 @@ impl ManagedPool {
     /// The resources of a shape: as measured, else as the operator or the provider describes them.
     #[must_use]
     pub fn resources(&self, shape: &str) -> Option<&MachineResources> {
-        let measured_resources = self.shape_infos.get(self.shape_index(shape)?)?.measured.as_ref();
+        let measured_resources =
+            self.shape_infos.get(self.shape_index(shape)?)?.measured_resources.as_ref();
         measured_resources.or_else(|| self.estimated_resources(shape))
     }
 
@@ -66,7 +67,8 @@ impl ManagedPool {
     #[must_use]
     pub fn estimated_resources(&self, shape: &str) -> Option<&MachineResources> {
         let index = self.shape_index(shape)?;
-        let provider_estimate = || self.shape_infos.get(index)?.described.as_ref()?.as_ref().ok();
+        let provider_estimate =
+            || self.shape_infos.get(index)?.described_resources.as_ref()?.as_ref().ok();
         self.settings.shapes[index].resources.as_ref().or_else(provider_estimate)
     }
 
@@ -163,7 +165,7 @@ pub struct ProvisioningSettings {
     pub vm_image: Option<Box<str>>,
     /// Whether nodes create the Unix accounts that their jobs need.
     #[n(10)]
-    pub create_accounts: bool,
+    pub should_create_accounts: bool,
     /// How machines are bought while every offering of `capacity_type` is in backoff.
     #[n(11)]
     pub fallback_capacity_type: Option<Capacity>,
@@ -195,19 +197,19 @@ pub struct ShapeChoice {
 pub struct ShapeInfo {
     /// The provider's description; `None` if it has not answered yet.
     #[n(0)]
-    pub described: Option<Result<MachineResources, ProviderError>>,
+    pub described_resources: Option<Result<MachineResources, ProviderError>>,
     /// The resources that the latest healthy machine of this shape offered to jobs. They override
     /// all estimates.
     #[n(1)]
-    pub measured: Option<MachineResources>,
+    pub measured_resources: Option<MachineResources>,
     /// Present while `measured_resources` has fewer GPUs than expected, and no second machine has
     /// confirmed that. Holds the measured machine, and the cluster time at which the measurement is
     /// discarded.
     #[n(2)]
-    pub unconfirmed: Option<(MachineId, u64)>,
+    pub unconfirmed_measurement: Option<(MachineId, u64)>,
     /// The machine on which `measured_resources` was measured; `None` below feature level 18.
     #[n(3)]
-    pub source: Option<MeasurementSource>,
+    pub measurement_source: Option<MeasurementSource>,
 }
 
 /// The machine on which a shape was measured. This record outlives that of the machine.
@@ -236,9 +238,9 @@ pub struct MissingGpus {
     /// The name of the machine; empty if it is not on record.
     pub machine: Box<str>,
     /// The number of GPUs that the provider or the operator describes.
-    pub expected: u16,
+    pub expected_count: u16,
     /// The number of GPUs that the machine has.
-    pub actual: u16,
+    pub actual_count: u16,
 }
 
 /// The resources of one machine.
@@ -249,7 +251,7 @@ pub struct MachineResources {
     pub amounts: Amounts,
     /// The number of GPUs.
     #[n(1)]
-    pub gpus: u16,
+    pub gpu_count: u16,
     /// The GPU model, as jobs request it; empty without GPUs.
     #[n(2)]
     pub gpu_model: Box<str>,
@@ -276,7 +278,7 @@ impl MachineResources {
         });
         MachineResources {
             amounts: inventory.amounts,
-            gpus: gpus().count() as u16,
+            gpu_count: gpus().count() as u16,
             gpu_model: gpus().next().map_or("", |gpu| &gpu.model).into(),
             gpu_memory: gpus().map(|gpu| gpu.memory).min().unwrap_or_default(),
             labels: inventory.labels.clone(),
@@ -296,7 +298,7 @@ impl MachineResources {
             mig: None,
             healthy: true,
         };
-        (0..self.gpus).map(device).collect()
+        (0..self.gpu_count).map(device).collect()
     }
 }
 

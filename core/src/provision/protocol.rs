@@ -99,7 +99,7 @@ pub enum DesiredAction {
         bootstrap: Bootstrap,
         /// Its join token, as `yard agent` reads it. A secret.
         #[n(1)]
-        token: Box<str>,
+        join_token: Box<str>,
     },
     /// Report when the VM no longer runs.
     #[n(1)]

@@ -15,14 +15,14 @@ pub enum VmState {
     /// The VM is stopped or deallocated, and may still cost money.
     Stopped {
         /// Whether the cloud reclaimed it.
-        reclaimed: bool,
+        was_reclaimed: bool,
     },
     /// The VM is being deleted, and may still be running.
     Deleting,
     /// The VM is deleted, but the provider still has its record, as EC2 does for about an hour.
     Terminated {
         /// Whether the cloud reclaimed it.
-        reclaimed: bool,
+        was_reclaimed: bool,
         /// Why its creation failed, if it never ran.
         error: Option<ProviderError>,
     },

@@ -33,7 +33,7 @@ pub fn provider_work(
     let mut shapes_to_describe: Vec<Box<str>> = pools
         .flat_map(|(_, pool)| pool.settings.shapes.iter().zip(&pool.shape_infos))
         .filter(|(choice, shape_info)| {
-            choice.resources.is_none() && !matches!(shape_info.described, Some(Ok(_)))
+            choice.resources.is_none() && !matches!(shape_info.described_resources, Some(Ok(_)))
         })
         .map(|(choice, _)| choice.name.clone())
         .collect();
@@ -65,7 +65,7 @@ fn desired_action(
     Some(match machine.phase {
         MachinePhase::Requested => DesiredAction::Create {
             bootstrap: machine.bootstrap.clone(),
-            token: join_token_of(machine),
+            join_token: join_token_of(machine),
         },
         MachinePhase::Booting | MachinePhase::Joined | MachinePhase::Draining => {
             let is_up = |node| state.nodes[node].state == NodeState::Up;

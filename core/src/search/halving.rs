@@ -75,7 +75,7 @@ impl Search {
         let may_stay_paused =
             halving.pauses_trials && report.rung_scores[new_rungs.end - 1].is_finite();
         let mut decided_trials: Vec<_> =
-            new_rungs.flat_map(|rung| self.promote(objective, halving, rung)).collect();
+            new_rungs.flat_map(|rung| self.promote_at_rung(objective, halving, rung)).collect();
         let unpromoted_trial =
             self.trials.get_mut(&task).filter(|trial| trial.status == TrialStatus::Paused);
         if let Some(unpromoted_trial) = unpromoted_trial.filter(|_| !may_stay_paused) {
@@ -94,11 +94,16 @@ impl Search {
         let disqualified_trials = self.trials.iter().filter(|(_, trial)| trial.is_disqualified());
         let rung_count =
             disqualified_trials.map(|(_, trial)| trial.rung_scores.len()).max().unwrap_or(0);
-        (0..rung_count).flat_map(|rung| self.promote(objective, halving, rung)).collect()
+        (0..rung_count).flat_map(|rung| self.promote_at_rung(objective, halving, rung)).collect()
     }
 
     /// Promotes the trials that are paused at a rung and are among its best, and returns them.
-    fn promote(&mut self, objective: &Objective, halving: Halving, rung: usize) -> Vec<TaskIndex> {
+    fn promote_at_rung(
+        &mut self,
+        objective: &Objective,
+        halving: Halving,
+        rung: usize,
+    ) -> Vec<TaskIndex> {
         let loss_at_rung = |trial: &Trial| {
             let score = *trial.rung_scores.get(rung)?;
             Some(if trial.is_disqualified() { u64::MAX } else { objective.loss(score) })

@@ -257,7 +257,7 @@ impl Job {
 impl State {
     /// The GPU time of a search, including that of its running attempts.
     #[must_use]
-    pub fn gpu_time(&self, job: &Job, now_ms: u64) -> u64 {
+    pub fn search_gpu_time(&self, job: &Job, now_ms: u64) -> u64 {
         let allocations = job
             .tasks
             .iter()
@@ -278,7 +278,7 @@ impl State {
             job.as_search().filter(|(_, search)| is_unfinished && search.abort_reason.is_none())?;
         if policy
             .gpu_time_max
-            .is_some_and(|gpu_time_max| self.gpu_time(job, now_ms) >= gpu_time_max)
+            .is_some_and(|gpu_time_max| self.search_gpu_time(job, now_ms) >= gpu_time_max)
         {
             return Some(AbortReason::GpuTimeExhausted);
         }

@@ -42,7 +42,12 @@ fn first_report(objective: &Objective, step: u64, value: f64) -> TrialReport {
 
 /// Applies the documented promotion rule by counting, after the trial at `reporter_index` has
 /// reported `loss`.
-fn oracle(trials: &mut [ModelTrial], reporter_index: usize, loss: f64, halving: Halving) {
+fn record_report_in_model(
+    trials: &mut [ModelTrial],
+    reporter_index: usize,
+    loss: f64,
+    halving: Halving,
+) {
     let reporter = &mut trials[reporter_index];
     let rung = reporter.losses.len();
     reporter.losses.push(if loss.is_finite() { loss } else { f64::INFINITY });
@@ -107,7 +112,7 @@ proptest! {
             prop_assert!(decided_trials.is_empty(), "a repeated report decides nothing");
             if status == Active {
                 let loss = if maximizes { -value } else { value };
-                oracle(&mut model, task as usize, loss, objective.halving.unwrap());
+                record_report_in_model(&mut model, task as usize, loss, objective.halving.unwrap());
             }
             for ((_, trial), expected) in search.trials.iter().zip(&model) {
                 prop_assert_eq!(trial.status, expected.status);
@@ -118,7 +123,7 @@ proptest! {
 }
 
 #[test]
-fn a_flat_metric_promotes_one_trial_in_factor() {
+fn a_flat_metric_promotes_a_third_of_the_trials_with_a_factor_of_3() {
     let objective = default_objective();
     let mut search = search_with_trials(30);
     for task in 0..30 {

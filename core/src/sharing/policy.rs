@@ -63,7 +63,7 @@ impl IdleGpuPolicy {
     /// The effective idle time until the warning; `None` means never. A queue that sets only a stop
     /// timeout warns after half of it.
     #[must_use]
-    pub fn warn_after_ms(&self) -> Option<u64> {
+    pub fn effective_warn_timeout_ms(&self) -> Option<u64> {
         [self.warn_timeout_ms, self.stop_timeout_ms.div_ceil(2)]
             .into_iter()
             .find(|timeout_ms| *timeout_ms > 0)
@@ -85,7 +85,7 @@ impl QueuePolicy {
     /// The wait after which aging promotes a job; `None` means never. The default is a day with
     /// fair share, and otherwise never.
     #[must_use]
-    pub fn promotes_after_ms(&self) -> Option<u64> {
+    pub fn effective_aging_ms(&self) -> Option<u64> {
         const DAY_MS: u64 = 24 * 3_600_000;
         self.aging_ms.or(self.uses_fair_share.then_some(DAY_MS)).filter(|wait_ms| *wait_ms > 0)
     }

@@ -40,7 +40,7 @@ pub struct Allocation {
     pub startable_tasks: u32,
     /// One assignment for each node of each group (role) of the job, in the order of the gang.
     #[n(6)]
-    #[cbor(decode_with = "crate::encoding::exact_list")]
+    #[cbor(decode_with = "crate::encoding::decode_list_with_exact_capacity")]
     pub assignments: Vec<Assignment>,
     /// The state of the attempt.
     #[n(7)]

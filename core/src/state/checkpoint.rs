@@ -51,10 +51,10 @@ pub struct StopTimes {
 pub struct CheckpointWait {
     /// The end of the wait, unless the job reports progress.
     #[n(0)]
-    pub until_ms: u64,
+    pub expires_at_ms: u64,
     /// The latest end of the wait, even if the job reports progress.
     #[n(1)]
-    pub until_max_ms: u64,
+    pub latest_expiry_at_ms: u64,
 }
 
 impl Checkpoint {
@@ -75,13 +75,14 @@ impl StopTimes {
     /// earlier.
     #[must_use]
     pub fn signal_delay_ms_max(&self) -> Option<u64> {
-        self.checkpoint_wait.map(|wait| wait.until_max_ms.saturating_sub(self.sent_at_ms))
+        self.checkpoint_wait.map(|wait| wait.latest_expiry_at_ms.saturating_sub(self.sent_at_ms))
     }
 
     /// The job's grace period, shortened so that it ends by `kill_at_ms`.
     #[must_use]
     pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
-        let signal_at_ms = self.checkpoint_wait.map_or(self.sent_at_ms, |wait| wait.until_max_ms);
+        let signal_at_ms =
+            self.checkpoint_wait.map_or(self.sent_at_ms, |wait| wait.latest_expiry_at_ms);
         self.kill_at_ms.map_or(job_grace_ms, |kill_at_ms| {
             job_grace_ms.min(kill_at_ms.saturating_sub(signal_at_ms))
         })

@@ -32,7 +32,7 @@ impl State {
             fence,
             lease: node.lease,
             assignments,
-            health_check_number: node.health_check_requested,
+            health_check_number: node.requested_health_check,
         })
     }
 

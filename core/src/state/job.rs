@@ -100,7 +100,7 @@ pub struct Job {
     pub work_queue: Option<Box<WorkQueue>>,
     /// The latest preemption of one of the job's attempts, for another job or for a reservation.
     #[n(24)]
-    pub last_eviction: Option<Box<PreemptionRecord>>,
+    pub last_preemption: Option<Box<PreemptionRecord>>,
 }
 
 /// The memory that a job with this spec occupies on each coordinator, in bytes.

@@ -60,13 +60,13 @@ impl State {
 
     /// How the new machines of a pool are bought: as spot machines, for example.
     #[must_use]
-    pub fn purchase_option_of_pool(&self, pool: PoolId) -> Capacity {
+    pub fn capacity_type_of_pool(&self, pool: PoolId) -> Capacity {
         self.managed_pools.get(&pool).map_or(Capacity::Reserved, |pool| pool.settings.capacity_type)
     }
 
     /// How the machine of a node was bought. The pool's setting may have changed since.
     #[must_use]
-    pub fn purchase_option_of_node(&self, node: &Node) -> Capacity {
+    pub fn capacity_type_of_node(&self, node: &Node) -> Capacity {
         self.machine_of(node).map_or(Capacity::Reserved, |machine| machine.capacity_type)
     }
 
@@ -76,7 +76,7 @@ impl State {
     /// has more than twice that number, so that such machines do not accumulate while a provider is
     /// unable to delete them.
     #[must_use]
-    pub fn orderable_machines(&self, pool: PoolId) -> u32 {
+    pub fn orderable_machine_count(&self, pool: PoolId) -> u32 {
         let machines_max =
             self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
         let mut counted_machines = 0;
@@ -129,14 +129,20 @@ impl State {
     #[must_use]
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
         let managed_pool = self.managed_pools.get(&pool)?;
-        let expected_gpus = managed_pool.estimated_resources(shape)?.gpus;
+        let expected_gpus = managed_pool.estimated_resources(shape)?.gpu_count;
         let shape_info = &managed_pool.shape_infos[managed_pool.shape_index(shape)?];
-        let source = shape_info.source.as_ref();
-        let measured_gpus =
-            source.map_or(shape_info.measured.as_ref()?.gpus, |source| source.device_count);
+        let source = shape_info.measurement_source.as_ref();
+        let measured_gpus = source
+            .map_or(shape_info.measured_resources.as_ref()?.gpu_count, |source| {
+                source.device_count
+            });
         if measured_gpus < expected_gpus {
             let machine = source.map(|source| source.name.clone()).unwrap_or_default();
-            return Some(MissingGpus { machine, expected: expected_gpus, actual: measured_gpus });
+            return Some(MissingGpus {
+                machine,
+                expected_count: expected_gpus,
+                actual_count: measured_gpus,
+            });
         }
         let (_, machine) = self.machines_of(pool).find(|(_, machine)| {
             let node = machine.node.map(|node| &self.nodes[node]);
@@ -145,7 +151,11 @@ impl State {
                 && machine.ready_at_ms.is_some()
                 && node.is_some_and(|node| !node.is_setup_due && node.inventory.devices.is_empty())
         })?;
-        Some(MissingGpus { machine: machine.name.clone(), expected: expected_gpus, actual: 0 })
+        Some(MissingGpus {
+            machine: machine.name.clone(),
+            expected_count: expected_gpus,
+            actual_count: 0,
+        })
     }
 
     /// Whether `ProvisionCommand::Delete` is accepted without `force`: the machine never joined,
@@ -164,11 +174,11 @@ impl State {
         // An agent that never connected has run nothing, and cannot report an evacuation.
         let is_evacuated = !node.has_connected()
             || node.inventory.evacuation.as_ref().is_some_and(|evacuation| {
-                evacuation.number == machine.evacuation_number && evacuation.unsaved.is_none()
+                evacuation.number == machine.evacuation_number && evacuation.unsaved_data.is_none()
             });
         let idle_since_ms = machine.phase_since_ms.max(machine.idle_since_ms.unwrap_or(0));
-        let is_arbiter_wait_over =
-            !self.rolls.includes(id) || idle_since_ms + ARBITER_EXIT_TIMEOUT_MS <= self.now_ms();
+        let is_arbiter_wait_over = !self.arbiter_sets.includes(id)
+            || idle_since_ms + ARBITER_EXIT_TIMEOUT_MS <= self.now_ms();
         machine.phase == MachinePhase::Draining
             && node.is_idle()
             && is_evacuated
@@ -190,7 +200,7 @@ impl State {
         let may_join = machine.phase < MachinePhase::Deleting
             && machine.node.is_none_or(|node| !self.nodes[node].has_connected());
         let secret_matches = super::access::are_hashes_equal(&machine.secret_sha256, secret_sha256);
-        (may_join && machine.token == token && secret_matches).then_some(id)
+        (may_join && machine.token_id == token && secret_matches).then_some(id)
     }
 }
 

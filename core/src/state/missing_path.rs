@@ -165,7 +165,7 @@ impl State {
         let Some(node) = self.nodes.get(id) else { return Vec::new() };
         let pool_checks = self.pools[node.pool].path_checks();
         // If there are too many checks, the oldest missing paths are omitted.
-        let records = self.missing.iter().rev().filter(|record| record.has_status(id));
+        let records = self.missing_paths.iter().rev().filter(|record| record.has_status(id));
         let missing_path_checks = records.map(|record| record.check.clone());
         pool_checks.chain(missing_path_checks).take(crate::limits::PATH_CHECKS_MAX).collect()
     }
@@ -176,11 +176,11 @@ impl State {
     pub fn nodes_lacking_paths(&self, job: &Job) -> Vec<(NodeId, &AbsentPath)> {
         let mut lacking_nodes: Vec<(NodeId, &AbsentPath)> = Vec::new();
         let Some(required_paths) =
-            job.compiled.required_paths.as_ref().filter(|_| !self.missing.is_empty())
+            job.compiled.required_paths.as_ref().filter(|_| !self.missing_paths.is_empty())
         else {
             return lacking_nodes;
         };
-        for record in &self.missing {
+        for record in &self.missing_paths {
             let candidates = record.node_statuses.iter().filter_map(|(id, status)| match status {
                 PathStatus::Missing(absent_path, ..)
                     if required_paths.paths().any(|path| absent_path.covers(path)) =>
@@ -230,7 +230,7 @@ impl State {
         let has_path = |(id, status): &(NodeId, PathStatus)| {
             *status == PathStatus::Present && self.job_allows_node(job, *id)
         };
-        let nodes_needed = self.shapes.get(job.request_shape).nodes_min() as usize;
+        let nodes_needed = self.request_shapes.get(job.request_shape).nodes_min() as usize;
         let may_have_path = |id: &NodeId| {
             !matches!(record.status(*id), Some(PathStatus::Missing(..)))
                 && self.job_allows_node(job, *id)
@@ -260,18 +260,20 @@ impl State {
                 && present_count
                     >= count_statuses(|status| matches!(status, PathStatus::Missing(..)))
         };
-        self.missing.iter().filter(is_common).filter_map(move |record| match record.status(id) {
-            Some(PathStatus::Missing(absent_path, since_wall_ms, _)) => {
-                Some((absent_path, *since_wall_ms, &record.check))
+        self.missing_paths.iter().filter(is_common).filter_map(move |record| {
+            match record.status(id) {
+                Some(PathStatus::Missing(absent_path, since_wall_ms, _)) => {
+                    Some((absent_path, *since_wall_ms, &record.check))
+                }
+                Some(PathStatus::CheckPending | PathStatus::Present) | None => None,
             }
-            Some(PathStatus::CheckPending | PathStatus::Present) | None => None,
         })
     }
 
     /// Whether the pools, node names and labels of a job allow it to use a node.
     pub(crate) fn job_allows_node(&self, job: &Job, id: NodeId) -> bool {
         let pools = &self.queues[job.queue].settings.pools;
-        let request = self.shapes.get(job.request_shape);
+        let request = self.request_shapes.get(job.request_shape);
         self.nodes.get(id).is_some_and(|node| self.check_node_allowed(request, pools, node).is_ok())
     }
 
@@ -285,12 +287,12 @@ impl State {
     ) -> usize {
         let is_match =
             |record: &MissingPathRecord| *record.check.path == *path && record.check.login == login;
-        self.missing.iter().position(is_match).unwrap_or_else(|| {
-            if self.missing.len() >= MISSING_PATHS_MAX {
-                self.missing.remove(0);
+        self.missing_paths.iter().position(is_match).unwrap_or_else(|| {
+            if self.missing_paths.len() >= MISSING_PATHS_MAX {
+                self.missing_paths.remove(0);
             }
-            self.missing.push(MissingPathRecord::new(path, login, now_ms));
-            self.missing.len() - 1
+            self.missing_paths.push(MissingPathRecord::new(path, login, now_ms));
+            self.missing_paths.len() - 1
         })
     }
 
@@ -298,7 +300,7 @@ impl State {
     /// nodes whose path checks have changed as a result.
     pub(crate) fn prune_missing_paths(&mut self, now_ms: u64) -> Vec<NodeId> {
         let mut affected_nodes = Vec::new();
-        self.missing.retain_mut(|record| {
+        self.missing_paths.retain_mut(|record| {
             affected_nodes.extend(record.expire_unconfirmed(now_ms));
             let is_relevant = record.is_relevant(now_ms);
             if !is_relevant {

@@ -99,7 +99,7 @@ pub struct State {
     pub membership: Membership,
     /// The log index of the last command that was applied.
     #[n(5)]
-    pub applied: LogIndex,
+    pub applied_index: LogIndex,
     /// The cluster time and the wall-clock time of the last command that was applied.
     #[n(6)]
     pub clock: Stamp,
@@ -142,13 +142,13 @@ pub struct State {
     pub settings: OrderedMap<Box<str>, Box<str>>,
     /// Volumes.
     #[n(20)]
-    pub mounts: Table<MountId, VolumeRecord>,
+    pub volumes: Table<MountId, VolumeRecord>,
     /// Volumes by workspace and name.
     #[n(21)]
-    pub mount_names: OrderedMap<(WorkspaceId, Box<str>), MountId>,
+    pub volume_names: OrderedMap<(WorkspaceId, Box<str>), MountId>,
     /// The quotas, and the usage that counts against them.
     #[n(22)]
-    pub holdings: QuotaTable,
+    pub quota_table: QuotaTable,
     /// Nodes.
     #[n(23)]
     pub nodes: NamedTable<NodeId, Node>,
@@ -157,22 +157,22 @@ pub struct State {
     pub jobs: Table<JobId, Job>,
     /// Jobs with a queued task, in the order of their queues.
     #[n(25)]
-    pub pending: PendingIndex,
+    pub pending_jobs: PendingIndex,
     /// Dependencies, as pairs of a job and an unfinished job that depends on it.
     #[n(26)]
     pub dependents: OrderedMap<(JobId, JobId), ()>,
     /// Finished jobs by the cluster time at which they finished.
     #[n(27)]
-    pub ended: OrderedMap<(u64, JobId), ()>,
+    pub finished_jobs: OrderedMap<(u64, JobId), ()>,
     /// The interned resource requests of jobs and allocations.
     #[n(28)]
-    pub shapes: ShapeTable,
+    pub request_shapes: ShapeTable,
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
     /// Resources that the scheduler has promised to pending tasks.
     #[n(30)]
-    pub reservations: OrderedMap<(JobId, TaskIndex), ResourcePromise>,
+    pub resource_promises: OrderedMap<(JobId, TaskIndex), ResourcePromise>,
     /// The outcomes of earlier requests, so that a retry has no second effect.
     #[n(31)]
     pub dedup: DedupTable,
@@ -190,7 +190,7 @@ pub struct State {
     /// The highest coordinator id ever assigned. Ids are never reused.
     #[n(35)]
     #[cbor(default)]
-    pub member_last: u64,
+    pub last_member_id: u64,
     /// The program version that requested the current feature level; empty at level 0.
     #[n(36)]
     #[cbor(default)]
@@ -198,16 +198,16 @@ pub struct State {
     /// Paths that jobs did not find on some nodes, oldest first.
     #[n(37)]
     #[cbor(default)]
-    pub missing: Vec<MissingPathRecord>,
+    pub missing_paths: Vec<MissingPathRecord>,
     /// The finished jobs that may be evicted from the state, by owner: those that no job depends
     /// on. Maintained from `feature::USER_QUOTAS` on.
     #[n(38)]
     #[cbor(default)]
-    pub past: ByOwner<PrincipalId, JobId>,
+    pub evictable_jobs: ByOwner<PrincipalId, JobId>,
     /// The current and the previous arbiter set.
     #[n(39)]
     #[cbor(default)]
-    pub rolls: ArbiterSets,
+    pub arbiter_sets: ArbiterSets,
     /// The repairs in progress: gangs between an attempt that lost nodes and the next one.
     #[n(40)]
     #[cbor(default)]
@@ -215,7 +215,7 @@ pub struct State {
     /// The allocations that may get more nodes, because their jobs have spares or are elastic.
     #[n(41)]
     #[cbor(default)]
-    pub flexible: OrderedMap<AllocationId, ()>,
+    pub expandable_allocations: OrderedMap<AllocationId, ()>,
     /// Services, by their principals.
     #[n(42)]
     #[cbor(default)]
@@ -231,7 +231,7 @@ pub struct State {
     /// The highest machine id ever assigned.
     #[n(45)]
     #[cbor(default)]
-    pub machine_last: u64,
+    pub last_machine_id: u64,
     /// Machines by name, by pool and by the time of their deletion.
     #[n(46)]
     #[cbor(default)]
@@ -259,7 +259,7 @@ impl Default for State {
             feature_level: feature::INITIAL,
             leader: None,
             membership: Membership::new(MembershipId(LogIndex(0)), []),
-            applied: LogIndex(0),
+            applied_index: LogIndex(0),
             clock: Stamp::default(),
             history_hash: 0,
             digest: RollingDigest::default(),
@@ -273,32 +273,32 @@ impl Default for State {
             pools: NamedTable::default(),
             queues: NamedTable::default(),
             settings: OrderedMap::default(),
-            mounts: Table::default(),
-            mount_names: OrderedMap::default(),
-            holdings: QuotaTable::default(),
+            volumes: Table::default(),
+            volume_names: OrderedMap::default(),
+            quota_table: QuotaTable::default(),
             nodes: NamedTable::default(),
             jobs: Table::default(),
-            pending: PendingIndex::default(),
+            pending_jobs: PendingIndex::default(),
             dependents: OrderedMap::default(),
-            ended: OrderedMap::default(),
-            shapes: ShapeTable::default(),
+            finished_jobs: OrderedMap::default(),
+            request_shapes: ShapeTable::default(),
             allocations: Table::default(),
-            reservations: OrderedMap::default(),
+            resource_promises: OrderedMap::default(),
             dedup: DedupTable::default(),
             timers: Timers::default(),
             usage: UsageTable::default(),
             members: OrderedMap::default(),
-            member_last: 0,
+            last_member_id: 0,
             level_version: "".into(),
-            missing: Vec::new(),
-            past: ByOwner::default(),
-            rolls: ArbiterSets::default(),
+            missing_paths: Vec::new(),
+            evictable_jobs: ByOwner::default(),
+            arbiter_sets: ArbiterSets::default(),
             repairs: OrderedMap::default(),
-            flexible: OrderedMap::default(),
+            expandable_allocations: OrderedMap::default(),
             services: OrderedMap::default(),
             managed_pools: OrderedMap::default(),
             machines: OrderedMap::default(),
-            machine_last: 0,
+            last_machine_id: 0,
             machine_index: MachineIndex::default(),
             outbox: Outbox::default(),
             sharing: Sharing::default(),

@@ -22,7 +22,7 @@ impl State {
             Object::Experiment(id) => {
                 self.experiments.get(id).map(|experiment| ("experiment", &experiment.name))
             }
-            Object::Volume(id) => self.mounts.get(id).map(|volume| ("volume", &volume.name)),
+            Object::Volume(id) => self.volumes.get(id).map(|volume| ("volume", &volume.name)),
             Object::Machine(id) => self.machines.get(&id).map(|machine| ("machine", &machine.name)),
             Object::Service(id) => {
                 self.principals.get(id).map(|service| ("service", &service.name))

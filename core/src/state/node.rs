@@ -91,7 +91,7 @@ pub struct Node {
     /// The sequence number of the last health check that was requested.
     #[n(20)]
     #[cbor(default)]
-    pub health_check_requested: u32,
+    pub requested_health_check: u32,
     /// Whether the node gets no new work, because of a health condition or because it lacks a mount
     /// or capability that its pool requires.
     #[n(21)]

@@ -157,7 +157,7 @@ impl State {
     /// How many more nodes an attempt can use at `now_ms`: its missing spares and, right after a
     /// checkpoint, the nodes by which it could grow.
     #[must_use]
-    pub fn extra_nodes_wanted(&self, allocation: &Allocation, now_ms: u64) -> u32 {
+    pub fn usable_extra_node_count(&self, allocation: &Allocation, now_ms: u64) -> u32 {
         let job = &self.jobs[allocation.job];
         let may_start = !job.blockers.is_blocking() && self.queues[job.queue].settings.starts_tasks;
         if allocation.stop_cause.is_some() || allocation.startable_tasks == 0 || !may_start {
@@ -176,8 +176,9 @@ impl State {
     #[must_use]
     pub fn has_scheduling_work(&self, now_ms: u64) -> bool {
         let can_use_more_nodes =
-            |id: &AllocationId| self.extra_nodes_wanted(&self.allocations[*id], now_ms) > 0;
-        !self.pending.is_empty() || self.flexible.iter().any(|(id, ())| can_use_more_nodes(id))
+            |id: &AllocationId| self.usable_extra_node_count(&self.allocations[*id], now_ms) > 0;
+        !self.pending_jobs.is_empty()
+            || self.expandable_allocations.iter().any(|(id, ())| can_use_more_nodes(id))
     }
 
     /// Whether a node with these GPUs could join the gang of an attempt, and is not in it yet. A

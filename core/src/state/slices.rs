@@ -209,7 +209,7 @@ mod tests {
         let state = State::default();
         assert!(differing_slices(&state, &state.clone()).is_empty());
         let mut changed_state = state.clone();
-        changed_state.applied = LogIndex(7);
+        changed_state.applied_index = LogIndex(7);
         assert_eq!(differing_slices(&state, &changed_state), ["applied"]);
         changed_state = State { feature_level: feature::USER_QUOTAS, ..state.clone() };
         assert_eq!(differing_slices(&state, &changed_state), ["feature_level"]);

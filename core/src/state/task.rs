@@ -20,7 +20,7 @@ pub struct TaskStatus {
     pub attempt: AttemptNumber,
     /// How much of its retry budgets the task has used.
     #[n(2)]
-    pub tries: RetryCounts,
+    pub retry_counts: RetryCounts,
     /// Why the task's last attempt ended.
     #[n(3)]
     pub cause: Option<ExitCause>,
@@ -144,7 +144,7 @@ impl Tasks {
         let status = TaskStatus {
             phase,
             attempt: AttemptNumber(0),
-            tries: RetryCounts::default(),
+            retry_counts: RetryCounts::default(),
             cause: None,
         };
         let mut counts = TaskCounts::default();

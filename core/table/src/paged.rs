@@ -26,7 +26,7 @@ const HOLE_BRANCHES_MIN: usize = 64;
 /// A range of branch numbers that the root omits.
 #[derive(Clone, Copy, Debug)]
 struct Hole {
-    first: usize,
+    first_branch: usize,
     len: usize,
 }
 
@@ -89,8 +89,8 @@ impl<K: DenseId, T: Clone> Table<K, T> {
     /// The position of a branch in the root; `None` if the branch is in a hole.
     fn root_position(&self, branch_number: usize) -> Option<usize> {
         let mut position = branch_number;
-        for hole in self.holes.iter().take_while(|hole| hole.first <= branch_number) {
-            if branch_number - hole.first < hole.len {
+        for hole in self.holes.iter().take_while(|hole| hole.first_branch <= branch_number) {
+            if branch_number - hole.first_branch < hole.len {
                 return None;
             }
             position -= hole.len;
@@ -101,7 +101,11 @@ impl<K: DenseId, T: Clone> Table<K, T> {
     /// The number of the branch at a position in the root.
     fn branch_number_at(&self, position: usize) -> usize {
         let skip_hole = |branch_number: usize, hole: &Hole| {
-            if branch_number >= hole.first { branch_number + hole.len } else { branch_number }
+            if branch_number >= hole.first_branch {
+                branch_number + hole.len
+            } else {
+                branch_number
+            }
         };
         self.holes.iter().fold(position, skip_hole)
     }
@@ -152,7 +156,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
         let gap_start = self.branch_number_at(self.root.len());
         // A large gap must become a hole, since empty entries in the root could exhaust memory.
         if branch_number >= gap_start + HOLE_BRANCHES_MIN {
-            let hole = Hole { first: gap_start, len: branch_number - gap_start };
+            let hole = Hole { first_branch: gap_start, len: branch_number - gap_start };
             self.holes = self.holes.iter().copied().chain([hole]).collect();
         }
         let position = self.root_position(branch_number).expect("holes end before what is placed");
@@ -216,8 +220,8 @@ impl<K: DenseId, T: Clone> Table<K, T> {
         while index < self.next_index {
             let (branch_number, leaf_index, slot_index) = locate(index);
             let Some(position) = self.root_position(branch_number) else {
-                let hole = self.holes.iter().rfind(|hole| hole.first <= branch_number)?;
-                index = (hole.first + hole.len) * BRANCH_LEN * LEAF_LEN;
+                let hole = self.holes.iter().rfind(|hole| hole.first_branch <= branch_number)?;
+                index = (hole.first_branch + hole.len) * BRANCH_LEN * LEAF_LEN;
                 continue;
             };
             index = match self.root.get(position)?.as_ref().map(|leaves| &leaves[leaf_index]) {

@@ -114,7 +114,7 @@ fn membership_is_recorded_before_the_cluster_is_initialized() {
     let set_voters =
         |voters, next_voters| Command::Cluster(ClusterCommand::SetVoters { voters, next_voters });
     cluster.apply_ok(Actor::Leader, set_voters(voters.clone(), None));
-    assert_eq!(cluster.state.membership.id.0, cluster.state.applied);
+    assert_eq!(cluster.state.membership.id.0, cluster.state.applied_index);
     let new_voters: BTreeSet<_> = (3..=5).map(MemberId).collect();
     cluster.apply_ok(Actor::Leader, set_voters(voters.clone(), Some(new_voters)));
     assert!(cluster.state.membership.is_voter(MemberId(5)));
@@ -132,13 +132,13 @@ fn membership_is_recorded_before_the_cluster_is_initialized() {
 fn feature_levels_rise_one_by_one() {
     let mut cluster = TestCluster::at_level(feature::INITIAL);
     let raise_level =
-        |level| Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(level)));
+        |level| Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(level)));
     let level_skipped = cluster.apply_refused(Actor::Leader, raise_level(2));
     assert!(
         level_skipped.to_string().contains("needs feature level 1, but the cluster is at level 0")
     );
     cluster.apply_ok(Actor::Leader, raise_level(1));
-    let without_version = FeatureLevelRaise { version: String::new(), ..raise_to_level(2) };
+    let without_version = FeatureLevelRaise { version: String::new(), ..feature_level_raise(2) };
     let without_version = Command::Cluster(ClusterCommand::RaiseFeatureLevel(without_version));
     assert_eq!(
         cluster.apply_refused(Actor::Leader, without_version).code(),

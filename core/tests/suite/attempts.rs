@@ -18,7 +18,7 @@ fn a_task_runs_and_succeeds() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
-    assert_eq!(cluster.state.pending.len(), 1);
+    assert_eq!(cluster.state.pending_jobs.len(), 1);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     let desired_set = cluster.state.desired_set(node).unwrap();
     assert_eq!(desired_set.assignments[0].phase, DesiredPhase::Run, "no other node to wait for");
@@ -229,7 +229,7 @@ fn an_attempt_stopped_before_its_start_gets_the_cause_of_the_stop() {
     cluster.report(node, allocation, ReportKind::Recalled(chain));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!(status.cause, Some(ExitCause::PrepareFailed(PrepareStep::Barrier)));
-    assert_eq!(status.tries.infra, 1, "the timeout must use a retry");
+    assert_eq!(status.retry_counts.infra, 1, "the timeout must use a retry");
     cluster.report_reaped(node, allocation);
     cluster.advance_time(10_000);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
@@ -238,7 +238,7 @@ fn an_attempt_stopped_before_its_start_gets_the_cause_of_the_stop() {
     let chain = cluster.state.allocations[allocation].chain.clone();
     cluster.report(node, allocation, ReportKind::Recalled(chain));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
-    assert_eq!((cluster.task_states(job).as_str(), status.tries.preempted), ("0:Queued", 0));
+    assert_eq!((cluster.task_states(job).as_str(), status.retry_counts.preempted), ("0:Queued", 0));
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn an_infrastructure_failure_uses_no_user_retry() {
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.report_exited(node, allocation, ExitCause::PrepareFailed(PrepareStep::Mount));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
-    assert_eq!((status.tries.infra, status.tries.user), (1, 0));
+    assert_eq!((status.retry_counts.infra, status.retry_counts.user), (1, 0));
     assert_eq!(cluster.task_states(job), "0:Backoff");
 }
 
@@ -496,7 +496,10 @@ fn hold_and_suspend_block_a_job_and_requeue_queues_it_again() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     cluster.apply_job_command(JobCommand::Hold { job, reason: "wait for data".into() });
-    assert_eq!((cluster.task_states(job).as_str(), cluster.state.pending.len()), ("0:Blocked", 0));
+    assert_eq!(
+        (cluster.task_states(job).as_str(), cluster.state.pending_jobs.len()),
+        ("0:Blocked", 0)
+    );
     cluster.apply_job_command(JobCommand::Release(job));
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.report_started(node, allocation, 1);
@@ -619,7 +622,7 @@ fn promised_resources_are_released_when_their_task_or_node_is_removed() {
     );
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node_b)));
     let promised_tasks: Vec<_> =
-        cluster.state.reservations.iter().map(|((_, task), _)| *task).collect();
+        cluster.state.resource_promises.iter().map(|((_, task), _)| *task).collect();
     assert_eq!(promised_tasks, [1]);
 }
 

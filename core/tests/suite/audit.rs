@@ -79,7 +79,7 @@ fn add_coordinator_with_unassigned_id(state: &mut State) {
     let address = "a:1".into();
     let member =
         Member { address, join_record: None, is_promotion_requested: false, is_leaving: false };
-    state.members.insert(MemberId(state.member_last + 1), member);
+    state.members.insert(MemberId(state.last_member_id + 1), member);
 }
 
 /// Each corruption, with the rule that must detect it.
@@ -95,13 +95,13 @@ fn machine_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::Services, |state| state.services = OrderedMap::default()),
         (Rule::Services, |state| state.principals[PROVIDER].unix_login = Some("ada".into())),
         (Rule::Machines, |state| state.machine_index.live = OrderedMap::default()),
-        (Rule::Machines, |state| state.machine_last = 0),
+        (Rule::Machines, |state| state.last_machine_id = 0),
         (Rule::Machines, |state| state.machines[MACHINE].provider = PrincipalId(0)),
         (Rule::Machines, |state| state.machines[MACHINE].node = None),
         (Rule::Machines, |state| state.machines[MACHINE].phase = MachinePhase::Draining),
         (Rule::Machines, |state| state.machines[MACHINE].idle_since_ms = None),
         (Rule::Machines, |state| state.nodes[NODE_A].machine = Some(MACHINE)),
-        (Rule::Machines, |state| state.managed_pools[MANAGED_POOL].initial_remaining = 9),
+        (Rule::Machines, |state| state.managed_pools[MANAGED_POOL].initial_machines_remaining = 9),
     ]
 }
 
@@ -114,10 +114,10 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::JobState, |state| state.jobs[RUNNING_JOB].allocation_count = 2),
         (Rule::JobState, |state| state.jobs[FINISHED_JOB].finished_at = None),
         (Rule::JobState, |state| state.jobs[FINISHED_JOB].blockers.unfinished_dependencies = 1),
-        (Rule::Pending, |state| state.pending = OrderedMap::default()),
+        (Rule::Pending, |state| state.pending_jobs = OrderedMap::default()),
         (Rule::Pending, |state| {
             let pending_key = state.jobs[BLOCKED_JOB].pending_key(BLOCKED_JOB);
-            state.pending.insert(pending_key, ());
+            state.pending_jobs.insert(pending_key, ());
         }),
         (Rule::Blocked, |state| state.jobs[QUEUED_JOB].blockers.earliest_start_at_ms = 5),
         (Rule::Blocked, |state| state.jobs[BLOCKED_JOB].blockers.unfinished_dependencies = 0),
@@ -150,7 +150,7 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
         }),
         (Rule::Pools, |state| state.pools[PoolId(0)].node_count = 1),
         (Rule::Pools, |state| state.pools[PoolId(0)].smallest_node = None),
-        (Rule::QuotaUsage, |state| state.holdings = QuotaTable::default()),
+        (Rule::QuotaUsage, |state| state.quota_table = QuotaTable::default()),
         (Rule::QuotaUsage, |state| {
             state.allocations[GANG_ALLOCATION].assignments[0].amounts.cpu_milli += 1
         }),
@@ -171,27 +171,27 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::Timers, |state| state.nodes[NODE_A].is_agent_back = true),
         (Rule::Dependents, |state| state.dependents = OrderedMap::default()),
         (Rule::Dependents, |state| state.jobs[BLOCKED_JOB].blockers.unfinished_dependencies = 2),
-        (Rule::FinishedJobs, |state| state.ended = OrderedMap::default()),
+        (Rule::FinishedJobs, |state| state.finished_jobs = OrderedMap::default()),
         (Rule::Names, |state| state.nodes[NODE_A].name = "c".into()),
         (Rule::Names, |state| state.queues[QueueId(0)].name = "c".into()),
-        (Rule::Names, |state| state.mount_names = OrderedMap::default()),
+        (Rule::Names, |state| state.volume_names = OrderedMap::default()),
         (Rule::ContentCounts, |state| state.workspaces[WorkspaceId(0)].job_count = 0),
         (Rule::ContentCounts, |state| state.workspaces[WorkspaceId(0)].object_count = 0),
         (Rule::ContentCounts, |state| state.queues[QueueId(0)].job_count = 0),
         (Rule::References, |state| state.jobs[QUEUED_JOB].owner = PrincipalId(404)),
         (Rule::References, |state| state.queues[QueueId(0)].settings.pools = vec![PoolId(404)]),
-        (Rule::References, |state| state.mounts[MountId(0)].workspace = WorkspaceId(404)),
+        (Rule::References, |state| state.volumes[MountId(0)].workspace = WorkspaceId(404)),
         (Rule::References, |state| {
             let grant = Grant { workspace: Some(WorkspaceId(404)), role: Role::User };
             state.principals[PrincipalId(0)].grants.push(grant);
         }),
-        (Rule::Reservations, |state| {
-            let (key, promise) = state.reservations.first().expect("a promise");
+        (Rule::SchedulingRecords, |state| {
+            let (key, promise) = state.resource_promises.first().expect("a promise");
             let key = *key;
             let promise = ResourcePromise { nodes: vec![NodeId(404)], ..promise.clone() };
-            state.reservations.insert(key, promise);
+            state.resource_promises.insert(key, promise);
         }),
-        (Rule::Reservations, |state| drop(state.jobs.remove(QUEUED_JOB))),
+        (Rule::SchedulingRecords, |state| drop(state.jobs.remove(QUEUED_JOB))),
         (Rule::Admin, |state| state.principals[PrincipalId(0)].is_disabled = true),
         (Rule::Members, add_coordinator_with_unassigned_id),
     ]

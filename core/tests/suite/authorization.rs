@@ -205,7 +205,7 @@ fn allowed_provision_actors(command: &ProvisionCommand) -> &'static [ActorKey] {
         }
         ProvisionCommand::Configure { .. }
         | ProvisionCommand::ConfirmDeleted(_)
-        | ProvisionCommand::DeleteUnknown(..)
+        | ProvisionCommand::DeleteUnknownVm(..)
         | ProvisionCommand::SetBudget(..) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
         // Only a portal may send this, and the fixture has none.
         ProvisionCommand::AcknowledgeAlert(..) => &[],
@@ -245,7 +245,7 @@ fn provision_commands() -> Vec<Command> {
             None,
         ),
         ProvisionCommand::AcknowledgeAlert(1, None),
-        ProvisionCommand::DeleteUnknown(service, "gpu-3f9k2m0c7tq1x".into()),
+        ProvisionCommand::DeleteUnknownVm(service, "gpu-3f9k2m0c7tq1x".into()),
     ];
     let configure = |should_create| {
         machines::configure_pool_command(
@@ -412,7 +412,7 @@ fn all_commands(fixture: &Fixture) -> Vec<Command> {
             incarnation: Incarnation(2),
             backup_age_ms: 0,
         }),
-        Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(
+        Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(
             FEATURE_LEVEL_MAX.0 + 1,
         ))),
         Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),

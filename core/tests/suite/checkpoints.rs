@@ -14,9 +14,9 @@ use yard_core::state::pending_jobs_of;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 /// How long a stop waits for a checkpoint, or for progress on one.
-const NOTICE_MS: u64 = 120_000;
+const POLICY_WAIT_MS: u64 = 120_000;
 /// The limit on the whole wait for a checkpoint, even if the job reports progress.
-const CHECKPOINT_WAIT_LIMIT_MS: u64 = 600_000;
+const POLICY_TOTAL_WAIT_MS_MAX: u64 = 600_000;
 /// The grace period of the test jobs, between the stop signal and the kill.
 const GRACE_MS: u64 = 30_000;
 
@@ -38,7 +38,7 @@ impl StopTiming {
     }
 }
 
-const WAITS_FOR_CHECKPOINT: StopTiming = StopTiming::with_wait(CHECKPOINT_WAIT_LIMIT_MS, GRACE_MS);
+const WAITS_FOR_CHECKPOINT: StopTiming = StopTiming::with_wait(POLICY_TOTAL_WAIT_MS_MAX, GRACE_MS);
 const SIGNALS_IMMEDIATELY: StopTiming = StopTiming::without_wait(GRACE_MS);
 
 /// The report of a checkpoint that the job began on its own.
@@ -55,7 +55,7 @@ fn requested_checkpoint(step: u64) -> ReportKind {
 
 fn with_checkpoints(compiled: CompiledJob) -> CompiledJob {
     let policy =
-        CheckpointPolicy { wait_ms: NOTICE_MS, total_wait_ms_max: CHECKPOINT_WAIT_LIMIT_MS };
+        CheckpointPolicy { wait_ms: POLICY_WAIT_MS, total_wait_ms_max: POLICY_TOTAL_WAIT_MS_MAX };
     CompiledJob { checkpoint: Some(policy), ..compiled }
 }
 
@@ -201,8 +201,12 @@ fn every_planned_stop_waits_for_a_checkpoint_and_keeps_queue_position_and_retrie
         (0..2).for_each(|node_index| gang.exit_during_stop(node_index, 0));
         let state = &gang.cluster.state;
         let status = state.jobs[gang.job].tasks.get(0).unwrap();
-        assert_eq!((status.cause, status.tries.user, status.tries.infra), (Some(cause), 0, 0));
-        let queue_order: Vec<_> = pending_jobs_of(&state.pending, gang.cluster.queue).collect();
+        assert_eq!(
+            (status.cause, status.retry_counts.user, status.retry_counts.infra),
+            (Some(cause), 0, 0)
+        );
+        let queue_order: Vec<_> =
+            pending_jobs_of(&state.pending_jobs, gang.cluster.queue).collect();
         assert_eq!(
             (queue_order, gang.last_checkpoint()),
             (vec![gang.job, later_job], Some((1, 8))),
@@ -212,10 +216,10 @@ fn every_planned_stop_waits_for_a_checkpoint_and_keeps_queue_position_and_retrie
 }
 
 #[test]
-fn progress_restarts_the_notice_period_up_to_the_maximum() {
+fn progress_extends_the_checkpoint_wait_up_to_the_maximum() {
     let mut without_progress = RunningGang::new();
     without_progress.drain();
-    without_progress.cluster.advance_time(NOTICE_MS - 1);
+    without_progress.cluster.advance_time(POLICY_WAIT_MS - 1);
     assert_eq!(without_progress.stop_timing(), WAITS_FOR_CHECKPOINT);
     without_progress.cluster.advance_time(1);
     assert!(

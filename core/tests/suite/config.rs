@@ -24,7 +24,7 @@ fn reject_as_admin(cluster: &mut TestCluster, command: ConfigCommand) -> Rejecti
 }
 
 #[track_caller]
-fn create(cluster: &mut TestCluster, command: ConfigCommand) -> Object {
+fn create_object(cluster: &mut TestCluster, command: ConfigCommand) -> Object {
     match apply_as_admin(cluster, command) {
         Reply::Created(object) => object,
         other => panic!("{other:?}"),
@@ -32,21 +32,21 @@ fn create(cluster: &mut TestCluster, command: ConfigCommand) -> Object {
 }
 
 fn add_pool(cluster: &mut TestCluster, name: &str) -> PoolId {
-    match create(cluster, ConfigCommand::AddPool(name.into(), PoolConfig::default())) {
+    match create_object(cluster, ConfigCommand::AddPool(name.into(), PoolConfig::default())) {
         Object::Pool(id) => id,
         other => panic!("{other:?}"),
     }
 }
 
 fn add_queue(cluster: &mut TestCluster, name: &str) -> QueueId {
-    match create(cluster, ConfigCommand::AddQueue(name.into(), QueueConfig::default())) {
+    match create_object(cluster, ConfigCommand::AddQueue(name.into(), QueueConfig::default())) {
         Object::Queue(id) => id,
         other => panic!("{other:?}"),
     }
 }
 
 fn add_workspace(cluster: &mut TestCluster, name: &str) -> WorkspaceId {
-    match create(cluster, ConfigCommand::AddWorkspace(name.into())) {
+    match create_object(cluster, ConfigCommand::AddWorkspace(name.into())) {
         Object::Workspace(id) => id,
         other => panic!("{other:?}"),
     }
@@ -124,7 +124,8 @@ fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
     let remove = ConfigCommand::RemoveWorkspace(workspace);
     let name = "data".to_string();
     let definition = "nfs".to_string();
-    let volume = create(&mut cluster, ConfigCommand::AddVolume { workspace, name, definition });
+    let volume =
+        create_object(&mut cluster, ConfigCommand::AddVolume { workspace, name, definition });
     assert_eq!(reject_as_admin(&mut cluster, remove.clone()).code(), ErrorCode::InUse);
     let Object::Volume(volume) = volume else { panic!("{volume:?}") };
     apply_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
@@ -140,7 +141,7 @@ fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
     );
     cluster.advance_time(limits::FINISHED_JOB_RETENTION_MS + 1);
     apply_as_admin(&mut cluster, remove);
-    assert_eq!(cluster.state.holdings.quotas().count(), 0, "its quota is removed too");
+    assert_eq!(cluster.state.quota_table.quotas().count(), 0, "its quota is removed too");
     let Actor::User(bob) = bob else { panic!("bob is a user") };
     assert!(cluster.state.principals[bob].grants.is_empty(), "its roles are removed too");
 }
@@ -197,7 +198,7 @@ fn a_queue_with_jobs_cannot_be_removed() {
     cluster.cancel(job, None);
     cluster.advance_time(limits::FINISHED_JOB_RETENTION_MS + 1);
     apply_as_admin(&mut cluster, ConfigCommand::RemoveQueue(queue));
-    assert_eq!(cluster.state.holdings.quotas().count(), 0);
+    assert_eq!(cluster.state.quota_table.quotas().count(), 0);
 }
 
 #[test]
@@ -307,13 +308,15 @@ fn settings_and_volume_definitions_have_a_size_limit() {
         reject_as_admin(&mut cluster, add_volume(&too_long)).code(),
         ErrorCode::InvalidArgument
     );
-    let Object::Volume(id) = create(&mut cluster, add_volume("nfs")) else { panic!("a volume") };
+    let Object::Volume(id) = create_object(&mut cluster, add_volume("nfs")) else {
+        panic!("a volume")
+    };
     assert_eq!(
         reject_as_admin(&mut cluster, add_volume("smb")),
         Rejection::AlreadyExists(Object::Volume(id))
     );
     apply_as_admin(&mut cluster, ConfigCommand::SetVolume(id, "smb".into()));
-    assert_eq!(&*cluster.state.mounts[id].definition, "smb");
+    assert_eq!(&*cluster.state.volumes[id].definition, "smb");
     apply_as_admin(&mut cluster, ConfigCommand::RemoveVolume(id));
     assert_eq!(cluster.state.workspaces[workspace].object_count, 0);
 }
@@ -359,7 +362,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
             .to_string()
             .contains("sets")
     );
-    let Object::Volume(volume) = create(&mut cluster, add_volume("nas:/sets")) else {
+    let Object::Volume(volume) = create_object(&mut cluster, add_volume("nas:/sets")) else {
         panic!("no volume")
     };
     // A mount point must be absolute and unique.
@@ -419,7 +422,7 @@ fn add_ssh_volume(cluster: &mut TestCluster, workspace: WorkspaceId) -> MountId 
     let name = "files".to_string();
     let definition = SSH_VOLUME.to_string();
     let add_volume = ConfigCommand::AddVolume { workspace, name, definition };
-    let Object::Volume(id) = create(cluster, add_volume) else { panic!("no volume") };
+    let Object::Volume(id) = create_object(cluster, add_volume) else { panic!("no volume") };
     id
 }
 
@@ -466,7 +469,7 @@ fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
     let pool = cluster.pool;
     let default_workspace = cluster.workspace;
     let Object::Workspace(team_workspace) =
-        create(&mut cluster, ConfigCommand::AddWorkspace("team".into()))
+        create_object(&mut cluster, ConfigCommand::AddWorkspace("team".into()))
     else {
         panic!("no workspace")
     };
@@ -533,7 +536,8 @@ fn new_volume_kinds_require_their_feature_level() {
         definition: definition.into(),
     };
     let gcs_volume = r#"{"kind":"gcs","source":"sets"}"#;
-    let nfs_volume = create(&mut cluster, add_volume("old", r#"{"kind":"nfs","source":"a:/b"}"#));
+    let nfs_volume =
+        create_object(&mut cluster, add_volume("old", r#"{"kind":"nfs","source":"a:/b"}"#));
     let Object::Volume(id) = nfs_volume else { panic!("{nfs_volume:?}") };
     let nfs_with_port = r#"{"kind":"nfs","source":"a:/b","options":{"port":"2050"}}"#;
     for command in [
@@ -545,7 +549,7 @@ fn new_volume_kinds_require_their_feature_level() {
         assert_eq!(rejection.code(), ErrorCode::FeatureLevelTooLow, "{rejection:?}");
     }
     let mut newer_cluster = TestCluster::at_level(feature::POOL_VOLUMES);
-    create(&mut newer_cluster, add_volume("new", gcs_volume));
+    create_object(&mut newer_cluster, add_volume("new", gcs_volume));
     let rejection = reject_as_admin(
         &mut newer_cluster,
         add_volume("own", r#"{"kind":"node","source":"n1:/srv/data"}"#),
@@ -554,7 +558,7 @@ fn new_volume_kinds_require_their_feature_level() {
 }
 
 #[test]
-fn bucket_options_wait_for_the_feature_level_and_for_agents_that_apply_them() {
+fn bucket_options_require_their_feature_level_and_an_agent_capability() {
     let add_volume = |definition: &str| ConfigCommand::AddVolume {
         workspace: WorkspaceId(0),
         name: "sets".into(),
@@ -568,13 +572,13 @@ fn bucket_options_wait_for_the_feature_level_and_for_agents_that_apply_them() {
     );
     let custom_volume =
         r#"{"kind":"custom","source":"x","options":{"part_size":"1","program":"p"}}"#;
-    create(&mut old_cluster, add_volume(custom_volume));
+    create_object(&mut old_cluster, add_volume(custom_volume));
 
     let mut cluster = TestCluster::new();
     let workspace = cluster.workspace;
     let pool = cluster.pool;
     let node = cluster.join_node("n1", 4, &[]);
-    create(&mut cluster, add_volume(with_bucket_options));
+    create_object(&mut cluster, add_volume(with_bucket_options));
     let volumes = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
     apply_as_admin(
         &mut cluster,
@@ -607,7 +611,9 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
             name: "sets".into(),
             definition: NFS_VOLUME.into(),
         };
-        let Object::Volume(id) = create(&mut cluster, add_volume) else { panic!("no volume") };
+        let Object::Volume(id) = create_object(&mut cluster, add_volume) else {
+            panic!("no volume")
+        };
         let [mounting_job, unrelated_job] = ["sets", "other"].map(|volume| {
             let yaml = format!("name: sets\ncommand: a\nmounts: [{{name: {volume}, path: /a}}]");
             let mut submission = cluster.submission(array_of(2));

@@ -79,7 +79,7 @@ fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
     assert!(place_gpu_job(&mut cluster, node, 1).is_err());
     cluster.apply_ok(admin, Command::Node(NodeCommand::UndrainGpu { node, gpu_uuid }));
     assert_eq!(
-        cluster.state.nodes[node].health_check_requested, 1,
+        cluster.state.nodes[node].requested_health_check, 1,
         "the undrain requests a health check"
     );
     place_gpu_job(&mut cluster, node, 1).unwrap();
@@ -217,7 +217,7 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     update_inventory(&mut cluster, node, |inventory| inventory.completed_health_check = 1).unwrap();
     assert!(cluster.state.nodes[node].is_cordoned);
     cluster.advance_time(CORDON_DURATION_MS);
-    assert_eq!(cluster.state.nodes[node].health_check_requested, 2, "a check is requested");
+    assert_eq!(cluster.state.nodes[node].requested_health_check, 2, "a check is requested");
     assert_eq!(cluster.state.desired_set(node).unwrap().health_check_number, 2);
     // The check fails, so it is requested again later.
     update_inventory(&mut cluster, node, |inventory| {
@@ -227,7 +227,7 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     .unwrap();
     assert!(cluster.state.nodes[node].is_cordoned);
     cluster.advance_time(CORDON_DURATION_MS);
-    assert_eq!(cluster.state.nodes[node].health_check_requested, 3);
+    assert_eq!(cluster.state.nodes[node].requested_health_check, 3);
     update_inventory(&mut cluster, node, |inventory| {
         inventory.completed_health_check = 3;
         inventory.conditions.clear();
@@ -239,11 +239,11 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     cordon_by_failures(&mut cluster, node);
     cluster.advance_time(CORDON_DURATION_MS);
     assert_eq!(
-        cluster.state.nodes[node].health_check_requested, 3,
+        cluster.state.nodes[node].requested_health_check, 3,
         "the second cordon lasts twice as long"
     );
     cluster.advance_time(CORDON_DURATION_MS);
-    assert_eq!(cluster.state.nodes[node].health_check_requested, 4);
+    assert_eq!(cluster.state.nodes[node].requested_health_check, 4);
     update_inventory(&mut cluster, node, |inventory| inventory.completed_health_check = 4).unwrap();
     // A successful job resets the count of cordons.
     let job = cluster.submit(single_task_job());

@@ -23,7 +23,7 @@ struct Fleet {
     cluster: TestCluster,
     detector: FailureDetector,
     /// Nodes that send no heartbeats. The coordinators have promised not to renew their leases.
-    unreachable: BTreeSet<NodeId>,
+    unreachable_nodes: BTreeSet<NodeId>,
 }
 
 impl Fleet {
@@ -38,7 +38,7 @@ impl Fleet {
             Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
         );
         let mut fleet =
-            Fleet { cluster, detector: FailureDetector::default(), unreachable: [].into() };
+            Fleet { cluster, detector: FailureDetector::default(), unreachable_nodes: [].into() };
         fleet.add_nodes(node_count);
         fleet.run_for(2_000);
         fleet
@@ -94,7 +94,7 @@ impl Fleet {
         );
         let shutdown = NodeCommand::ShuttingDown { node, duration_ms: 120_000 };
         self.cluster.apply_ok(Actor::Node(node), Command::Node(shutdown));
-        self.unreachable.insert(node);
+        self.unreachable_nodes.insert(node);
     }
 
     /// Starts a job on each of the nodes, and makes them unreachable.
@@ -103,7 +103,7 @@ impl Fleet {
             let job = self.cluster.submit(CompiledJob { isolation, ..single_task_job() });
             let allocation = self.cluster.place(job, TaskRange::one(0), &[node]);
             self.cluster.report_started(node, allocation, 1);
-            self.unreachable.insert(node);
+            self.unreachable_nodes.insert(node);
         }
     }
 
@@ -119,7 +119,8 @@ impl Fleet {
                 self.cluster.apply_ok(Actor::Leader, command);
             }
             let state = &self.cluster.state;
-            for (id, _) in state.nodes.iter().filter(|(id, _)| !self.unreachable.contains(id)) {
+            for (id, _) in state.nodes.iter().filter(|(id, _)| !self.unreachable_nodes.contains(id))
+            {
                 let terms = state
                     .arbiter_terms(id, arbiter_requests.get(&id).cloned().unwrap_or_default())
                     .unwrap();
@@ -135,7 +136,7 @@ impl Fleet {
         let now_ms = self.cluster.now_ms;
         self.detector.sync_with_state(state);
         // The heartbeats of unreachable nodes are older than the lease of 3 s.
-        let heartbeat_age = |id| (id, if self.unreachable.contains(&id) { 3_300 } else { 0 });
+        let heartbeat_age = |id| (id, if self.unreachable_nodes.contains(&id) { 3_300 } else { 0 });
         let heartbeat_ages_ms: Vec<_> =
             state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
         for member in [1, 2, 3].map(MemberId) {
@@ -144,7 +145,7 @@ impl Fleet {
                 let membership = state.membership.id;
                 LeaseVote::Promised(Promise { member, node, lease, membership })
             };
-            let votes: Vec<LeaseVote> = self.unreachable.iter().map(promise).collect();
+            let votes: Vec<LeaseVote> = self.unreachable_nodes.iter().map(promise).collect();
             self.detector.record_reply(member, &heartbeat_ages_ms, &votes, now_ms);
         }
         let no_reported_lease = |_| None;
@@ -227,7 +228,7 @@ fn most_of_a_fleet_is_marked_lost_at_the_announced_reclaim_time() {
 fn strict_jobs_and_idle_nodes_bypass_arbiters_and_the_eviction_limit() {
     let mut fleet = Fleet::with_nodes(5);
     fleet.partition_with_jobs(&[0, 1, 2], STRICT);
-    fleet.unreachable.insert(NodeId(3));
+    fleet.unreachable_nodes.insert(NodeId(3));
     fleet.run_for(500);
     assert_eq!(fleet.lost_nodes(), [0, 1, 2, 3]);
 }
@@ -253,13 +254,13 @@ fn the_eviction_limit_applies_until_the_fence_time_has_passed() {
 }
 
 #[test]
-fn the_first_node_back_from_a_partition_does_not_get_the_others_marked_lost_immediately() {
+fn nodes_are_not_marked_lost_immediately_when_the_first_one_returns_from_a_partition() {
     let mut fleet = Fleet::with_nodes(5);
     fleet.partition_with_jobs(&[0, 1, 2], FENCED);
     fleet.run_for(600_000);
-    fleet.unreachable.remove(&NodeId(0));
+    fleet.unreachable_nodes.remove(&NodeId(0));
     fleet.run_for(9_000);
-    fleet.unreachable.remove(&NodeId(1));
+    fleet.unreachable_nodes.remove(&NodeId(1));
     fleet.run_for(2_000);
     assert_eq!(fleet.lost_nodes(), [2]);
 }
@@ -358,7 +359,7 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
 fn a_repeated_arbiter_set_proposal_is_stale() {
     let mut cluster = Fleet::with_nodes(2).cluster;
     let proposal = Command::Cluster(ClusterCommand::RotateArbiters {
-        persisted_set_number: cluster.state.rolls.number,
+        persisted_set_number: cluster.state.arbiter_sets.number,
     });
     cluster.apply_ok(Actor::Leader, proposal.clone());
     assert_eq!(cluster.apply_refused(Actor::Leader, proposal), Rejection::Stale(Object::Cluster));
@@ -381,13 +382,13 @@ fn a_node_that_is_undrained_is_an_arbiter_again() {
     let mut fleet = Fleet::with_nodes(3);
     fleet.drain_and_shut_down(0);
     fleet.run_for(2_000);
-    assert!(!fleet.cluster.state.rolls.includes(NodeId(0)));
-    fleet.unreachable.clear();
+    assert!(!fleet.cluster.state.arbiter_sets.includes(NodeId(0)));
+    fleet.unreachable_nodes.clear();
     fleet
         .cluster
         .apply_ok(fleet.cluster.admin_actor(), Command::Node(NodeCommand::Undrain(NodeId(0))));
     fleet.run_for(2_000);
-    assert_eq!(*fleet.cluster.state.rolls.previous, [0, 1, 2].map(NodeId));
+    assert_eq!(*fleet.cluster.state.arbiter_sets.previous, [0, 1, 2].map(NodeId));
 }
 
 #[test]
@@ -414,13 +415,13 @@ fn a_failed_node_needs_no_confirmation_once_the_reclaimed_majority_is_deleted() 
     for machine_id in machine_ids {
         fleet
             .cluster
-            .observe(machine_id, |machine| Observation::Stopped { machine, reclaimed: true });
+            .observe(machine_id, |machine| Observation::Stopped { machine, was_reclaimed: true });
         fleet.cluster.observe(machine_id, Observation::Deleted);
     }
     assert_eq!(fleet.cluster.task_states(JobId(5)), "0:Queued");
-    fleet.unreachable = [NodeId(0)].into();
+    fleet.unreachable_nodes = [NodeId(0)].into();
     fleet.run_for(11_000);
     assert_eq!(fleet.lost_nodes(), [0]);
     fleet.run_for(2_000);
-    assert_eq!(fleet.cluster.state.rolls.deleted, None);
+    assert_eq!(fleet.cluster.state.arbiter_sets.deleted, None);
 }

@@ -47,7 +47,7 @@ fn is_queued_after_outage(level: FeatureLevel) -> bool {
     let stamp = Stamp { cluster_ms: cluster.state.now_ms(), wall_ms: due_wall_ms };
     let envelope =
         Envelope { actor: Actor::Leader, leader: cluster.leader, stamp, request_id: None };
-    let index = LogIndex(cluster.state.applied.0 + 1);
+    let index = LogIndex(cluster.state.applied_index.0 + 1);
     let leader_started = Command::Cluster(ClusterCommand::LeaderStarted);
     assert!(cluster.state.apply(index, &envelope, &leader_started).reply.is_ok());
     assert_eq!(cluster.state.check(), []);

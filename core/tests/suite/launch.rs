@@ -91,8 +91,8 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         stop,
         checkpoint,
         logs,
-        gpu_view,
-        port,
+        gpu_visibility: gpu_view,
+        rendezvous_port: port,
         expected_exits,
         stall_threshold_ms,
         exec_shell,
@@ -145,7 +145,7 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
 
 /// Renders how the processes are started, their programs and their environment.
 fn render_processes(launch_spec: &LaunchSpec) -> String {
-    let mut text = render_starts(&launch_spec.start_mode);
+    let mut text = render_start_mode(&launch_spec.start_mode);
     text += &format!("  program\n{}", render_program(&launch_spec.program));
     if let Some(prepare) = &launch_spec.prepare {
         let program = render_program(&prepare.program);
@@ -160,7 +160,7 @@ fn render_processes(launch_spec: &LaunchSpec) -> String {
     text
 }
 
-fn render_starts(start_mode: &StartMode) -> String {
+fn render_start_mode(start_mode: &StartMode) -> String {
     match start_mode {
         StartMode::Ranks | StartMode::FirstRank => format!("  starts {start_mode:?}\n"),
         StartMode::Program(StarterProgram { arguments, variables, mpi }) => {

@@ -98,7 +98,7 @@ fn a_new_member_gets_an_id_that_was_never_used() {
     assert_eq!(join_new_member(&mut cluster, 4), MemberId(10));
     let decoded_state = State::from_bytes(&cluster.state.to_bytes()).unwrap();
     assert_eq!(
-        (decoded_state.members, decoded_state.member_last),
+        (decoded_state.members, decoded_state.last_member_id),
         (cluster.state.members.clone(), 10)
     );
 }
@@ -106,7 +106,7 @@ fn a_new_member_gets_an_id_that_was_never_used() {
 #[test]
 fn a_state_without_a_member_counter_does_not_reuse_the_id_of_a_voter() {
     let mut cluster = cluster_with_one_voter();
-    cluster.state.member_last = 0;
+    cluster.state.last_member_id = 0;
     assert_eq!(join_new_member(&mut cluster, 1), MemberId(2));
 }
 
@@ -281,7 +281,8 @@ fn all_current_and_future_members_must_support_a_raised_feature_level() {
     cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
     let third_member = join_new_member(&mut cluster, 1);
     let raise_command = |supported_by: &BTreeSet<MemberId>| {
-        let raise = FeatureLevelRaise { supported_by: supported_by.clone(), ..raise_to_level(1) };
+        let raise =
+            FeatureLevelRaise { supported_by: supported_by.clone(), ..feature_level_raise(1) };
         Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise))
     };
     // The third member joined after the others had confirmed the level.

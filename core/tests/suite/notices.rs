@@ -46,7 +46,7 @@ fn check_accepts_job(
 }
 
 #[test]
-fn a_node_takes_only_jobs_that_finish_before_a_notice_and_is_drained_in_time() {
+fn a_node_accepts_only_jobs_that_finish_before_an_announced_event_and_is_drained_in_time() {
     let (mut cluster, node, job, allocation) = node_with_running_job();
     report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Down, 100_000 + DRAIN_LEAD_MS)));
     assert_eq!(check_accepts_job(&cluster, node, Some(90_000)), Ok(()));
@@ -70,7 +70,7 @@ fn a_node_takes_only_jobs_that_finish_before_a_notice_and_is_drained_in_time() {
 }
 
 #[test]
-fn at_risk_freeze_and_withdrawn_notices_stop_no_job() {
+fn notices_of_a_risk_or_a_freeze_and_withdrawn_notices_stop_no_job() {
     let (mut cluster, node, job, _) = node_with_running_job();
     report_notice(&mut cluster, node, Some(notice_of(NoticeKind::AtRisk, 0)));
     assert_eq!(check_accepts_job(&cluster, node, Some(1)), Err(Unfit::Draining));

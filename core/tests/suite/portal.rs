@@ -1,6 +1,6 @@
 //! Single sign-on, session tokens and the outbox of notifications.
 
-use crate::support::{TestCluster, raise_to_level, single_task_job};
+use crate::support::{TestCluster, feature_level_raise, single_task_job};
 use yard_common::id::{JobId, PrincipalId, TaskRange, TokenId};
 use yard_common::spec::JobSpec;
 use yard_common::{ErrorCode, ExitCause};
@@ -21,7 +21,7 @@ const TOKEN_LIFETIME_MS: u64 = 60_000;
 const SECRET_SHA256: [u8; 32] = [1; 32];
 const WRONG_SECRET_SHA256: [u8; 32] = [2; 32];
 
-fn add_portal(name: &str) -> Command {
+fn add_portal_command(name: &str) -> Command {
     Command::Provision(ProvisionCommand::AddService {
         name: name.into(),
         kind: ServiceKind::Portal,
@@ -32,7 +32,7 @@ fn add_portal(name: &str) -> Command {
 fn cluster_with_portal() -> (TestCluster, Actor) {
     let mut cluster = TestCluster::new();
     let Reply::Created(Object::Service(portal_id)) =
-        cluster.apply_ok(cluster.admin_actor(), add_portal("web"))
+        cluster.apply_ok(cluster.admin_actor(), add_portal_command("web"))
     else {
         panic!()
     };
@@ -46,7 +46,7 @@ fn cluster_grants(role: Option<Role>) -> Vec<Grant> {
 
 /// A sign-in of the account `subject` at the identity provider, which grants it `role`. A full
 /// subject has the form `ISSUER ID`.
-fn sign_in(subject: &str, name: &str, role: Option<Role>) -> Command {
+fn sign_in_command(subject: &str, name: &str, role: Option<Role>) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
         name: name.into(),
@@ -56,7 +56,7 @@ fn sign_in(subject: &str, name: &str, role: Option<Role>) -> Command {
     }))
 }
 
-fn add_session_token(token_number: u128, user: PrincipalId) -> Command {
+fn add_session_token_command(token_number: u128, user: PrincipalId) -> Command {
     let scope = TokenScope::Session { user, lifetime_ms: TOKEN_LIFETIME_MS };
     Command::Access(AccessCommand::AddToken {
         token: TokenId::from_u128(token_number),
@@ -66,19 +66,19 @@ fn add_session_token(token_number: u128, user: PrincipalId) -> Command {
     })
 }
 
-fn redeem_token(token_number: u128) -> Command {
+fn redeem_token_command(token_number: u128) -> Command {
     Command::Access(AccessCommand::RedeemLogin {
         token: TokenId::from_u128(token_number),
         secret_sha256: SECRET_SHA256,
     })
 }
 
-fn link_subject(user: PrincipalId, subject: &str) -> Command {
+fn link_subject_command(user: PrincipalId, subject: &str) -> Command {
     Command::Portal(PortalCommand::LinkSubject(user, subject.into(), RoleSource::Local))
 }
 
 /// The command that creates a link token: the account that signs in with it is linked to `user`.
-fn add_link_token(token_number: u128, user: PrincipalId) -> Command {
+fn add_link_token_command(token_number: u128, user: PrincipalId) -> Command {
     Command::Access(AccessCommand::AddToken {
         token: TokenId::from_u128(token_number),
         secret_sha256: SECRET_SHA256,
@@ -87,7 +87,7 @@ fn add_link_token(token_number: u128, user: PrincipalId) -> Command {
     })
 }
 
-fn sign_in_with_link(subject: &str, token_number: u128, secret_sha256: [u8; 32]) -> Command {
+fn link_sign_in_command(subject: &str, token_number: u128, secret_sha256: [u8; 32]) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
         name: "any".into(),
@@ -98,18 +98,18 @@ fn sign_in_with_link(subject: &str, token_number: u128, secret_sha256: [u8; 32])
 }
 
 /// Fills every field that the portal adds to the state, for the sample state of `schema.rs`.
-pub(crate) fn populate(cluster: &mut TestCluster) {
+pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let Reply::Created(Object::Service(portal_id)) =
-        cluster.apply_ok(cluster.admin_actor(), add_portal("web"))
+        cluster.apply_ok(cluster.admin_actor(), add_portal_command("web"))
     else {
         panic!()
     };
     let Reply::Login(user) =
-        cluster.apply_ok(Actor::User(portal_id), sign_in("1", "sso", Some(Role::User)))
+        cluster.apply_ok(Actor::User(portal_id), sign_in_command("1", "sso", Some(Role::User)))
     else {
         panic!()
     };
-    cluster.apply_ok(Actor::User(portal_id), add_session_token(999, user));
+    cluster.apply_ok(Actor::User(portal_id), add_session_token_command(999, user));
     let webhooks = vec![Webhook { name: "a".into(), workspaces: vec!["default".into()] }];
     cluster.apply_ok(Actor::User(portal_id), Command::Portal(PortalCommand::SetWebhooks(webhooks)));
     let mut compiled = single_task_job();
@@ -125,7 +125,7 @@ pub(crate) fn populate(cluster: &mut TestCluster) {
     cluster.cancel(job, None);
     let (notification_id, _) = cluster.state.outbox.pending.first().expect("the job was canceled");
     let delivery_failure = Some("404".into());
-    let acknowledge = PortalCommand::Acknowledge(*notification_id, delivery_failure);
+    let acknowledge = PortalCommand::AcknowledgeNotification(*notification_id, delivery_failure);
     cluster.apply_ok(Actor::User(portal_id), Command::Portal(acknowledge));
 }
 
@@ -133,20 +133,21 @@ pub(crate) fn populate(cluster: &mut TestCluster) {
 fn the_subject_identifies_a_user_and_each_sign_in_sets_their_roles() {
     let (mut cluster, portal) = cluster_with_portal();
     // A new user needs a role, and the portal cannot create an administrator.
-    cluster.apply_refused(portal, sign_in("1", "cy", None));
-    cluster.apply_refused(portal, sign_in("1", "cy", Some(Role::Admin)));
-    let Reply::Login(user) = cluster.apply_ok(portal, sign_in("1", "cy", Some(Role::User))) else {
+    cluster.apply_refused(portal, sign_in_command("1", "cy", None));
+    cluster.apply_refused(portal, sign_in_command("1", "cy", Some(Role::Admin)));
+    let Reply::Login(user) = cluster.apply_ok(portal, sign_in_command("1", "cy", Some(Role::User)))
+    else {
         panic!()
     };
     let job = cluster.submit_as(Actor::User(user), single_task_job());
     // The name is taken by a user with another subject.
-    cluster.apply_refused(portal, sign_in("2", "cy", Some(Role::User)));
+    cluster.apply_refused(portal, sign_in_command("2", "cy", Some(Role::User)));
     // The user's roles come from the identity provider, so an administrator cannot set them.
     cluster.apply_refused(
         cluster.admin_actor(),
         Command::Access(AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() }),
     );
-    assert_eq!(cluster.apply_ok(portal, sign_in("1", "renamed", None)), Reply::Login(user));
+    assert_eq!(cluster.apply_ok(portal, sign_in_command("1", "renamed", None)), Reply::Login(user));
     assert!(
         cluster.state.principals[user].grants.is_empty()
             && cluster.state.jobs[job].blockers.hold_reason.is_some()
@@ -156,7 +157,7 @@ fn the_subject_identifies_a_user_and_each_sign_in_sets_their_roles() {
         Command::Access(AccessCommand::DisableUser { user, is_disabled: true }),
     );
     assert_eq!(
-        cluster.apply_refused(portal, sign_in("1", "cy", Some(Role::User))).code(),
+        cluster.apply_refused(portal, sign_in_command("1", "cy", Some(Role::User))).code(),
         ErrorCode::Revoked
     );
 }
@@ -168,28 +169,28 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
         panic!()
     };
     for command in [
-        sign_in("1", "bo", Some(Role::User)),
-        add_session_token(1, user),
-        link_subject(user, "1"),
-        add_link_token(1, user),
+        sign_in_command("1", "bo", Some(Role::User)),
+        add_session_token_command(1, user),
+        link_subject_command(user, "1"),
+        add_link_token_command(1, user),
     ] {
         cluster.apply_refused(portal, command);
     }
-    cluster.apply_ok(cluster.admin_actor(), link_subject(user, "1"));
+    cluster.apply_ok(cluster.admin_actor(), link_subject_command(user, "1"));
     for non_portal_actor in [Actor::User(cluster.add_provider("cloud")), cluster.admin_actor()] {
         assert_eq!(
-            cluster.apply_refused(non_portal_actor, sign_in("1", "bo", None)).code(),
+            cluster.apply_refused(non_portal_actor, sign_in_command("1", "bo", None)).code(),
             ErrorCode::NotAllowed
         );
     }
-    cluster.apply_ok(portal, sign_in("1", "bo", None));
-    cluster.apply_ok(portal, add_session_token(1, user));
+    cluster.apply_ok(portal, sign_in_command("1", "bo", None));
+    cluster.apply_ok(portal, add_session_token_command(1, user));
     assert_eq!(cluster.state.principals[user].grants, cluster_grants(Some(Role::Operator)));
     let unlink = Command::Portal(PortalCommand::SetSso(user, None));
     cluster.apply_ok(cluster.admin_actor(), unlink);
-    cluster.apply_refused(portal, add_session_token(2, user));
+    cluster.apply_refused(portal, add_session_token_command(2, user));
     assert_eq!(
-        cluster.apply_refused(cluster.admin_actor(), add_portal("second")).code(),
+        cluster.apply_refused(cluster.admin_actor(), add_portal_command("second")).code(),
         ErrorCode::AlreadyExists
     );
 }
@@ -199,7 +200,7 @@ fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
     // The last level before `BUDGETS`, which introduced links by subject.
     let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
     let Reply::Created(Object::Service(portal_id)) =
-        cluster.apply_ok(cluster.admin_actor(), add_portal("web"))
+        cluster.apply_ok(cluster.admin_actor(), add_portal_command("web"))
     else {
         panic!()
     };
@@ -214,7 +215,7 @@ fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
         );
         user
     });
-    let sign_in_by_name = sign_in("i 1", "early", None);
+    let sign_in_by_name = sign_in_command("i 1", "early", None);
     let Command::Portal(PortalCommand::SignIn(sign_in_request)) = &sign_in_by_name else {
         panic!()
     };
@@ -222,37 +223,41 @@ fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
     assert_eq!(cluster.apply_ok(portal, sign_in_by_name.clone()), Reply::Login(early_user));
     assert_eq!(cluster.state.check_sign_in_name(sign_in_request), Ok(()));
     let newer_commands = [
-        link_subject(late_user, "i 2"),
-        add_link_token(1, late_user),
-        sign_in_with_link("i 2", 1, SECRET_SHA256),
+        link_subject_command(late_user, "i 2"),
+        add_link_token_command(1, late_user),
+        link_sign_in_command("i 2", 1, SECRET_SHA256),
     ];
     assert_eq!(newer_commands.each_ref().map(required_level), [feature::BUDGETS; 3]);
 
-    let raise = ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::BUDGETS.0));
+    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::BUDGETS.0));
     cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
     assert_eq!(
-        cluster.apply_refused(portal, sign_in("i 2", "late", None)).code(),
+        cluster.apply_refused(portal, sign_in_command("i 2", "late", None)).code(),
         ErrorCode::WrongState
     );
-    assert_eq!(cluster.apply_ok(portal, sign_in("i 1", "late", None)), Reply::Login(early_user));
+    assert_eq!(
+        cluster.apply_ok(portal, sign_in_command("i 1", "late", None)),
+        Reply::Login(early_user)
+    );
 }
 
 #[test]
 fn a_subject_belongs_to_one_issuer_and_one_user() {
     let (mut cluster, portal) = cluster_with_portal();
     let Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
-    cluster.apply_ok(cluster.admin_actor(), link_subject(user, "https://a 1"));
-    cluster.apply_refused(portal, sign_in("https://b 1", "bo", None));
+    cluster.apply_ok(cluster.admin_actor(), link_subject_command(user, "https://a 1"));
+    cluster.apply_refused(portal, sign_in_command("https://b 1", "bo", None));
     // A trailing slash does not make it another issuer.
     assert_eq!(
-        cluster.apply_ok(portal, sign_in("https://a/ 1", "other", None)),
+        cluster.apply_ok(portal, sign_in_command("https://a/ 1", "other", None)),
         Reply::Login(user)
     );
-    cluster.apply_refused(cluster.admin_actor(), link_subject(cluster.admin, "https://a 1"));
-    cluster.apply_ok(cluster.admin_actor(), add_link_token(1, cluster.admin));
-    cluster.apply_refused(portal, sign_in_with_link("https://a 1", 1, SECRET_SHA256));
-    cluster.apply_ok(cluster.admin_actor(), link_subject(user, "https://b 1"));
-    cluster.apply_refused(portal, sign_in("https://a 1", "bo", None));
+    cluster
+        .apply_refused(cluster.admin_actor(), link_subject_command(cluster.admin, "https://a 1"));
+    cluster.apply_ok(cluster.admin_actor(), add_link_token_command(1, cluster.admin));
+    cluster.apply_refused(portal, link_sign_in_command("https://a 1", 1, SECRET_SHA256));
+    cluster.apply_ok(cluster.admin_actor(), link_subject_command(user, "https://b 1"));
+    cluster.apply_refused(portal, sign_in_command("https://a 1", "bo", None));
 }
 
 #[test]
@@ -262,60 +267,64 @@ fn a_link_token_works_once_unless_it_expires_or_is_withdrawn() {
     let withdrawals = [
         Command::Portal(PortalCommand::SetSso(user, None)),
         Command::Access(AccessCommand::RevokeUser(user)),
-        link_subject(user, "i 0"),
-        add_link_token(2, user),
+        link_subject_command(user, "i 0"),
+        add_link_token_command(2, user),
     ];
     for withdrawal in withdrawals {
-        cluster.apply_ok(cluster.admin_actor(), add_link_token(1, user));
+        cluster.apply_ok(cluster.admin_actor(), add_link_token_command(1, user));
         cluster.apply_ok(cluster.admin_actor(), withdrawal);
         assert_eq!(
-            cluster.apply_refused(portal, sign_in_with_link("i 1", 1, SECRET_SHA256)),
+            cluster.apply_refused(portal, link_sign_in_command("i 1", 1, SECRET_SHA256)),
             Rejection::BadToken
         );
     }
     cluster.advance_time(TOKEN_LIFETIME_MS);
     assert_eq!(
-        cluster.apply_refused(portal, sign_in_with_link("i 1", 2, SECRET_SHA256)),
+        cluster.apply_refused(portal, link_sign_in_command("i 1", 2, SECRET_SHA256)),
         Rejection::BadToken
     );
 
     // Only an administrator creates link tokens.
-    cluster.apply_refused(user_actor, add_link_token(3, user));
-    cluster.apply_ok(cluster.admin_actor(), add_link_token(3, user));
-    cluster.apply_ok(user_actor, add_session_token(4, user));
+    cluster.apply_refused(user_actor, add_link_token_command(3, user));
+    cluster.apply_ok(cluster.admin_actor(), add_link_token_command(3, user));
+    cluster.apply_ok(user_actor, add_session_token_command(4, user));
     // Link tokens and session tokens are not interchangeable.
-    cluster.apply_refused(Actor::Bearer, redeem_token(3));
-    cluster.apply_refused(portal, sign_in_with_link("i 1", 4, SECRET_SHA256));
-    cluster.apply_refused(portal, sign_in_with_link("i 1", 3, WRONG_SECRET_SHA256));
+    cluster.apply_refused(Actor::Bearer, redeem_token_command(3));
+    cluster.apply_refused(portal, link_sign_in_command("i 1", 4, SECRET_SHA256));
+    cluster.apply_refused(portal, link_sign_in_command("i 1", 3, WRONG_SECRET_SHA256));
     assert_eq!(
-        cluster.apply_ok(portal, sign_in_with_link("i 1", 3, SECRET_SHA256)),
+        cluster.apply_ok(portal, link_sign_in_command("i 1", 3, SECRET_SHA256)),
         Reply::Login(user)
     );
-    cluster.apply_refused(portal, sign_in_with_link("i 2", 3, SECRET_SHA256));
-    assert_eq!(cluster.apply_ok(portal, sign_in("i 1", "other", None)), Reply::Login(user));
+    cluster.apply_refused(portal, link_sign_in_command("i 2", 3, SECRET_SHA256));
+    assert_eq!(cluster.apply_ok(portal, sign_in_command("i 1", "other", None)), Reply::Login(user));
 }
 
 #[test]
-fn session_tokens_are_personal_limited_and_revocable() {
+fn session_tokens_are_created_only_by_their_user_and_are_limited_and_revocable() {
     let mut cluster = TestCluster::new();
     let user_actor @ Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
-    cluster.apply_refused(cluster.admin_actor(), add_session_token(1, user));
+    cluster.apply_refused(cluster.admin_actor(), add_session_token_command(1, user));
     // A user may have 16 session tokens.
     for token_number in 1..=16 {
-        cluster.apply_ok(user_actor, add_session_token(token_number, user));
+        cluster.apply_ok(user_actor, add_session_token_command(token_number, user));
     }
-    cluster.apply_refused(user_actor, add_session_token(17, user));
+    cluster.apply_refused(user_actor, add_session_token_command(17, user));
     assert_eq!(
-        cluster.apply_ok(Actor::Bearer, redeem_token(1)),
+        cluster.apply_ok(Actor::Bearer, redeem_token_command(1)),
         Reply::Session { user, lifetime_ms: TOKEN_LIFETIME_MS }
     );
-    cluster.apply_refused(Actor::Bearer, redeem_token(1));
+    cluster.apply_refused(Actor::Bearer, redeem_token_command(1));
     cluster.apply_ok(cluster.admin_actor(), Command::Access(AccessCommand::RevokeUser(user)));
-    cluster.apply_refused(Actor::Bearer, redeem_token(2));
+    cluster.apply_refused(Actor::Bearer, redeem_token_command(2));
     assert_eq!(
-        [add_session_token(1, user), add_portal("a"), sign_in("1", "a", None)]
-            .each_ref()
-            .map(required_level),
+        [
+            add_session_token_command(1, user),
+            add_portal_command("a"),
+            sign_in_command("1", "a", None)
+        ]
+        .each_ref()
+        .map(required_level),
         [feature::PORTAL; 3]
     );
 }
@@ -350,7 +359,7 @@ fn notifications_wait_in_the_state_and_repeated_events_are_merged() {
     );
     let (notification_id, _) = pending.first().unwrap();
     let delivery_failure = Some("404".into());
-    let acknowledge = PortalCommand::Acknowledge(*notification_id, delivery_failure);
+    let acknowledge = PortalCommand::AcknowledgeNotification(*notification_id, delivery_failure);
     cluster.apply_ok(portal, Command::Portal(acknowledge));
     assert_eq!(
         (cluster.state.outbox.pending.len(), &*cluster.state.outbox.delivery_failures[job]),

@@ -153,28 +153,28 @@ impl RaftModel {
         let view = self.membership_view();
         let old_voters = view.voters.clone();
         match view.next_step(&self.cluster.state.members) {
-            MembershipStep::Nothing => return false,
-            MembershipStep::Listen(id) => {
+            MembershipStep::NoChange => return false,
+            MembershipStep::AddLearner(id) => {
                 assert!(self.learners.insert(id) && !self.voters.contains(&id));
                 self.commit_membership();
             }
-            MembershipStep::Forget(id) => {
+            MembershipStep::RemoveLearner(id) => {
                 assert!(self.learners.remove(&id));
                 self.commit_membership();
             }
-            MembershipStep::Left(id) => {
+            MembershipStep::DeleteRecord(id) => {
                 assert!(!self.members().contains(&id), "{id} is still in the Raft membership");
                 self.cluster
                     .apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::MemberLeft(id)));
             }
-            MembershipStep::HandOver(successor) => {
+            MembershipStep::TransferLeadership(successor) => {
                 let is_voter = self.cluster.state.membership.is_voter(successor);
                 assert!(
                     is_voter && !self.dead_members.contains(&successor) && successor != self.leader
                 );
                 self.leader = successor;
             }
-            MembershipStep::Vote(new_voters) => {
+            MembershipStep::ChangeVoters(new_voters) => {
                 let alive_count =
                     new_voters.iter().filter(|id| !self.dead_members.contains(id)).count();
                 let has_quorum = 2 * alive_count > new_voters.len();
@@ -229,7 +229,7 @@ impl RaftModel {
                     address,
                     level_max,
                 };
-                let highest_id_before = self.cluster.state.member_last;
+                let highest_id_before = self.cluster.state.last_member_id;
                 let reply = self.cluster.apply(Actor::Bearer, None, Command::Access(join)).reply;
                 if let Ok(reply) = reply {
                     assert_eq!(

@@ -197,7 +197,7 @@ fn any_cluster_command() -> impl Strategy<Value = Command> {
         (0..4u32, members()).prop_map(|(level, supported_by)| {
             ClusterCommand::RaiseFeatureLevel(FeatureLevelRaise {
                 supported_by,
-                ..raise_to_level(level)
+                ..feature_level_raise(level)
             })
         }),
         (members(), option::of(members()))
@@ -299,7 +299,7 @@ fn authorized_actor(command: &Command) -> Actor {
 fn encoded_tables(state: &State) -> Vec<u8> {
     let blank = State::default();
     let mut state = state.clone();
-    state.applied = blank.applied;
+    state.applied_index = blank.applied_index;
     state.clock = blank.clock;
     state.digest = blank.digest;
     state.history_hash = 0;

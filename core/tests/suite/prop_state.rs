@@ -329,7 +329,7 @@ impl Scenario {
             8 => NodeCommand::DrainGpu { node, gpu_uuid: gpu_uuid(), reason: String::new() },
             9 => NodeCommand::UndrainGpu { node, gpu_uuid: gpu_uuid() },
             10 => NodeCommand::RequestHealthCheck(node),
-            11 => return self.change_health(node, variant_seed),
+            11 => return self.report_health_check(node, variant_seed),
             12 => return self.change_setup(variant_seed),
             13 => NodeCommand::ShuttingDown { node, duration_ms: 1_000 },
             _ => {
@@ -367,10 +367,10 @@ impl Scenario {
 
     /// Reports, as the node's agent, that the requested health check is done. The seed selects the
     /// conditions, the stage of the setup, and the results of path checks.
-    fn change_health(&mut self, node: NodeId, variant_seed: u8) {
+    fn report_health_check(&mut self, node: NodeId, variant_seed: u8) {
         let Some(record) = self.cluster.state.nodes.get(node) else { return };
         let mut inventory = (*record.inventory).clone();
-        inventory.completed_health_check = record.health_check_requested;
+        inventory.completed_health_check = record.requested_health_check;
         let setup_id = self.cluster.state.pools[record.pool].setup_id;
         let stages = [SetupStage::Running, SetupStage::Failed, SetupStage::Done];
         let stage = stages[usize::from(variant_seed) % stages.len()];
@@ -417,7 +417,7 @@ impl Scenario {
 fn encoded_tables(state: &State) -> Vec<u8> {
     let blank = State::default();
     let mut state = state.clone();
-    state.applied = blank.applied;
+    state.applied_index = blank.applied_index;
     state.clock = blank.clock;
     state.history_hash = 0;
     state.digest = blank.digest;

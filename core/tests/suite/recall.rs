@@ -64,7 +64,7 @@ fn holding_a_job_recalls_the_waiting_tasks_of_its_chain() {
     report_recall(&mut cluster, node, allocation, 1);
     assert_eq!(cluster.task_states(job), "0:Running 1-9:Blocked");
     assert_eq!(task_status(&cluster, job, 3).attempt, AttemptNumber(0), "the task never started");
-    assert_eq!(task_status(&cluster, job, 3).tries, Default::default());
+    assert_eq!(task_status(&cluster, job, 3).retry_counts, Default::default());
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     cluster.apply_job_command(JobCommand::Release(job));
     let allocation = cluster.place(job, TaskRange { first: 1, len: 9 }, &[node]);
@@ -99,7 +99,7 @@ fn an_unreachable_node_keeps_its_chain_until_it_is_marked_lost() {
         AttemptNumber(1),
         "the node may have started it"
     );
-    assert_eq!(task_status(&cluster, job, 5).tries, Default::default());
+    assert_eq!(task_status(&cluster, job, 5).retry_counts, Default::default());
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_recalled_gang_uses_no_retry_when_its_node_is_lost() {
     report_recall(&mut cluster, node_a, allocation, 0);
     cluster.mark_lost(node_b);
     assert_eq!(cluster.task_states(job), "0:Queued");
-    assert_eq!(task_status(&cluster, job, 0).tries, Default::default());
+    assert_eq!(task_status(&cluster, job, 0).retry_counts, Default::default());
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn a_gpu_quota_does_not_recall_tasks_without_gpus() {
 }
 
 #[test]
-fn canceling_one_task_of_a_chain_uses_no_attempt_number_of_the_others() {
+fn canceling_one_task_of_a_chain_keeps_the_attempt_numbers_of_the_others() {
     let mut cluster = TestCluster::new();
     let (node, job, allocation) = start_chain_of_six(&mut cluster);
     cluster.cancel(job, Some(TaskRange::one(3)));
@@ -318,7 +318,7 @@ fn canceling_one_task_of_a_chain_uses_no_attempt_number_of_the_others() {
 }
 
 #[test]
-fn tasks_behind_a_long_task_are_recalled() {
+fn tasks_that_wait_too_long_in_a_chain_are_recalled() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(array_of(10));

@@ -68,7 +68,7 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let message = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
     cases.push((bad_token, message));
-    let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(20)));
+    let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(20)));
     let level_too_low = cluster.apply_refused(Actor::Leader, raise);
     let message = "this operation needs feature level 19, but the cluster is at level 18; upgrade \
                 all coordinators, then run `yard cluster raise-level`";

@@ -30,14 +30,14 @@ fn apply_with_rollback(
 ) -> (Applied, Option<String>) {
     let stamp = Stamp { cluster_ms: cluster.now_ms, wall_ms: 1_800_000_000_000 };
     let envelope = Envelope { actor, leader: cluster.leader, stamp, request_id: None };
-    state.apply_or_refuse(LogIndex(state.applied.0 + 1), &envelope, command)
+    state.apply_or_refuse(LogIndex(state.applied_index.0 + 1), &envelope, command)
 }
 
 /// The encoded state, without its log position, clock and hashes.
 fn encoded_tables(state: &State) -> Vec<u8> {
     let blank = State::default();
     let mut state = state.clone();
-    state.applied = blank.applied;
+    state.applied_index = blank.applied_index;
     state.history_hash = 0;
     state.digest = blank.digest;
     state.clock = blank.clock;
@@ -59,7 +59,7 @@ fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
         (0, Some("node a freed more than held"))
     );
     assert!(encoded_tables(&first_replica) == encoded_tables(&cluster.state));
-    assert_eq!(first_replica.applied.0, cluster.state.applied.0 + 1);
+    assert_eq!(first_replica.applied_index.0, cluster.state.applied_index.0 + 1);
     let (second_applied, _) =
         apply_with_rollback(&mut second_replica, &cluster, Actor::Node(node), &reaped_report);
     assert_eq!(second_applied, applied);

@@ -78,10 +78,10 @@ fn sample_state(level: FeatureLevel) -> State {
         add_managed_pools(&mut cluster);
     }
     if level >= feature::PORTAL {
-        crate::portal::populate(&mut cluster);
+        crate::portal::add_sample_records(&mut cluster);
     }
     if level >= feature::SHARING {
-        crate::sharing::populate(&mut cluster);
+        crate::sharing::add_sample_records(&mut cluster);
     }
     // Tick until the incremental digest has covered the whole state.
     for _ in 0..50 {
@@ -131,12 +131,13 @@ fn add_managed_pools(cluster: &mut TestCluster) {
         Some(UnsavedData { bytes: 9, jobs: vec![JobId(0)], reason: "full".into() }),
     );
     cluster.observe(machine_ids[0], |name| Observation::BootLog(name, "panic".into()));
-    let holds = current_promises(cluster);
+    let holds = current_holds(cluster);
     let job = cluster.submit(single_task_job());
     cluster.place(job, TaskRange::one(0), &[nodes[1]]);
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.mark_lost(nodes[1]);
-    cluster.observe(machine_ids[2], |machine| Observation::Stopped { machine, reclaimed: true });
+    cluster
+        .observe(machine_ids[2], |machine| Observation::Stopped { machine, was_reclaimed: true });
     cluster.observe(machine_ids[2], Observation::Deleted);
     let error = ProviderError { kind: ProviderFailureKind::Capacity, message: "none".into() };
     cluster.observe(machine_ids[3], |name| Observation::CreateFailed(name, error));
@@ -155,8 +156,8 @@ fn add_managed_pools(cluster: &mut TestCluster) {
 
 /// The scheduler's holds for pending tasks. Each plan replaces them, so a caller commits them again
 /// after a placement.
-fn current_promises(cluster: &TestCluster) -> Vec<ResourcePromise> {
-    cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect()
+fn current_holds(cluster: &TestCluster) -> Vec<ResourcePromise> {
+    cluster.state.resource_promises.iter().map(|(_, promise)| promise.clone()).collect()
 }
 
 /// Adds two gangs with a spare each, and loses a node of both. Only the first is then reaped on a
@@ -164,7 +165,7 @@ fn current_promises(cluster: &TestCluster) -> Vec<ResourcePromise> {
 fn add_repairs(cluster: &mut TestCluster) {
     let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, 4, &[]));
     let sizing = Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 9 });
-    let holds = current_promises(cluster);
+    let holds = current_holds(cluster);
     let [first_allocation, _] = [0, 1].map(|_| {
         let job = cluster.submit(CompiledJob { sizing, ..gang_of(3, 1) });
         cluster.place(job, TaskRange::one(0), &nodes)
@@ -267,7 +268,7 @@ fn add_arbiters(cluster: &mut TestCluster) {
         Actor::Leader,
         Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 0 }),
     );
-    assert_eq!(*cluster.state.rolls.current, [node]);
+    assert_eq!(*cluster.state.arbiter_sets.current, [node]);
 }
 
 fn add_users_and_tokens(cluster: &mut TestCluster) {
@@ -385,7 +386,7 @@ fn add_checkpoints(cluster: &mut TestCluster) {
     cluster.set_only_capability(node, capability::CHECKPOINT);
     let policy = CheckpointPolicy { wait_ms: 120_000, total_wait_ms_max: 600_000 };
     let job = cluster.submit(CompiledJob { checkpoint: Some(policy), ..single_task_job() });
-    let holds = current_promises(cluster);
+    let holds = current_holds(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.report_started(node, allocation, 1);
@@ -404,7 +405,7 @@ fn add_images(cluster: &mut TestCluster) {
     let mut compiled = CompiledJob { locality: Some(keys.into()), ..single_task_job() };
     compiled.shape.selector.required_capabilities = Some(vec![capability::IMAGE.into()]);
     let job = cluster.submit(compiled);
-    let holds = current_promises(cluster);
+    let holds = current_holds(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };

@@ -144,7 +144,7 @@ fn a_setup_condition_alone_does_not_block_a_node() {
 }
 
 #[test]
-fn a_blank_setup_command_is_refused() {
+fn a_blank_setup_script_is_refused() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let pool = cluster.pool;

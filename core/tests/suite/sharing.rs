@@ -53,7 +53,8 @@ fn commit_preemption(
         Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)),
     );
     // Each plan replaces the scheduler's holds, so the last plan below repeats them.
-    let holds = cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
+    let holds =
+        cluster.state.resource_promises.iter().map(|(_, promise)| promise.clone()).collect();
     let node = cluster.join_node("contested", 1, &[]);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);
     let victim_job = cluster.submit(CompiledJob { preemptible, ..single_task_job() });
@@ -77,7 +78,7 @@ fn commit_preemption(
 }
 
 /// Adds a record of every kind in `State::sharing`, for the sample state of `schema.rs`.
-pub(crate) fn populate(cluster: &mut TestCluster) {
+pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let preemptor_priority = 1;
     let (_, victim) = commit_preemption(cluster, VictimKind::Preemptible, preemptor_priority);
     let idle_since_ms = Some(1);

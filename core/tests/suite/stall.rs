@@ -84,7 +84,7 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are() {
 }
 
 #[test]
-fn a_gang_is_stalled_when_all_its_remaining_nodes_are() {
+fn a_gang_is_stalled_when_all_nodes_that_have_not_exited_are() {
     let mut cluster = TestCluster::new();
     let (_, allocation, [node_a, node_b]) = start_gang(&mut cluster, gang_of(2, 2));
     cluster.advance_time(700_000);
@@ -124,7 +124,7 @@ fn an_attempt_is_stopped_after_the_stall_timeout_of_its_job() {
         cluster.report_reaped(node, allocation);
     }
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
-    assert_eq!((status.cause, status.tries.user), (Some(ExitCause::Stalled), 1));
+    assert_eq!((status.cause, status.retry_counts.user), (Some(ExitCause::Stalled), 1));
     assert_eq!(status.phase.state(), TaskState::Backoff, "a stall uses a user retry");
 }
 

@@ -141,7 +141,7 @@ fn replacing_a_job_counts_only_the_added_bytes() {
     assert!(replace(0, 200).is_ok(), "the job is already counted");
     assert_eq!(replace(1, 201).unwrap_err().code(), ErrorCode::LimitReached);
     assert!(replace(1, 50).is_ok());
-    let usage = cluster.state.holdings.get(QuotaKey::Queue(cluster.queue));
+    let usage = cluster.state.quota_table.get(QuotaKey::Queue(cluster.queue));
     assert_eq!((usage.jobs, usage.job_bytes), (1, JOB_RECORD_BYTES + 50));
 }
 
@@ -154,13 +154,13 @@ fn dependencies_count_toward_the_quota_of_the_waiting_user() {
     cluster.cancel(finished_job, None);
     let dependent = cluster.submit_as(bob, held_dependent_of(&[finished_job]));
     let used_bytes = |cluster: &TestCluster, user| {
-        cluster.state.holdings.get(QuotaKey::Owner(user_id(user))).job_bytes
+        cluster.state.quota_table.get(QuotaKey::Owner(user_id(user))).job_bytes
     };
     assert_eq!((used_bytes(&cluster, ann), used_bytes(&cluster, bob)), (0, 2 * SMALL_JOB_BYTES));
     // A job that another job waits for cannot be evicted.
-    assert!(cluster.state.past.is_empty());
+    assert!(cluster.state.evictable_jobs.is_empty());
     cluster.cancel(dependent, None);
-    assert_eq!((used_bytes(&cluster, bob), cluster.state.past.len()), (0, 2));
+    assert_eq!((used_bytes(&cluster, bob), cluster.state.evictable_jobs.len()), (0, 2));
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn finished_jobs_of_the_user_with_the_most_bytes_are_evicted_first() {
     // Pretend that one job's spec fills the whole budget for finished jobs.
     cluster.should_audit = false;
     let finished_at_ms = cluster.state.jobs[second_ann_job].finished_at.unwrap().cluster_ms;
-    cluster.state.past.insert(
+    cluster.state.evictable_jobs.insert(
         user_id(ann),
         finished_at_ms,
         second_ann_job,
@@ -209,11 +209,11 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
     cluster.cancel(small_job, None);
     // Pretend that a thousand users together have the maximum number of such finished jobs.
     cluster.should_audit = false;
-    let (&(_, finished_at_ms, _), &job_bytes) = cluster.state.past.iter().next().unwrap();
+    let (&(_, finished_at_ms, _), &job_bytes) = cluster.state.evictable_jobs.iter().next().unwrap();
     for index in 0..FINISHED_JOBS_MAX as u32 {
         let owner = PrincipalId(1_000 + index % 1_000);
         let job = JobId(1_000_000 + u64::from(index));
-        cluster.state.past.insert(owner, finished_at_ms, job, job_bytes);
+        cluster.state.evictable_jobs.insert(owner, finished_at_ms, job, job_bytes);
     }
     let large_job = try_submit(&mut cluster, bob, single_task_job(), 200 << 10).unwrap();
     cluster.cancel(large_job, None);
@@ -232,19 +232,22 @@ fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
     let dependent = cluster.submit(held_dependent_of(&[dependency]));
     cluster.cancel(independent_job, None);
     cluster.cancel(dependency, None);
-    assert!(cluster.state.past.is_empty());
+    assert!(cluster.state.evictable_jobs.is_empty());
     cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::USER_QUOTAS.0))),
+        Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(
+            feature::USER_QUOTAS.0,
+        ))),
     );
-    let evictable_jobs: Vec<_> = cluster.state.past.iter().map(|((_, _, job), _)| *job).collect();
+    let evictable_jobs: Vec<_> =
+        cluster.state.evictable_jobs.iter().map(|((_, _, job), _)| *job).collect();
     assert_eq!(evictable_jobs, [independent_job]);
     cluster.cancel(dependent, None);
-    assert_eq!(cluster.state.past.len(), 3);
+    assert_eq!(cluster.state.evictable_jobs.len(), 3);
 }
 
 #[test]
-fn jobs_accepted_before_quotas_stay_even_if_they_exceed_one() {
+fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
     let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
     let admin = cluster.admin_actor();
     let owner_scope = QuotaScope::Owner(cluster.admin);
@@ -254,10 +257,12 @@ fn jobs_accepted_before_quotas_stay_even_if_they_exceed_one() {
     }
     cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::USER_QUOTAS.0))),
+        Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(
+            feature::USER_QUOTAS.0,
+        ))),
     );
     let owner_usage =
-        |cluster: &TestCluster| cluster.state.holdings.get(QuotaKey::Owner(cluster.admin));
+        |cluster: &TestCluster| cluster.state.quota_table.get(QuotaKey::Owner(cluster.admin));
     assert_eq!((owner_usage(&cluster).jobs, owner_usage(&cluster).job_bytes), (3, 0));
     let tight_quota =
         QuotaLimits { jobs: Some(1), job_bytes: Some(2_000), ..QuotaLimits::default() };
@@ -276,7 +281,11 @@ fn jobs_accepted_before_quotas_stay_even_if_they_exceed_one() {
         cluster.cancel(job, None);
     }
     assert_eq!(
-        (owner_usage(&cluster).jobs, owner_usage(&cluster).job_bytes, cluster.state.past.len()),
+        (
+            owner_usage(&cluster).jobs,
+            owner_usage(&cluster).job_bytes,
+            cluster.state.evictable_jobs.len()
+        ),
         (0, 0, 3)
     );
     try_submit(&mut cluster, admin, single_task_job(), 10).unwrap();

@@ -17,7 +17,7 @@ const FIRST_BOOT_NUMBER: u128 = 1;
 pub fn default_provisioning(provider: PrincipalId) -> ProvisioningSettings {
     let resources = MachineResources {
         amounts: Amounts { cpu_milli: 4_000, memory_bytes: 16 * GIB, disk_bytes: 0 },
-        gpus: 2,
+        gpu_count: 2,
         gpu_model: "h100".into(),
         gpu_memory: Bytes(0),
         ..MachineResources::default()
@@ -41,7 +41,7 @@ pub fn default_provisioning(provider: PrincipalId) -> ProvisioningSettings {
         idle_timeout_ms: 600_000,
         boot_timeout_ms: 900_000,
         vm_image: None,
-        create_accounts: false,
+        should_create_accounts: false,
         unsaved_data_timeout_ms: None,
     }
 }
@@ -115,10 +115,10 @@ impl TestCluster {
 
     /// Builds an order for `count` machines of one of the pool's offerings, without applying it.
     pub fn build_order(&self, pool: PoolId, offering_index: usize, count: u64) -> Order {
-        let last_id = self.state.machine_last;
+        let last_id = self.state.last_machine_id;
         let new_machine = |number: u64| NewMachine {
             name: generate_machine_name(&self.state.pools[pool].name, number),
-            token: TokenId::from_u128(u128::from(number) << 64),
+            token_id: TokenId::from_u128(u128::from(number) << 64),
             secret_sha256: MACHINE_SECRET_SHA256,
         };
         Order {
@@ -161,7 +161,7 @@ impl TestCluster {
 
     /// The command with which a machine joins. Its inventory has no capabilities.
     pub fn join_command(&self, id: MachineId) -> Command {
-        let Machine { name, token, .. } = &self.state.machines[id];
+        let Machine { name, token_id: token, .. } = &self.state.machines[id];
         Command::Node(NodeCommand::Join {
             token: *token,
             secret_sha256: MACHINE_SECRET_SHA256,
@@ -197,7 +197,7 @@ impl TestCluster {
     #[track_caller]
     pub fn report_evacuation(&mut self, id: MachineId, unsaved_data: Option<UnsavedData>) {
         let machine = &self.state.machines[id];
-        let evacuation = Evacuation { number: machine.evacuation_number, unsaved: unsaved_data };
+        let evacuation = Evacuation { number: machine.evacuation_number, unsaved_data };
         self.update_inventory(machine.node.unwrap(), |inventory| {
             inventory.evacuation = Some(evacuation)
         });

@@ -24,7 +24,7 @@ const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
 /// A request to raise the feature level to `level`. It lists no supporting coordinators, so it is
 /// accepted only if the state has no coordinators.
-pub fn raise_to_level(level: u32) -> FeatureLevelRaise {
+pub fn feature_level_raise(level: u32) -> FeatureLevelRaise {
     let level = FeatureLevel(level);
     FeatureLevelRaise { level, version: "0.1.0".into(), supported_by: Default::default() }
 }
@@ -88,7 +88,9 @@ impl TestCluster {
         for level_number in 1..=level.0 {
             test_cluster.apply_ok(
                 Actor::Leader,
-                Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(level_number))),
+                Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(
+                    level_number,
+                ))),
             );
         }
         test_cluster
@@ -138,7 +140,7 @@ impl TestCluster {
     ) -> Result<Reply, Rejection> {
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: self.wall_offset_ms + self.now_ms };
         let envelope = Envelope { actor, leader: self.leader, stamp, request_id };
-        let log_index = LogIndex(self.state.applied.0 + 1);
+        let log_index = LogIndex(self.state.applied_index.0 + 1);
         let applied = self.state.apply(log_index, &envelope, command);
         if let Some(log) = &mut self.command_log {
             log.push((log_index, envelope, command.clone()));

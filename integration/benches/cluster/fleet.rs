@@ -137,12 +137,12 @@ impl Fleet {
                 self.run_gang("leader_killed_gang", started_at).await;
                 self.restart_after_exit(leader_pid).await;
             }
-            "restart" => self.restart(self.follower_pid(leader_pid)).await,
+            "restart" => self.restart_coordinator(self.follower_pid(leader_pid)).await,
             "lost" => return self.lose_nodes().await,
             "upgrade" => {
                 self.cluster.replace_program();
                 for coordinator in self.cluster.coordinator_names() {
-                    self.restart(self.cluster.pid(&coordinator)).await;
+                    self.restart_coordinator(self.cluster.pid(&coordinator)).await;
                     sleep(self.settling_time()).await;
                 }
             }
@@ -253,7 +253,7 @@ impl Fleet {
         print_elapsed(&format!("{name}_succeeded"), started_at);
     }
 
-    async fn restart(&self, pid: u32) {
+    async fn restart_coordinator(&self, pid: u32) {
         self.cluster.signal(pid, "TERM");
         self.restart_after_exit(pid).await;
     }

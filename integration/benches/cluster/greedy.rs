@@ -143,7 +143,7 @@ struct GreedyUser {
     admin: Client,
     large_request: v1::SubmitRequest,
     state: Arc<LoadState>,
-    tasks: JoinSet<()>,
+    load_tasks: JoinSet<()>,
 }
 
 impl GreedyUser {
@@ -190,7 +190,7 @@ impl GreedyUser {
             admin: admin.clone(),
             large_request: submit_request(large_spec, scratch),
             state: Arc::default(),
-            tasks: JoinSet::new(),
+            load_tasks: JoinSet::new(),
         }
     }
 
@@ -201,29 +201,29 @@ impl GreedyUser {
         let mut call_indexes = 0..;
         let mut next_client = || client_for_call(call_indexes.next().unwrap_or_default());
         for _ in 0..SUBMITTERS {
-            self.tasks.spawn_on(
+            self.load_tasks.spawn_on(
                 submit_repeatedly(next_client(), self.large_request.clone(), Arc::clone(state)),
                 runtime,
             );
         }
         for _ in 0..WATCHERS {
-            self.tasks.spawn_on(watch_repeatedly(next_client(), Arc::clone(state)), runtime);
+            self.load_tasks.spawn_on(watch_repeatedly(next_client(), Arc::clone(state)), runtime);
         }
         for _ in 0..FOLLOWERS {
-            self.tasks.spawn_on(
+            self.load_tasks.spawn_on(
                 follow_repeatedly(next_client(), self.logging_job_id, Arc::clone(state)),
                 runtime,
             );
         }
         for _ in 0..BAD_FILE_SENDERS {
-            self.tasks.spawn_on(send_bad_files(next_client(), Arc::clone(state)), runtime);
+            self.load_tasks.spawn_on(send_bad_files(next_client(), Arc::clone(state)), runtime);
         }
     }
 
     /// Stops the load, prints its counters, and cancels the logging job.
     async fn stop_and_report(mut self) {
         self.state.should_stop.store(true, Ordering::Relaxed);
-        self.tasks.shutdown().await;
+        self.load_tasks.shutdown().await;
         let LoadState {
             submits_accepted,
             submits_refused,

@@ -14,9 +14,9 @@ use yard_runtime::identity::Identity;
 pub(crate) struct BenchCluster {
     root: TempDir,
     /// The `yard` program to measure.
-    original_binary: PathBuf,
+    original_program: PathBuf,
     /// The copy of that program that the cluster runs.
-    running_binary: PathBuf,
+    running_program: PathBuf,
     addresses: Vec<String>,
 }
 
@@ -43,8 +43,8 @@ impl BenchCluster {
         let running_program = root.path().join("yard");
         let mut cluster = BenchCluster {
             root,
-            original_binary: program,
-            running_binary: running_program,
+            original_program: program,
+            running_program,
             addresses: Vec::new(),
         };
         cluster.replace_program();
@@ -66,8 +66,8 @@ impl BenchCluster {
     /// file.
     pub(crate) fn replace_program(&self) {
         let new_copy = self.root.path().join("yard.new");
-        std::fs::copy(&self.original_binary, &new_copy).expect("the disk has free space");
-        std::fs::rename(new_copy, &self.running_binary).expect("the disk has free space");
+        std::fs::copy(&self.original_program, &new_copy).expect("the disk has free space");
+        std::fs::rename(new_copy, &self.running_program).expect("the disk has free space");
     }
 
     /// Starts every daemon that is not running.
@@ -112,7 +112,7 @@ impl BenchCluster {
 
     /// A `yard` command with these arguments, configured for this cluster.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.running_binary);
+        let mut command = Command::new(&self.running_program);
         command
             .args(args)
             .env("XDG_CONFIG_HOME", self.root.path().join("config"))

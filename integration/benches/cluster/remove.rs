@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
 use yard_coordinator::env::{MemoryDisk, TestEnv};
 use yard_coordinator_files::bundles::{BundleStore, CopyLabel, OUTPUT_LIMITS};
-use yard_runtime::archive::{Content, Entry, Kind, Manifest};
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 
 const FILES_PER_OUTPUT: u32 = 10;
 /// The owner of the copies. A different user runs the jobs that are timed.
@@ -96,8 +96,11 @@ async fn encode_output_copy(job: JobId, task: u32) -> Vec<u8> {
         (0..FILES_PER_OUTPUT).map(|file| format!("{task}-{file}")).collect();
     let to_entry = |text: &String| {
         let content =
-            Content { sha256: Manifest::hash_of(text.as_bytes()), len: text.len() as u64 };
-        Entry { path: text.clone().into_bytes(), kind: Kind::File { content, executable: false } }
+            ContentId { sha256: Manifest::hash_of(text.as_bytes()), len: text.len() as u64 };
+        Entry {
+            path: text.clone().into_bytes(),
+            kind: EntryKind::File { content, executable: false },
+        }
     };
     let manifest =
         Manifest::new(contents.iter().map(to_entry).collect()).expect("the names are valid");

@@ -14,14 +14,14 @@
 #[path = "../../tests/shared/calls.rs"]
 mod calls;
 #[allow(dead_code)]
-#[path = "../../tests/shared/chance.rs"]
-mod chance;
-#[allow(dead_code)]
 #[path = "../../tests/cluster/multi_host/hosts.rs"]
 mod hosts;
 #[allow(dead_code)]
-#[path = "../../tests/shared/teller.rs"]
-mod teller;
+#[path = "../../tests/shared/log_converter.rs"]
+mod log_converter;
+#[allow(dead_code)]
+#[path = "../../tests/shared/seeded_rng.rs"]
+mod seeded_rng;
 #[allow(dead_code, unused_imports)]
 #[path = "../../tests/cluster/world/mod.rs"]
 mod world;

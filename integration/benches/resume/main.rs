@@ -12,14 +12,14 @@
 #[path = "../../tests/shared/calls.rs"]
 mod calls;
 #[allow(dead_code)]
-#[path = "../../tests/shared/chance.rs"]
-mod chance;
-#[allow(dead_code)]
 #[path = "../../tests/cluster/multi_host/hosts.rs"]
 mod hosts;
 #[allow(dead_code)]
-#[path = "../../tests/shared/teller.rs"]
-mod teller;
+#[path = "../../tests/shared/log_converter.rs"]
+mod log_converter;
+#[allow(dead_code)]
+#[path = "../../tests/shared/seeded_rng.rs"]
+mod seeded_rng;
 #[allow(dead_code)]
 #[path = "../../tests/cluster/multi_host/trials/mod.rs"]
 mod trials;
@@ -27,7 +27,7 @@ mod trials;
 #[path = "../../tests/cluster/world/mod.rs"]
 mod world;
 
-use chance::SeededRng;
+use seeded_rng::SeededRng;
 use std::time::Duration;
 use trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, Outcome};
 use trials::stop::{StopReason, measure_lost_steps};

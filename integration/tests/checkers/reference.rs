@@ -49,7 +49,7 @@ enum ClientState {
     AnswerInFlight { pending: PendingCall, outcome: Outcome },
 }
 
-struct Cluster {
+struct ReferenceCluster {
     /// Each job's status, and the index of its latest attempt.
     jobs: Vec<(JobStatus, Option<usize>)>,
     /// The GPU of each attempt, or `None` once the attempt has released it.
@@ -62,7 +62,7 @@ struct Cluster {
     revealed_index: u64,
 }
 
-impl Cluster {
+impl ReferenceCluster {
     fn append_to_log(&mut self, rng: &mut SplitMix64, event: LogEvent) {
         // The index advances by 0 to 2: events may share an entry that no answer has revealed yet,
         // and some entries have no event.
@@ -182,7 +182,7 @@ impl Cluster {
 pub(crate) fn generate_trace(seed: u64, steps: u64, are_jobs_schedulable: bool) -> Trace {
     let mut rng = SplitMix64::new(seed);
     let recorder = Recorder::default();
-    let mut cluster = Cluster {
+    let mut cluster = ReferenceCluster {
         jobs: Vec::new(),
         gpu_by_attempt: Vec::new(),
         gpu_count: 2,
@@ -243,7 +243,7 @@ pub(crate) fn generate_trace(seed: u64, steps: u64, are_jobs_schedulable: bool) 
 /// Chooses a random call and its request id. Some calls retry an earlier request.
 fn choose_call(
     rng: &mut SplitMix64,
-    cluster: &Cluster,
+    cluster: &ReferenceCluster,
     sent_requests: &mut Vec<(u128, Call)>,
 ) -> (Option<u128>, Call) {
     if !sent_requests.is_empty() && rng.one_in(10) {

@@ -60,7 +60,7 @@ impl Scenario {
 }
 
 /// A scenario in which request 7 has created job 0, at log index 1.
-fn with_submitted_job() -> Scenario {
+fn scenario_with_submitted_job() -> Scenario {
     let mut scenario = Scenario::default();
     scenario.append_to_log(1, 7, Call::Submit(1), Answer::Job(0));
     scenario.record_call(7, Call::Submit(1), Answer::Job(0), 1);
@@ -69,7 +69,7 @@ fn with_submitted_job() -> Scenario {
 
 #[test]
 fn scenario_without_a_violation_passes() {
-    let mut scenario = with_submitted_job();
+    let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 3);
     scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
@@ -79,7 +79,7 @@ fn scenario_without_a_violation_passes() {
 
 #[test]
 fn lost_acknowledged_cancel_is_detected() {
-    let scenario = with_submitted_job();
+    let scenario = scenario_with_submitted_job();
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
     scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), 2);
     assert!(matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })));
@@ -88,15 +88,15 @@ fn lost_acknowledged_cancel_is_detected() {
 
 #[test]
 fn lost_acknowledged_submit_is_detected() {
-    let scenario = with_submitted_job();
+    let scenario = scenario_with_submitted_job();
     scenario.record_call(0, Call::Show(0), Answer::Refused(Refusal::NotFound), 1);
     assert!(scenario.check_by_replay().is_err() && !scenario.is_linearizable());
 }
 
 #[test]
-fn stale_read_is_detected_with_a_true_or_a_false_index() {
+fn stale_read_is_detected_whether_its_index_is_correct_or_wrong() {
     for index in [1, 2] {
-        let mut scenario = with_submitted_job();
+        let mut scenario = scenario_with_submitted_job();
         scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
         scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
         scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), index);
@@ -110,7 +110,7 @@ fn stale_read_is_detected_with_a_true_or_a_false_index() {
 
 #[test]
 fn read_of_a_future_change_is_detected() {
-    let mut scenario = with_submitted_job();
+    let mut scenario = scenario_with_submitted_job();
     scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 1);
     scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
@@ -119,7 +119,7 @@ fn read_of_a_future_change_is_detected() {
 
 #[test]
 fn request_that_creates_two_jobs_is_detected() {
-    let mut scenario = with_submitted_job();
+    let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 7, Call::Submit(1), Answer::Job(1));
     assert!(
         matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 2, .. })),
@@ -132,7 +132,7 @@ fn request_that_creates_two_jobs_is_detected() {
 
 #[test]
 fn two_requests_that_create_the_same_job_are_detected() {
-    let mut scenario = with_submitted_job();
+    let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Submit(2), Answer::Job(0));
     scenario.record_call(8, Call::Submit(2), Answer::Job(0), 2);
     assert!(scenario.check_by_replay().is_err() && !scenario.is_linearizable());
@@ -140,7 +140,7 @@ fn two_requests_that_create_the_same_job_are_detected() {
 
 #[test]
 fn undone_cancel_is_detected() {
-    let mut scenario = with_submitted_job();
+    let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
     scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
@@ -152,7 +152,7 @@ fn undone_cancel_is_detected() {
 
 #[test]
 fn log_order_that_contradicts_real_time_is_detected() {
-    let mut scenario = with_submitted_job();
+    let mut scenario = scenario_with_submitted_job();
     // The client sent the release after the hold was answered, but the log has the release first.
     scenario.append_to_log(2, 9, Call::Release(0), WRONG_STATE);
     scenario.append_to_log(3, 8, Call::Hold(0), Answer::TasksAffected(1));
@@ -164,7 +164,7 @@ fn log_order_that_contradicts_real_time_is_detected() {
 
 #[test]
 fn effect_of_an_unsent_or_failed_request_is_detected() {
-    let mut scenario = with_submitted_job();
+    let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
     assert!(matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 2, .. })));
     let pending = scenario.recorder.begin(1, Some(8), Call::Hold(0), 0);
@@ -177,7 +177,7 @@ fn effect_of_an_unsent_or_failed_request_is_detected() {
 #[test]
 fn call_with_an_unknown_outcome_may_or_may_not_take_effect() {
     for took_effect in [false, true] {
-        let mut scenario = with_submitted_job();
+        let mut scenario = scenario_with_submitted_job();
         let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
         if took_effect {
             scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
@@ -205,7 +205,7 @@ fn gpu_that_is_granted_twice_is_detected() {
     };
     let record = |index, event| LogRecord { index, event };
     for is_reaped in [false, true] {
-        let mut scenario = with_submitted_job();
+        let mut scenario = scenario_with_submitted_job();
         scenario.append_to_log(2, 8, Call::Submit(2), Answer::Job(1));
         scenario.record_call(8, Call::Submit(2), Answer::Job(1), 2);
         scenario.log.push(grant_record(3, 0, 1));
@@ -231,7 +231,7 @@ fn gpu_that_is_granted_twice_is_detected() {
 
 #[test]
 fn history_below_the_requirements_is_rejected() {
-    let scenario = with_submitted_job();
+    let scenario = scenario_with_submitted_job();
     let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
     let history = scenario.recorder.history();
     let met_requirements = HistoryRequirements { answered_min: 1, unknown_max: 1 };
@@ -249,7 +249,7 @@ fn history_below_the_requirements_is_rejected() {
 
 #[test]
 fn malformed_history_is_rejected() {
-    let valid_operation = with_submitted_job().recorder.history().operations[0];
+    let valid_operation = scenario_with_submitted_job().recorder.history().operations[0];
     let validate_after = |change: fn(&mut Operation)| {
         let mut operation = valid_operation;
         change(&mut operation);

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The flags that restrict a job to `node`.
-fn only_on(node: &str) -> [String; 2] {
+fn only_on_node_flags(node: &str) -> [String; 2] {
     ["--set".into(), format!("place.only_nodes=[{node}]")]
 }
 
@@ -47,7 +47,7 @@ fn first_job_after_a_graceful_restart_is_not_lost() {
 }
 
 /// Puts a fake `systemctl` first on `PATH`, which reports that the machine is powering off.
-pub(crate) fn fake_power_off(cluster: &Cluster) {
+pub(crate) fn install_power_off_systemctl(cluster: &Cluster) {
     let directory = cluster.home.programs_dir();
     fs::create_dir_all(&directory).expect("a directory can be created");
     let systemd_jobs = "20 shutdown.target start waiting\n17 poweroff.target start waiting";
@@ -65,7 +65,7 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     gate.await_starts(0, 1);
     gate.await_starts(1, 1);
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
-    fake_power_off(&cluster);
+    install_power_off_systemctl(&cluster);
     terminate_agent(&cluster, &node);
     // The agent waited for its ranks to exit. The whole gang restarts without that node.
     gate.await_starts(0, 2);
@@ -78,7 +78,7 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     // After the next boot, the node accepts jobs again.
     fs::remove_dir_all(cluster.home.programs_dir()).expect("a directory can be removed");
     cluster.restart_stopped();
-    let node_flags = only_on(&node);
+    let node_flags = only_on_node_flags(&node);
     let job = cluster.submit(&[&node_flags[0], &node_flags[1], "--", "true"]);
     assert_eq!(cluster.wait(job), 0);
 }
@@ -95,7 +95,7 @@ fn copy_directory(from: &Path, to: &Path) {
 #[test]
 fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     let cluster = Cluster::start(2);
-    let node_flags = only_on("n1");
+    let node_flags = only_on_node_flags("n1");
     // The backup is taken while an array is running.
     let task_log = cluster.home.path("ran");
     let script = format!("echo $YARD_TASK_INDEX >>{}; sleep 0.1", task_log.display());

@@ -1,7 +1,7 @@
 //! Batch scoring jobs: their results, failed items, and interrupted workers.
 #![allow(clippy::unwrap_used)]
 
-use crate::metrics::submit;
+use crate::metrics::submit_script_job;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
 use std::fs;
@@ -23,7 +23,7 @@ for line in sys.stdin:
     let items: String = (0..100).map(|item| format!("{item}\n")).collect();
     fs::write(cluster.home.work_dir().join("in.jsonl"), items).unwrap();
     fs::write(cluster.home.work_dir().join("worker.py"), program).unwrap();
-    submit(
+    submit_script_job(
         cluster,
         &format!("batch: {{items: in.jsonl, output: out, {batch_fields}}}"),
         "python3 worker.py",

@@ -100,12 +100,12 @@ fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() 
     let dir = Path::new("/dev/shm/ck");
     let expected_error = "/dev/shm/ck is not shared: node n";
     let refused_run =
-        hosts.run_command(&job_file(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
+        hosts.yard_run(&job_file(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
     refused_run
         .exits(exit_code::NO_STATUS)
         .assert_stderr_has(&[expected_error, "PrepareFailed(Setup)"]);
     hosts
-        .run_command(&job_file(dir, "mode: published", "nodes: 2", "true"))
+        .yard_run(&job_file(dir, "mode: published", "nodes: 2", "true"))
         .run_ok()
         .assert_stderr_has(&[expected_error]);
 

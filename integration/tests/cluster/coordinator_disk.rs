@@ -21,7 +21,7 @@ impl LoneCoordinator {
     /// Writes the configuration file, but does not initialize or start the coordinator.
     fn new() -> LoneCoordinator {
         let coordinator = LoneCoordinator { home: Home::new(), port: Port::reserve() };
-        let directory = coordinator.directory();
+        let directory = coordinator.data_directory();
         let listen = coordinator.port.address();
         let text = format!(
             "folder = {directory:?}\nlisten = {listen:?}\n\
@@ -36,12 +36,12 @@ impl LoneCoordinator {
         self.home.path("coordinator.toml")
     }
 
-    fn directory(&self) -> PathBuf {
+    fn data_directory(&self) -> PathBuf {
         self.home.path("disk/coordinator")
     }
 
     fn data_file(&self, name: &str) -> PathBuf {
-        self.directory().join("data").join(name)
+        self.data_directory().join("data").join(name)
     }
 
     fn with_config_flag<'a>(&self, args: &[&'a str], config_file: &'a str) -> Vec<&'a str> {

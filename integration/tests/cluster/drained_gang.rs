@@ -64,7 +64,7 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
 }
 
 #[test]
-fn a_job_that_exits_at_the_request_before_its_time_limit_gets_a_warning() {
+fn job_that_exits_on_the_checkpoint_request_before_its_time_limit_gets_a_warning() {
     let cluster = Cluster::start(1);
     let checkpoint_field =
         format!("checkpoint={{dir: {:?}, notice: 59s}}", cluster.home.work_dir());

@@ -107,7 +107,7 @@ fn exec_program_exits_with_its_client_its_agent_or_its_job() {
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let input = "x".repeat(300_000);
     let args = ["exec", &job, "--", "sh", "-c", &script];
-    let blocked_client = cluster.yard(&args).input(&input).spawn_writing();
+    let blocked_client = cluster.yard(&args).input(&input).spawn_with_background_input();
     let pid = await_pids(&pid_file, 1)[0];
     let program = Process::find(pid).expect("the process is running");
     Process::find(blocked_client.pid() as i32).expect("the process is running").kill();
@@ -162,7 +162,7 @@ fn unread_input_is_limited_and_does_not_block_a_disconnect() {
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let args = ["exec", &job, "--", "sh", "-c", &script];
     let blocked_client =
-        cluster.yard(&args).input(&"x".repeat(OVERSIZED_INPUT_BYTES)).spawn_writing();
+        cluster.yard(&args).input(&"x".repeat(OVERSIZED_INPUT_BYTES)).spawn_with_background_input();
     let program = Process::find(await_pids(&pid_file, 1)[0]).expect("the process is running");
     let client = Process::find(blocked_client.pid() as i32).expect("the process is running");
     // The client stops reading its stdin once flow control blocks it.
@@ -402,7 +402,7 @@ fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
 }
 
 #[test]
-fn forward_waits_next_to_another_open_port_and_leaves_the_first_connection_to_its_client() {
+fn forward_waits_for_the_requested_port_without_using_up_its_first_connection() {
     let cluster = Cluster::start(1);
     let start_file = cluster.home.path("go");
     let stderr_file = cluster.home.path("notes");

@@ -588,7 +588,7 @@ fn append_settings(file: &Path, settings: &str) {
 }
 
 #[test]
-fn a_gpu_that_is_dirty_fails_the_check_before_a_job() {
+fn gpu_with_leftover_memory_fails_the_check_before_a_job() {
     let mut fixture = GpuCluster::new(2, "");
     fixture.update_gpus(|gpus| gpus[0].used_bytes = 40 << 30);
     // The check on GPU 0 times out waiting for its memory to be freed, and the retry gets GPU 1.

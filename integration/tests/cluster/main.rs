@@ -18,8 +18,6 @@ mod bad_day;
 mod batch;
 #[path = "../shared/calls.rs"]
 mod calls;
-#[path = "../shared/chance.rs"]
-mod chance;
 #[path = "../checkers/mod.rs"]
 mod checkers;
 mod checkpoint;
@@ -28,8 +26,8 @@ mod checkpoint_resume;
 mod code;
 mod coordinator;
 mod coordinator_disk;
+mod coordinator_partitions;
 mod costs;
-mod cuts;
 mod dev;
 mod doctor;
 mod documents;
@@ -42,6 +40,8 @@ mod images;
 mod inputs;
 mod isolation;
 mod launch_warnings;
+#[path = "../shared/log_converter.rs"]
+mod log_converter;
 mod logs_and_files;
 mod manual;
 mod manual_setup;
@@ -67,14 +67,14 @@ mod scheduling;
 mod sdk;
 mod search;
 mod secrets;
+#[path = "../shared/seeded_rng.rs"]
+mod seeded_rng;
 mod setup;
 mod shim;
 mod stall;
 mod stored_data;
 mod stuck;
 mod submission;
-#[path = "../shared/teller.rs"]
-mod teller;
 mod top;
 #[path = "../training/mod.rs"]
 mod training;

@@ -120,13 +120,13 @@ impl Reader {
     }
 
     /// Writes the files and runs the examples of a page, in order.
-    fn follow(&self, page: &str) {
-        self.follow_text(page, &read_page(page));
+    fn follow_page(&self, page: &str) {
+        self.follow_markdown(page, &read_page(page));
     }
 
-    /// Like [`Self::follow`], for the given Markdown. `page` only names it in failure messages.
-    fn follow_text(&self, page: &str, text: &str) {
-        let steps = page::steps(text);
+    /// Like [`Self::follow_page`], for the given Markdown. `page` only names it in failure messages.
+    fn follow_markdown(&self, page: &str, text: &str) {
+        let steps = page::parse_steps(text);
         assert!(steps.iter().any(|step| matches!(step, Step::Run(_))), "{page} runs nothing");
         for step in steps {
             match step {
@@ -182,14 +182,14 @@ fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
 #[test]
 fn readme() {
     require_python_modules(&["mpi4py", "numpy", "sklearn"]);
-    Reader::new(Cluster::start_with_short_lease(4)).with_examples().follow("README.md");
+    Reader::new(Cluster::start_with_short_lease(4)).with_examples().follow_page("README.md");
 }
 
 #[test]
 fn tutorial() {
     require_python_modules(&["torch"]);
     let reader = Reader::new(Cluster::start_with_short_lease(2));
-    reader.follow("docs/tutorial.md");
+    reader.follow_page("docs/tutorial.md");
     let attempts = reader.cluster.yard(&["show", "adder", "--attempts"]).run_ok();
     assert!(attempts.stdout.contains("NodeLost"), "{attempts}");
 }
@@ -197,7 +197,7 @@ fn tutorial() {
 #[test]
 fn pytorch() {
     require_python_modules(&["torch"]);
-    Reader::with_two_nodes().with_examples().follow("docs/pytorch.md");
+    Reader::with_two_nodes().with_examples().follow_page("docs/pytorch.md");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn huggingface_and_lightning() {
     let environment =
         configured_environment.map_or_else(|| installed_path("training"), PathBuf::from);
     let reader = Reader::with_two_nodes().with_examples().with_python_environment(&environment);
-    reader.follow("docs/huggingface-lightning.md");
+    reader.follow_page("docs/huggingface-lightning.md");
 }
 
 #[test]
@@ -215,11 +215,11 @@ fn huggingface_and_lightning() {
 fn jax() {
     Reader::with_two_nodes()
         .with_python_environment(&installed_path("frameworks/today"))
-        .follow("docs/jax.md");
+        .follow_page("docs/jax.md");
 }
 
 fn follow_guide(page: &str) {
-    Reader::with_two_nodes().follow(page);
+    Reader::with_two_nodes().follow_page(page);
 }
 
 /// Defines a test for each page that needs nothing but two nodes.
@@ -268,7 +268,7 @@ fn the_argument_parser_accepts_every_command() {
     let mut seen_commands = BTreeSet::new();
     let mut errors = Vec::new();
     for page_path in PAGES {
-        for arguments in page::commands(&read_page(page_path)) {
+        for arguments in page::extract_yard_commands(&read_page(page_path)) {
             if seen_commands.insert(arguments.clone()) {
                 errors.extend(
                     usage_error(&home, &arguments).map(|error| format!("{page_path}: {error}")),
@@ -284,19 +284,19 @@ fn the_argument_parser_accepts_every_command() {
 fn the_argument_parser_rejects_a_wrong_command() {
     let home = Home::new();
     for line in ["`yard run --ndoes 2`", "`yard node list-all`", "`yard ls -o xml`"] {
-        assert!(usage_error(&home, &page::commands(line)[0]).is_some(), "{line}");
+        assert!(usage_error(&home, &page::extract_yard_commands(line)[0]).is_some(), "{line}");
     }
 }
 
 #[test]
 #[should_panic(expected = "page:1 failed")]
 fn a_failing_command_fails_its_page() {
-    Reader::new(Cluster::start(1)).follow_text("page", "```sh\nyard run -- false\ntrue\n```\n");
+    Reader::new(Cluster::start(1)).follow_markdown("page", "```sh\nyard run -- false\ntrue\n```\n");
 }
 
 #[test]
 #[should_panic(expected = "page:1 did not print \"b\"")]
 fn missing_output_fails_its_page() {
     let text = "```sh\necho a\n```\n<!-- expect -->\n```text\na\nb\n```\n";
-    Reader::new(Cluster::start(1)).follow_text("page", text);
+    Reader::new(Cluster::start(1)).follow_markdown("page", text);
 }

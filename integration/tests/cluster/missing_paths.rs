@@ -12,14 +12,14 @@ const HIDE_SHARE_SCRIPT: &str = r#"mount -t tmpfs none "$SHARE" && exec "$0" "$@
 const PASSTHROUGH_SCRIPT: &str = r#"exec "$0" "$@""#;
 
 /// A cluster whose node `n1` has its own mount namespace.
-struct TestCluster {
+struct ShareFixture {
     cluster: Cluster,
     share: PathBuf,
 }
 
-impl TestCluster {
+impl ShareFixture {
     /// Starts a cluster, and restarts `n1` through `wrapper_script`, in a new mount namespace.
-    fn new(nodes: u16, wrapper_script: &str) -> TestCluster {
+    fn new(nodes: u16, wrapper_script: &str) -> ShareFixture {
         require_root();
         let cluster = Cluster::start(nodes);
         let share = cluster.home.path("share");
@@ -28,11 +28,11 @@ impl TestCluster {
         let unshare =
             ["unshare", "--mount", "--propagation", "private", "sh", "-c", wrapper_script];
         cluster.yard(&["dev", "--detach"]).env("SHARE", &share).wrapped_in(&unshare).run_ok();
-        TestCluster { cluster, share }
+        ShareFixture { cluster, share }
     }
 
     /// Runs a command in the mount namespace of `n1`, with the share's path as its last argument.
-    fn run_on_n1(&self, args: &[&str]) {
+    fn run_on_n1_with_share(&self, args: &[&str]) {
         let agent_pid = self.cluster.daemon("n1").pid.to_string();
         let mut command = Command::new("nsenter");
         command.args(["--mount", "--target", &agent_pid]).args(args).arg(&self.share);
@@ -58,7 +58,7 @@ impl TestCluster {
 
 #[test]
 fn node_without_the_share_is_avoided_until_the_share_appears_as_root() {
-    let fixture = TestCluster::new(3, HIDE_SHARE_SCRIPT);
+    let fixture = ShareFixture::new(3, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let jobs: Vec<u64> = (0..24).map(|_| fixture.submit("ann", &[])).collect();
     for job in &jobs {
@@ -81,7 +81,7 @@ fn node_without_the_share_is_avoided_until_the_share_appears_as_root() {
     assert_eq!(fixture.attempt_count(misspelled_job), 1);
 
     // Unmounting the tmpfs reveals the share, as if the share had just been mounted.
-    fixture.run_on_n1(&["umount"]);
+    fixture.run_on_n1_with_share(&["umount"]);
     await_true("n1 has the share", || !fixture.show_n1().contains("Missing"));
     let job_on_n1 = fixture.submit("ann", &["--set", "place.only_nodes=[n1]"]);
     assert_eq!(cluster.wait(job_on_n1), 0);
@@ -89,7 +89,7 @@ fn node_without_the_share_is_avoided_until_the_share_appears_as_root() {
 
 #[test]
 fn job_is_retried_on_a_node_that_has_its_input_as_root() {
-    let fixture = TestCluster::new(2, HIDE_SHARE_SCRIPT);
+    let fixture = ShareFixture::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let submit = |subdirectory: &str, placement: &str| {
         let input = format!("inputs.sets={}/{subdirectory}", fixture.share.display());
@@ -106,7 +106,7 @@ fn job_is_retried_on_a_node_that_has_its_input_as_root() {
 
 #[test]
 fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
-    let fixture = TestCluster::new(2, HIDE_SHARE_SCRIPT);
+    let fixture = ShareFixture::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let image = Image::busybox().write_layout(&cluster.home.path("layout"));
     let submit = |directory: &str, placement: &str| {
@@ -132,7 +132,7 @@ fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
 
 #[test]
 fn node_accepts_jobs_once_the_required_path_of_its_pool_is_mounted_as_root() {
-    let fixture = TestCluster::new(1, PASSTHROUGH_SCRIPT);
+    let fixture = ShareFixture::new(1, PASSTHROUGH_SCRIPT);
     let cluster = &fixture.cluster;
     let share = fixture.share.display().to_string();
     cluster.yard(&["pool", "set", "default", "--needs", &share]).run_ok();
@@ -142,7 +142,7 @@ fn node_accepts_jobs_once_the_required_path_of_its_pool_is_mounted_as_root() {
     let job = cluster.submit(&["--", "true"]);
     let why = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
     assert!(why.contains("1 unhealthy"), "{why}");
-    fixture.run_on_n1(&["mount", "-t", "tmpfs", "none"]);
+    fixture.run_on_n1_with_share(&["mount", "-t", "tmpfs", "none"]);
     assert_eq!(cluster.wait(job), 0);
     let pool = cluster.json(&["pool", "show", "default"]);
     assert_eq!(pool["needs"][0].as_str(), Some(&*share));

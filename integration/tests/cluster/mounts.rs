@@ -1,8 +1,8 @@
 //! Mounting and cleanup of volumes, even if processes are killed or a server hangs. Mounting needs
 //! root.
 
-use crate::chance::SeededRng;
 use crate::exit_code;
+use crate::seeded_rng::SeededRng;
 use crate::world::gate::Gate;
 use crate::world::process::{Process, processes_with_path};
 use crate::world::ssh_server::SshServer;

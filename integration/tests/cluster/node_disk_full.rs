@@ -281,7 +281,7 @@ impl SmallDiskCluster {
 
 /// Runs every seventh combination of scenario and shortage, or all with `YARD_ALL_MOMENTS=1`.
 #[test]
-fn whenever_a_disk_is_full_nothing_is_lost_as_root() {
+fn full_node_disk_loses_no_job_as_root() {
     require_root();
     let mut fixture = SmallDiskCluster::start();
     fixture.start_agent();

@@ -17,7 +17,7 @@ fn job_command(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) 
 }
 
 /// Returns the stdout of `yard files cat`. `job_path` has the form `JOB:PATH`.
-fn cat(cluster: &Cluster, job_path: &str) -> String {
+fn read_job_file(cluster: &Cluster, job_path: &str) -> String {
     cluster.yard(&["files", "cat", job_path]).run_ok().stdout
 }
 
@@ -46,14 +46,14 @@ fn paths_below_the_working_directory_are_outputs() {
         "{result}"
     );
     let paths = ["model/best/w", "best/w", "score/score.txt", "last/w"];
-    let contents = paths.map(|path| cat(&cluster, &format!("last:{path}")));
+    let contents = paths.map(|path| read_job_file(&cluster, &format!("last:{path}")));
     assert_eq!(contents, ["w\n", "w\n", "9\n", "7\n"]);
 
     // Without `code`, the working directory is the user's own, so its files stay in place.
     job_command(&cluster, "run", "outputs: {model: {path: out}}", "mkdir out; echo w > out/w")
         .run_ok();
     assert_eq!(
-        (cat(&cluster, "last:model/w"), workdir.join("out/w").exists()),
+        (read_job_file(&cluster, "last:model/w"), workdir.join("out/w").exists()),
         ("w\n".into(), true)
     );
     job_command(&cluster, "run", "outputs: {model: out}", "true")
@@ -126,7 +126,10 @@ fn each_task_and_each_node_has_its_own_path_output() {
         "2B in v",
         "yard files get '0[5]:workdir'",
     ]);
-    assert_eq!([cat(&cluster, "0[8]:model/w"), cat(&cluster, "0[5]:workdir/v")], ["8\n", "x\n"]);
+    assert_eq!(
+        [read_job_file(&cluster, "0[8]:model/w"), read_job_file(&cluster, "0[5]:workdir/v")],
+        ["8\n", "x\n"]
+    );
 
     let fields = "code: .\noutputs: {model: {path: w}}\nnodes: 2";
     let result =
@@ -152,7 +155,10 @@ fn files_in_the_working_directory_of_an_image_are_kept_as_root() {
             job_command(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log")
                 .run_ok();
         result.assert_stderr_has(&["the job wrote 2B in log, which is not an output"]);
-        assert_eq!(cat(&cluster, "last:model/w") + &cat(&cluster, "last:workdir/log"), "w\nl\n");
+        assert_eq!(
+            read_job_file(&cluster, "last:model/w") + &read_job_file(&cluster, "last:workdir/log"),
+            "w\nl\n"
+        );
     }
 }
 

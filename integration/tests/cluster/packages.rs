@@ -35,11 +35,11 @@ fn start_cluster_with_wheels() -> Cluster {
     let cluster = Cluster::start(1);
     let wheels = cluster.home.work_dir().join("wheels");
     fs::create_dir(&wheels).expect("the disk has space");
-    make_wheels(&wheels);
+    write_greet_wheels(&wheels);
     cluster
 }
 
-fn make_wheels(directory: &Path) {
+fn write_greet_wheels(directory: &Path) {
     let mut python = Command::new("/usr/bin/python3");
     assert!(
         python
@@ -154,7 +154,7 @@ fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
         Hosts::start_with_settings(1, &format!("job_path = \"{uv_directory}:/usr/bin:/bin\"\n"));
     let workdir = hosts.home.work_dir();
     fs::create_dir(workdir.join("wheels")).expect("the disk has space");
-    make_wheels(&workdir.join("wheels"));
+    write_greet_wheels(&workdir.join("wheels"));
     fs::write(workdir.join("pyproject.toml"), PYPROJECT_TOML).expect("the disk has space");
     let mut uv_lock = Command::new(&uv);
     uv_lock.args(["lock", "--offline", "--no-cache", "--quiet"]).current_dir(&workdir);
@@ -162,7 +162,7 @@ fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
     fs::write(workdir.join("own.py"), "import greet; greet.main()\n").expect("the disk has space");
     let job_yaml = "python: uv.lock\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                     command: python own.py && echo $VIRTUAL_ENV\n";
-    let run_job = || hosts.run_command(job_yaml).run_ok().stdout;
+    let run_job = || hosts.yard_run(job_yaml).run_ok().stdout;
     let first_stdout = run_job();
     assert!(
         first_stdout.starts_with("greet 1.0\n/") && first_stdout.contains("/cache/packages/"),
@@ -173,7 +173,7 @@ fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
         PYPROJECT_TOML.replace("[\"greet\"]", "[\"greet\", \"six\"]");
     fs::write(workdir.join("pyproject.toml"), pyproject_with_new_dependency)
         .expect("the disk has space");
-    hosts.run_command(job_yaml).exits(exit_code::NO_STATUS);
+    hosts.yard_run(job_yaml).exits(exit_code::NO_STATUS);
     let why = hosts.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains("it has no six; run: uv lock"), "{why}");
 }

@@ -4,7 +4,7 @@
 #[path = "../../../agent/tests/support/metadata_server.rs"]
 mod server;
 
-use crate::agent_restart::{attempt_cause_kinds, fake_power_off, terminate_agent};
+use crate::agent_restart::{attempt_cause_kinds, install_power_off_systemctl, terminate_agent};
 use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
@@ -183,7 +183,7 @@ fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
 }
 
 #[test]
-fn a_job_that_does_not_stop_is_killed_before_its_spot_instance_is_taken() {
+fn job_that_ignores_sigterm_is_killed_before_its_spot_instance_is_reclaimed() {
     let cluster = Cluster::start(2);
     let server = MetadataServer::start(&[(EC2_TOKEN_PATH, "t")]);
     restart_agent_with_metadata(&cluster, &server, "cloud = \"ec2\"");
@@ -205,7 +205,7 @@ fn notice_that_arrives_with_the_shutdown_is_still_reported() {
         MetadataServer::start(&[(GCP_PREEMPTED_PATH, "FALSE"), (GCP_MAINTENANCE_PATH, "NONE")]);
     let cluster = Cluster::start(1);
     restart_agent_with_metadata(&cluster, &server, "cloud = \"gcp\"");
-    fake_power_off(&cluster);
+    install_power_off_systemctl(&cluster);
     await_polls(&server, 1);
     server.set_item(GCP_PREEMPTED_PATH, "TRUE");
     terminate_agent(&cluster, "n1");

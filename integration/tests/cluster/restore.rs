@@ -297,7 +297,7 @@ fn run_with_output(cluster: &Cluster, text: &str) -> String {
 
 /// Saves a backup with the request that earlier client releases send. They read only backup formats
 /// 1 to 3.
-fn save_as_released_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
+fn save_backup_as_old_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
     let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev"));
     let options =
         Options::new(vec![cluster.port.address()], identity.expect("the admin is logged in"));
@@ -317,7 +317,7 @@ fn save_as_released_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
 /// Checks that a backup in format 2 restores its code, and names the finished job whose attempt
 /// history it lacks.
 fn check_format_2_backup(cluster: &Cluster) {
-    let bytes = save_as_released_client(cluster).expect("the backup is complete");
+    let bytes = save_backup_as_old_client(cluster).expect("the backup is complete");
     assert!(bytes.starts_with(b"YARDBAK\x02"));
     let path = home_path(cluster, "earlier");
     fs::write(&path, bytes).expect("a file can be written");
@@ -366,7 +366,7 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     ]);
     assert!(!Path::new(&partial_backup).exists());
     assert!(
-        save_as_released_client(&cluster)
+        save_backup_as_old_client(&cluster)
             .is_err_and(|error| error.to_string().contains(&lost_code_message))
     );
     snapshot_command(&["save", &partial_backup, "--allow-incomplete"])

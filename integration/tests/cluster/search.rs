@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::exit_code;
-use crate::metrics::{json_items, run, submit};
+use crate::metrics::{json_items, run_script_job, submit_script_job};
 use crate::world::{Cluster, await_true};
 use std::fs;
 
@@ -10,7 +10,7 @@ use std::fs;
 /// parameter `x`.
 fn submit_search(cluster: &Cluster, search_fields: &str, job_fields: &str, script: &str) -> String {
     let job_fields = format!("search: {{metric: loss, goal: min, {search_fields}}}\n{job_fields}");
-    submit(cluster, &job_fields, &format!("X=$YARD_PARAM_X\n{script}"))
+    submit_script_job(cluster, &job_fields, &format!("X=$YARD_PARAM_X\n{script}"))
 }
 
 /// Returns the trials from best to worst, as `X:STATE@STEP`, separated by spaces.
@@ -26,7 +26,7 @@ fn read_work_file(cluster: &Cluster, name: &str) -> String {
 }
 
 #[test]
-fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
+fn worse_trials_stop_at_their_rung_and_a_dependent_job_gets_the_best_output() {
     let cluster = Cluster::start(2);
     let script = "[ $YARD_RANK = 0 ] || exec yard report loss=-$X --step 4
                   [ $X != 0 ] || exit 3
@@ -40,7 +40,8 @@ fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
         "name: tune\nnodes: 2\noutputs: [model]\nhold: true",
         script,
     );
-    let consumer_job = submit(&cluster, "inputs: {m: 'tune:best:model'}", "cat $YARD_INPUT_M/m");
+    let consumer_job =
+        submit_script_job(&cluster, "inputs: {m: 'tune:best:model'}", "cat $YARD_INPUT_M/m");
     cluster
         .yard(&["logs", "tune:best"])
         .exits(exit_code::NOT_FOUND)
@@ -150,7 +151,7 @@ fn parameters_are_passed_as_arguments_without_shell_expansion() {
              pass: {argument_style}}}"
         );
         let fields = format!("{fields}\nmetrics: {{patterns: ['m=(?P<m>.)']}}");
-        let job = run(&cluster, &fields, "echo m=$YARD_PARAM_MODEL_LR; printf '<%s>'");
+        let job = run_script_job(&cluster, &fields, "echo m=$YARD_PARAM_MODEL_LR; printf '<%s>'");
         assert!(cluster.yard(&["logs", &format!("{job}:best")]).run_ok().stdout.contains(expected));
     }
 }
@@ -269,7 +270,7 @@ fn run_search_with_kills(cluster: &Cluster, seed: usize) {
 }
 
 #[test]
-fn killed_daemons_lose_and_repeat_no_trial() {
+fn search_neither_loses_nor_repeats_trials_when_daemons_are_killed() {
     let cluster = Cluster::start_with_flags(2, &["--coordinators=3"]);
     // Added coordinators must inherit `longest_lease_ms`. With a lower limit, they would refuse to
     // renew the nodes' leases.
@@ -283,7 +284,7 @@ fn killed_daemons_lose_and_repeat_no_trial() {
 
 #[test]
 #[ignore = "slow: needs several minutes"]
-fn killed_daemons_lose_and_repeat_no_trial_in_20_searches() {
+fn twenty_searches_neither_lose_nor_repeat_trials_when_daemons_are_killed() {
     let cluster = Cluster::start_with_flags(2, &["--coordinators=3"]);
     (1..=20).for_each(|seed| run_search_with_kills(&cluster, seed));
 }

@@ -233,7 +233,7 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     follow_guide(cluster, "Raising the level", &cluster.home.next_version_program(), &|| ());
     cluster.yard(&["config", "set", "next", "set by the new command"]).run_ok();
     check_old_agent_is_reported(cluster);
-    check_raise_is_audited_once(cluster);
+    check_level_raise_is_audited_once(cluster);
     let settings = cluster.yard(&["config", "ls"]).run_ok().stdout;
     assert!(settings.contains("set by the new command"), "{settings}");
     check_old_version_is_refused(&replicated);
@@ -265,7 +265,7 @@ fn check_old_agent_is_reported(cluster: &Cluster) {
     assert!(doctor.stdout.contains(&warning), "{doctor}");
 }
 
-fn check_raise_is_audited_once(cluster: &Cluster) {
+fn check_level_raise_is_audited_once(cluster: &Cluster) {
     let audit = cluster.json(&["audit", "--user", "(admin)"]);
     let records = audit["items"].as_array().expect("a list");
     assert_eq!(records.iter().map(|record| &record["action"]).collect::<Vec<_>>(), ["raise-level"]);

@@ -1,7 +1,7 @@
 //! Generates the random calls of test clients, and converts API responses to the answers of a
 //! recorded history.
 
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use yard_common::ErrorCode;
 use yard_integration::history::{Answer, Call, ClientNumber, JobNumber, JobStatus, Phase, Refusal};
 use yard_proto::v1;

@@ -9,8 +9,8 @@
 //! | `YARD_TRIALS` | disturbed runs of each example, half of them during a save; 10 by default |
 //! | `YARD_SEED` | chooses which host is powered off, and when |
 
-use crate::chance::SeededRng;
 use crate::multi_host::hosts::Hosts;
+use crate::seeded_rng::SeededRng;
 use crate::world::installed_path;
 use serde_json::Value;
 use std::fs;
@@ -40,7 +40,7 @@ struct Example {
 
 #[test]
 #[ignore = "slow: needs PyTorch 2 and transformers"]
-fn huggingface_ends_with_the_same_weights_whenever_a_host_dies() {
+fn huggingface_final_weights_are_unaffected_by_a_host_failure() {
     run_trials(&Example {
         name: "huggingface",
         resume_flag: "--resume_from_checkpoint",
@@ -58,7 +58,7 @@ fn huggingface_ends_with_the_same_weights_whenever_a_host_dies() {
 
 #[test]
 #[ignore = "slow: needs PyTorch 2 and Lightning"]
-fn lightning_ends_with_the_same_weights_whenever_a_host_dies() {
+fn lightning_final_weights_are_unaffected_by_a_host_failure() {
     run_trials(&Example {
         name: "lightning",
         resume_flag: "--ckpt_path",
@@ -105,7 +105,7 @@ fn run_trials(example: &Example) {
         compiler.arg(path_in_crate("tests/training/stall.c")).status().expect("cc runs").success()
     );
     let undisturbed_run = TrainingRun::submit(&hosts, example, "undisturbed", &[]);
-    let mut downloads = vec![undisturbed_run.finish(&hosts)];
+    let mut downloads = vec![undisturbed_run.await_success_and_download(&hosts)];
     for trial in 0..env_number("YARD_TRIALS").unwrap_or(10) {
         downloads.push(run_trial(&mut hosts, example, trial, &mut rng));
     }
@@ -150,13 +150,15 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut SeededR
     let host = if stalled_file.is_some() {
         let stalled_host =
             || fs::read_to_string(&stall_flag_file).ok()?.strip_prefix('n')?.parse::<u8>().ok();
-        run.wait_for(hosts, "a save is interrupted", || stalled_host().is_some());
+        run.await_while_running(hosts, "a save is interrupted", || stalled_host().is_some());
         // Give the other rank time to finish its part of the save, and the node time to scan the
         // directory.
         std::thread::sleep(Duration::from_millis(1_500));
         stalled_host().expect("the flag file was read before")
     } else {
-        run.wait_for(hosts, "the save begins", || checkpoint_dir.join(&checkpoint).exists());
+        run.await_while_running(hosts, "the save begins", || {
+            checkpoint_dir.join(&checkpoint).exists()
+        });
         std::thread::sleep(Duration::from_millis(rng.in_range(0, POWER_OFF_DELAY_MAX_MS)));
         // Host 1 or 2.
         rng.in_range(1, 3) as u8
@@ -174,7 +176,7 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut SeededR
         }
         details["state"] == "Up" && details["cordoned"] == false
     });
-    let download = run.finish(hosts);
+    let download = run.await_success_and_download(hosts);
     // Check that both ranks resumed: a run that started from the beginning would have the same
     // weights too.
     let logs = hosts.yard(&["logs", &run.job_id, "--rank", "all"]).run_ok();
@@ -237,7 +239,7 @@ impl TrainingRun {
 
     /// Polls `condition` every 5 ms. At every 1,000th poll, it also checks that the job has not
     /// finished, because the condition could then never become true.
-    fn wait_for(&self, hosts: &Hosts, description: &str, condition: impl Fn() -> bool) {
+    fn await_while_running(&self, hosts: &Hosts, description: &str, condition: impl Fn() -> bool) {
         let mut poll_count = 0_u32;
         wait_until(description, 5, || {
             poll_count += 1;
@@ -250,7 +252,7 @@ impl TrainingRun {
     }
 
     /// Waits until the job has succeeded, and downloads its final checkpoint. Returns that path.
-    fn finish(&self, hosts: &Hosts) -> PathBuf {
+    fn await_success_and_download(&self, hosts: &Hosts) -> PathBuf {
         let poll_interval_ms = 1_000;
         wait_until("the job has succeeded", poll_interval_ms, || self.has_succeeded(hosts));
         let destination = format!("{}.download", self.name);

@@ -5,7 +5,7 @@ use super::client::now_ms;
 use super::initial_cluster::{MEMBER_COUNT, PORT, coordinator_address, coordinator_host};
 use super::net::{self, Connections};
 use super::shared_state::SharedState;
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use super::shared_state::SharedState;
 use crate::calls::{
     CallGenerator, can_start, change_answer, refusal_for_code, show_answer, submit_answer,
 };
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,7 +21,7 @@ use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over};
 
 /// How long the client waits for one coordinator.
-const TRY_TIMEOUT: Duration = Duration::from_millis(400);
+const PER_COORDINATOR_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a call is retried before its outcome counts as unknown.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Replaces [`CALL_TIMEOUT`] for one call in four, so that histories contain unknown outcomes.
@@ -35,13 +35,13 @@ type JobClient = JobServiceClient<tonic::transport::Channel>;
 
 /// A simulated user of the job API.
 pub(crate) struct Client {
-    requests: CallGenerator,
+    call_generator: CallGenerator,
     rng: SeededRng,
     shared: SharedState,
     tls: Arc<ClientTls>,
     connections: Connections,
     /// The gRPC client for each coordinator, once it has been created.
-    channels: Vec<Option<JobClient>>,
+    job_clients: Vec<Option<JobClient>>,
     /// The index in `job_clients` of the coordinator to try next.
     coordinator_index: usize,
 }
@@ -56,12 +56,12 @@ impl Client {
         shared: SharedState,
     ) -> Client {
         Client {
-            requests: CallGenerator::new(number, client_count),
+            call_generator: CallGenerator::new(number, client_count),
             rng: SeededRng::new(seed, &format!("client {number}")),
             connections: Connections::new(shared.trace.clone()),
             shared,
             tls: ClientTls::new(identity).unwrap(),
-            channels: (0..MEMBER_COUNT).map(|_| None).collect(),
+            job_clients: (0..MEMBER_COUNT).map(|_| None).collect(),
             coordinator_index: number as usize % MEMBER_COUNT as usize,
         }
     }
@@ -84,15 +84,22 @@ impl Client {
     /// Makes one random call, and records its outcome. Returns whether it was answered.
     async fn make_random_call(&mut self) -> bool {
         let jobs = self.shared.recent_jobs(RECENT_JOB_COUNT);
-        let (request_id, call) = self.requests.next_call(&mut self.rng, &jobs);
-        let pending_call =
-            self.shared.recorder.begin(self.requests.client_number(), request_id, call, now_ms());
+        let (request_id, call) = self.call_generator.next_call(&mut self.rng, &jobs);
+        let pending_call = self.shared.recorder.begin(
+            self.call_generator.client_number(),
+            request_id,
+            call,
+            now_ms(),
+        );
         let call_timeout =
             if self.rng.in_range(0, 4) == 0 { SHORT_CALL_TIMEOUT } else { CALL_TIMEOUT };
         let deadline = Instant::now() + call_timeout;
         while Instant::now() < deadline {
-            let result =
-                timeout(TRY_TIMEOUT.min(call_timeout), self.send_call(call, request_id)).await;
+            let result = timeout(
+                PER_COORDINATOR_TIMEOUT.min(call_timeout),
+                self.send_call(call, request_id),
+            )
+            .await;
             let status = match result {
                 Ok(Ok((answer, index))) => {
                     if let Answer::Job(job) = answer {
@@ -108,7 +115,7 @@ impl Client {
             self.fail_over(call, status.as_ref());
             sleep(Duration::from_millis(self.rng.in_range(5, 100))).await;
         }
-        self.requests.switch_client_number();
+        self.call_generator.switch_client_number();
         false
     }
 
@@ -118,7 +125,7 @@ impl Client {
         let is_transport_failure =
             status.is_none_or(|status| std::error::Error::source(status).is_some());
         if is_transport_failure {
-            self.channels[self.coordinator_index] = None;
+            self.job_clients[self.coordinator_index] = None;
         }
         if let Some(status) = status {
             let retryable_codes = [
@@ -134,7 +141,7 @@ impl Client {
                 "{call:?}: {status:?}"
             );
         }
-        self.coordinator_index = (self.coordinator_index + 1) % self.channels.len();
+        self.coordinator_index = (self.coordinator_index + 1) % self.job_clients.len();
     }
 
     /// The client for the current coordinator.
@@ -149,7 +156,7 @@ impl Client {
             let expected_server = ExpectedServer::Any(PrincipalKind::Member);
             JobServiceClient::new(channel_over(&target, tls, expected_server, dial).unwrap())
         };
-        self.channels[index].get_or_insert_with(connect).clone()
+        self.job_clients[index].get_or_insert_with(connect).clone()
     }
 
     /// Sends a call to the current coordinator, without retrying.

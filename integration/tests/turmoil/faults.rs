@@ -1,7 +1,7 @@
 //! The faults of a run and their times, which are all derived from the seed before the run starts.
 
 use super::initial_cluster::{MEMBER_COUNT, NODE_COUNT};
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use yard_coordinator::env::Crash;
 
 /// The start or the end of a fault. The first `u64` is a coordinator's id, unless noted otherwise.

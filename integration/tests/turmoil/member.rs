@@ -69,7 +69,7 @@ impl Member {
 /// Waits until the first coordinator leads, and adds the others as voters.
 async fn add_other_voters(first_coordinator: &Handle) {
     let raft = first_coordinator.raft();
-    let mut leadership = raft.leadership();
+    let mut leadership = raft.watch_leadership();
     let is_leader = |role: &Leadership| matches!(role, Leadership::Leader { .. });
     leadership.wait_for(is_leader).await.unwrap();
     for id in 2..=MEMBER_COUNT {
@@ -78,7 +78,7 @@ async fn add_other_voters(first_coordinator: &Handle) {
             .unwrap();
     }
     let voters: BTreeSet<MemberId> = (1..=MEMBER_COUNT).map(MemberId).collect();
-    raft.change_membership(voters).await.unwrap();
+    raft.change_voters(voters).await.unwrap();
 }
 
 /// Records each entry that the coordinator applies.

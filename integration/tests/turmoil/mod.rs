@@ -22,7 +22,7 @@ use run::{run_schedule, run_seed};
 use yard_coordinator::env::Crash;
 
 #[test]
-fn seed_1() {
+fn random_faults_of_seed_1_keep_the_history_consistent() {
     run_seed(1);
 }
 
@@ -103,7 +103,7 @@ fn same_seed_produces_an_identical_run() {
 /// Runs seed 2, or `YARD_SEED`, or the range `YARD_SEEDS`: see CONTRIBUTING.md.
 #[test]
 #[ignore = "slow: one more seed, or those that are asked for"]
-fn the_seed_that_is_asked_for() {
+fn selected_seeds_keep_the_history_consistent() {
     let parse_seed = |text: &str| text.parse::<u64>().expect("seeds are numbers");
     let seeds = match std::env::var("YARD_SEEDS") {
         Ok(range) => {

@@ -288,7 +288,7 @@ impl Simulation<'_> {
                 }
             }
             Fault::Snapshot(member) => {
-                if let Some(handle) = self.shared.running().get(&member) {
+                if let Some(handle) = self.shared.running_coordinators().get(&member) {
                     let _ = handle.raft().trigger_snapshot().now_or_never();
                 }
             }
@@ -305,7 +305,7 @@ impl Simulation<'_> {
         }
         // Crash the disk first, so that nothing more is written while the coordinator is dropped.
         self.members[member as usize - 1].disk.crash(crash);
-        self.shared.prepare_kill(member);
+        self.shared.unregister_before_kill(member);
         self.sim.crash(coordinator_host(member));
         if is_power_loss {
             self.other_hosts(member)
@@ -316,8 +316,8 @@ impl Simulation<'_> {
     /// A coordinator that considers itself the leader, with its id.
     fn leader(&self) -> Option<(u64, Handle)> {
         let is_leader = |role: &Leadership| matches!(role, Leadership::Leader { .. });
-        let mut running = self.shared.running().into_iter();
-        running.find(|(_, handle)| is_leader(&handle.raft().leadership().borrow()))
+        let mut running = self.shared.running_coordinators().into_iter();
+        running.find(|(_, handle)| is_leader(&handle.raft().watch_leadership().borrow()))
     }
 
     /// The names of all hosts except this coordinator's.
@@ -332,7 +332,7 @@ impl Simulation<'_> {
     fn await_convergence(&mut self) -> Vec<u8> {
         let deadline_at_ms = self.now_ms() + CONVERGENCE_TIMEOUT_MS;
         loop {
-            let running = self.shared.running();
+            let running = self.shared.running_coordinators();
             let states: Vec<_> = running.values().map(|handle| handle.raft().state()).collect();
             if let [(first_index, first_state), ..] = &states[..]
                 && states.len() == MEMBER_COUNT as usize

@@ -1,7 +1,7 @@
 //! The state that all simulated hosts of a run share, and the observations that they record.
 
 use super::net::{Connections, Trace};
-use crate::teller::LogConverter;
+use crate::log_converter::LogConverter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_coordinator::Handle;
@@ -23,7 +23,7 @@ struct Inner {
     /// The connections of each coordinator process, from the moment that it starts.
     connections: BTreeMap<u64, Connections>,
     /// The coordinators that have finished starting up.
-    running: BTreeMap<u64, Handle>,
+    running_coordinators: BTreeMap<u64, Handle>,
     /// The applied entries by index, which must be the same on every coordinator.
     log: BTreeMap<u64, Arc<AppliedEntry>>,
     /// The ids of the jobs that the clients have submitted, oldest first.
@@ -31,7 +31,7 @@ struct Inner {
     /// The allocations and releases of GPUs that the agents have observed.
     gpu_events: Vec<GpuObservation>,
     /// The coordinators with an injected disk failure, which are expected to exit.
-    may_exit: BTreeSet<u64>,
+    coordinators_allowed_to_exit: BTreeSet<u64>,
     is_formed: bool,
     /// The first safety violation.
     violation: Option<String>,
@@ -51,24 +51,24 @@ impl SharedState {
 
     /// Registers a coordinator that has finished starting up.
     pub(crate) fn register_running(&self, member: u64, handle: Handle) {
-        self.lock().running.insert(member, handle);
+        self.lock().running_coordinators.insert(member, handle);
     }
 
     /// Allows a coordinator to exit on its own, until it is killed.
     pub(crate) fn allow_exit(&self, member: u64) {
-        self.lock().may_exit.insert(member);
+        self.lock().coordinators_allowed_to_exit.insert(member);
     }
 
     pub(crate) fn may_exit(&self, member: u64) -> bool {
-        self.lock().may_exit.contains(&member)
+        self.lock().coordinators_allowed_to_exit.contains(&member)
     }
 
     /// Unregisters a coordinator that is about to be killed, and defers the closing of its
     /// connections.
-    pub(crate) fn prepare_kill(&self, member: u64) {
+    pub(crate) fn unregister_before_kill(&self, member: u64) {
         let mut inner = self.lock();
-        inner.may_exit.remove(&member);
-        let handle = inner.running.remove(&member);
+        inner.coordinators_allowed_to_exit.remove(&member);
+        let handle = inner.running_coordinators.remove(&member);
         let connections = inner.connections.remove(&member);
         drop(inner);
         if let Some(connections) = connections {
@@ -78,8 +78,8 @@ impl SharedState {
     }
 
     /// The running coordinators, by id.
-    pub(crate) fn running(&self) -> BTreeMap<u64, Handle> {
-        self.lock().running.clone()
+    pub(crate) fn running_coordinators(&self) -> BTreeMap<u64, Handle> {
+        self.lock().running_coordinators.clone()
     }
 
     /// Whether the cluster has formed: all coordinators are voters.

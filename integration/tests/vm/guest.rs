@@ -1,6 +1,6 @@
 //! Boots the virtual machine once, to run one test script in it.
 
-use crate::image::{Image, run};
+use crate::image::{Image, run_program};
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -75,7 +75,7 @@ impl Guest {
     /// Adds a program to the guest, without its debug symbols.
     pub(crate) fn add_program(&mut self, host_path: &Path, guest_path: &Path) {
         let staged_path = self.prepare_staging_path(guest_path);
-        run(Command::new("strip").arg("-o").arg(&staged_path).arg(host_path));
+        run_program(Command::new("strip").arg("-o").arg(&staged_path).arg(host_path));
         fs::set_permissions(&staged_path, fs::Permissions::from_mode(0o755))
             .expect("the work directory is writable");
     }
@@ -87,12 +87,9 @@ impl Guest {
             .expect("the work directory is writable");
         let files_archive = self.work_dir.path().join("disk");
         let console_file = self.work_dir.path().join("console");
-        run(Command::new("tar")
-            .arg("-cf")
-            .arg(&files_archive)
-            .arg("-C")
-            .arg(&staging_dir)
-            .arg("."));
+        run_program(
+            Command::new("tar").arg("-cf").arg(&files_archive).arg("-C").arg(&staging_dir).arg("."),
+        );
         let mut qemu = QemuProcess(self.spawn_qemu(&files_archive, &console_file));
         let serial_output = qemu.0.stdout.take().expect("stdout is piped");
         let (sender, receiver) = mpsc::channel();

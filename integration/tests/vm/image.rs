@@ -112,14 +112,16 @@ fn build_image(image_dir: &Path) {
     let work_dir = tempfile::tempdir_in(parent).expect("a directory can be created");
     let rootfs = work_dir.path().join("tree");
     println!("making the image of the machine, once: {}", image_dir.display());
-    run(Command::new("mmdebstrap")
-        .args(["--quiet", "--variant=minbase", "--include", PACKAGES])
-        // Keep Debian's own initramfs small: it is not used.
-        .arg("--essential-hook=mkdir -p $1/etc/initramfs-tools/conf.d")
-        .arg("--essential-hook=echo MODULES=list >$1/etc/initramfs-tools/conf.d/story")
-        .arg("--customize-hook=rm -rf $1/var/cache/apt $1/var/lib/apt/lists $1/usr/share/doc")
-        .arg(SUITE)
-        .arg(&rootfs));
+    run_program(
+        Command::new("mmdebstrap")
+            .args(["--quiet", "--variant=minbase", "--include", PACKAGES])
+            // Keep Debian's own initramfs small: it is not used.
+            .arg("--essential-hook=mkdir -p $1/etc/initramfs-tools/conf.d")
+            .arg("--essential-hook=echo MODULES=list >$1/etc/initramfs-tools/conf.d/story")
+            .arg("--customize-hook=rm -rf $1/var/cache/apt $1/var/lib/apt/lists $1/usr/share/doc")
+            .arg(SUITE)
+            .arg(&rootfs),
+    );
     let staging_dir = work_dir.path().join("made");
     let version = kernel_version(&rootfs);
     fs::create_dir(&staging_dir).expect("the work directory is writable");
@@ -127,16 +129,18 @@ fn build_image(image_dir: &Path) {
     fs::copy(kernel, staging_dir.join("kernel")).expect("the package has a kernel");
     build_initrd(&rootfs, &version, work_dir.path(), &staging_dir.join("initrd"));
     configure_rootfs(&rootfs);
-    let du_line = run(Command::new("du").arg("-sm").arg(&rootfs));
+    let du_line = run_program(Command::new("du").arg("-sm").arg(&rootfs));
     let used_mib: u64 =
         du_line.split_whitespace().next().and_then(|field| field.parse().ok()).unwrap_or(1_024);
     // Add 30% for the file system's overhead, and 1 GiB of free space.
     let disk_mib = used_mib * 13 / 10 + 1_024;
-    run(Command::new("mke2fs")
-        .args(["-q", "-t", "ext4", "-O", "^has_journal", "-d"])
-        .arg(&rootfs)
-        .arg(staging_dir.join("disk"))
-        .arg(format!("{disk_mib}M")));
+    run_program(
+        Command::new("mke2fs")
+            .args(["-q", "-t", "ext4", "-O", "^has_journal", "-d"])
+            .arg(&rootfs)
+            .arg(staging_dir.join("disk"))
+            .arg(format!("{disk_mib}M")),
+    );
     fs::rename(&staging_dir, image_dir).expect("both are in one directory");
 }
 
@@ -159,7 +163,7 @@ fn build_initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Pat
     fs::set_permissions(initrd_dir.join("init"), mode).expect("the work directory is writable");
     let mut load_order = Vec::new();
     for driver in DRIVERS {
-        let dependencies = run(Command::new("modprobe").arg("-d").arg(rootfs).args([
+        let dependencies = run_program(Command::new("modprobe").arg("-d").arg(rootfs).args([
             "-S",
             version,
             "--show-depends",
@@ -178,7 +182,9 @@ fn build_initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Pat
     fs::write(initrd_dir.join("drivers/order"), load_order.join("\n"))
         .expect("the work directory is writable");
     let archive_script = "find . | cpio -o -H newc --quiet | gzip -1 >\"$0\"";
-    run(Command::new("sh").args(["-c", archive_script]).arg(destination).current_dir(&initrd_dir));
+    run_program(
+        Command::new("sh").args(["-c", archive_script]).arg(destination).current_dir(&initrd_dir),
+    );
 }
 
 /// Configures the root file system to run the test script at boot.
@@ -209,7 +215,7 @@ fn configure_rootfs(rootfs: &Path) {
 }
 
 /// Runs a program that must succeed, and returns its stdout.
-pub(crate) fn run(command: &mut Command) -> String {
+pub(crate) fn run_program(command: &mut Command) -> String {
     let command_line = format!("{command:?}");
     let output = command.stdin(Stdio::null()).output();
     let output =

@@ -65,7 +65,7 @@ fn build_agent_tests() -> (PathBuf, PathBuf) {
 
 #[test]
 fn documented_installation_survives_faults_and_uninstalls_cleanly() {
-    let blocks = page::read(&repository_root().join("docs/install.md"));
+    let blocks = page::read_blocks(&repository_root().join("docs/install.md"));
     assert!(blocks.len() >= 6, "only {} blocks of commands were found", blocks.len());
     let section_start = |name: &str| {
         let index = blocks.iter().position(|block| block.section == name);
@@ -76,11 +76,11 @@ fn documented_installation_survives_faults_and_uninstalls_cleanly() {
     let script_parts = [
         SHELL_LIBRARY.to_string(),
         include_str!("scenes/machine.sh").to_string(),
-        page::script(&blocks[..nodes_start]),
+        page::build_script(&blocks[..nodes_start]),
         include_str!("scenes/coordinator.sh").to_string(),
-        page::script(&blocks[nodes_start..uninstall_start]),
+        page::build_script(&blocks[nodes_start..uninstall_start]),
         include_str!("scenes/supervision.sh").to_string(),
-        page::script(&blocks[uninstall_start..]),
+        page::build_script(&blocks[uninstall_start..]),
         include_str!("scenes/after.sh").to_string(),
     ];
     let mut guest = Guest::new(Image::get_or_build());
@@ -105,10 +105,10 @@ fn cgroup_v2_limits_are_enforced() {
 
 /// The script for one section of `docs/install.md`.
 fn section_script(name: &str) -> String {
-    let blocks = page::read(&repository_root().join("docs/install.md"));
+    let blocks = page::read_blocks(&repository_root().join("docs/install.md"));
     let section_blocks: Vec<_> = blocks.into_iter().filter(|block| block.section == name).collect();
     assert!(!section_blocks.is_empty(), "there is no section {name:?}");
-    page::script(&section_blocks)
+    page::build_script(&section_blocks)
 }
 
 /// The script that sets up a cluster whose coordinator and node are on this one machine.

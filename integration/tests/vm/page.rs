@@ -26,7 +26,7 @@ pub(crate) struct Block {
 }
 
 /// Reads the blocks of a page.
-pub(crate) fn read(path: &Path) -> Vec<Block> {
+pub(crate) fn read_blocks(path: &Path) -> Vec<Block> {
     let text = std::fs::read_to_string(path);
     parse_blocks(&text.unwrap_or_else(|error| panic!("{}: {error}", path.display())))
 }
@@ -71,7 +71,7 @@ fn parse_blocks(text: &str) -> Vec<Block> {
 }
 
 /// Builds a script that runs the blocks in order, through the function `told` of `scenes/lib.sh`.
-pub(crate) fn script(blocks: &[Block]) -> String {
+pub(crate) fn build_script(blocks: &[Block]) -> String {
     let mut text = String::new();
     for block in blocks {
         assert!(
@@ -117,7 +117,7 @@ fn blocks_are_parsed_with_their_section_user_and_line() {
         .map(|block| (&*block.section, &*block.user, block.line_number))
         .collect();
     assert_eq!(headers, [("B", "root", 4), ("C", "ben", 13)]);
-    let script = script(&parsed_blocks);
+    let script = build_script(&parsed_blocks);
     let expected = "told 4 root <<'COMMANDS'\nyard node drain head\nn1x xn1 @head:\nCOMMANDS\n\
                     told 13 ben <<'COMMANDS'\nfor n in head; do\nCOMMANDS\n";
     assert_eq!(script, expected);

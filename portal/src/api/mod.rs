@@ -45,8 +45,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
 fn register_operations() -> Api {
     let mut api = Api { router: Router::new(), openapi: OpenApiBuilder::new() };
     reads::register(&mut api);
-    api.download("/jobs/{id}/logs", "Download the log of a rank", logs::download);
-    api.download("/jobs/{id}/download", "Download an output file or directory", files::download);
+    api.get_file("/jobs/{id}/logs", "Download the log of a rank", logs::download);
+    api.get_file("/jobs/{id}/download", "Download an output file or directory", files::download);
     api.post("/jobs", "Submit a job", |viewer, (), job| async move {
         submit::submit(&viewer, job).await
     });
@@ -63,8 +63,8 @@ fn register_operations() -> Api {
 }
 
 /// A path parameter, a query or a request body.
-trait Input: DeserializeOwned + JsonSchema + Send + 'static {}
-impl<T: DeserializeOwned + JsonSchema + Send + 'static> Input for T {}
+trait RequestPart: DeserializeOwned + JsonSchema + Send + 'static {}
+impl<T: DeserializeOwned + JsonSchema + Send + 'static> RequestPart for T {}
 
 /// The routes and the OpenAPI description of the operations that were registered so far.
 struct Api {
@@ -75,7 +75,7 @@ struct Api {
 impl Api {
     /// Registers a GET that returns JSON. `P` is its path parameter, `Q` its query and `R` its
     /// response.
-    fn get<P: Input, Q: Input, R, F>(
+    fn get<P: RequestPart, Q: RequestPart, R, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -93,7 +93,7 @@ impl Api {
     }
 
     /// Registers a GET that returns a file.
-    fn download<P: Input, Q: Input, F>(
+    fn get_file<P: RequestPart, Q: RequestPart, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -107,7 +107,7 @@ impl Api {
     }
 
     /// Registers a POST with the JSON body `B`.
-    fn post<P: Input, B: Input, F>(
+    fn post<P: RequestPart, B: RequestPart, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -129,7 +129,7 @@ impl Api {
     /// Registers a POST of the REST API, and the same action for HTML forms, without the API's path
     /// prefix. After a form is posted, the browser is redirected to the page of the action's
     /// object, or of a new job.
-    fn post_with_form<P: Input, B: Input, F>(
+    fn post_with_form<P: RequestPart, B: RequestPart, F>(
         &mut self,
         path: &str,
         summary: &str,

@@ -11,7 +11,7 @@ use crate::files::{self, FileQuery};
 use crate::queries::{self, JobFilter, Paging, UsageFilter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use yard_present::json::{self, List, Object, all};
+use yard_present::json::{self, List, Object, convert_all};
 use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::inspect;
@@ -68,7 +68,7 @@ async fn user(viewer: Viewer, (): (), _: NoParameters) -> Result<Object<json::Us
 
 async fn jobs(viewer: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
     let job_page = queries::jobs(&viewer, filter.into_request()?).await?;
-    Ok(Page { next: job_page.next_key, ..Page::new(&viewer, "Job", all(&job_page.jobs)) })
+    Ok(Page { next: job_page.next_key, ..Page::new(&viewer, "Job", convert_all(&job_page.jobs)) })
 }
 
 async fn job(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Object<json::JobDetails>> {
@@ -102,7 +102,7 @@ async fn tasks(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json:
         .client
         .tasks(v1::ListTasksRequest { job_id, page: page_request(paging), ..Default::default() })
         .await?;
-    Ok(Page::new(&viewer, "TaskRun", all(&response.runs)).with_next_key(response.page))
+    Ok(Page::new(&viewer, "TaskRun", convert_all(&response.runs)).with_next_key(response.page))
 }
 
 async fn attempts(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::Attempt>> {
@@ -110,7 +110,7 @@ async fn attempts(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<js
         .client
         .attempts(v1::AttemptsRequest { job_id, page: page_request(paging), tasks: None })
         .await?;
-    Ok(Page::new(&viewer, "Attempt", all(&response.attempts)).with_next_key(response.page))
+    Ok(Page::new(&viewer, "Attempt", convert_all(&response.attempts)).with_next_key(response.page))
 }
 
 async fn trials(
@@ -123,7 +123,7 @@ async fn trials(
     let mut search = search
         .ok_or_else(|| crate::error::WebError::invalid(message, "list its tasks and metrics"))?;
     let latest_metrics = yard_sdk::metrics::latest_or_warn(&viewer, &[job_id]).await;
-    view::search::update(&mut search, &latest_metrics);
+    view::search::update_running_trials(&mut search, &latest_metrics);
     let with_metrics = |trial: &v1::Trial| json::TrialWithMetrics {
         trial: json::Trial::new(&search, trial),
         latest: latest_metrics.iter().find(|metrics| metrics.task == trial.task).into(),
@@ -177,17 +177,18 @@ async fn metrics(
 
 async fn outputs(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
     let response = files::list(&viewer, job_id, &query).await?;
-    Ok(Page::new(&viewer, "File", all(&response.entries)).with_next_key(response.page))
+    Ok(Page::new(&viewer, "File", convert_all(&response.entries)).with_next_key(response.page))
 }
 
 async fn experiments(viewer: Viewer, (): (), paging: Paging) -> Result<Page<json::Experiment>> {
     let response = queries::experiments(&viewer, paging).await?;
-    Ok(Page::new(&viewer, "Experiment", all(&response.experiments)).with_next_key(response.page))
+    Ok(Page::new(&viewer, "Experiment", convert_all(&response.experiments))
+        .with_next_key(response.page))
 }
 
 async fn nodes(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Node>> {
     let nodes = queries::nodes(&viewer).await?;
-    Ok(Page::new(&viewer, "Node", all(&nodes)))
+    Ok(Page::new(&viewer, "Node", convert_all(&nodes)))
 }
 
 async fn node(viewer: Viewer, node: String, _: NoParameters) -> Result<Object<json::NodeDetails>> {
@@ -198,26 +199,26 @@ async fn node(viewer: Viewer, node: String, _: NoParameters) -> Result<Object<js
 
 async fn pools(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Pool>> {
     let pools = queries::pools(&viewer).await?;
-    Ok(Page::new(&viewer, "Pool", all(&pools)))
+    Ok(Page::new(&viewer, "Pool", convert_all(&pools)))
 }
 
 async fn machines(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Machine>> {
     let include_deleted = false;
     let machines = queries::machines(&viewer, include_deleted).await?;
-    Ok(Page::new(&viewer, "Machine", all(&machines.rows)))
+    Ok(Page::new(&viewer, "Machine", convert_all(&machines.rows)))
 }
 
 async fn queues(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Queue>> {
     let queues = queries::queues(&viewer).await?;
-    Ok(Page::new(&viewer, "Queue", all(&queues)))
+    Ok(Page::new(&viewer, "Queue", convert_all(&queues)))
 }
 
 async fn workspaces(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Workspace>> {
     let workspaces = queries::workspaces(&viewer).await?;
-    Ok(Page::new(&viewer, "Workspace", all(&workspaces)))
+    Ok(Page::new(&viewer, "Workspace", convert_all(&workspaces)))
 }
 
 async fn usage(viewer: Viewer, (): (), filter: UsageFilter) -> Result<Page<json::Usage>> {
     let report = queries::usage(&viewer, &filter).await?;
-    Ok(Page::new(&viewer, "Usage", all(view::history::largest_first(&report.rows))))
+    Ok(Page::new(&viewer, "Usage", convert_all(view::history::sort_largest_first(&report.rows))))
 }

@@ -82,7 +82,11 @@ impl Chart {
 
     fn format_value(&self, value: Option<f64>) -> String {
         value.map_or(text::NONE.into(), |value| {
-            if self.is_bytes { text::bytes(value as u64) } else { view::metrics::number(value) }
+            if self.is_bytes {
+                text::bytes(value as u64)
+            } else {
+                view::metrics::format_number(value)
+            }
         })
     }
 }

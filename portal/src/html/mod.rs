@@ -42,7 +42,7 @@ pub(crate) fn badge(state: &str) -> Markup {
 /// Renders a message in the CLI's style: text in backticks becomes `<code>`.
 pub(crate) fn prose(text: &str) -> Markup {
     html! {
-        @for (index, part) in text::harmless(text).split('`').enumerate() {
+        @for (index, part) in text::sanitize(text).split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }
         }
     }
@@ -90,7 +90,7 @@ pub(crate) fn description_list(entries: &[(&str, &dyn Render)]) -> Markup {
 
 /// A timestamp, which `portal.js` converts to the browser's time zone.
 pub(crate) fn timestamp(wall_ms: u64) -> Markup {
-    html! { time datetime=(text::moment(wall_ms)) { (text::moment(wall_ms)) } }
+    html! { time datetime=(text::timestamp(wall_ms)) { (text::timestamp(wall_ms)) } }
 }
 
 pub(crate) fn link(url: &str, text: impl Render) -> Markup {

@@ -3,7 +3,7 @@
 use super::{COLOR_COUNT, color_class, percent};
 use maud::{Markup, html};
 use std::collections::BTreeSet;
-use yard_present::view::metrics::number;
+use yard_present::view::metrics::format_number;
 
 const TICKS_MAX: usize = 8;
 const LABEL_CHARS_MAX: usize = 16;
@@ -75,7 +75,7 @@ impl Axis {
             positions: numbers.into_iter().map(position_of).collect(),
             ticks: tick_values
                 .into_iter()
-                .map(|value| (position_of(value), number(value)))
+                .map(|value| (position_of(value), format_number(value)))
                 .collect(),
         }
     }

@@ -18,7 +18,7 @@ use yard_runtime::backoff::Backoff;
 use yard_sdk::now_wall_ms;
 
 /// A notification is retried until it is this old.
-const RETRY_AGE_MS_MAX: u64 = 3_600_000;
+const NOTIFICATION_AGE_MS_MAX: u64 = 3_600_000;
 const RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RETRY_DELAY_MS_MAX: u64 = 300_000;
 const SECRET_BYTES_MIN: usize = 24;
@@ -81,7 +81,7 @@ impl Webhook {
                 }
                 Err(error) => (outbound::describe_error(error), None),
             };
-            if now_wall_ms().saturating_sub(notification.wall_ms) > RETRY_AGE_MS_MAX {
+            if now_wall_ms().saturating_sub(notification.wall_ms) > NOTIFICATION_AGE_MS_MAX {
                 return Err(reason);
             }
             tracing::warn!(
@@ -153,7 +153,7 @@ fn payload(notification: &Notification, portal_url: &PublicUrl, is_slack: bool) 
     }
     to_value(Payload {
         event: format!("job.{event}"),
-        timestamp: text::moment(notification.wall_ms),
+        timestamp: text::timestamp(notification.wall_ms),
         data: JobEvent { url, text: format!("{title} {description}"), job: (&job).into() },
     })
 }
@@ -164,7 +164,7 @@ fn budget_payload(
     portal_url: &PublicUrl,
     is_slack: bool,
 ) -> Value {
-    let message = view::budget::change(change);
+    let message = view::budget::describe_change(change);
     if is_slack {
         return to_value(SlackMessage {
             text: format!("<{portal_url}|Trainyard>: {}", escape_for_slack(&message)),
@@ -172,7 +172,7 @@ fn budget_payload(
     }
     to_value(Payload {
         event: format!("budget.{}", notification.event),
-        timestamp: text::moment(notification.wall_ms),
+        timestamp: text::timestamp(notification.wall_ms),
         data: BudgetEvent { url: portal_url.to_string(), text: message, budget: change.into() },
     })
 }

@@ -13,7 +13,7 @@ pub(super) struct ExpectedClaims<'a> {
     pub(super) client_id: &'a str,
     /// `None` in the device flow, which has no nonce.
     pub(super) nonce: Option<&'a str>,
-    pub(super) now_s: u64,
+    pub(super) now_wall_s: u64,
 }
 
 /// Returns the claims, or the failed check as the rest of a sentence that begins with "the ID
@@ -42,7 +42,7 @@ pub(super) fn verify(
             && key["use"] != "enc"
             && check_signature(&header["alg"], key, signing_input.as_bytes(), &signature).is_some()
     };
-    let now_wall_s = expected.now_s as f64;
+    let now_wall_s = expected.now_wall_s as f64;
     let client_id = expected.client_id;
     let audiences =
         claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
@@ -148,7 +148,7 @@ mod tests {
         verify(
             &token,
             &keys,
-            &ExpectedClaims { issuer: "i", client_id: "c", nonce: Some("n"), now_s: 1_000 },
+            &ExpectedClaims { issuer: "i", client_id: "c", nonce: Some("n"), now_wall_s: 1_000 },
         )
     }
 

@@ -179,7 +179,7 @@ impl OidcClient {
             issuer: &endpoints.issuer,
             client_id: &self.config.client_id,
             nonce,
-            now_s: yard_sdk::now_wall_ms() / 1_000,
+            now_wall_s: yard_sdk::now_wall_ms() / 1_000,
         };
         let claims = id_token::verify(&encoded_id_token, &keys, &expected)
             .map_err(|reason| sign_in_refused(format!("the ID token {reason}")))?;

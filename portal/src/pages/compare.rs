@@ -11,9 +11,9 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use yard_present::output::Tone;
-use yard_present::view::diff::{self, Side};
+use yard_present::view::diff::{self, ComparisonSide};
 use yard_proto::v1;
-use yard_sdk::inspect::side;
+use yard_sdk::inspect::read_diff_side;
 
 /// The number of points to which each curve is downsampled.
 const POINTS_MAX: u32 = 1_000;
@@ -51,7 +51,7 @@ pub(super) async fn page(
     Page::new("Compare", body).respond(&viewer)
 }
 
-async fn read_series(viewer: &Viewer, side: &Side) -> Result<Vec<v1::MetricSeries>> {
+async fn read_series(viewer: &Viewer, side: &ComparisonSide) -> Result<Vec<v1::MetricSeries>> {
     let task_range = side.task.as_ref().and_then(|task_run| task_run.tasks);
     let task = task_range.map_or(0, |range| range.first);
     // A side without latest values has reported no metrics.
@@ -66,8 +66,11 @@ async fn render_comparison(
     first_selector: &str,
     second_selector: &str,
 ) -> Result<Markup> {
-    let sides: [Side; 2] =
-        tokio::try_join!(side(viewer, first_selector), side(viewer, second_selector))?.into();
+    let sides: [ComparisonSide; 2] = tokio::try_join!(
+        read_diff_side(viewer, first_selector),
+        read_diff_side(viewer, second_selector)
+    )?
+    .into();
     let [first_side, second_side] = &sides;
     let series_by_side =
         [read_series(viewer, first_side).await?, read_series(viewer, second_side).await?];

@@ -19,8 +19,8 @@ use yard_proto::v1;
 
 /// The number of points to which each curve is downsampled.
 const POINTS_MAX: u32 = 1_000;
-const CHARTS_MAX: usize = 12;
-const ATTEMPTS_MAX: u32 = 12;
+const METRIC_CHARTS_MAX: usize = 12;
+const ATTEMPTS_SHOWN_MAX: u32 = 12;
 
 pub(super) async fn summary_page(
     viewer: Viewer,
@@ -55,8 +55,10 @@ pub(super) async fn spec_page(
     let frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let mut spec = serde_json::from_str(&frame.details.spec).unwrap_or_default();
     view::job::hide_confidential(&mut spec);
-    let body =
-        card("Fields that differ from their defaults", html! { pre { (output::yaml(&spec)) } });
+    let body = card(
+        "Fields that differ from their defaults",
+        html! { pre { (output::render_yaml(&spec)) } },
+    );
     Ok(frame.page(&viewer, "/spec", body).respond(&viewer))
 }
 
@@ -64,8 +66,9 @@ pub(super) async fn spec_page(
 /// its progress. Adds the explanation's warnings to the page.
 async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFrame) -> Markup {
     viewer.add_warnings(details.leaving.clone());
-    let array_summary = (job.is_array && task.is_none())
-        .then(|| view::progress::summary(details).unwrap_or_else(|| view::job::counts(job)));
+    let array_summary = (job.is_array && task.is_none()).then(|| {
+        view::progress::summary(details).unwrap_or_else(|| view::job::describe_task_counts(job))
+    });
     let report = fetch_report(viewer, job, *task).await;
     viewer.add_warnings(report.blocks.iter().filter_map(|block| match block {
         Block::Warning(text) => Some(text.clone()),
@@ -78,7 +81,7 @@ async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFra
     html! {
         @if let Some(array_summary) = &array_summary {
             p.lead { (array_summary) }
-            @if let Some(result) = view::progress::result(details) { p { (result) } }
+            @if let Some(result) = view::progress::result_line(details) { p { (result) } }
         }
         @if array_summary.is_none() || has_task_to_explain {
             p.lead { (report.headline) }
@@ -134,8 +137,8 @@ fn render_details(frame: &JobFrame) -> Markup {
         ("Experiment", &html::experiment_link(&job.experiment, &job.workspace)),
         ("Submitted", &render_time(job.submitted)),
         ("Finished", &render_time(job.ended)),
-        ("Time left", &view::job::left(job, &frame.now()).unwrap_or_default()),
-        ("Code", &details.code.as_ref().map(view::job::code).unwrap_or_default()),
+        ("Time left", &view::job::time_left(job, &frame.now()).unwrap_or_default()),
+        ("Code", &details.code.as_ref().map(view::job::describe_code).unwrap_or_default()),
         ("Parameters", &parameters.unwrap_or_default()),
     ])
 }
@@ -149,7 +152,7 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
     let request = v1::AttemptsRequest {
         job_id,
         tasks: frame.task.map(|first| v1::TaskRange { first, len: 1 }),
-        page: Some(v1::Page { size: ATTEMPTS_MAX, ..Default::default() }),
+        page: Some(v1::Page { size: ATTEMPTS_SHOWN_MAX, ..Default::default() }),
     };
     let metric_names = [&*pattern, "system/*"];
     let (attempts, series) = tokio::join!(
@@ -167,11 +170,11 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
     let attempts = attempts?.attempts;
     let count_text = format!(
         "{} of {}",
-        metric_charts.len().min(CHARTS_MAX),
+        metric_charts.len().min(METRIC_CHARTS_MAX),
         text::count(metric_charts.len() as u64, "metric")
     );
     Ok(html! {
-        @if metric_charts.len() > CHARTS_MAX || !metric_prefix.is_empty() {
+        @if metric_charts.len() > METRIC_CHARTS_MAX || !metric_prefix.is_empty() {
             form #filters .filters action={ "jobs/" (job_id) } {
                 input type="hidden" name="task" value=[frame.task];
                 @let label = format!("Showing {count_text}");
@@ -179,7 +182,7 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
                 button { "Filter" }
             }
         }
-        div #curves .charts { @for chart in metric_charts.iter().take(CHARTS_MAX) { (chart) } }
+        div #curves .charts { @for chart in metric_charts.iter().take(METRIC_CHARTS_MAX) { (chart) } }
         @if let Some(latest_attempt) = attempts.first() {
             (card("Timeline", timeline::render(frame, &attempts)))
             @if !resource_charts.is_empty() && latest_attempt.shares.len() > 1 {

@@ -127,15 +127,15 @@ fn status_cell(
     } else {
         metrics.and_then(|metrics| Some(metrics.step as f64 / metrics.total_steps? as f64))
     };
-    let state_reason = view::job::why(job, Some(now));
+    let state_reason = view::job::reason_cell(job, Some(now));
     let is_stalled = job.silent_attempts > 0;
     html! {
         @if let Some(reason) = wait_reason { (reason.name) p.muted { (reason.detail) } }
         @else if is_stalled || job.state() == v1::JobState::Queued { (state_reason) }
-        @else if job.is_array { (view::job::counts(job)) }
-        @else if let Some(metrics) = metrics { (view::metrics::brief(metrics, METRICS_SHOWN_MAX)) }
+        @else if job.is_array { (view::job::describe_task_counts(job)) }
+        @else if let Some(metrics) = metrics { (view::metrics::summarize_values(metrics, METRICS_SHOWN_MAX)) }
         @else if job.ended.is_some() { (state_reason) }
-        @else { span.muted { "on " (view::job::on(job)) } }
+        @else { span.muted { "on " (view::job::nodes_cell(job)) } }
         @if let (Some(fraction), v1::JobState::Running) = (progress, job.state()) {
             (html::meter(fraction))
         }

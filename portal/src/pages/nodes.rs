@@ -17,7 +17,7 @@ use yard_proto::v1;
 
 const NODES_PER_PAGE: usize = 24;
 /// The most jobs that are fetched to show their names and owners.
-const JOBS_MAX: usize = 200;
+const FETCHED_JOBS_MAX: usize = 200;
 const DRAIN_DEADLINE_OPTIONS: [(&str, &str); 4] = [
     ("", "Let them finish"),
     ("0s", "Requeue them now"),
@@ -55,7 +55,7 @@ pub(super) async fn list_page(
         .iter()
         .map(|node| viewer.client.node(v1::GetNodeRequest { node: node.name.clone() }))
         .collect();
-    let (responses, jobs) = tokio::join!(join_all(requests), jobs_on(&viewer, &nodes));
+    let (responses, jobs) = tokio::join!(join_all(requests), fetch_jobs_on_nodes(&viewer, &nodes));
     let body = html! {
         form #filters .filters action="nodes" role="search" {
             (html::input("Search", "q", &filter.search_text, "Name, pool, state or GPU model"))
@@ -84,7 +84,7 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
     viewer.client.prefer_leader().await?;
     let details = viewer.client.node(v1::GetNodeRequest { node: name.clone() }).await?;
     let node = details.node.clone().unwrap_or_default();
-    let jobs = jobs_on(&viewer, std::slice::from_ref(&node)).await;
+    let jobs = fetch_jobs_on_nodes(&viewer, std::slice::from_ref(&node)).await;
     let table = jobs::job_table(&viewer, &jobs, &details.now.unwrap_or_default()).await;
     let url = format!("nodes/{}", encode_segment(&name));
     let object_name = format!("node {name}");
@@ -112,12 +112,12 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
 }
 
 /// The jobs that hold resources on these nodes, without those that cannot be fetched.
-async fn jobs_on(viewer: &Viewer, nodes: &[v1::Node]) -> Vec<v1::Job> {
+async fn fetch_jobs_on_nodes(viewer: &Viewer, nodes: &[v1::Node]) -> Vec<v1::Job> {
     let job_ids: BTreeSet<u64> = nodes.iter().flat_map(|node| node.job_ids.clone()).collect();
     let results = join_all(
         job_ids
             .into_iter()
-            .take(JOBS_MAX)
+            .take(FETCHED_JOBS_MAX)
             .map(|job_id| viewer.client.job(v1::GetJobRequest { job_id })),
     )
     .await;

@@ -54,7 +54,8 @@ pub(super) async fn page(viewer: Viewer) -> Result<Response> {
     let stalled_jobs = running_jobs.jobs.iter().filter(|job| job.silent_attempts > 0);
     problems.extend(stalled_jobs.chain(&failed_jobs.jobs).map(|job| {
         let state = if job.ended.is_some() { "Failed" } else { "Stalled" };
-        let detail = format!("{} · {}", view::job::why(job, Some(&failed_jobs.now)), job.owner);
+        let detail =
+            format!("{} · {}", view::job::reason_cell(job, Some(&failed_jobs.now)), job.owner);
         problem_item(state, jobs::job_link(job), &detail)
     }));
     let problem_list = html! {
@@ -152,7 +153,7 @@ fn cluster_problems(
     nodes: &[v1::Node],
     pools: &[v1::Pool],
 ) -> Vec<Markup> {
-    let alarms = status.alarms.iter().map(doctor::of_alarm);
+    let alarms = status.alarms.iter().map(doctor::finding_from_alarm);
     let mut problems: Vec<_> =
         alarms.map(|alarm| problem_item("Alarm", prose(&alarm.problem), &alarm.fix)).collect();
     for pool in pools {

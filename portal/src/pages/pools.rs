@@ -19,7 +19,7 @@ use yard_sdk::pages::Rows;
 const MACHINES_SHOWN_MAX: usize = 100;
 const HOUR_MS: f64 = 3.6e6;
 /// A size chart starts this long before the first VM, so that its curve rises from zero.
-const CHART_LEAD_MS: u64 = 10_000;
+const CHART_START_MARGIN_MS: u64 = 10_000;
 const RUNNING_JOBS_OPTIONS: [(&str, &str); 3] =
     [("requeue", "Requeue them"), ("wait", "Let them finish"), ("terminate", "Cancel them")];
 
@@ -110,7 +110,7 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
     };
     let settings = managed.settings.clone().unwrap_or_default();
     let machine_time = managed.time.unwrap_or_default();
-    let pending_count = managed_pool::count(managed, |state| {
+    let pending_count = managed_pool::count_machines(managed, |state| {
         matches!(state, MachineState::Requested | MachineState::Booting | MachineState::Setup)
     });
     let has_price = managed.hourly_micros > 0 || machine_time.cost_micros > 0;
@@ -135,15 +135,16 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
         ],
         ..Default::default()
     };
-    let errors = html! { @for error in &managed.errors { pre { (managed_pool::error(error)) } } };
+    let errors =
+        html! { @for error in &managed.errors { pre { (managed_pool::describe_error(error)) } } };
     html! {
         @for (problem, fix) in managed_pool::obstacles(&pool.name, managed) {
             (banner(Tone::Plain, &format!("{problem}; {fix}")))
         }
         div.stats {
-            @let machine_count = managed_pool::count(managed, |_| true);
-            (stat_card("VMs", machine_count, managed_pool::size(&settings)))
-            (stat_card("Pending VMs", pending_count, managed_pool::machines(managed)))
+            @let machine_count = managed_pool::count_machines(managed, |_| true);
+            (stat_card("VMs", machine_count, managed_pool::describe_size(&settings)))
+            (stat_card("Pending VMs", pending_count, managed_pool::describe_machines(managed)))
             (stat_card("Cost per hour", format_cost(managed.hourly_micros), nodes_link))
             (stat_card("Total cost", format_cost(machine_time.cost_micros), hours))
         }
@@ -165,7 +166,7 @@ fn size_over_time(
     // A change that is older than a day is counted at the start of the chart.
     let to_second = |wall_ms: u64| wall_ms.max(now_wall_ms.saturating_sub(DAY_MS)) / 1_000;
     let mut change_by_second = BTreeMap::from([
-        (to_second(first_order_wall_ms.saturating_sub(CHART_LEAD_MS)), 0.0),
+        (to_second(first_order_wall_ms.saturating_sub(CHART_START_MARGIN_MS)), 0.0),
         (to_second(now_wall_ms), 0.0),
     ]);
     for machine in machines {

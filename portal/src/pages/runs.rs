@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use maud::{Markup, html};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
-use yard_present::view::metrics::number;
+use yard_present::view::metrics::format_number;
 use yard_present::{text, view};
 use yard_proto::v1;
 
@@ -70,7 +70,7 @@ pub(super) async fn render_array(
         job_id: trial.job_id,
         task: Some(trial.task),
         label: selector(trial.job_id, Some(trial.task)),
-        state: view::search::state(trial),
+        state: view::search::state_name(trial),
         step: trial.step,
         parameters: search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
         metric_values: trial
@@ -93,7 +93,9 @@ pub(super) async fn render_jobs(
             viewer.add_warnings([format!("job {} and older ones are not shown", job.id)]);
             break;
         }
-        for run in yard_sdk::inspect::runs_of(viewer, job, RUNS_MAX - runs.len()).await? {
+        for run in
+            yard_sdk::inspect::runs_with_parameters(viewer, job, RUNS_MAX - runs.len()).await?
+        {
             let task = run.task.map(|(task, _)| task);
             let name = if jobs.len() > 1 { &*job.name } else { "" };
             runs.push(Run {
@@ -315,7 +317,7 @@ fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
                 td { (html::badge(&run.state)) }
                 @for name in metrics {
                     @let value = run.metric_values.get(*name).copied();
-                    td.num { (value.map_or(text::NONE.into(), number)) }
+                    td.num { (value.map_or(text::NONE.into(), format_number)) }
                 }
                 @if !metrics.is_empty() { td.num { (run.step) } }
                 @for name in &parameters {

@@ -35,7 +35,7 @@ const FIELDS: [[&str; 3]; 15] = [
     ["priority", "Priority", "0"],
 ];
 /// The index of the command in [`FIELDS`].
-const COMMAND_INDEX: usize = 0;
+const COMMAND_FIELD_INDEX: usize = 0;
 const EXAMPLE_JOB_FILE: &str =
     "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
 
@@ -91,7 +91,8 @@ impl Form {
         if let Some(workspace) = self.0.get("workspace") {
             spec["workspace"] = workspace.trim().into();
         }
-        self.0 = [("mode".into(), "yaml".into()), ("spec".into(), output::yaml(&spec))].into();
+        self.0 =
+            [("mode".into(), "yaml".into()), ("spec".into(), output::render_yaml(&spec))].into();
         Ok(Outcome::default())
     }
 }
@@ -172,7 +173,7 @@ fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
         FIELDS
             .iter()
             .position(|[path, ..]| problem.field.starts_with(path))
-            .unwrap_or(COMMAND_INDEX)
+            .unwrap_or(COMMAND_FIELD_INDEX)
     };
     let first_invalid_index = problems.iter().map(input_index_of).min();
     html! {
@@ -186,7 +187,7 @@ fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
                 div {
                     label {
                         span { (label) }
-                        @if index == COMMAND_INDEX {
+                        @if index == COMMAND_FIELD_INDEX {
                             textarea name=(path) rows="3" placeholder=(placeholder)
                                 spellcheck="false" aria-invalid=(is_invalid)
                                 aria-describedby=(problems_id)

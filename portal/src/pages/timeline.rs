@@ -51,7 +51,7 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
                     }
                 } }
                 @for (start, end) in phase_bounds() {
-                    td.num { (text::span(end.saturating_sub(*start))) }
+                    td.num { (text::precise_duration(end.saturating_sub(*start))) }
                 }
                 td { (attempt.cause.as_ref().map_or(state, text::cause)) }
             }

@@ -43,15 +43,16 @@ pub(super) fn with_checkpoint_and_tracker(
         tracker.cluster = cluster_id.to_string().chars().take(CLUSTER_ID_PREFIX_CHARS).collect();
     }
     let Some(settings) = &mut launch.checkpoint else { return launch };
-    settings.reports = job.compiled.checkpoint.is_some();
+    settings.are_reports_accepted = job.compiled.checkpoint.is_some();
     let mut required_capabilities =
         job.compiled.shape.selector.required_capabilities.iter().flatten();
-    settings.per_task = required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
+    settings.has_task_directories =
+        required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
     let can_check_shared_storage = |assignment: &Assignment| {
         let node = state.nodes.get(assignment.node);
         node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT_RESUME))
     };
-    settings.checks_sharing = allocation.assignments.len() > 1
+    settings.should_check_sharing = allocation.assignments.len() > 1
         && allocation.assignments.iter().all(can_check_shared_storage);
     // Tasks that report checkpoints form no chains, so only the first task matters.
     let last_checkpoint =
@@ -62,11 +63,12 @@ pub(super) fn with_checkpoint_and_tracker(
     // seconds.
     let restored_at_s = u64::from(state.incarnation.0);
     let was_cluster_restored = restored_at_s > 1;
-    settings.restored = was_cluster_restored && last_recorded_at.wall_ms / 1_000 <= restored_at_s;
+    settings.is_after_restore =
+        was_cluster_restored && last_recorded_at.wall_ms / 1_000 <= restored_at_s;
     if let Some(checkpoint) = last_checkpoint {
-        settings.resume = Some((checkpoint.uri.clone(), checkpoint.step));
-        settings.previous = checkpoint.fallback.clone();
-        settings.reported_by = checkpoint.node.map(|id| crate::node_name(state, id).into());
+        settings.last_checkpoint = Some((checkpoint.uri.clone(), checkpoint.step));
+        settings.previous_checkpoint = checkpoint.fallback.clone();
+        settings.reporting_node = checkpoint.node.map(|id| crate::node_name(state, id).into());
     }
     launch
 }

@@ -25,10 +25,10 @@ pub fn queue_to_proto(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
         name: queue.name.to_string(),
         settings: Some(queue_settings_to_proto(state, &queue.settings)),
         jobs: queue.job_count,
-        jobs_pending: pending_jobs_of(&state.pending, id).count() as u64,
-        held: Some(state.holdings.get(QuotaKey::Queue(id)).to_proto()),
-        limit: state.holdings.quota(QuotaScope::Queue(id)).map(ToProto::to_proto),
-        limit_each_owner: state.holdings.quota(QuotaScope::EachOwner(id)).map(ToProto::to_proto),
+        jobs_pending: pending_jobs_of(&state.pending_jobs, id).count() as u64,
+        held: Some(state.quota_table.get(QuotaKey::Queue(id)).to_proto()),
+        limit: state.quota_table.quota(QuotaScope::Queue(id)).map(ToProto::to_proto),
+        limit_each_owner: state.quota_table.quota(QuotaScope::EachOwner(id)).map(ToProto::to_proto),
         policy: Some(queue_policy_to_proto(queue.settings.policy())),
         capacity_order: queue.settings.capacity_order.unwrap_or_default().to_proto().into(),
     }
@@ -44,11 +44,11 @@ fn queue_policy_to_proto(policy: &QueuePolicy) -> v1::QueuePolicy {
         backfill: backfill.into(),
         backfill_depth: Some(policy.backfill_depth),
         fair_share: Some(policy.uses_fair_share),
-        aging_ms: Some(policy.promotes_after_ms().unwrap_or(0)),
+        aging_ms: Some(policy.effective_aging_ms().unwrap_or(0)),
         preemption: Some(policy.may_preempt),
         min_run_ms: Some(policy.min_run_ms),
         idle_gpu_below_percent: Some(policy.idle_gpus.threshold_percent),
-        idle_gpu_warn_ms: Some(policy.idle_gpus.warn_after_ms().unwrap_or(0)),
+        idle_gpu_warn_ms: Some(policy.idle_gpus.effective_warn_timeout_ms().unwrap_or(0)),
         idle_gpu_stop_ms: Some(policy.idle_gpus.stop_timeout_ms),
     }
 }
@@ -150,8 +150,8 @@ pub fn workspace_to_proto(state: &State, id: WorkspaceId, workspace: &Workspace)
         name: workspace.name.to_string(),
         jobs: workspace.job_count,
         holds: workspace.object_count,
-        held: Some(state.holdings.get(QuotaKey::Workspace(id)).to_proto()),
-        limit: state.holdings.quota(QuotaScope::Workspace(id)).map(ToProto::to_proto),
+        held: Some(state.quota_table.get(QuotaKey::Workspace(id)).to_proto()),
+        limit: state.quota_table.quota(QuotaScope::Workspace(id)).map(ToProto::to_proto),
     }
 }
 

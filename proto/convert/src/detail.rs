@@ -59,7 +59,7 @@ impl GangLayout {
     /// Computes the layout of a running attempt.
     #[must_use]
     pub fn new(state: &State, allocation: &Allocation, parsed_spec: &ParsedSpec) -> GangLayout {
-        let shape: &TaskShape = state.shapes.get(allocation.request_shape);
+        let shape: &TaskShape = state.request_shapes.get(allocation.request_shape);
         let rank_ranges = rank_ranges(Some(shape), &allocation.assignments);
         let node_ids: Vec<NodeId> =
             allocation.assignments.iter().map(|assignment| assignment.node).collect();
@@ -99,7 +99,7 @@ pub fn build_detail(
 ) -> Option<Detail> {
     let allocation = state.allocations.get(id.allocation)?;
     let job = state.jobs.get(allocation.job)?;
-    let shape: &TaskShape = state.shapes.try_get(allocation.request_shape)?;
+    let shape: &TaskShape = state.request_shapes.try_get(allocation.request_shape)?;
     let node_rank = allocation.assignment_index(node, id.group)?;
     let assignment = &allocation.assignments[node_rank];
     let owner = state.principals.get(job.owner);
@@ -143,7 +143,7 @@ pub fn build_detail(
             job,
             pool_volumes.collect(),
         )
-        .map(|launch| with_image_pins_and_login(launch, state, id))
+        .map(|launch| with_image_pins_and_credentials(launch, state, id))
         .map(|launch| {
             crate::checkpoint::with_checkpoint_and_tracker(launch, state, job, allocation)
         })
@@ -208,7 +208,7 @@ fn compile_launch_spec(
 
 /// Adds the pinned image digests to a launch spec. If the job has no registry credentials, selects
 /// those of the cluster, if there are any.
-fn with_image_pins_and_login(
+fn with_image_pins_and_credentials(
     mut launch: LaunchSpec,
     state: &State,
     id: AssignmentId,
@@ -216,11 +216,13 @@ fn with_image_pins_and_login(
     let Some(image) = &mut launch.image else { return launch };
     image.digest = state.image_digest(id.allocation);
     image.previous_digest = state.previous_image_digest(id.allocation);
-    if let (None, Ok(Reference::Registry(registry_image))) = (&image.login, image.reference.parse())
+    if let (None, Ok(Reference::Registry(registry_image))) =
+        (&image.credential_source, image.reference.parse())
     {
         let has_cluster_credentials =
             state.secrets.contains(&SecretName::of_registry(&registry_image.host));
-        image.login = has_cluster_credentials.then_some(launch::ImageLogin::Cluster);
+        image.credential_source =
+            has_cluster_credentials.then_some(launch::RegistryCredentialSource::Cluster);
     }
     launch
 }

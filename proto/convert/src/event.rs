@@ -153,7 +153,7 @@ fn object_changed(state: &State, object: Object) -> v1::ObjectChanged {
             (Kind::Queue, id.to_string(), or_empty(name))
         }
         Object::Volume(id) => {
-            let name = state.mounts.get(id).map(|volume| &*volume.name);
+            let name = state.volumes.get(id).map(|volume| &*volume.name);
             (Kind::Mount, id.to_string(), or_empty(name))
         }
         Object::Node(id) => {

@@ -15,5 +15,5 @@ pub(crate) const SUMMARY_NODES_MAX: usize = 8;
 /// The maximum size of each string that describes a service instance; a longer one is rejected.
 pub(crate) const INSTANCE_TEXT_BYTES_MAX: usize = 1_024;
 
-const _: () = assert!(SPEC_BYTES_MAX + LAUNCH_BYTES_MAX < DETAIL_BYTES_MAX);
+const _: () = assert!(SPEC_BYTES_MAX + LAUNCH_BYTES_MAX < ASSIGNMENT_DETAIL_BYTES_MAX);
 const _: () = assert!(2 * SPEC_BYTES_MAX < LAUNCH_BYTES_MAX, "the launch spec of any job fits");

@@ -19,10 +19,10 @@ fn current_unsaved_data<'a>(
     machine: &'a Machine,
     node: Option<&'a Node>,
 ) -> Option<&'a UnsavedData> {
-    let recorded_data = machine.unsaved.as_ref()?;
+    let recorded_data = machine.unsaved_data.as_ref()?;
     match node.and_then(|node| node.inventory.evacuation.as_ref()) {
         Some(evacuation) if evacuation.number == machine.evacuation_number => {
-            evacuation.unsaved.as_ref()
+            evacuation.unsaved_data.as_ref()
         }
         Some(_) | None => Some(recorded_data),
     }

@@ -70,7 +70,7 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
             .filter(|remaining_ms| *remaining_ms > 0),
         time: Some(state.machine_time(id, now_ms).to_proto()),
         hourly_micros,
-        initial: pool.initial_remaining,
+        initial: pool.initial_machines_remaining,
         waste: Some(pool_waste_to_proto(pool, now_ms)),
         failed_gangs: state
             .waiting_failed_gangs(id)
@@ -88,13 +88,13 @@ fn shape_status(
     choice: &ShapeChoice,
     info: &ShapeInfo,
 ) -> v1::ShapeStatus {
-    let source = info.source.as_ref();
-    let description = info.described.as_ref();
+    let source = info.measurement_source.as_ref();
+    let description = info.described_resources.as_ref();
     v1::ShapeStatus {
         name: choice.name.to_string(),
         described: description.and_then(|result| result.as_ref().ok()).map(ToProto::to_proto),
         error: description.and_then(|result| result.as_ref().err()).map(ToProto::to_proto),
-        measured: info.measured.as_ref().map(ToProto::to_proto),
+        measured: info.measured_resources.as_ref().map(ToProto::to_proto),
         measured_machine: source.map(|source| source.name.to_string()).unwrap_or_default(),
         measured_wall_ms: source.map(|source| source.wall_ms),
         missing_gpus: state.missing_gpus(pool, &choice.name).as_ref().map(ToProto::to_proto),
@@ -120,7 +120,7 @@ fn provisioning_to_proto(state: &State, settings: &ProvisioningSettings) -> v1::
         idle_ms: settings.idle_timeout_ms,
         boot_timeout_ms: settings.boot_timeout_ms,
         vm_image: settings.vm_image.as_deref().unwrap_or_default().into(),
-        create_accounts: settings.create_accounts,
+        create_accounts: settings.should_create_accounts,
         on_demand_fallback: settings.fallback_capacity_type.is_some(),
         keep_limit: Some(v1::KeepLimit { for_ms: settings.unsaved_data_timeout_ms }),
     }
@@ -161,7 +161,7 @@ pub fn provisioning_from_proto(
         vm_image: Some(settings.vm_image.as_str())
             .filter(|image| !image.is_empty())
             .map(Into::into),
-        create_accounts: settings.create_accounts,
+        should_create_accounts: settings.create_accounts,
         fallback_capacity_type: Some(Capacity::Dedicated)
             .filter(|fallback| settings.on_demand_fallback && *fallback != capacity_type),
         unsaved_data_timeout_ms: settings.keep_limit.and_then(|limit| limit.for_ms),
@@ -176,7 +176,7 @@ fn resources_from_proto(message: &v1::ShapeResources) -> Result<MachineResources
     })?;
     Ok(MachineResources {
         amounts: message.amounts.as_ref().map_or(Amounts::ZERO, Into::into),
-        gpus,
+        gpu_count: gpus,
         gpu_model: message.gpu_model.as_str().into(),
         gpu_memory: Bytes(message.gpu_memory_bytes),
         ..MachineResources::default()
@@ -189,7 +189,7 @@ impl ToProto for MachineResources {
     fn to_proto(&self) -> v1::ShapeResources {
         v1::ShapeResources {
             amounts: Some((&self.amounts).into()),
-            gpus: self.gpus.into(),
+            gpus: self.gpu_count.into(),
             gpu_model: self.gpu_model.to_string(),
             gpu_memory_bytes: self.gpu_memory.0,
         }

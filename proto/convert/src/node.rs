@@ -130,7 +130,7 @@ pub fn node_summary_to_proto(
             .collect(),
         cordon: node.cordon_details.as_ref().map(cordon_to_proto),
         held_back: node.drained_gpus.iter().map(drained_gpu_to_proto).collect(),
-        check_asked: node.health_check_requested,
+        check_asked: node.requested_health_check,
         check_done: inventory.completed_health_check,
         setup: crate::setup::node_setup_to_proto(state, node),
         ..v1::Node::default()

@@ -9,7 +9,7 @@ use yard_proto::v1;
 #[must_use]
 pub fn page_info(state: &State, next_key: Option<String>) -> v1::PageInfo {
     v1::PageInfo {
-        applied_index: state.applied.0,
+        applied_index: state.applied_index.0,
         next_key: next_key.unwrap_or_default(),
         now: Some(state.clock.to_proto()),
     }

@@ -144,7 +144,7 @@ fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) 
         tasks: Some(user_range.into()),
         attempt: status.attempt.0,
         cause: status.cause.map(Into::into),
-        tries: Some(status.tries.to_proto()),
+        tries: Some(status.retry_counts.to_proto()),
         until_cluster_ms: match status.phase {
             TaskPhase::Backoff(until_ms) => Some(until_ms),
             TaskPhase::Blocked
@@ -201,7 +201,7 @@ pub fn current_attempts(
 ) -> Vec<v1::Attempt> {
     let job = state.jobs.get(allocation.job);
     let indices = job.map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
-    let shape = state.shapes.try_get(allocation.request_shape).map(|shape| &**shape);
+    let shape = state.request_shapes.try_get(allocation.request_shape).map(|shape| &**shape);
     let rank_ranges = rank_ranges(shape, &allocation.assignments);
     let assignments: Vec<_> =
         rank_ranges.iter().map(|ranks| assignment_to_proto(state, shape, ranks)).collect();

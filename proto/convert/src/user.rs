@@ -26,8 +26,8 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
         sso_subject: user.sso_subject().unwrap_or_default().into(),
         sso_needs_link: (user.sso.is_some() && user.sso_subject().is_none())
             || state.has_other_issuer(user),
-        held: Some(state.holdings.get(QuotaKey::Owner(id)).to_proto()),
-        limit: state.holdings.quota(QuotaScope::Owner(id)).map(ToProto::to_proto),
+        held: Some(state.quota_table.get(QuotaKey::Owner(id)).to_proto()),
+        limit: state.quota_table.quota(QuotaScope::Owner(id)).map(ToProto::to_proto),
     }
 }
 

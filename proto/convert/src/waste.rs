@@ -70,8 +70,8 @@ impl ToProto for MissingGpus {
     fn to_proto(&self) -> v1::MissingGpus {
         v1::MissingGpus {
             machine: self.machine.to_string(),
-            expected: self.expected.into(),
-            found: self.actual.into(),
+            expected: self.expected_count.into(),
+            found: self.actual_count.into(),
         }
     }
 }

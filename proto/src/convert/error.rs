@@ -119,7 +119,7 @@ impl From<Refused> for Status {
         // The details are sent in Base64, which takes 4 bytes for every 3.
         let binary_bytes_max = (STATUS_BYTES_MAX - percent_encoded_len(&message)) * 3 / 4;
         let free_bytes = binary_bytes_max.saturating_sub(message.len() + FRAMING_BYTES);
-        let mut details = DetailsBuilder { free_bytes, list: Vec::new() };
+        let mut details = DetailsBuilder { free_bytes, entries: Vec::new() };
         if !refused.reason.is_empty() {
             let info = pb::ErrorInfo {
                 reason: refused.reason,
@@ -144,7 +144,7 @@ impl From<Refused> for Status {
             );
         }
         let code = refused.code as i32;
-        let details = details.list;
+        let details = details.entries;
         let bytes = pb::Status { code, message: message.clone(), details }.encode_to_vec();
         Status::with_details(refused.code, message, bytes.into())
     }
@@ -154,7 +154,7 @@ impl From<Refused> for Status {
 struct DetailsBuilder {
     /// The space that remains for further details.
     free_bytes: usize,
-    list: Vec<prost_types::Any>,
+    entries: Vec<prost_types::Any>,
 }
 
 impl DetailsBuilder {
@@ -163,7 +163,7 @@ impl DetailsBuilder {
         let detail_bytes = type_url.len() + value.len() + FRAMING_BYTES;
         if let Some(free_bytes) = self.free_bytes.checked_sub(detail_bytes) {
             self.free_bytes = free_bytes;
-            self.list.push(prost_types::Any { type_url: type_url.to_string(), value });
+            self.entries.push(prost_types::Any { type_url: type_url.to_string(), value });
         }
     }
 }

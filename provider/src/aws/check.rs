@@ -20,16 +20,17 @@ impl AwsDriver {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
         self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
         settings.common.check_reservation(&vms[0], report);
-        let image = report.value_or_fail("image", self.image(&vms[0]).await);
+        let image = report.value_or_fail("image", self.fetch_image(&vms[0]).await);
         image.iter().for_each(|image| report.pass("image", &image.name));
         for vm in vms {
             let shape = &vm.offering.shape;
             let Some(instance_type) =
-                report.value_or_fail("shape", self.instance_type(shape).await)
+                report.value_or_fail("shape", self.fetch_instance_type(shape).await)
             else {
                 continue;
             };
-            if instance_type.network_info.efa_info.maximum_efa_interfaces > 0 && !settings.efa {
+            if instance_type.network_info.efa_info.maximum_efa_interfaces > 0 && !settings.uses_efa
+            {
                 report.warn(
                     "placement",
                     format!("{shape} has EFA, which gangs use only with efa = true"),
@@ -46,7 +47,7 @@ impl AwsDriver {
                     Err(error) => report.warn("quota", format!("not checked: {}", error.message)),
                 }
             }
-            let Some(subnet) = report.value_or_fail("subnet", self.subnet(vm).await) else {
+            let Some(subnet) = report.value_or_fail("subnet", self.find_subnet(vm).await) else {
                 continue;
             };
             self.check_subnet(pool, shape, &subnet, report).await;

@@ -58,7 +58,7 @@ impl DriverSettings for Settings {
         Some("ec2")
     }
 
-    fn pool_tables(&self) -> Option<Vec<&str>> {
+    fn configured_pool_names(&self) -> Option<Vec<&str>> {
         Some(self.vm_settings.pool_names())
     }
 
@@ -205,12 +205,12 @@ impl AwsDriver {
         Ok(instances)
     }
 
-    async fn instance_id(&self, key: &VmKey) -> Result<String, ProviderError> {
+    async fn find_instance_id(&self, key: &VmKey) -> Result<String, ProviderError> {
         let first_instance = self.find_instances(key).await?.into_iter().next();
         first_instance.map(|instance| instance.instance_id).ok_or_else(|| cloud::no_such_vm(key))
     }
 
-    async fn instance_type(&self, name: &str) -> Result<InstanceType, ProviderError> {
+    async fn fetch_instance_type(&self, name: &str) -> Result<InstanceType, ProviderError> {
         let mut response = self
             .call("DescribeInstanceTypes", Form::from_pairs(&[("InstanceType.1", name)]))
             .await?;
@@ -221,7 +221,7 @@ impl AwsDriver {
             .ok_or_else(|| invalid(format!("no instance type {name}")))
     }
 
-    async fn image(&self, vm: &NewVm) -> Result<Image, ProviderError> {
+    async fn fetch_image(&self, vm: &NewVm) -> Result<Image, ProviderError> {
         let id = self.settings.vm_settings.for_pool(&vm.pool).common.image(vm)?;
         let mut response =
             self.call("DescribeImages", Form::from_pairs(&[("ImageId.1", id)])).await?;
@@ -233,7 +233,7 @@ impl AwsDriver {
     }
 
     /// The first of the pool's subnets in the VM's zone.
-    async fn subnet(&self, vm: &NewVm) -> Result<Subnet, ProviderError> {
+    async fn find_subnet(&self, vm: &NewVm) -> Result<Subnet, ProviderError> {
         let subnet_ids = &self.settings.vm_settings.for_pool(&vm.pool).subnets;
         let mut form = Form::default();
         if subnet_ids.is_empty() {
@@ -261,7 +261,7 @@ impl Driver for AwsDriver {
     }
 
     async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
-        Ok(self.instance_type(shape).await?.resources())
+        Ok(self.fetch_instance_type(shape).await?.resources())
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
@@ -269,9 +269,9 @@ impl Driver for AwsDriver {
             return Ok(());
         }
         let (image, subnet, instance_type) = tokio::try_join!(
-            self.image(vm),
-            self.subnet(vm),
-            self.instance_type(&vm.offering.shape)
+            self.fetch_image(vm),
+            self.find_subnet(vm),
+            self.fetch_instance_type(&vm.offering.shape)
         )?;
         let form = request::run_instances_form(
             vm,
@@ -320,14 +320,14 @@ impl Driver for AwsDriver {
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
         self.call(
             "RebootInstances",
-            Form::from_pairs(&[("InstanceId.1", &self.instance_id(key).await?)]),
+            Form::from_pairs(&[("InstanceId.1", &self.find_instance_id(key).await?)]),
         )
         .await
         .map(drop)
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
-        let instance_id = self.instance_id(key).await?;
+        let instance_id = self.find_instance_id(key).await?;
         let get_console_output = |latest_flag| {
             self.call(
                 "GetConsoleOutput",

@@ -70,7 +70,7 @@ pub(super) fn run_instances_form(
         let key_suffix = if reservation.starts_with("arn:") { "ResourceGroupArn" } else { "Id" };
         let key_prefix = "CapacityReservationSpecification.CapacityReservationTarget";
         form.set(format!("{key_prefix}.CapacityReservation{key_suffix}"), reservation);
-        if settings.capacity_block {
+        if settings.is_capacity_block {
             form.set("InstanceMarketOptions.MarketType", "capacity-block");
         }
     }
@@ -151,9 +151,9 @@ fn interface_types(
     let shape = &vm.offering.shape;
     let efa_count = usize::from(network.efa_info.maximum_efa_interfaces);
     match efa_count {
-        _ if !settings.efa => Ok(vec!["interface"]),
+        _ if !settings.uses_efa => Ok(vec!["interface"]),
         0 => Err(invalid(format!("{shape} has no EFA; set efa = false for pool {}", vm.pool))),
-        2.. if settings.common.public_address => Err(invalid(format!(
+        2.. if settings.common.has_public_address => Err(invalid(format!(
             "EC2 gives no public address to {shape} with {efa_count} EFAs; use a NAT gateway"
         ))),
         // If an instance type has more cards than EFAs, its first card does not support EFA.
@@ -176,6 +176,6 @@ fn add_interfaces(form: &mut Form, settings: &VmSettings, subnet: &Subnet, types
     }
     // With several interfaces, EC2 refuses this parameter and assigns no public address.
     if types.len() == 1 {
-        form.set("NetworkInterface.1.AssociatePublicIpAddress", settings.common.public_address);
+        form.set("NetworkInterface.1.AssociatePublicIpAddress", settings.common.has_public_address);
     }
 }

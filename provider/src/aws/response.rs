@@ -158,9 +158,9 @@ impl Instance {
             || code.contains("Scheduled");
         match &*self.instance_state.name {
             "shutting-down" => VmState::Deleting,
-            "stopped" => VmState::Stopped { reclaimed: is_reclaimed },
+            "stopped" => VmState::Stopped { was_reclaimed: is_reclaimed },
             "terminated" => VmState::Terminated {
-                reclaimed: is_reclaimed,
+                was_reclaimed: is_reclaimed,
                 error: (!has_run)
                     .then(|| classify_error(code, message, ProviderFailureKind::Invalid)),
             },
@@ -201,7 +201,9 @@ mod tests {
             let mut instance = Instance::default();
             instance.instance_state.name = "terminated".into();
             instance.state_reason.code = code.into();
-            let VmState::Terminated { reclaimed, error } = instance.state() else { panic!() };
+            let VmState::Terminated { was_reclaimed: reclaimed, error } = instance.state() else {
+                panic!()
+            };
             assert_eq!((reclaimed, error.map(|error| error.kind)), expected, "{code}");
         }
     }

@@ -46,9 +46,9 @@ pub(super) struct VmSettings {
     pub(super) security_groups: Vec<String>,
     pub(super) placement_group: Option<String>,
     /// Whether each network card gets an Elastic Fabric Adapter, AWS's RDMA interface.
-    pub(super) efa: bool,
+    pub(super) uses_efa: bool,
     /// Whether the capacity reservation is an EC2 Capacity Block.
-    pub(super) capacity_block: bool,
+    pub(super) is_capacity_block: bool,
     pub(super) launch_template: Option<String>,
     /// Additional parameters of `RunInstances`.
     pub(super) parameters: Vec<KeyValue>,
@@ -106,11 +106,11 @@ impl VmSettings {
             &mut self.placement_group,
             "a name",
         );
-        self.efa = section
+        self.uses_efa = section
             .describe("Whether each network card gets an Elastic Fabric Adapter")
-            .flag("efa", self.efa);
+            .flag("efa", self.uses_efa);
         section.describe("Whether `reservation` is a Capacity Block");
-        self.capacity_block = section.flag("capacity_block", self.capacity_block);
+        self.is_capacity_block = section.flag("capacity_block", self.is_capacity_block);
         section.describe("Launch template, for settings that have no key here");
         override_optional(
             section,

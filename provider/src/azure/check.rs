@@ -93,9 +93,11 @@ impl AzureDriver {
 
     async fn check_permissions(&self, settings: &VmSettings, vm: &NewVm, report: &mut CheckReport) {
         let common = &settings.common;
-        let group_actions =
-            [REQUIRED_ACTIONS, if common.public_address { PUBLIC_ADDRESS_ACTIONS } else { &[] }]
-                .concat();
+        let group_actions = [
+            REQUIRED_ACTIONS,
+            if common.has_public_address { PUBLIC_ADDRESS_ACTIONS } else { &[] },
+        ]
+        .concat();
         let scopes: [(Option<&str>, &[&str]); 4] = [
             (Some(&self.resource_group_id), &group_actions),
             (

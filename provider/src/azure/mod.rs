@@ -59,7 +59,7 @@ impl DriverSettings for Settings {
             compute_path: format!("{subscription_path}/providers/Microsoft.Compute"),
             settings: self.clone(),
             size_cache: Cache::default(),
-            deleting_prefixes: Mutex::default(),
+            leftover_part_prefixes: Mutex::default(),
         }))
     }
 
@@ -71,7 +71,7 @@ impl DriverSettings for Settings {
         Some("azure")
     }
 
-    fn pool_tables(&self) -> Option<Vec<&str>> {
+    fn configured_pool_names(&self) -> Option<Vec<&str>> {
         Some(self.vm_settings.pool_names())
     }
 
@@ -100,7 +100,7 @@ struct AzureDriver {
     /// The name prefixes of the parts (disks, NICs and addresses) that deleted VMs may have left
     /// behind. A new instance of the service repeats the delete call, so this set need not survive
     /// a crash.
-    deleting_prefixes: Mutex<BTreeSet<String>>,
+    leftover_part_prefixes: Mutex<BTreeSet<String>>,
 }
 
 impl AzureDriver {
@@ -251,11 +251,11 @@ impl Driver for AzureDriver {
             return Ok(response::vm_state(&vm));
         }
         let prefix = request::part_name_prefix(key);
-        let may_have_leftover_parts = self.deleting_prefixes.lock().await.contains(&prefix);
+        let may_have_leftover_parts = self.leftover_part_prefixes.lock().await.contains(&prefix);
         if may_have_leftover_parts && self.delete_leftover_part(&prefix).await? {
             return Ok(VmState::Deleting);
         }
-        self.deleting_prefixes.lock().await.remove(&prefix);
+        self.leftover_part_prefixes.lock().await.remove(&prefix);
         Ok(VmState::NotFound)
     }
 
@@ -271,7 +271,7 @@ impl Driver for AzureDriver {
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
-        self.deleting_prefixes.lock().await.insert(request::part_name_prefix(key));
+        self.leftover_part_prefixes.lock().await.insert(request::part_name_prefix(key));
         if self.find_cluster_vm(key).await?.is_some() {
             self.api
                 .delete("deleting a VM", self.vm_url(&key.name, &[("forceDeletion", "true")]))

@@ -144,7 +144,7 @@ fn network_profile(
     let ip_configuration = json!({
         "primary": true,
         "subnet": settings.subnet.as_ref().ok_or_else(|| missing_setting("subnet", &vm.pool))?,
-        "publicIPAddressConfiguration": settings.common.public_address.then_some(public_ip),
+        "publicIPAddressConfiguration": settings.common.has_public_address.then_some(public_ip),
     });
     let is_accelerated = size_capability(size, "AcceleratedNetworkingEnabled") == "True";
     let nic = json!({

@@ -56,8 +56,8 @@ pub(super) fn vm_state(vm: &Value) -> VmState {
             let status = find_status("ProvisioningState/").unwrap_or(&Value::Null);
             VmState::Failed(classify_error(status, ProviderFailureKind::Invalid))
         }
-        (_, "stopped") => VmState::Stopped { reclaimed: false },
-        (_, "deallocated") => VmState::Stopped { reclaimed: properties["priority"] == "Spot" },
+        (_, "stopped") => VmState::Stopped { was_reclaimed: false },
+        (_, "deallocated") => VmState::Stopped { was_reclaimed: properties["priority"] == "Spot" },
         _ => VmState::Running,
     }
 }
@@ -104,8 +104,8 @@ mod tests {
             ("Failed", "running", VmState::Running),
             ("Updating", "stopping", VmState::Running),
             ("Deleting", "running", VmState::Deleting),
-            ("Succeeded", "stopped", VmState::Stopped { reclaimed: false }),
-            ("Succeeded", "deallocated", VmState::Stopped { reclaimed: true }),
+            ("Succeeded", "stopped", VmState::Stopped { was_reclaimed: false }),
+            ("Succeeded", "deallocated", VmState::Stopped { was_reclaimed: true }),
         ] {
             let instance_view =
                 json!({"statuses": [{"code": format!("PowerState/{power_state}")}]});

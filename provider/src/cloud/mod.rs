@@ -63,7 +63,7 @@ pub(crate) fn resources(
             memory_bytes: memory_mib << 20,
             ..Amounts::ZERO
         },
-        gpus: gpus.try_into().unwrap_or(u16::MAX),
+        gpu_count: gpus.try_into().unwrap_or(u16::MAX),
         gpu_model: if gpus == 0 {
             "".into()
         } else {

@@ -117,7 +117,7 @@ pub(crate) struct CommonVmSettings {
     /// The managed identity, instance profile or service account of the VMs.
     pub(crate) identity: Option<String>,
     pub(crate) tags: Vec<KeyValue>,
-    pub(crate) public_address: bool,
+    pub(crate) has_public_address: bool,
     reservation: Option<String>,
 }
 
@@ -129,7 +129,7 @@ impl Default for CommonVmSettings {
             disk_type: None,
             identity: None,
             tags: Vec::new(),
-            public_address: false,
+            has_public_address: false,
             reservation: None,
         }
     }
@@ -178,7 +178,7 @@ impl CommonVmSettings {
             self.tags.push(tag);
         }
         section.describe("Whether each VM gets a public IP address");
-        self.public_address = section.flag("public_address", self.public_address);
+        self.has_public_address = section.flag("public_address", self.has_public_address);
         section.describe("Capacity reservation, for pools with --reserved");
         override_optional(
             section,

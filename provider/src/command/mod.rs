@@ -93,7 +93,7 @@ impl DriverSettings for CommandDriver {
         false
     }
 
-    fn pool_tables(&self) -> Option<Vec<&str>> {
+    fn configured_pool_names(&self) -> Option<Vec<&str>> {
         None
     }
 

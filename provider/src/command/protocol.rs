@@ -193,7 +193,7 @@ impl DescribeResult {
                 memory_bytes: self.memory_mib * MIB,
                 disk_bytes: self.disk_mib * MIB,
             },
-            gpus: self.gpus,
+            gpu_count: self.gpus,
             gpu_model: self.gpu_model,
             gpu_memory: yard_common::Bytes(self.gpu_memory_mib * MIB),
             ..MachineResources::default()
@@ -232,9 +232,9 @@ impl GetResult {
             StateName::Failed => VmState::Failed(
                 error.unwrap_or_else(|| invalid("the provider reports no reason for the failure")),
             ),
-            StateName::Stopped => VmState::Stopped { reclaimed },
+            StateName::Stopped => VmState::Stopped { was_reclaimed: reclaimed },
             StateName::Deleting => VmState::Deleting,
-            StateName::Terminated => VmState::Terminated { reclaimed, error },
+            StateName::Terminated => VmState::Terminated { was_reclaimed: reclaimed, error },
         }
     }
 }

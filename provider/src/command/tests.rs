@@ -50,7 +50,7 @@ async fn invalid_output_is_transient_and_never_not_found() {
 #[tokio::test]
 async fn driver_returns_the_results_and_errors_of_the_program() {
     let stopped_driver = driver_with_result(r#"{"state": "stopped", "reclaimed": true}"#);
-    assert_eq!(stopped_driver.get(&vm_key()).await, Ok(VmState::Stopped { reclaimed: true }));
+    assert_eq!(stopped_driver.get(&vm_key()).await, Ok(VmState::Stopped { was_reclaimed: true }));
     let listing_driver =
         driver_with_result(r#"{"vms": [{"name": "a", "zone": "z", "state": "running"}]}"#);
     let vm = ListedVm { name: "a".into(), zone: Some("z".into()), state: VmState::Running };

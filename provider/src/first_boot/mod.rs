@@ -129,7 +129,7 @@ fn script_settings_json(
         "path": format!("/boot/{name}/{token_id}/yard"),
         "sha256": hex(&bootstrap.program_sha256),
         "programs": programs.collect::<serde_json::Map<_, _>>(),
-        "create_accounts": bootstrap.create_accounts,
+        "create_accounts": bootstrap.should_create_accounts,
         "agent_toml": settings.agent_toml,
         "cloud": settings.cloud,
     });

@@ -24,7 +24,7 @@ fn bootstrap() -> Bootstrap {
         coordinator_addresses: vec!["127.0.0.1:7100".into()],
         program_sha256: [7; 32],
         vm_image: None,
-        create_accounts: true,
+        should_create_accounts: true,
     }
 }
 

@@ -47,7 +47,7 @@ impl DriverSettings for Settings {
         Some("gcp")
     }
 
-    fn pool_tables(&self) -> Option<Vec<&str>> {
+    fn configured_pool_names(&self) -> Option<Vec<&str>> {
         Some(self.vm_settings.pool_names())
     }
 

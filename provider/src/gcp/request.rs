@@ -56,8 +56,8 @@ pub(super) fn create_vm_body(
         "disks": [{"boot": true, "autoDelete": true, "initializeParams": disk}],
         "networkInterfaces": [{
             "subnetwork": settings.resource_path(&format!("{region_path}/subnetworks"), subnet),
-            "nicType": vm_settings.gvnic.then_some("GVNIC"),
-            "accessConfigs": common.public_address.then(|| json!([{"type": "ONE_TO_ONE_NAT"}])),
+            "nicType": vm_settings.uses_gvnic.then_some("GVNIC"),
+            "accessConfigs": common.has_public_address.then(|| json!([{"type": "ONE_TO_ONE_NAT"}])),
         }],
         "serviceAccounts": common.identity.as_ref().map(accounts_json),
         "scheduling": {
@@ -75,8 +75,8 @@ pub(super) fn create_vm_body(
     }
     // By default no accounts are created from SSH keys or OS Login: Google's guest agent would add
     // them to privileged groups such as `docker`.
-    set_default_metadata(&mut body, "block-project-ssh-keys", !vm_settings.project_ssh_keys);
-    set_default_metadata(&mut body, "enable-oslogin", vm_settings.os_login);
+    set_default_metadata(&mut body, "block-project-ssh-keys", !vm_settings.allows_project_ssh_keys);
+    set_default_metadata(&mut body, "enable-oslogin", vm_settings.uses_os_login);
     // New disks, including those that a patch adds, are deleted with the VM.
     for disk in objects_at(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
         set_default(disk, "", "autoDelete", true);

@@ -35,9 +35,9 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
 pub(super) fn vm_state(instance: &Value) -> VmState {
     match instance["status"].text() {
         // `TERMINATED` means stopped: the instance and its disks exist.
-        "TERMINATED" | "STOPPED" => {
-            VmState::Stopped { reclaimed: instance["scheduling"]["provisioningModel"] == "SPOT" }
-        }
+        "TERMINATED" | "STOPPED" => VmState::Stopped {
+            was_reclaimed: instance["scheduling"]["provisioningModel"] == "SPOT",
+        },
         "STOPPING" | "DEPROVISIONING" => VmState::Deleting,
         // This includes a suspended instance, whose processes could resume.
         _ => VmState::Running,
@@ -52,7 +52,7 @@ pub(super) fn refine_with_operation(state: VmState, operation: &Value) -> VmStat
     match failure {
         _ if operation["status"] != "DONE" => VmState::Running,
         Some(_) if state == VmState::NotFound => {
-            VmState::Terminated { reclaimed: false, error: failure }
+            VmState::Terminated { was_reclaimed: false, error: failure }
         }
         Some(error) => VmState::Failed(error),
         None => state,

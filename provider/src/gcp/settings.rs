@@ -31,9 +31,9 @@ pub(super) struct VmSettings {
     pub(super) subnet: Option<String>,
     pub(super) placement_policy: Option<String>,
     /// Whether older machine series also use gVNIC, Google's faster alternative to VirtIO.
-    pub(super) gvnic: bool,
-    pub(super) project_ssh_keys: bool,
-    pub(super) os_login: bool,
+    pub(super) uses_gvnic: bool,
+    pub(super) allows_project_ssh_keys: bool,
+    pub(super) uses_os_login: bool,
     pub(super) patch: Option<Patch>,
 }
 
@@ -130,12 +130,13 @@ impl VmSettings {
             "a name or a path",
         );
         section.describe("Whether older machine series use gVNIC too, which is faster than VirtIO");
-        self.gvnic = section.flag("gvnic", self.gvnic);
+        self.uses_gvnic = section.flag("gvnic", self.uses_gvnic);
         section
             .describe("Whether the project's SSH keys get accounts on the VMs, with root access");
-        self.project_ssh_keys = section.flag("project_ssh_keys", self.project_ssh_keys);
+        self.allows_project_ssh_keys =
+            section.flag("project_ssh_keys", self.allows_project_ssh_keys);
         section.describe("Whether the VMs use OS Login, which an organization policy can require");
-        self.os_login = section.flag("os_login", self.os_login);
+        self.uses_os_login = section.flag("os_login", self.uses_os_login);
         section.describe("Changes to the request that creates a VM");
         override_optional(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
     }

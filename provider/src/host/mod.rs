@@ -198,7 +198,7 @@ impl LockedVm {
 
     /// Records whether this is a spot machine, so that killing its process simulates a spot
     /// eviction.
-    pub fn set_capacity(&self, capacity: Capacity) -> Result<(), ProviderError> {
+    pub fn record_capacity_type(&self, capacity: Capacity) -> Result<(), ProviderError> {
         if capacity == Capacity::Spot { self.write(SPOT_MARKER, b"") } else { Ok(()) }
     }
 
@@ -319,7 +319,7 @@ fn read_state(directory: &Path) -> Result<VmState, ProviderError> {
     } else if Process::find(&directory.join(PROCESS_FILE))?.is_some() {
         VmState::Running
     } else {
-        VmState::Stopped { reclaimed: exists(&directory.join(SPOT_MARKER))? }
+        VmState::Stopped { was_reclaimed: exists(&directory.join(SPOT_MARKER))? }
     })
 }
 

@@ -51,7 +51,7 @@ async fn calls_can_be_repeated_by_another_instance() {
     );
     assert_eq!(
         state_of(&first_instance, &machine_key).await,
-        VmState::Stopped { reclaimed: false }
+        VmState::Stopped { was_reclaimed: false }
     );
     for _ in 0..2 {
         delete(&second_instance, &machine_key).await;
@@ -106,7 +106,7 @@ async fn a_reused_process_id_is_not_killed() {
 }
 
 #[tokio::test]
-async fn a_program_does_not_run_without_its_record() {
+async fn program_does_not_run_if_its_process_cannot_be_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let (reader, writer) = io::pipe().unwrap();
     let log = File::from(std::os::fd::OwnedFd::from(writer));

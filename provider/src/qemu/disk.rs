@@ -12,7 +12,7 @@ pub(super) const QEMU_IMG: &str = "qemu-img";
 
 /// The output of `qemu-img info`.
 #[derive(Deserialize)]
-struct Info {
+struct ImageInfo {
     format: String,
     #[serde(rename = "virtual-size")]
     virtual_size_bytes: u64,
@@ -39,20 +39,22 @@ pub(super) async fn create(
     if !image.metadata().map_err(|error| unusable_image(error.to_string()))?.is_file() {
         return Err(unusable_image("the path is not a regular file".into()));
     }
-    let info_result = run(Command::new(QEMU_IMG).args(["info", "--output=json"]).arg(image)).await;
+    let info_result =
+        run_qemu_img(Command::new(QEMU_IMG).args(["info", "--output=json"]).arg(image)).await;
     let info_json = info_result.map_err(unusable_image)?;
-    let info = serde_json::from_slice::<Info>(&info_json)
+    let info = serde_json::from_slice::<ImageInfo>(&info_json)
         .map_err(|error| unusable_image(format!("unexpected output of qemu-img: {error}")))?;
     let mut command = Command::new(QEMU_IMG);
     command.args(["create", "-q", "-f", "qcow2", "-F", &info.format, "-b"]).arg(image).arg(disk);
-    let result = run(command.arg(size_bytes.max(info.virtual_size_bytes).to_string())).await;
+    let result =
+        run_qemu_img(command.arg(size_bytes.max(info.virtual_size_bytes).to_string())).await;
     result
         .map(drop)
         .map_err(|reason| transient(format!("cannot create {}: {reason}", disk.display())))
 }
 
 /// Runs `qemu-img`. Returns its stdout, or an error message.
-async fn run(command: &mut Command) -> Result<Vec<u8>, String> {
+async fn run_qemu_img(command: &mut Command) -> Result<Vec<u8>, String> {
     match command.stdin(Stdio::null()).kill_on_drop(true).output().await {
         Ok(output) if output.status.success() => Ok(output.stdout),
         Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().into()),

@@ -122,7 +122,7 @@ impl Driver for QemuDriver {
         if !vm.begin_create().await? {
             return Ok(());
         }
-        vm.set_capacity(new_vm.capacity)?;
+        vm.record_capacity_type(new_vm.capacity)?;
         let network = self.assign_network(&vm, new_vm).await?;
         disk::create(&vm.directory().join(DISK_FILE), image, self.settings.disk_size.0).await?;
         let name = &*new_vm.key.name;

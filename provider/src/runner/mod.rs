@@ -158,7 +158,7 @@ async fn reconcile(
                 })?;
                 reconciler.finish_call(id, result, now_ms());
             }
-            () = list_requested.notified() => reconciler.list_now(now_ms()),
+            () = list_requested.notified() => reconciler.request_list(now_ms()),
             () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {}
         }
     }
@@ -219,7 +219,7 @@ impl DriverCaller {
                     key: key_of(&create.vm),
                     pool: create.pool.clone(),
                     offering: create.offering.clone(),
-                    capacity: create.capacity,
+                    capacity: create.capacity_type,
                     bootstrap: bootstrap.clone(),
                     token: Zeroizing::new(token.to_string()),
                     user_data: first_boot::user_data(name, token, bootstrap, &self.first_boot)?,
@@ -228,9 +228,10 @@ impl DriverCaller {
             }
             Action::Get(vm) => Ok(Reply::State(match driver.get(&key_of(vm)).await? {
                 VmState::Failed(error) => VmState::Failed(sanitize_error(error)),
-                VmState::Terminated { reclaimed, error } => {
-                    VmState::Terminated { reclaimed, error: error.map(sanitize_error) }
-                }
+                VmState::Terminated { was_reclaimed: reclaimed, error } => VmState::Terminated {
+                    was_reclaimed: reclaimed,
+                    error: error.map(sanitize_error),
+                },
                 state => state,
             })),
             Action::List => driver.list(cluster).await.map(Reply::Listed),
@@ -264,14 +265,14 @@ fn kind_name(kind: ProviderFailureKind) -> &'static str {
 /// Logs the observations that are not evident from the log lines of the driver calls.
 fn log_observation(observation: &Observation) {
     match observation {
-        Observation::Stopped { machine, reclaimed } => {
+        Observation::Stopped { machine, was_reclaimed: reclaimed } => {
             tracing::warn!(machine = &**machine, reclaimed, "machine stopped");
         }
         Observation::Deleted(name) => tracing::info!(machine = &**name, "deletion confirmed"),
         Observation::CreateFailed(name, error) => {
             tracing::warn!(machine = &**name, why = &*error.message, "machine creation failed");
         }
-        Observation::Unknown(names) if !names.is_empty() => {
+        Observation::UnknownVms(names) if !names.is_empty() => {
             tracing::warn!(machines = names.join(","), "unknown machines have this cluster's tag");
         }
         _ => {}

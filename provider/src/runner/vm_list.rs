@@ -76,9 +76,10 @@ mod tests {
     fn answer_omits_deleted_vms_and_reports_truncation() {
         let vm =
             |number: usize, state| ListedVm { name: number.to_string().into(), zone: None, state };
-        let mut listed_vms: Vec<_> =
-            (0..VMS_MAX).map(|number| vm(number, VmState::Stopped { reclaimed: false })).collect();
-        listed_vms.push(vm(VMS_MAX, VmState::Terminated { reclaimed: false, error: None }));
+        let mut listed_vms: Vec<_> = (0..VMS_MAX)
+            .map(|number| vm(number, VmState::Stopped { was_reclaimed: false }))
+            .collect();
+        listed_vms.push(vm(VMS_MAX, VmState::Terminated { was_reclaimed: false, error: None }));
         let errors = DeleteErrors::default();
         for number in 0..=DELETE_ERRORS_MAX {
             errors.record(&number.to_string(), Some(&transient("locked")));

@@ -1,7 +1,7 @@
 //! Builds the manifest and the archive stream of a directory.
 
 use super::ArchiveError;
-use super::manifest::{Content, Entry, Kind, Manifest};
+use super::manifest::{ContentId, Entry, EntryKind, Manifest};
 use crate::digest::Sha256;
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -21,7 +21,7 @@ const BUFFER_BYTES: usize = 256 * 1024;
 pub fn build_manifest(
     root: &Path,
     entries_max: usize,
-    mut content_id_of: impl FnMut(&Path) -> io::Result<Content>,
+    mut content_id_of: impl FnMut(&Path) -> io::Result<ContentId>,
 ) -> Result<Manifest, ArchiveError> {
     let mut entries = Vec::new();
     let mut pending_directories = vec![root.to_path_buf()];
@@ -34,15 +34,15 @@ pub fn build_manifest(
             let file_type = entry.file_type().map_err(entry_error)?;
             let kind = if file_type.is_dir() {
                 pending_directories.push(path.clone());
-                Kind::Directory
+                EntryKind::Directory
             } else if file_type.is_symlink() {
-                Kind::Link(
+                EntryKind::Link(
                     std::fs::read_link(&path).map_err(entry_error)?.into_os_string().into_vec(),
                 )
             } else if file_type.is_file() {
                 let execute_bits =
                     entry.metadata().map_err(entry_error)?.permissions().mode() & 0o111;
-                Kind::File {
+                EntryKind::File {
                     content: content_id_of(&path).map_err(entry_error)?,
                     executable: execute_bits != 0,
                 }
@@ -66,7 +66,7 @@ pub fn build_manifest(
 ///
 /// # Errors
 /// If the file cannot be read.
-pub fn hash_file(path: &Path) -> io::Result<Content> {
+pub fn hash_file(path: &Path) -> io::Result<ContentId> {
     copy_hashed(&mut File::open(path)?, &mut io::sink())
 }
 
@@ -78,7 +78,7 @@ pub fn hash_file(path: &Path) -> io::Result<Content> {
 pub fn write_contents(
     root: &Path,
     manifest: &Manifest,
-    should_write: impl Fn(&Content) -> bool,
+    should_write: impl Fn(&ContentId) -> bool,
     writer: &mut dyn Write,
 ) -> Result<(), ArchiveError> {
     write_contents_with_overrides(root, manifest, &BTreeMap::new(), should_write, writer)
@@ -93,10 +93,10 @@ pub fn write_contents_with_overrides(
     root: &Path,
     manifest: &Manifest,
     overrides: &BTreeMap<PathBuf, Vec<u8>>,
-    should_write: impl Fn(&Content) -> bool,
+    should_write: impl Fn(&ContentId) -> bool,
     writer: &mut dyn Write,
 ) -> Result<(), ArchiveError> {
-    let mut path_by_content: HashMap<Content, &Path> = HashMap::new();
+    let mut path_by_content: HashMap<ContentId, &Path> = HashMap::new();
     for (entry, content) in manifest.files() {
         path_by_content
             .entry(content)
@@ -122,13 +122,13 @@ pub fn write_contents_with_overrides(
 }
 
 /// Copies until end of file, and returns the hash and length of the copied bytes.
-pub(super) fn copy_hashed(reader: &mut dyn Read, writer: &mut dyn Write) -> io::Result<Content> {
+pub(super) fn copy_hashed(reader: &mut dyn Read, writer: &mut dyn Write) -> io::Result<ContentId> {
     let mut hasher = Sha256::default();
     let mut copied_len = 0;
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read_len = match reader.read(&mut buffer) {
-            Ok(0) => return Ok(Content { sha256: hasher.finish(), len: copied_len }),
+            Ok(0) => return Ok(ContentId { sha256: hasher.finish(), len: copied_len }),
             Ok(read_len) => read_len,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),

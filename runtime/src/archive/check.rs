@@ -1,6 +1,6 @@
 //! Incremental verification of an archive stream.
 
-use super::manifest::{Content, Manifest};
+use super::manifest::{ContentId, Manifest};
 use super::read::manifest_byte_range;
 use super::{ArchiveError, HEADER_BYTES};
 use crate::digest::{Hash, Sha256};
@@ -15,7 +15,7 @@ pub struct StreamChecker {
     prefix: Vec<u8>,
     /// The contents that are not verified yet, the current one first. `None` until the manifest is
     /// parsed.
-    remaining_contents: Option<std::vec::IntoIter<Content>>,
+    remaining_contents: Option<std::vec::IntoIter<ContentId>>,
     /// Hashes the current content.
     content_hasher: Sha256,
     /// How many bytes of the current content have been received.

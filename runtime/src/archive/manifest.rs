@@ -23,12 +23,12 @@ pub struct Entry {
     pub path: Vec<u8>,
     /// The type of the entry.
     #[n(1)]
-    pub kind: Kind,
+    pub kind: EntryKind,
 }
 
 /// The type of an entry, with its type-specific data.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Kind {
+pub enum EntryKind {
     /// A directory.
     #[n(0)]
     Directory,
@@ -37,7 +37,7 @@ pub enum Kind {
     File {
         /// The hash and length of the file.
         #[n(0)]
-        content: Content,
+        content: ContentId,
         /// Whether the file is executable.
         #[n(1)]
         executable: bool,
@@ -49,7 +49,7 @@ pub enum Kind {
 
 /// Identifies the content of a file, by its hash and length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct Content {
+pub struct ContentId {
     /// The hash of the content.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub sha256: Hash,
@@ -133,16 +133,16 @@ impl Manifest {
     }
 
     /// The entries that are regular files, each with the id of its content.
-    pub fn files(&self) -> impl Iterator<Item = (&Entry, Content)> {
+    pub fn files(&self) -> impl Iterator<Item = (&Entry, ContentId)> {
         self.entries.iter().filter_map(|entry| match entry.kind {
-            Kind::File { content, .. } => Some((entry, content)),
-            Kind::Directory | Kind::Link(_) => None,
+            EntryKind::File { content, .. } => Some((entry, content)),
+            EntryKind::Directory | EntryKind::Link(_) => None,
         })
     }
 
     /// The ids of the distinct contents, in stream order.
     #[must_use]
-    pub fn contents(&self) -> Vec<Content> {
+    pub fn contents(&self) -> Vec<ContentId> {
         let mut seen_hashes = HashSet::new();
         let contents = self.files().map(|(_, content)| content);
         contents.filter(|content| seen_hashes.insert(content.sha256)).collect()
@@ -176,18 +176,22 @@ impl Manifest {
                 return Err(ManifestError::Parent(path_text()));
             }
             match kind {
-                Kind::Directory => drop(directories.insert(path)),
-                Kind::File { content, .. } => {
+                EntryKind::Directory => drop(directories.insert(path)),
+                EntryKind::File { content, .. } => {
                     if *len_by_hash.entry(content.sha256).or_insert(content.len) != content.len {
                         return Err(ManifestError::Len(path_text()));
                     }
                 }
-                Kind::Link(target) if target.is_empty() || target.contains(&0) => {
+                EntryKind::Link(target) if target.is_empty() || target.contains(&0) => {
                     return Err(ManifestError::Path(path_text()));
                 }
-                Kind::Link(_) => {}
+                EntryKind::Link(_) => {}
             }
         }
         Ok(())
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{ContentId as Content, EntryKind as Kind};

@@ -17,7 +17,7 @@ mod unpack;
 
 pub use build::{build_manifest, hash_file, write_contents, write_contents_with_overrides};
 pub use check::StreamChecker;
-pub use manifest::{Content, Entry, Kind, Manifest, ManifestError};
+pub use manifest::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 pub use read::{StreamReader, manifest_byte_range};
 pub use unpack::unpack;
 
@@ -55,6 +55,10 @@ pub enum ArchiveError {
     #[error("{}", .0)]
     TooMuch(String),
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{ContentId as Content, EntryKind as Kind};
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Reads an archive stream, and verifies the hash of each content.
 
 use super::build::copy_hashed;
-use super::manifest::{Content, Manifest};
+use super::manifest::{ContentId, Manifest};
 use super::{ArchiveError, HEADER_BYTES, MAGIC};
 use crate::digest::Hash;
 use std::io::{Read, Write};
@@ -32,7 +32,7 @@ pub struct StreamReader<R> {
     manifest: Manifest,
     manifest_hash: Hash,
     /// The contents that have not been read yet, in stream order.
-    remaining_contents: std::vec::IntoIter<Content>,
+    remaining_contents: std::vec::IntoIter<ContentId>,
 }
 
 impl<R: Read> StreamReader<R> {
@@ -78,7 +78,7 @@ impl<R: Read> StreamReader<R> {
     pub fn copy_next_content(
         &mut self,
         writer: &mut dyn Write,
-    ) -> Result<Option<Content>, ArchiveError> {
+    ) -> Result<Option<ContentId>, ArchiveError> {
         let Some(expected) = self.remaining_contents.next() else { return Ok(None) };
         let mut content_reader = (&mut self.reader).take(expected.len);
         let actual = copy_hashed(&mut content_reader, writer).map_err(ArchiveError::Stream)?;

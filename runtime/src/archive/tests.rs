@@ -121,14 +121,14 @@ fn a_changed_file_or_too_many_entries_is_an_error() {
 
 #[test]
 fn invalid_manifests_are_rejected() {
-    let content = |len| Content { sha256: [7; 32], len };
-    let file_of_len = |len| Kind::File { content: content(len), executable: false };
-    let link = |target: &[u8]| Kind::Link(target.to_vec());
-    let invalid_manifests: [&[(&[u8], Kind)]; 10] = [
+    let content = |len| ContentId { sha256: [7; 32], len };
+    let file_of_len = |len| EntryKind::File { content: content(len), executable: false };
+    let link = |target: &[u8]| EntryKind::Link(target.to_vec());
+    let invalid_manifests: [&[(&[u8], EntryKind)]; 10] = [
         &[(b"../a", file_of_len(1))],
         &[(b"/a", file_of_len(1))],
         &[(b"a/./b", file_of_len(1))],
-        &[(b"", Kind::Directory)],
+        &[(b"", EntryKind::Directory)],
         &[(b"a\0", file_of_len(1))],
         &[(b"a", file_of_len(1)), (b"a", file_of_len(1))],
         &[(b"a", file_of_len(1)), (b"a/b", file_of_len(1))],
@@ -138,7 +138,7 @@ fn invalid_manifests_are_rejected() {
     ];
     for entries in invalid_manifests {
         let to_entry =
-            |(path, kind): &(&[u8], Kind)| Entry { path: path.to_vec(), kind: kind.clone() };
+            |(path, kind): &(&[u8], EntryKind)| Entry { path: path.to_vec(), kind: kind.clone() };
         let entries: Vec<Entry> = entries.iter().map(to_entry).collect();
         assert!(Manifest::new(entries.clone()).is_err(), "{entries:?}");
     }

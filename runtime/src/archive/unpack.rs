@@ -3,9 +3,9 @@
 //! This code runs as the user who will own the files, in a directory of that user. So a symlink
 //! that points elsewhere gives access to nothing that the user could not already open.
 
-use super::manifest::{Entry, Kind, Manifest};
+use super::manifest::{Entry, EntryKind, Manifest};
 use super::read::StreamReader;
-use super::{ArchiveError, manifest::Content};
+use super::{ArchiveError, manifest::ContentId};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -33,17 +33,17 @@ pub fn unpack(
     };
     DirBuilder::new().recursive(true).create(directory).map_err(file_error(directory))?;
     // Each file is a path, and whether the file is executable.
-    let mut files_by_content: HashMap<Content, Vec<(PathBuf, bool)>> = HashMap::new();
+    let mut files_by_content: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
     for entry in manifest.entries() {
         match entry.kind {
-            Kind::Directory => {
+            EntryKind::Directory => {
                 let path = path_of(entry);
                 std::fs::create_dir(&path).map_err(file_error(&path))?;
             }
-            Kind::File { content, executable } => {
+            EntryKind::File { content, executable } => {
                 files_by_content.entry(content).or_default().push((path_of(entry), executable));
             }
-            Kind::Link(_) => {}
+            EntryKind::Link(_) => {}
         }
     }
     for content in manifest.contents() {
@@ -66,7 +66,7 @@ pub fn unpack(
     }
     // Symlinks are created last, so that none of the writes above can follow one.
     for entry in manifest.entries() {
-        if let Kind::Link(target) = &entry.kind {
+        if let EntryKind::Link(target) = &entry.kind {
             let path = path_of(entry);
             std::os::unix::fs::symlink(OsStr::from_bytes(target), &path)
                 .map_err(file_error(&path))?;

@@ -5,7 +5,9 @@
 //! download resumes.
 
 use super::scan::RemoteFile;
-use super::{DownloadError, DownloadOptions, Kind, Located, RemoteDirectory, RemoteError};
+use super::{
+    DownloadError, DownloadOptions, Located, RemoteDirectory, RemoteEntryKind, RemoteError,
+};
 use futures_util::StreamExt;
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -30,10 +32,10 @@ pub async fn download_file<R: RemoteDirectory>(
     local_path: &Path,
     options: DownloadOptions,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
-    if let Kind::File { len, .. } = file.kind {
+    if let RemoteEntryKind::File { len, .. } = file.kind {
         check_space(len, options)?;
     }
-    let is_executable = matches!(file.kind, Kind::File { executable: Some(true), .. });
+    let is_executable = matches!(file.kind, RemoteEntryKind::File { executable: Some(true), .. });
     let remote_file =
         RemoteFile { node: file.nodes[0], path: file.path.clone(), len: 0, is_executable };
     fetch_resumable(remote, &remote_file, local_path, options).await

@@ -1,7 +1,9 @@
 //! Finds a path on the nodes. Agents never follow a job's symlinks, so they are followed here.
 
 use super::links::components;
-use super::{DownloadError, Kind, RemoteDirectory, RemoteError, join_relative, split_parent};
+use super::{
+    DownloadError, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, split_parent,
+};
 use futures_util::{StreamExt, stream};
 
 /// The most symlinks that are followed for one path, as in Linux.
@@ -17,7 +19,7 @@ pub struct Located {
     /// The path, without symlinks.
     pub path: String,
     /// The type of the entry on the first node that has it: a file or a directory.
-    pub kind: Kind,
+    pub kind: RemoteEntryKind,
     /// The indexes in [`RemoteDirectory::node_names`] of the nodes on which the path has that type,
     /// in rank order. There is at least one.
     pub nodes: Vec<usize>,
@@ -36,7 +38,8 @@ pub async fn locate<R: RemoteDirectory>(
     if components(path).any(|component| component == "..") {
         return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
-    let mut search = PathSearch { remote, responsive_nodes: Vec::new(), missing: Vec::new() };
+    let mut search =
+        PathSearch { remote, responsive_nodes: Vec::new(), failure_messages: Vec::new() };
     search.probe_nodes().await?;
     let mut remaining_components: Vec<String> = components(path).rev().map(String::from).collect();
     let mut resolved_path = String::new();
@@ -55,33 +58,35 @@ pub async fn locate<R: RemoteDirectory>(
         let (_, first_kind) =
             search.query_kinds(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
         match first_kind {
-            Kind::Link(target) if target.is_empty() => {
+            RemoteEntryKind::Link(target) if target.is_empty() => {
                 return Err(not_allowed(TARGET_UNKNOWN_MESSAGE));
             }
-            Kind::Link(target) if target.starts_with('/') => {
+            RemoteEntryKind::Link(target) if target.starts_with('/') => {
                 return Err(not_allowed(&format!("a symlink points outside, to {target}")));
             }
-            Kind::Link(_) if links_followed >= LINKS_MAX => {
+            RemoteEntryKind::Link(_) if links_followed >= LINKS_MAX => {
                 return Err(not_allowed("too many symlinks"));
             }
-            Kind::Link(target) => {
+            RemoteEntryKind::Link(target) => {
                 links_followed += 1;
                 remaining_components.extend(components(&target).rev().map(String::from));
             }
-            Kind::Directory | Kind::File { .. } => {
+            RemoteEntryKind::Directory | RemoteEntryKind::File { .. } => {
                 resolved_path = join_relative(&resolved_path, &name)
             }
-            Kind::Special | Kind::NotUtf8 => return Err(not_allowed("not a regular file")),
+            RemoteEntryKind::Special | RemoteEntryKind::NotUtf8 => {
+                return Err(not_allowed("not a regular file"));
+            }
         }
     }
     let kinds_by_node = if resolved_path.is_empty() {
-        search.responsive_nodes.iter().map(|node| (*node, Kind::Directory)).collect()
+        search.responsive_nodes.iter().map(|node| (*node, RemoteEntryKind::Directory)).collect()
     } else {
         search.query_kinds(&resolved_path).await?
     };
     let (_, kind) = kinds_by_node[0].clone();
     let mut nodes = Vec::new();
-    let mut missing = search.missing;
+    let mut missing = search.failure_messages;
     for (node, node_kind) in kinds_by_node {
         if std::mem::discriminant(&node_kind) == std::mem::discriminant(&kind) {
             nodes.push(node);
@@ -105,7 +110,7 @@ struct PathSearch<'a, R> {
     /// The indexes of the nodes that have answered every call so far.
     responsive_nodes: Vec<usize>,
     /// One message for each node that failed.
-    missing: Vec<String>,
+    failure_messages: Vec<String>,
 }
 
 impl<R: RemoteDirectory> PathSearch<'_, R> {
@@ -125,7 +130,7 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
     async fn query_kinds(
         &mut self,
         path: &str,
-    ) -> Result<Vec<(usize, Kind)>, DownloadError<R::Error>> {
+    ) -> Result<Vec<(usize, RemoteEntryKind)>, DownloadError<R::Error>> {
         let remote = self.remote;
         let query_kind = |node| async move { (node, entry_kind(remote, node, path).await) };
         let results = stream::iter(self.responsive_nodes.clone())
@@ -137,7 +142,7 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
             answers.into_iter().filter_map(|(node, kind)| Some((node, kind?))).collect();
         if kinds_by_node.is_empty() {
             let unsearched =
-                self.missing.iter().map(|message| format!("; not searched: {message}"));
+                self.failure_messages.iter().map(|message| format!("; not searched: {message}"));
             let unsearched: String = unsearched.collect();
             return Err(DownloadError::NotFound(format!("there is no {path}{unsearched}")));
         }
@@ -157,7 +162,8 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
                 Ok(answer) => answers.push((node, answer)),
                 Err(error) => {
                     let node_name = &self.remote.node_names()[node];
-                    self.missing.push(format!("the files of node {node_name}: {}", error.cause()));
+                    self.failure_messages
+                        .push(format!("the files of node {node_name}: {}", error.cause()));
                     first_error.get_or_insert(error);
                 }
             }
@@ -175,7 +181,7 @@ pub(super) async fn entry_kind<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     path: &str,
-) -> Result<Option<Kind>, R::Error> {
+) -> Result<Option<RemoteEntryKind>, R::Error> {
     let (directory, name) = split_parent(path);
     // Start the listing at a prefix of the name, which sorts shortly before the name.
     let mut start_after = name.to_string();

@@ -8,8 +8,8 @@ use super::links::safe_target;
 use super::local_tree::{LocalTree, PARTIAL_SUFFIX, check_space, has_same_content};
 use super::scan::{DownloadItem, RemoteFile, node_suffix, scan};
 use super::{
-    DownloadError, DownloadOptions, Located, RemoteDirectory, RemoteError, Report, join_relative,
-    split_parent,
+    DownloadError, DownloadOptions, DownloadReport, Located, RemoteDirectory, RemoteError,
+    join_relative, split_parent,
 };
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,9 @@ pub async fn download<R: RemoteDirectory>(
     directory: &Located,
     local_directory: &Path,
     options: DownloadOptions,
-) -> Result<Report, DownloadError<R::Error>> {
-    let mut report = Report { missing: directory.missing.clone(), ..Report::default() };
+) -> Result<DownloadReport, DownloadError<R::Error>> {
+    let mut report =
+        DownloadReport { missing: directory.missing.clone(), ..DownloadReport::default() };
     let mut versions = VersionsByPath::new();
     for node in &directory.nodes {
         for (path, item) in scan(remote, *node, &directory.path, &mut report).await? {
@@ -92,7 +93,7 @@ fn node_directory(node_name: &str, versions: &VersionsByPath) -> String {
 struct TreeWriter<'a, R> {
     remote: &'a R,
     local_tree: LocalTree,
-    report: Report,
+    report: DownloadReport,
     /// The paths of the files that were downloaded.
     downloaded_paths: BTreeSet<String>,
 }

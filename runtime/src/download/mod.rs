@@ -67,14 +67,14 @@ pub trait RemoteError {
 #[derive(Clone, Debug, Default)]
 pub struct ListingPage {
     /// The name and type of each entry.
-    pub entries: Vec<(String, Kind)>,
+    pub entries: Vec<(String, RemoteEntryKind)>,
     /// Whether more entries follow.
     pub has_more: bool,
 }
 
 /// The type of a directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RemoteEntryKind {
     /// A directory.
     Directory,
     /// A regular file.
@@ -106,7 +106,7 @@ pub struct DownloadOptions {
 
 /// The result of a download.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct DownloadReport {
     /// The number of files and symlinks that were downloaded. A file that is identical on several
     /// nodes counts once.
     pub files: u64,
@@ -156,6 +156,10 @@ pub fn join_relative(directory: &str, path: &str) -> String {
 fn split_parent(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{DownloadReport as Report, RemoteEntryKind as Kind};
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,9 @@
 
 use super::links::resolve_target;
 use super::locate::{PAGE_ENTRIES_MAX, TARGET_UNKNOWN_MESSAGE, locate};
-use super::{DownloadError, Kind, RemoteDirectory, RemoteError, Report, join_relative};
+use super::{
+    DownloadError, DownloadReport, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative,
+};
 use std::collections::BTreeMap;
 use yard_common::limits::{FILES_COPIED_MAX, FILES_DEPTH_MAX};
 
@@ -36,13 +38,13 @@ pub(super) async fn scan<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     base_directory: &str,
-    report: &mut Report,
+    report: &mut DownloadReport,
 ) -> Result<BTreeMap<String, DownloadItem>, DownloadError<R::Error>> {
     let entries = list_recursively(remote, node, base_directory, report).await?;
     let node_name = &remote.node_names()[node];
-    let file_count = entries.values().filter(|kind| **kind != Kind::Directory).count();
+    let file_count = entries.values().filter(|kind| **kind != RemoteEntryKind::Directory).count();
     report.by_node.push((node_name.clone(), file_count as u64));
-    if entries.values().any(|kind| matches!(kind, Kind::File { executable: None, .. })) {
+    if entries.values().any(|kind| matches!(kind, RemoteEntryKind::File { executable: None, .. })) {
         report.notes.push(format!(
             "executable bits{} are not set: the agent or coordinator is too old to report them",
             node_suffix(remote, node)
@@ -50,24 +52,30 @@ pub(super) async fn scan<R: RemoteDirectory>(
     }
     let is_link = |path: &str| {
         strip_directory(base_directory, path)
-            .is_some_and(|path| matches!(entries.get(path), Some(Kind::Link(_))))
+            .is_some_and(|path| matches!(entries.get(path), Some(RemoteEntryKind::Link(_))))
     };
     let mut items = BTreeMap::new();
     for (path, kind) in &entries {
         let full_path = join_relative(base_directory, path);
         let display_path = format!("{path}{}", node_suffix(remote, node));
         let item = match kind {
-            Kind::Directory => Ok(DownloadItem::Directory),
-            Kind::File { len, executable } => Ok(file_item(node, full_path, *len, *executable)),
-            Kind::NotUtf8 => Err("its name or symlink target is not valid UTF-8".to_string()),
-            Kind::Special => {
+            RemoteEntryKind::Directory => Ok(DownloadItem::Directory),
+            RemoteEntryKind::File { len, executable } => {
+                Ok(file_item(node, full_path, *len, *executable))
+            }
+            RemoteEntryKind::NotUtf8 => {
+                Err("its name or symlink target is not valid UTF-8".to_string())
+            }
+            RemoteEntryKind::Special => {
                 report
                     .notes
                     .push(format!("{display_path} is skipped: it is a socket, pipe or device"));
                 continue;
             }
-            Kind::Link(target) if target.is_empty() => Err(TARGET_UNKNOWN_MESSAGE.to_string()),
-            Kind::Link(target) => match resolve_target(&full_path, target, is_link) {
+            RemoteEntryKind::Link(target) if target.is_empty() => {
+                Err(TARGET_UNKNOWN_MESSAGE.to_string())
+            }
+            RemoteEntryKind::Link(target) => match resolve_target(&full_path, target, is_link) {
                 Some(resolved_path) => {
                     link_item(remote, node, base_directory, &resolved_path, target).await
                 }
@@ -118,7 +126,7 @@ async fn link_item<R: RemoteDirectory>(
         Ok(located) => {
             let source_node = if located.nodes.contains(&node) { node } else { located.nodes[0] };
             match super::locate::entry_kind(remote, source_node, &located.path).await {
-                Ok(Some(Kind::File { len, executable })) => {
+                Ok(Some(RemoteEntryKind::File { len, executable })) => {
                     return Ok(file_item(source_node, located.path, len, executable));
                 }
                 Ok(_) => "download a directory that contains both".to_string(),
@@ -144,8 +152,8 @@ async fn list_recursively<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     base_directory: &str,
-    report: &mut Report,
-) -> Result<BTreeMap<String, Kind>, DownloadError<R::Error>> {
+    report: &mut DownloadReport,
+) -> Result<BTreeMap<String, RemoteEntryKind>, DownloadError<R::Error>> {
     let mut entries = BTreeMap::new();
     // For each page to request: its directory, the name to start after, and the directory's depth.
     let mut pending_pages = vec![(String::new(), String::new(), 0)];
@@ -174,11 +182,11 @@ async fn list_recursively<R: RemoteDirectory>(
             if !is_path_component(&name) || entries.contains_key(&path) {
                 report.missing.push(format!("{path:?}{node_suffix}: the name is not valid"));
                 continue;
-            } else if kind == Kind::Directory && depth >= FILES_DEPTH_MAX {
+            } else if kind == RemoteEntryKind::Directory && depth >= FILES_DEPTH_MAX {
                 let reason = format!("it is nested more than {FILES_DEPTH_MAX} levels deep");
                 report.missing.push(format!("{path}/{node_suffix}: {reason}"));
                 continue;
-            } else if kind == Kind::Directory {
+            } else if kind == RemoteEntryKind::Directory {
                 pending_pages.push((path.clone(), String::new(), depth + 1));
             }
             entries.insert(path, kind);

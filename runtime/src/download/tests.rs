@@ -41,14 +41,17 @@ fn fake_nodes(lines: &[&'static str]) -> FakeNodes {
 }
 
 /// Returns the path, the type and the content of an entry.
-fn parse_entry(entry: &str) -> (&str, Kind, &str) {
+fn parse_entry(entry: &str) -> (&str, RemoteEntryKind, &str) {
     if let Some((path, content)) = entry.split_once('=') {
-        let kind = Kind::File { len: content.len() as u64, executable: Some(path.ends_with('*')) };
+        let kind = RemoteEntryKind::File {
+            len: content.len() as u64,
+            executable: Some(path.ends_with('*')),
+        };
         return (path.trim_end_matches('*'), kind, content);
     }
     match entry.split_once('>') {
-        Some((path, target)) => (path, Kind::Link(target.into()), ""),
-        None => (entry.trim_end_matches('/'), Kind::Directory, ""),
+        Some((path, target)) => (path, RemoteEntryKind::Link(target.into()), ""),
+        None => (entry.trim_end_matches('/'), RemoteEntryKind::Directory, ""),
     }
 }
 
@@ -69,7 +72,7 @@ impl RemoteDirectory for FakeNodes {
         if self.entries_by_node[node] == ["gone"] {
             return Err(FakeError("gone"));
         }
-        let mut entries: Vec<(String, Kind)> = Vec::new();
+        let mut entries: Vec<(String, RemoteEntryKind)> = Vec::new();
         for entry in &self.entries_by_node[node] {
             let (entry_path, kind, _) = parse_entry(entry);
             let (parent, name) = split_parent(entry_path);
@@ -103,7 +106,7 @@ impl RemoteDirectory for FakeNodes {
     }
 }
 
-async fn locate_and_download(remote: &FakeNodes, path: &str, destination: &Path) -> Report {
+async fn locate_and_download(remote: &FakeNodes, path: &str, destination: &Path) -> DownloadReport {
     download(remote, &locate(remote, path).await.unwrap(), destination, DownloadOptions::default())
         .await
         .unwrap()
@@ -141,7 +144,7 @@ async fn nodes_are_merged_and_equal_files_are_stored_once() {
     let report = locate_and_download(&remote, "", destination.path()).await;
     assert_eq!(describe_tree(destination.path()), "c/s0=a c/s1=b cfg=x last>c run*=r");
     let by_node = vec![("n1".into(), 4), ("n2".into(), 3)];
-    assert_eq!(report, Report { files: 5, bytes: 4, by_node, ..Report::default() });
+    assert_eq!(report, DownloadReport { files: 5, bytes: 4, by_node, ..DownloadReport::default() });
 }
 
 #[tokio::test]

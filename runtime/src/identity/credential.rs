@@ -11,7 +11,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 /// The lifetimes that a credential may have, in milliseconds: from one minute to 365 days.
-pub const CREDENTIAL_LIFE_MS: RangeInclusive<u64> = 60_000..=365 * 24 * 3_600_000;
+pub const CREDENTIAL_LIFETIME_RANGE_MS: RangeInclusive<u64> = 60_000..=365 * 24 * 3_600_000;
 /// The prefix of every credential, by which secret scanners can recognize one.
 const PREFIX: &str = "yard-credential-";
 
@@ -78,6 +78,10 @@ impl Credential {
         Credential::parse(&Zeroizing::new(files::read_private(path, PEM_FILE_BYTES_MAX)?))
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS;
 
 #[cfg(test)]
 mod tests {

@@ -18,11 +18,15 @@ mod store;
 mod token;
 mod trust;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS;
+
 #[cfg(test)]
 mod tests;
 
 pub use authority::{Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, csr_key_sha256};
-pub use credential::{CREDENTIAL_LIFE_MS, Credential};
+pub use credential::{CREDENTIAL_LIFETIME_RANGE_MS, Credential};
 pub use peer::{Peer, PeerError, Principal, PrincipalKind};
 pub use store::{IDENTITY_FILE, Identity, KeyRequest, TRUST_FILE};
 pub use token::{Token, TokenError, TokenKind, TokenSecret};

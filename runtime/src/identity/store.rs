@@ -27,7 +27,7 @@ pub const IDENTITY_FILE: &str = "identity.pem";
 /// A private key and its certificate signing request (CSR), before the certificate is issued.
 pub struct KeyRequest {
     key: KeyPair,
-    der: Vec<u8>,
+    csr_der: Vec<u8>,
 }
 
 impl KeyRequest {
@@ -61,13 +61,13 @@ impl KeyRequest {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let csr = params.serialize_request(&key).map_err(IdentityError::WriteRequest)?;
-        Ok(KeyRequest { der: csr.der().to_vec(), key })
+        Ok(KeyRequest { csr_der: csr.der().to_vec(), key })
     }
 
     /// The CSR in DER. It has no names, since the issuer chooses them.
     #[must_use]
     pub fn der(&self) -> &[u8] {
-        &self.der
+        &self.csr_der
     }
 
     /// Combines the key with its issued certificate, in DER.

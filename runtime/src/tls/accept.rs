@@ -60,7 +60,7 @@ pub struct ListenerLimits {
 impl ListenerLimits {
     /// Raises the descriptor limit, and returns the limits for a process with a single listener.
     #[must_use]
-    pub fn raise_fd_limit_and_derive() -> ListenerLimits {
+    pub fn after_raising_fd_limit() -> ListenerLimits {
         ListenerLimits::for_descriptor_limit(fd_limit::raise_soft_limit())
     }
 
@@ -158,9 +158,9 @@ pub struct Incoming<S, IO> {
     is_listener_closed: bool,
     handshakes: JoinSet<Option<AcceptedConnection<IO>>>,
     /// The source address and abort handle of each handshake, oldest first. Some may have finished.
-    in_progress: VecDeque<(IpAddr, AbortHandle)>,
+    handshakes_by_age: VecDeque<(IpAddr, AbortHandle)>,
     limiter: ConnectionLimiter,
-    retry_delay: Option<Pin<Box<Sleep>>>,
+    accept_retry_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Incoming<TcpConnections, TcpStream> {
@@ -193,23 +193,24 @@ where
             sockets,
             is_listener_closed: false,
             handshakes: JoinSet::new(),
-            in_progress: VecDeque::new(),
+            handshakes_by_age: VecDeque::new(),
             limiter: ConnectionLimiter::new(limits),
-            retry_delay: None,
+            accept_retry_timer: None,
             limits,
         }
     }
 
     fn start_handshake(&mut self, socket: IO, address: SocketAddr) {
-        while self.in_progress.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
-            self.in_progress.pop_front();
+        while self.handshakes_by_age.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
+            self.handshakes_by_age.pop_front();
         }
         if self.handshakes.len() >= self.limits.handshakes_max {
             // Many finished handshakes may be queued behind a stalled one.
-            self.in_progress.retain(|(_, handshake)| !handshake.is_finished());
-            let sources: Vec<IpAddr> = self.in_progress.iter().map(|(source, _)| *source).collect();
+            self.handshakes_by_age.retain(|(_, handshake)| !handshake.is_finished());
+            let sources: Vec<IpAddr> =
+                self.handshakes_by_age.iter().map(|(source, _)| *source).collect();
             if let Some((source, oldest_handshake)) =
-                handshake_to_drop(&sources).and_then(|index| self.in_progress.remove(index))
+                handshake_to_abort(&sources).and_then(|index| self.handshakes_by_age.remove(index))
             {
                 debug!(
                     from = %source,
@@ -221,13 +222,13 @@ where
         let acceptor = TlsAcceptor::from(self.tls.config());
         let handshake =
             perform_handshake(acceptor, socket, address, self.limiter.clone(), self.limits);
-        self.in_progress.push_back((address.ip(), self.handshakes.spawn(handshake)));
+        self.handshakes_by_age.push_back((address.ip(), self.handshakes.spawn(handshake)));
     }
 }
 
 /// Returns the index of the oldest handshake from the address that has the most handshakes.
 /// `sources` has the source address of each handshake, oldest first.
-fn handshake_to_drop(sources: &[IpAddr]) -> Option<usize> {
+fn handshake_to_abort(sources: &[IpAddr]) -> Option<usize> {
     let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
     for address in sources {
         *counts.entry(*address).or_default() += 1;
@@ -321,9 +322,9 @@ where
             if this.is_listener_closed {
                 return Poll::Pending;
             }
-            if let Some(retry_delay) = &mut this.retry_delay {
+            if let Some(retry_delay) = &mut this.accept_retry_timer {
                 ready!(retry_delay.as_mut().poll(cx));
-                this.retry_delay = None;
+                this.accept_retry_timer = None;
             }
             match ready!(this.sockets.poll_next_unpin(cx)) {
                 Some(Ok((socket, address))) => {
@@ -336,7 +337,7 @@ where
                     // Out of descriptors, or the peer has already disconnected. The next accept may
                     // succeed.
                     warn!(%error, "cannot accept a connection");
-                    this.retry_delay = Some(Box::pin(sleep(RETRY_DELAY)));
+                    this.accept_retry_timer = Some(Box::pin(sleep(RETRY_DELAY)));
                 }
                 None => this.is_listener_closed = true,
             }
@@ -370,12 +371,12 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_handshake_of_the_busiest_address_is_dropped() {
+    fn the_oldest_handshake_of_the_busiest_address_is_aborted() {
         let addresses = |octets: &[u8]| {
             octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect::<Vec<IpAddr>>()
         };
-        assert_eq!(handshake_to_drop(&addresses(&[1, 2, 3, 2])), Some(1));
-        assert_eq!(handshake_to_drop(&addresses(&[3, 2, 1])), Some(0), "the oldest of all");
-        assert_eq!(handshake_to_drop(&[]), None);
+        assert_eq!(handshake_to_abort(&addresses(&[1, 2, 3, 2])), Some(1));
+        assert_eq!(handshake_to_abort(&addresses(&[3, 2, 1])), Some(0), "the oldest of all");
+        assert_eq!(handshake_to_abort(&[]), None);
     }
 }

@@ -63,7 +63,7 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
             // Distinguish an untrusted server from one that disconnected.
             let is_untrusted = match connect_error {
                 ConnectError::Handshake(_, error) => error.kind() == io::ErrorKind::InvalidData,
-                ConnectError::Distrusted(..) | ConnectError::OtherPeer { .. } => true,
+                ConnectError::UntrustedServer(..) | ConnectError::UnexpectedServer { .. } => true,
                 _ => false,
             };
             if is_untrusted {
@@ -83,16 +83,20 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
 /// `Clone`. Only the variants for an untrusted server are copied faithfully.
 fn clone_error(error: &ConnectError) -> ConnectError {
     match error {
-        ConnectError::OtherPeer { address, found, expected } => {
-            ConnectError::OtherPeer { address: address.clone(), found: *found, expected: *expected }
+        ConnectError::UnexpectedServer { address, found, expected } => {
+            ConnectError::UnexpectedServer {
+                address: address.clone(),
+                found: *found,
+                expected: *expected,
+            }
         }
-        ConnectError::Distrusted(address, reason) => {
-            ConnectError::Distrusted(address.clone(), reason.clone())
+        ConnectError::UntrustedServer(address, reason) => {
+            ConnectError::UntrustedServer(address.clone(), reason.clone())
         }
         ConnectError::Handshake(address, inner) => {
             let message = inner.get_ref().map_or_else(|| inner.to_string(), ToString::to_string);
             ConnectError::Handshake(address.clone(), io::Error::new(inner.kind(), message))
         }
-        other => ConnectError::Address(other.to_string()),
+        other => ConnectError::InvalidAddress(other.to_string()),
     }
 }

@@ -59,7 +59,7 @@ impl ConnectionLimiter {
         ConnectionLimiter(Arc::new(LimiterState {
             limits,
             authenticated_permits: semaphore(limits.connections_max),
-            user_permits: semaphore(users_max(&limits)),
+            user_permits: semaphore(user_connections_max(&limits)),
             unauthenticated_permits: semaphore(limits.unauthenticated_max),
             count_by_peer: Mutex::default(),
         }))
@@ -87,7 +87,7 @@ impl ConnectionLimiter {
             Some(Principal::User(_)) => (
                 limits.per_peer_max,
                 [
-                    Some((user_permits, users_max(limits))),
+                    Some((user_permits, user_connections_max(limits))),
                     Some((authenticated_permits, authenticated_max)),
                 ],
             ),
@@ -132,7 +132,7 @@ impl ConnectionLimiter {
 }
 
 /// The limit for all users together. A quarter is reserved for agents and coordinators.
-fn users_max(limits: &ListenerLimits) -> usize {
+fn user_connections_max(limits: &ListenerLimits) -> usize {
     limits.connections_max - limits.connections_max / 4
 }
 

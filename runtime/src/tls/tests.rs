@@ -53,7 +53,10 @@ async fn listen(tls: &Arc<ServerTls>, limits: ListenerLimits) -> (Listener, Sock
 
 /// Starts a server that sends the caller's name and then echoes its input. The server runs until
 /// its handle is aborted.
-async fn serve(tls: &Arc<ServerTls>, limits: ListenerLimits) -> (SocketAddr, JoinHandle<()>) {
+async fn spawn_echo_server(
+    tls: &Arc<ServerTls>,
+    limits: ListenerLimits,
+) -> (SocketAddr, JoinHandle<()>) {
     let (mut incoming, address) = listen(tls, limits).await;
     let server = tokio::spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
@@ -103,7 +106,7 @@ async fn both_sides_authenticate() {
     let server_tls =
         ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
             .unwrap();
-    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    let (address, _server) = spawn_echo_server(&server_tls, ListenerLimits::default()).await;
     for principal in [COORDINATOR, NODE, USER] {
         let client_tls = ClientTls::new(&issue_identity(&authority, principal)).unwrap();
         let mut stream =
@@ -117,14 +120,14 @@ async fn an_unexpected_server_is_rejected_before_data_is_sent() {
     let authority = new_authority();
     let server_tls =
         ServerTls::new(&issue_identity(&authority, NODE), ClientPolicy::AuthenticatedOnly).unwrap();
-    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    let (address, _server) = spawn_echo_server(&server_tls, ListenerLimits::default()).await;
     let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
     for expected_server in [
         ExpectedServer::Any(PrincipalKind::Member),
         ExpectedServer::Only(Principal::Node(NodeId(8))),
     ] {
         let error = connect(address, &client_tls, expected_server).await.unwrap_err();
-        assert!(matches!(error, ConnectError::OtherPeer { found: NODE, .. }), "{error}");
+        assert!(matches!(error, ConnectError::UnexpectedServer { found: NODE, .. }), "{error}");
     }
     assert!(connect(address, &client_tls, ExpectedServer::Any(PrincipalKind::Node)).await.is_ok());
 }
@@ -143,11 +146,11 @@ async fn a_server_without_the_right_certificate_is_refused() {
     ];
     for impostor in &impostors {
         let server_tls = ServerTls::new(impostor, ClientPolicy::AuthenticatedOnly).unwrap();
-        let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+        let (address, _server) = spawn_echo_server(&server_tls, ListenerLimits::default()).await;
         let error = connect(address, &client_tls, ExpectedServer::Any(PrincipalKind::Member))
             .await
             .unwrap_err();
-        assert!(matches!(error, ConnectError::Distrusted(..)), "{impostor:?}: {error}");
+        assert!(matches!(error, ConnectError::UntrustedServer(..)), "{impostor:?}: {error}");
     }
 }
 
@@ -157,7 +160,7 @@ async fn unauthenticated_clients_are_admitted_only_where_allowed() {
     let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
     let coordinator = issue_identity(&authority, COORDINATOR);
     let strict_tls = ServerTls::new(&coordinator, ClientPolicy::AuthenticatedOnly).unwrap();
-    let (address, _strict_server) = serve(&strict_tls, ListenerLimits::default()).await;
+    let (address, _strict_server) = spawn_echo_server(&strict_tls, ListenerLimits::default()).await;
     // In TLS 1.3 the client finishes the handshake first, so the rejection arrives on the first
     // read.
     let mut refused_stream =
@@ -169,7 +172,7 @@ async fn unauthenticated_clients_are_admitted_only_where_allowed() {
         unauthenticated_timeout_ms: 600_000,
         ..ListenerLimits::default()
     };
-    let (address, _permissive_server) = serve(&permissive_tls, limits).await;
+    let (address, _permissive_server) = spawn_echo_server(&permissive_tls, limits).await;
     let mut first_stream =
         connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut first_stream).await.unwrap(), "stranger");
@@ -193,7 +196,7 @@ async fn a_user_at_the_connection_limit_waits_for_a_permit() {
         handshake_timeout_ms: 600_000,
         ..ListenerLimits::default()
     };
-    let (address, _server) = serve(&server_tls, limits).await;
+    let (address, _server) = spawn_echo_server(&server_tls, limits).await;
     let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
     let mut first_stream =
         connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
@@ -215,7 +218,7 @@ async fn an_unauthenticated_connection_times_out() {
         ClientPolicy::AllowUnauthenticated,
     )
     .unwrap();
-    let (address, _server) = serve(
+    let (address, _server) = spawn_echo_server(
         &server_tls,
         ListenerLimits { unauthenticated_timeout_ms: 1, ..ListenerLimits::default() },
     )
@@ -255,7 +258,7 @@ async fn a_joining_client_obtains_the_cas_that_match_the_fingerprint() {
         ClientPolicy::AllowUnauthenticated,
     )
     .unwrap();
-    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    let (address, _server) = spawn_echo_server(&server_tls, ListenerLimits::default()).await;
     let joining_tls = ClientTls::pinned(authority.trust().fingerprint());
     assert!(joining_tls.pinned_trust().is_none());
     let mut stream =
@@ -334,7 +337,7 @@ async fn replacing_certificates_keeps_open_connections() {
     let server_tls =
         ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
             .unwrap();
-    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    let (address, _server) = spawn_echo_server(&server_tls, ListenerLimits::default()).await;
     let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
     let server_serial = |stream: &ClientStream| {
         let (_, connection) = stream.get_ref();
@@ -375,7 +378,7 @@ async fn stalled_and_malformed_handshakes_do_not_block_others() {
         handshake_timeout_ms: 600_000,
         ..ListenerLimits::default()
     };
-    let (address, _server) = serve(&server_tls, limits).await;
+    let (address, _server) = spawn_echo_server(&server_tls, limits).await;
     let mut stalled_sockets = Vec::new();
     for _ in 0..40 {
         stalled_sockets.push(TcpStream::connect(address).await.unwrap());
@@ -405,9 +408,11 @@ async fn a_handshake_has_a_time_limit() {
     let server_tls =
         ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
             .unwrap();
-    let (address, _server) =
-        serve(&server_tls, ListenerLimits { handshake_timeout_ms: 1, ..ListenerLimits::default() })
-            .await;
+    let (address, _server) = spawn_echo_server(
+        &server_tls,
+        ListenerLimits { handshake_timeout_ms: 1, ..ListenerLimits::default() },
+    )
+    .await;
     let mut stalled_socket = TcpStream::connect(address).await.unwrap();
     let mut byte = [0];
     assert!(matches!(stalled_socket.read(&mut byte).await, Ok(0) | Err(_)));
@@ -418,7 +423,7 @@ async fn a_peer_with_a_certificate_must_use_http2() {
     let authority = new_authority();
     let coordinator = issue_identity(&authority, COORDINATOR);
     let server_tls = ServerTls::new(&coordinator, ClientPolicy::AllowUnauthenticated).unwrap();
-    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    let (address, _server) = spawn_echo_server(&server_tls, ListenerLimits::default()).await;
     let verifier = verify::ClusterServerVerifier { trust: authority.trust().clone() };
     let user = issue_identity(&authority, USER);
     for alpn_protocols in [vec![], vec![b"http/1.1".to_vec()], vec![b"h3".to_vec()]] {
@@ -450,7 +455,7 @@ fn an_address_has_host_and_port() {
         ["", "head", ":7100", "head:port", "http://head:1", "head:1/path", "a b:1"]
     {
         assert!(
-            matches!(endpoint(invalid_address), Err(ConnectError::Address(_))),
+            matches!(endpoint(invalid_address), Err(ConnectError::InvalidAddress(_))),
             "{invalid_address}"
         );
     }

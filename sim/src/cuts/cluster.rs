@@ -89,7 +89,7 @@ impl Cluster {
 
     /// Commits and applies a command. Returns `None` if it is rejected.
     pub(super) fn commit(&mut self, actor: Actor, command: &Command) -> Option<Reply> {
-        let index = LogIndex(self.state.applied.0 + 1);
+        let index = LogIndex(self.state.applied_index.0 + 1);
         let request_id = (actor == ADMIN).then(|| RequestId::from_u128(index.0.into()));
         let envelope = Envelope { actor, leader: LEADER, stamp: Stamp::default(), request_id };
         let reply = self.state.apply(index, &envelope, command).reply.ok();

@@ -28,8 +28,8 @@ const FENCE_SLACK_US: Micros = 250 * MS;
 const LOSS_DELAY_US_MAX: Micros = 4 * SECOND;
 
 enum Message {
-    Renew(Renewal),
-    Ack(RenewalAck),
+    Renewal(Renewal),
+    RenewalAck(RenewalAck),
     /// A heartbeat on the control stream, with the node's lease if that is valid.
     Ping(Option<LeaseId>),
     /// The leader's answer to a ping: the node's arbiter settings ("terms"), its current lease, and
@@ -40,10 +40,10 @@ enum Message {
         has_work: bool,
     },
     /// A node confirms that it has stored its arbiter terms.
-    Receipt(TermsAck),
+    TermsAck(TermsAck),
     /// A node without a lease polls an arbiter.
     ArbiterQuery {
-        question: VouchQuery,
+        query: VouchQuery,
         sent_at_ms: u64,
     },
     /// An arbiter vouches for the node that polled it at `sent_at_ms`.
@@ -278,12 +278,12 @@ impl Trial<'_> {
             let arbiter_ids: Vec<NodeId> =
                 terms.arbiters.iter().map(|arbiter| arbiter.node).collect();
             for arbiter_id in arbiter_ids {
-                let message = Message::ArbiterQuery { question: query, sent_at_ms: now_ms };
+                let message = Message::ArbiterQuery { query, sent_at_ms: now_ms };
                 self.send(from, Party::Machine(arbiter_id.0 as usize), message);
             }
         }
         for member_index in 0..MEMBER_COUNT {
-            self.send(from, Party::Member(member_index), Message::Renew(renewal));
+            self.send(from, Party::Member(member_index), Message::Renewal(renewal));
         }
         if let Some(leader_index) =
             self.cluster.leadership.as_ref().map(|leadership| leadership.member_index)
@@ -301,9 +301,9 @@ impl Trial<'_> {
             .as_mut()
             .filter(|leadership| leadership.member_index == member_index);
         let response = match (message, &mut cluster.members[member_index].grantor, leadership) {
-            (Message::Renew(renewal), Some(grantor), _) => {
+            (Message::Renewal(renewal), Some(grantor), _) => {
                 grantor.on_heartbeat_interval(renewal.node, self.heartbeat_interval_ms);
-                grantor.on_renewal(&renewal, now_ms).ok().map(Message::Ack)
+                grantor.on_renewal(&renewal, now_ms).ok().map(Message::RenewalAck)
             }
             (Message::Ping(held_lease), _, Some(leadership)) => {
                 leadership.held_leases.extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
@@ -314,7 +314,7 @@ impl Trial<'_> {
                 let pong = |terms| Message::Pong { terms, lease: node.lease, has_work };
                 cluster.state.arbiter_terms(node_id, promises).map(pong)
             }
-            (Message::Receipt(terms_ack), _, Some(leadership)) => {
+            (Message::TermsAck(terms_ack), _, Some(leadership)) => {
                 leadership.detector.on_terms_ack(node_id, terms_ack);
                 None
             }
@@ -331,10 +331,10 @@ impl Trial<'_> {
         let Some(holder) = &mut node.lease_holder else { return };
         let mut response = None;
         match (message, from) {
-            (Message::Ack(ack), _) => drop(holder.on_ack(&ack, now_ms)),
+            (Message::RenewalAck(ack), _) => drop(holder.on_ack(&ack, now_ms)),
             (Message::Pong { terms, lease, has_work }, _) => {
                 let merged_terms = terms.merged_with(node.terms.as_ref());
-                response = Some(Message::Receipt(terms.acknowledgment(&merged_terms)));
+                response = Some(Message::TermsAck(terms.acknowledgment(&merged_terms)));
                 holder.on_terms(&merged_terms);
                 holder.switch_lease(lease, LeaseTimes::DEFAULT);
                 node.terms = Some(merged_terms);
@@ -343,10 +343,7 @@ impl Trial<'_> {
                     node.kill_ranks(self.now_us);
                 }
             }
-            (
-                Message::ArbiterQuery { question: query, sent_at_ms },
-                Party::Machine(sender_index),
-            ) => {
+            (Message::ArbiterQuery { query, sent_at_ms }, Party::Machine(sender_index)) => {
                 let requester = NodeId(sender_index as u32);
                 let holds_lease = holder.may_start(now_ms);
                 let vouches =

@@ -12,7 +12,7 @@ use yard_core::command::{Command, NodeCommand};
 #[derive(Debug, Default)]
 pub struct BootsRise {
     /// The boot id in each node's last committed inventory.
-    last_boots: BTreeMap<NodeId, BootId>,
+    last_boot_ids: BTreeMap<NodeId, BootId>,
 }
 
 impl Invariant for BootsRise {
@@ -29,7 +29,7 @@ impl Invariant for BootsRise {
             return Ok(());
         }
         let boot_id = inventory.boot_id;
-        match self.last_boots.insert(*node, boot_id) {
+        match self.last_boot_ids.insert(*node, boot_id) {
             Some(previous) if previous.to_u128() > boot_id.to_u128() => {
                 Err(format!("node {node} returned from boot {previous} to boot {boot_id}"))
             }

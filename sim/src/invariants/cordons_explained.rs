@@ -21,7 +21,7 @@ pub struct CordonsExplained {
     /// When a job last failed on a machine, possibly by its own fault, by (machine index, job).
     last_failure_at_us: BTreeMap<(usize, JobId), Micros>,
     /// The indexes of the machines on which ranks of each job have succeeded.
-    succeeded_on: BTreeMap<JobId, BTreeSet<usize>>,
+    successful_machines_by_job: BTreeMap<JobId, BTreeSet<usize>>,
 }
 
 impl CordonsExplained {
@@ -29,7 +29,11 @@ impl CordonsExplained {
     /// `window_starts_at_us` and succeeded on another.
     fn has_suspicious_failures(&self, machine_index: usize, window_starts_at_us: Micros) -> bool {
         let succeeded_elsewhere = |job| {
-            self.succeeded_on.get(job).into_iter().flatten().any(|other| *other != machine_index)
+            self.successful_machines_by_job
+                .get(job)
+                .into_iter()
+                .flatten()
+                .any(|other| *other != machine_index)
         };
         let failures =
             self.last_failure_at_us.range((machine_index, JobId(0))..(machine_index + 1, JobId(0)));
@@ -51,10 +55,13 @@ impl Invariant for CordonsExplained {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         if let Observation::RanksEnded(execution) = observation
-            && let Some(exit) = execution.ending.filter(|exit| !exit.was_stopped)
+            && let Some(exit) = execution.exit.filter(|exit| !exit.was_stopped)
         {
             if exit.status.is_success() {
-                self.succeeded_on.entry(execution.job).or_default().insert(execution.machine_index);
+                self.successful_machines_by_job
+                    .entry(execution.job)
+                    .or_default()
+                    .insert(execution.machine_index);
             } else {
                 self.last_failure_at_us
                     .insert((execution.machine_index, execution.job), truth.now_us);
@@ -64,7 +71,7 @@ impl Invariant for CordonsExplained {
         for event in &step.applied.events {
             let Event::AttemptEnded { job, cause, allocation, .. } = event else { continue };
             if matches!(cause, ExitCause::PrepareFailed(_)) {
-                let machines = truth.machines_of(*allocation);
+                let machines = truth.machine_indexes_of(*allocation);
                 self.last_failure_at_us
                     .extend(machines.map(|machine_index| ((machine_index, *job), truth.now_us)));
             }

@@ -20,7 +20,7 @@ impl World {
     /// or if no coordinator is up.
     #[must_use]
     pub fn describe_unfinished_early_job(&self) -> Option<String> {
-        let member_index = self.most_advanced_member()?;
+        let member_index = self.most_advanced_member_index()?;
         if self.members[member_index].last_applied.index < self.highest_applied_index {
             return Some("no member knows yet what was committed".into());
         }
@@ -39,7 +39,7 @@ impl World {
         if command_count < required_count {
             return Some(format!("only {command_count} commands of {required_count} are applied"));
         }
-        let member_index = self.most_advanced_member()?;
+        let member_index = self.most_advanced_member_index()?;
         let state = &self.members[member_index].state;
         let unfinished_job = state.jobs.iter().find(|(_, job)| !job.state.is_terminal());
         if let Some((id, job)) = unfinished_job {

@@ -33,7 +33,7 @@ impl Invariant for ExitStatusTrue {
                     .executions_of(*job, task)
                     .filter(|execution| execution.attempt == *attempt);
                 let matches_cause = |execution: &&Execution| {
-                    execution.ending.is_some_and(|exit| exit.status == *cause)
+                    execution.exit.is_some_and(|exit| exit.status == *cause)
                 };
                 let is_truthful = match cause {
                     ExitCause::Exited(0) => {

@@ -19,7 +19,7 @@ use yard_core::state::{Job, Node, State};
 #[derive(Debug, PartialEq, Eq)]
 struct NodeStatus {
     id: NodeId,
-    takes_work: bool,
+    accepts_work: bool,
     is_in_service: bool,
     amounts: Amounts,
     healthy_gpu_count: usize,
@@ -32,7 +32,7 @@ impl NodeStatus {
     fn from_node(id: NodeId, node: &Node, now_ms: u64) -> NodeStatus {
         NodeStatus {
             id,
-            takes_work: node.accepts_work(now_ms),
+            accepts_work: node.accepts_work(now_ms),
             is_in_service: is_in_service(node),
             amounts: node.inventory.amounts,
             healthy_gpu_count: node.grantable_devices().count(),
@@ -69,13 +69,13 @@ impl Invariant for FirstNotOvertaken {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::Planned { state, planned: round_result, now_ms, .. } = observation else {
+        let Observation::Planned { state, round_result, now_ms, .. } = observation else {
             return Ok(());
         };
-        if state.applied.0 < self.latest_log_index {
+        if state.applied_index.0 < self.latest_log_index {
             return Ok(());
         }
-        self.latest_log_index = state.applied.0;
+        self.latest_log_index = state.applied_index.0;
         let precedence = |(id, job): &(JobId, &Job)| {
             (
                 Reverse(state.queues[job.queue].settings.priority),
@@ -159,7 +159,7 @@ fn nodes_needed(state: &State, job: &Job) -> u32 {
 /// Whether a node could run an assignment of a job's only group, if the node were empty and in
 /// service.
 fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
-    let shape = state.shapes.get(job.request_shape);
+    let shape = state.request_shapes.get(job.request_shape);
     let demand = Demand::for_group(shape, &shape.groups[0], &state.pools[node.pool]);
     fit::check_selector(shape, &state.queues[job.queue].settings.pools, node).is_ok()
         && fit::check_fits_when_empty(&demand, None, node).is_ok()
@@ -176,9 +176,9 @@ fn is_in_service(node: &Node) -> bool {
 /// Whether a job is exempt from the check: a throttle or a limit may block it, or it has several
 /// groups, which may share nodes.
 fn is_exempt(state: &State, job: &Job) -> bool {
-    let has_limit = |scope| state.holdings.quota(scope).is_some();
+    let has_limit = |scope| state.quota_table.quota(scope).is_some();
     let is_throttled = job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some());
-    let shape = state.shapes.get(job.request_shape);
+    let shape = state.request_shapes.get(job.request_shape);
     is_throttled
         || shape.groups.len() > 1
         || State::quota_subjects(job).keys().iter().any(|(_, scope, _)| has_limit(*scope))
@@ -192,7 +192,7 @@ fn count_nodes_by_pool_and_model(
     job: &Job,
     first_new_allocation: AllocationId,
 ) -> Vec<(usize, usize)> {
-    let shape = state.shapes.get(job.request_shape);
+    let shape = state.request_shapes.get(job.request_shape);
     let group = &shape.groups[0];
     let nodes = || state.nodes.iter().map(|(_, node)| node);
     let devices = nodes().flat_map(|node| node.grantable_devices().map(|(_, device)| device));

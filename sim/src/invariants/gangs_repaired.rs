@@ -57,9 +57,9 @@ impl Invariant for GangsRepaired {
                 self.record_exit_reports(step.command);
                 step.applied.events.iter().try_for_each(|event| self.observe_event(step, event))
             }
-            Observation::Planned { state, planned, now_ms, .. } => {
+            Observation::Planned { state, round_result: planned, now_ms, .. } => {
                 for (task, repair) in &self.pending_repairs {
-                    let is_reservation_active = repair.log_index <= state.applied.0
+                    let is_reservation_active = repair.log_index <= state.applied_index.0
                         && *now_ms < repair.ended_at_ms + REPAIR_HOLD_MS;
                     if is_reservation_active {
                         check_survivors_are_reserved(
@@ -168,7 +168,7 @@ fn check_survivors_are_reserved(
     let is_blocked = !queue.starts_tasks
         || job.tasks.get(task.index).is_none_or(|status| status.phase != TaskPhase::Queued)
         || job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some())
-        || quota_keys.iter().any(|(_, scope, _)| state.holdings.quota(*scope).is_some());
+        || quota_keys.iter().any(|(_, scope, _)| state.quota_table.quota(*scope).is_some());
     let is_own_placement = |placement: &Placement| {
         placement.job == task.job && placement.tasks == [TaskRange::one(task.index)]
     };

@@ -25,7 +25,7 @@ pub struct LeaveIsNoSilence {
     leader: Option<(LeaderId, Micros)>,
     /// When each node's agent returned from a window that its leader must have seen, and that
     /// leader.
-    returns: BTreeMap<NodeId, (Micros, LeaderId)>,
+    returns_from_maintenance: BTreeMap<NodeId, (Micros, LeaderId)>,
 }
 
 impl Invariant for LeaveIsNoSilence {
@@ -60,7 +60,8 @@ impl Invariant for LeaveIsNoSilence {
                     truth.now_us >= started_at_us.max(leader_since_us) + VISIBLE_WINDOW_US_MIN
                 });
                 if was_visible {
-                    self.returns.insert(*node, (truth.now_us, step.envelope.leader));
+                    self.returns_from_maintenance
+                        .insert(*node, (truth.now_us, step.envelope.leader));
                 }
             }
             NodeCommand::Maintenance { node, duration_ms }
@@ -74,7 +75,8 @@ impl Invariant for LeaveIsNoSilence {
                 *ends_at_ms = (*ends_at_ms).max(now_ms + duration_ms);
             }
             NodeCommand::Lost(loss) => {
-                let Some((returned_at_us, leader)) = self.returns.get(&loss.node) else {
+                let Some((returned_at_us, leader)) = self.returns_from_maintenance.get(&loss.node)
+                else {
                     return Ok(());
                 };
                 let elapsed_us = truth.now_us - returned_at_us;

@@ -54,7 +54,7 @@ fn is_started_or_startable(allocation: &Allocation) -> bool {
 
 /// Checks, after a limit was set, that the allocations that may still start fit within it.
 fn check_limit(state: &State, scope: QuotaScope) -> Result<(), String> {
-    let Some(limit) = state.holdings.quota(scope) else { return Ok(()) };
+    let Some(limit) = state.quota_table.quota(scope) else { return Ok(()) };
     for key in usage_keys_in_scope(state, scope) {
         let total = sum_usage(state, key, is_started_or_startable);
         let startable = sum_usage(state, key, may_start);
@@ -116,7 +116,7 @@ impl Invariant for LimitsKept {
                 ));
             }
             for (key, scope, _) in State::quota_subjects(job).keys() {
-                let Some(limit) = state.holdings.quota(scope) else { continue };
+                let Some(limit) = state.quota_table.quota(scope) else { continue };
                 let usage = sum_usage(state, key, |_| true);
                 let exceeds_tasks = limit.tasks.is_some_and(|max| usage.tasks > max);
                 let exceeds_gpus = limit.gpu_parts.is_some_and(|max| {

@@ -96,7 +96,8 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded { job, tasks, attempt, cause, allocation }
                     if cause.fault() == Fault::Infra =>
                 {
-                    if *cause == LEASE_EXPIRED && truth.created_after_deadline.contains(allocation)
+                    if *cause == LEASE_EXPIRED
+                        && truth.created_after_kill_deadline.contains(allocation)
                     {
                         return Err(format!(
                             "{job}[{}]#{attempt} was made only to be killed: the lease of its \
@@ -106,7 +107,7 @@ impl Invariant for LossesExplained {
                     }
                     for task in tasks.indices() {
                         if !self.attribute_loss((*job, task), *allocation, *cause, truth) {
-                            let machines: Vec<_> = truth.machines_of(*allocation).collect();
+                            let machines: Vec<_> = truth.machine_indexes_of(*allocation).collect();
                             return Err(format!(
                                 "{job}[{task}]#{attempt} ended as {cause}, and no fault of \
                                 machines {machines:?} explains it"
@@ -150,14 +151,15 @@ impl LossesExplained {
                 .filter(explains_loss);
             faults.map(move |fault| (machine_index, fault))
         };
-        let candidates =
-            truth.machines_of(allocation).flat_map(faults_of).filter(|(machine_index, fault)| {
+        let candidates = truth.machine_indexes_of(allocation).flat_map(faults_of).filter(
+            |(machine_index, fault)| {
                 let loss_count = attributed_faults
                     .iter()
                     .filter(|entry| **entry == (*machine_index, fault.started_at_us))
                     .count();
                 loss_count < lost_attempts_max(fault, truth.now_us)
-            });
+            },
+        );
         // Use the fault that ends first, since the others may still explain later losses.
         let earliest_ending_fault = candidates.min_by_key(|(_, fault)| fault.ended_at_us);
         let Some((machine_index, fault)) = earliest_ending_fault else { return false };

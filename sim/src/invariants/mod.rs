@@ -117,10 +117,10 @@ pub enum Observation<'a> {
     /// The scheduler made a plan for this state.
     Planned {
         state: &'a State,
-        planned: &'a RoundResult,
+        round_result: &'a RoundResult,
         /// The cluster time of the round.
         now_ms: u64,
-        policy: &'a SchedulerInputs,
+        scheduler_inputs: &'a SchedulerInputs,
     },
     /// An agent began to obey the desired set with this fence.
     DesiredSetObeyed { machine_index: usize, fence: Fence },

@@ -59,12 +59,7 @@ impl Invariant for PendingReasonMatches {
                     );
                 }
             }
-            Observation::Planned {
-                state,
-                planned: round_result,
-                now_ms,
-                policy: scheduler_inputs,
-            } => {
+            Observation::Planned { state, round_result, now_ms, scheduler_inputs } => {
                 self.plan_count += 1;
                 if self.plan_count % PLANS_PER_CHECK == 1 {
                     return self.check_sampled_tasks(
@@ -345,7 +340,7 @@ fn required_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
     let first_unplaced_range = queued_ranges
         .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
     let is_retry = first_unplaced_range.is_some_and(|(_, status)| status.attempt.0 > 0);
-    let mut shape = TaskShape::clone(state.shapes.get(job.request_shape));
+    let mut shape = TaskShape::clone(state.request_shapes.get(job.request_shape));
     if is_repair(task.index) || (is_retry && state.feature_level >= feature::SHARING) {
         let sizing = job.compiled.sizing();
         shape.groups[usize::from(sizing.group_index)].nodes_min -= sizing.spares;

@@ -21,8 +21,7 @@ impl Invariant for QueueOrder {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::Planned { state, planned: round_result, now_ms, policy: scheduler_inputs } =
-            observation
+        let Observation::Planned { state, round_result, now_ms, scheduler_inputs } = observation
         else {
             return Ok(());
         };

@@ -45,7 +45,8 @@ impl Invariant for ReplicasAgree {
             Observation::RunFinished { state, members, .. } => {
                 let bytes = state.to_bytes();
                 for (member_index, member) in members.iter().enumerate() {
-                    let is_at_same_index = member.is_up && member.state.applied == state.applied;
+                    let is_at_same_index =
+                        member.is_up && member.state.applied_index == state.applied_index;
                     if is_at_same_index && member.state.to_bytes() != bytes {
                         return Err(format!(
                             "the bytes of member {member_index} differ at the end"

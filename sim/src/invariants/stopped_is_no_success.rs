@@ -24,7 +24,7 @@ impl Invariant for StoppedIsNoSuccess {
         for event in &step.applied.events {
             if let Event::AttemptEnded { job, attempt, cause, allocation, .. } = event
                 && cause.is_success()
-                && truth.exited_early.contains(allocation)
+                && truth.exited_after_peer_stopped.contains(allocation)
             {
                 return Err(format!("attempt {attempt} of job {job} was stopped, yet succeeded"));
             }

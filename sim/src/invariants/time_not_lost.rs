@@ -22,7 +22,7 @@ pub struct TimeNotLost {
     /// The true time of the previous stamp.
     last_stamp_at_ms: u64,
     /// The time that was lost while no majority was up.
-    excused_ms: u64,
+    lost_without_majority_ms: u64,
 }
 
 impl Invariant for TimeNotLost {
@@ -48,11 +48,11 @@ impl Invariant for TimeNotLost {
             return Err(format!("{lost_ms} ms were lost since {} ms", self.last_stamp_at_ms));
         }
         if !*majority_stayed_up {
-            self.excused_ms += lag_ms.saturating_sub(self.lag_ms);
+            self.lost_without_majority_ms += lag_ms.saturating_sub(self.lag_ms);
         }
         let total_drift_ms = true_now_ms / 500;
-        if lag_ms > self.excused_ms + total_drift_ms + LAG_MS_MAX {
-            let lost_without_majority_ms = self.excused_ms;
+        if lag_ms > self.lost_without_majority_ms + total_drift_ms + LAG_MS_MAX {
+            let lost_without_majority_ms = self.lost_without_majority_ms;
             return Err(format!(
                 "{lag_ms} ms behind, of which {lost_without_majority_ms} ms are explained"
             ));

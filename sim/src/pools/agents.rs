@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    pub(super) fn run_agents(&mut self) {
+    pub(super) fn step_agents(&mut self) {
         let is_due = self.agents_wake_at_ms.take_if(|at_ms| *at_ms == self.now_ms).is_some();
         if !is_due || !self.leader.is_up {
             return;
@@ -94,7 +94,7 @@ impl World {
                 None if is_reachable => self.try_join(vm_index),
                 Some(node) if self.state.nodes.get(node).is_some() => {
                     if is_reachable {
-                        self.run_agent(vm_index, node)
+                        self.step_agent(vm_index, node)
                     } else {
                         self.detect_failure(vm_index, node)
                     }
@@ -183,7 +183,7 @@ impl World {
 
     /// Sends a reachable agent's next command: that it is reachable again, a changed inventory, a
     /// notice, or reports about its assignments.
-    fn run_agent(&mut self, vm_index: usize, node_id: NodeId) {
+    fn step_agent(&mut self, vm_index: usize, node_id: NodeId) {
         let node = &self.state.nodes[node_id];
         let machine = self.state.machine_of(node);
         if node.state != NodeState::Up {
@@ -277,7 +277,7 @@ impl World {
             let unsaved = || UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
             guest.finished_evacuation = Some(Evacuation {
                 number: evacuation_number,
-                unsaved: guest.has_only_copy.then(unsaved),
+                unsaved_data: guest.has_only_copy.then(unsaved),
             });
             guest.pending_evacuation = None;
             if guest.has_only_copy {
@@ -373,7 +373,7 @@ impl World {
             completed_health_check: guest
                 .node
                 .and_then(|id| self.state.nodes.get(id))
-                .map_or(0, |node| node.health_check_requested),
+                .map_or(0, |node| node.requested_health_check),
             setup: setup_id.map(|id| SetupReport { id, stage, since_wall_ms: 0 }),
             path_results: None,
             capabilities: Some(Box::default()),

@@ -139,7 +139,7 @@ impl World {
                 let gpu_model = if gpus > 0 { GPU_MODEL } else { "" }.into();
                 let resources = MachineResources {
                     amounts: VM_AMOUNTS,
-                    gpus,
+                    gpu_count: gpus,
                     gpu_model,
                     ..MachineResources::default()
                 };
@@ -190,14 +190,14 @@ impl World {
         if machine.is_some_and(|(_, machine)| machine.phase < MachinePhase::Draining) {
             self.record_vm_fault(vm_index);
         }
-        self.set_vm_state(vm_index, VmState::Terminated { reclaimed: false, error: None });
+        self.set_vm_state(vm_index, VmState::Terminated { was_reclaimed: false, error: None });
     }
 
     pub(super) fn fail_creation(&mut self, vm_index: usize) {
         self.count_coverage("late_create_failure");
         let error = simulated_error(ProviderFailureKind::Capacity);
         let state = match self.scenario.cloud_kind {
-            CloudKind::Ec2 => VmState::Terminated { reclaimed: false, error: Some(error) },
+            CloudKind::Ec2 => VmState::Terminated { was_reclaimed: false, error: Some(error) },
             CloudKind::Azure | CloudKind::Google => VmState::Failed(error),
         };
         self.set_vm_state(vm_index, state);
@@ -206,9 +206,9 @@ impl World {
     /// Reclaims a spot VM. A real cloud deletes or only stops it, depending on the VM's settings.
     pub(super) fn reclaim(&mut self, vm_index: usize) {
         let state = if self.rng.chance_permille(500) {
-            VmState::Terminated { reclaimed: true, error: None }
+            VmState::Terminated { was_reclaimed: true, error: None }
         } else {
-            VmState::Stopped { reclaimed: true }
+            VmState::Stopped { was_reclaimed: true }
         };
         self.set_vm_state(vm_index, state);
     }
@@ -315,7 +315,7 @@ impl World {
         }
         let vm_index = self.cloud.vms.len();
         self.cloud.vms.push(Vm {
-            is_spot: request.capacity == Capacity::Spot,
+            is_spot: request.capacity_type == Capacity::Spot,
             shape: request.offering.shape.clone(),
             visible_at_ms: now_ms + self.rng.between(0, cloud_kind.visibility_delay_max_ms()),
             ..Vm::new(cluster, request.vm.clone(), guest)

@@ -142,7 +142,7 @@ impl World {
         }
         self.record_vm_fault(vm_index);
         if self.draw_fault("stopped_from_outside", 150) {
-            self.set_vm_state(vm_index, VmState::Stopped { reclaimed: false });
+            self.set_vm_state(vm_index, VmState::Stopped { was_reclaimed: false });
         } else if self.draw_fault("deleted_from_outside", 150) {
             self.start_deletion(vm_index);
         } else {

@@ -129,7 +129,7 @@ impl World {
         }
         for pool in self.pool_ids.clone() {
             let remaining_machines = self.state.machines_of(pool).filter(|(_, machine)| {
-                machine.phase <= MachinePhase::Joined && machine.unsaved.is_none()
+                machine.phase <= MachinePhase::Joined && machine.unsaved_data.is_none()
             });
             self.check_pool_max(pool, remaining_machines.count());
         }
@@ -248,7 +248,7 @@ impl World {
             if job.state != JobState::Succeeded && !is_cancelled {
                 self.record_violation("every_job_finishes", format!("job {id} is {:?}", job.state));
             }
-            let retry_counts = job.tasks.iter().map(|(_, status)| status.tries);
+            let retry_counts = job.tasks.iter().map(|(_, status)| status.retry_counts);
             let retries_used: u16 = retry_counts.map(|counts| counts.infra + counts.user).sum();
             if retries_used > 0 && !self.history.faulted_jobs.contains(&id) {
                 self.record_violation(

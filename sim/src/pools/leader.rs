@@ -58,7 +58,7 @@ impl World {
         let decisions = decide(&self.state, now_ms);
         self.check_decisions(&decisions);
         let Decisions { commands, requests, wake_at_ms: next_decision_at_ms } = decisions;
-        let mut last_machine_id = self.state.machine_last;
+        let mut last_machine_id = self.state.last_machine_id;
         let orders =
             requests.into_iter().map(|request| self.build_order(request, &mut last_machine_id));
         let mut commands: Vec<_> =
@@ -81,7 +81,7 @@ impl World {
         }
         let is_slow = self.draw_fault("slow_commit", self.scenario.call_fault_permille);
         let delay_ms = self.rng.log_uniform(2, if is_slow { 10 * SECOND_MS } else { 50 });
-        self.leader.proposal = Some((commands, self.state.applied));
+        self.leader.proposal = Some((commands, self.state.applied_index));
         self.schedule_after(delay_ms, Event::CommitProposal(self.leader.term));
         if self.draw_fault("leader_dies_proposing", self.scenario.call_fault_permille / 6) {
             self.crash_leader();
@@ -93,7 +93,7 @@ impl World {
     pub(super) fn commit_proposal(&mut self, term: u64) {
         let proposal = self.leader.proposal.take_if(|_| term == self.leader.term);
         let Some((commands, computed_at_index)) = proposal else { return };
-        let is_current = computed_at_index == self.state.applied
+        let is_current = computed_at_index == self.state.applied_index
             && self.state.timers.next_due_at_ms().is_none_or(|at_ms| at_ms > self.cluster_ms());
         for command in &commands {
             if is_current {
@@ -152,11 +152,11 @@ impl World {
         request: OrderRequest,
         last_machine_id: &mut u64,
     ) -> ProvisionCommand {
-        let OrderRequest { pool, offering, count, gang: gang_job, workspace } = request;
+        let OrderRequest { pool, offering, count, gang_job, workspace } = request;
         let new_machine = |_| {
             let name = generate_machine_name(&self.state.pools[pool].name, self.rng.next_u64());
             let (token, secret_sha256) = join_token_of(&name);
-            NewMachine { name, token, secret_sha256 }
+            NewMachine { name, token_id: token, secret_sha256 }
         };
         let machines = (0..count).map(new_machine).collect();
         // The address differs for each leader, to check that a repeated create call still has the

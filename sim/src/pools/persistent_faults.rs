@@ -111,7 +111,7 @@ impl World {
     /// Stops a VM without a reason or a notice from the cloud.
     pub(super) fn stop_vm(&mut self, vm_index: usize) {
         self.record_vm_fault(vm_index);
-        self.set_vm_state(vm_index, VmState::Stopped { reclaimed: false });
+        self.set_vm_state(vm_index, VmState::Stopped { was_reclaimed: false });
     }
 
     /// Submits a job that the persistent fault affects. Called after the last temporary fault.

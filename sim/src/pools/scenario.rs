@@ -77,7 +77,7 @@ fn random_pool_settings(rng: &mut Rng) -> ProvisioningSettings {
         idle_timeout_ms: rng.pick(&[0, 20 * SECOND_MS, 5 * MINUTE_MS]),
         boot_timeout_ms: rng.pick(&[5 * MINUTE_MS, 10 * MINUTE_MS]),
         vm_image: None,
-        create_accounts: false,
+        should_create_accounts: false,
         fallback_capacity_type: None,
         unsaved_data_timeout_ms: None,
     };

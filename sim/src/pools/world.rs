@@ -127,7 +127,7 @@ impl World {
                 Event::StepLeader => self.step_leader(),
                 Event::CommitProposal(term) => self.commit_proposal(term),
                 Event::LeaderElected => self.elect_leader(),
-                Event::StepAgents => self.run_agents(),
+                Event::StepAgents => self.step_agents(),
                 Event::Provider(instance_index, event) => {
                     self.on_provider_event(instance_index, event)
                 }
@@ -220,7 +220,8 @@ impl World {
             .then(|| RequestId::from_u128(u128::from(self.rng.next_u64()) + 1));
         let envelope = Envelope { actor, leader, stamp, request_id };
         let previous_state = matches!(command, Command::Provision(_)).then(|| self.state.clone());
-        let reply = self.state.apply(LogIndex(self.state.applied.0 + 1), &envelope, command).reply;
+        let reply =
+            self.state.apply(LogIndex(self.state.applied_index.0 + 1), &envelope, command).reply;
         *self.counts.entry("commands").or_default() += 1;
         self.write_trace(format_args!("{actor:?} {command:?} -> {reply:?}"));
         if let (Command::Provision(command), Some(previous_state), Ok(_)) =

@@ -33,7 +33,7 @@ enum Event {
 /// The replicated state, with minimal models of the provider, the agents and the leader.
 pub(super) struct ReplayCluster {
     /// The state and the clock, in a cluster whose commands commit immediately.
-    pub(super) instant: InstantCluster,
+    pub(super) instant_cluster: InstantCluster,
     /// For each started attempt, the time from its job's submission to its start.
     pub(super) waits_ms: Vec<u64>,
     pub(super) machines_peak: u32,
@@ -58,7 +58,7 @@ impl ReplayCluster {
     ) -> ReplayCluster {
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let mut cluster = ReplayCluster {
-            instant: InstantCluster::new(),
+            instant_cluster: InstantCluster::new(),
             waits_ms: Vec::new(),
             machines_peak: 0,
             unused_machine_count: 0,
@@ -87,11 +87,11 @@ impl ReplayCluster {
             idle_timeout_ms,
             boot_timeout_ms: (2 * boot_duration_ms).max(60_000),
             vm_image: None,
-            create_accounts: false,
+            should_create_accounts: false,
             unsaved_data_timeout_ms: None,
             fallback_capacity_type: None,
         };
-        cluster.pool = cluster.instant.state.pools.next_id();
+        cluster.pool = cluster.instant_cluster.state.pools.next_id();
         let new_pool_settings = Some(Box::default());
         let settings = Box::new(settings);
         let configure = ProvisionCommand::Configure {
@@ -101,7 +101,7 @@ impl ReplayCluster {
             initial_count: 0,
             should_remeasure: None,
         };
-        cluster.instant.apply(ADMIN, &Command::Provision(configure));
+        cluster.instant_cluster.apply(ADMIN, &Command::Provision(configure));
         cluster
     }
 
@@ -121,21 +121,24 @@ impl ReplayCluster {
             failures_max: None,
             user_indices: Vec::new(),
         });
-        let job_id = self.instant.submit((WorkspaceId(0), PrincipalId(0)), QueueId(0), compiled);
+        let job_id =
+            self.instant_cluster.submit((WorkspaceId(0), PrincipalId(0)), QueueId(0), compiled);
         self.job_durations_ms.insert(job_id, job.duration_ms);
     }
 
     /// Handles all events and autoscaler deadlines up to and including `end_at_ms`.
     pub(super) fn run_until(&mut self, end_at_ms: u64) {
         loop {
-            let wake_at_ms = self.settle();
+            let wake_at_ms = self.run_until_settled();
             let next_event_at_ms = self.events.first().map(|(at_ms, _)| *at_ms);
             let next_at_ms = wake_at_ms.into_iter().chain(next_event_at_ms).min();
             let Some(next_at_ms) = next_at_ms.filter(|at_ms| *at_ms <= end_at_ms) else { return };
-            self.instant.now_ms = next_at_ms;
+            self.instant_cluster.now_ms = next_at_ms;
             while self.events.first().is_some_and(|(at_ms, _)| *at_ms <= next_at_ms) {
                 match self.events.pop_first() {
-                    Some((_, Event::Exit(allocation))) => self.instant.report_exit(allocation),
+                    Some((_, Event::Exit(allocation))) => {
+                        self.instant_cluster.report_exit(allocation)
+                    }
                     Some((_, Event::Boot(machine))) => self.join_machine(machine),
                     None => {}
                 }
@@ -144,71 +147,74 @@ impl ReplayCluster {
     }
 
     /// The machine time of the pool so far, in milliseconds.
-    pub(super) fn machine_ms(&self) -> u64 {
-        self.instant.state.machine_time(self.pool, self.instant.now_ms).total_ms
+    pub(super) fn machine_time_ms(&self) -> u64 {
+        self.instant_cluster.state.machine_time(self.pool, self.instant_cluster.now_ms).total_ms
     }
 
     fn connect_provider(&mut self) {
         let add_service =
             ProvisionCommand::AddService { name: "cloud".into(), kind: ServiceKind::Provider };
         if let Reply::Created(Object::Service(id)) =
-            self.instant.apply(ADMIN, &Command::Provision(add_service))
+            self.instant_cluster.apply(ADMIN, &Command::Provision(add_service))
         {
             self.provider = id;
         }
         let [host, version, driver, account] = ["host", "1", "replay", "account"].map(Box::from);
         let instance = Some(ServiceInstance { host, version, driver, account });
         let set_instance = ProvisionCommand::SetInstance(self.provider, instance);
-        self.instant.apply(Actor::Leader, &Command::Provision(set_instance));
+        self.instant_cluster.apply(Actor::Leader, &Command::Provision(set_instance));
     }
 
     /// Runs the scheduler and the autoscaler until neither has more to do. Returns when the
     /// autoscaler must run again.
-    fn settle(&mut self) -> Option<u64> {
+    fn run_until_settled(&mut self) -> Option<u64> {
         let scheduler_inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
         loop {
-            while self.instant.state.has_scheduling_work(self.instant.now_ms) {
+            while self.instant_cluster.state.has_scheduling_work(self.instant_cluster.now_ms) {
                 let round_result = plan(
                     &mut self.scheduler_cache,
-                    &self.instant.state,
-                    self.instant.now_ms,
+                    &self.instant_cluster.state,
+                    self.instant_cluster.now_ms,
                     &scheduler_inputs,
                     WorkBudget::UNLIMITED,
                 );
                 if round_result.plan.is_empty() {
                     break;
                 }
-                self.instant
+                self.instant_cluster
                     .commit_plan(round_result.plan)
                     .into_iter()
                     .for_each(|id| self.on_attempt_started(id));
             }
-            let decisions = decide(&self.instant.state, self.instant.now_ms);
+            let decisions = decide(&self.instant_cluster.state, self.instant_cluster.now_ms);
             if decisions.commands.is_empty() && decisions.requests.is_empty() {
                 return decisions.wake_at_ms;
             }
             decisions.commands.into_iter().for_each(|command| self.execute_command(command));
             decisions.requests.into_iter().for_each(|request| self.order_machines(request));
             self.machines_peak =
-                self.machines_peak.max(self.instant.state.machine_index.live.len() as u32);
+                self.machines_peak.max(self.instant_cluster.state.machine_index.live.len() as u32);
         }
     }
 
     /// Applies a command of the autoscaler. Evacuations and deletions finish immediately.
     fn execute_command(&mut self, command: ProvisionCommand) {
-        self.instant.apply(Actor::Leader, &Command::Provision(command.clone()));
+        self.instant_cluster.apply(Actor::Leader, &Command::Provision(command.clone()));
         if let ProvisionCommand::Drain { machine, .. } = command {
-            let machine = &self.instant.state.machines[machine];
+            let machine = &self.instant_cluster.state.machines[machine];
             let node = machine.node.expect("only machines that have joined are drained");
-            let evacuation = Some(Evacuation { number: machine.evacuation_number, unsaved: None });
-            let inventory =
-                Inventory { evacuation, ..(*self.instant.state.nodes[node].inventory).clone() };
-            self.instant.apply(
+            let evacuation =
+                Some(Evacuation { number: machine.evacuation_number, unsaved_data: None });
+            let inventory = Inventory {
+                evacuation,
+                ..(*self.instant_cluster.state.nodes[node].inventory).clone()
+            };
+            self.instant_cluster.apply(
                 Actor::Node(node),
                 &Command::Node(NodeCommand::UpdateInventory { node, inventory }),
             );
         } else if let ProvisionCommand::Delete { machine, .. } = command {
-            let machine = &self.instant.state.machines[machine];
+            let machine = &self.instant_cluster.state.machines[machine];
             self.unused_machine_count += u64::from(machine.past_busy_ms == 0);
             self.report_observation(Observation::Deleted(machine.name.clone()));
         }
@@ -216,13 +222,13 @@ impl ReplayCluster {
 
     fn order_machines(
         &mut self,
-        OrderRequest { pool, offering, count, gang: gang_job, workspace }: OrderRequest,
+        OrderRequest { pool, offering, count, gang_job, workspace }: OrderRequest,
     ) {
-        let last_machine_id = MachineId(self.instant.state.machine_last);
+        let last_machine_id = MachineId(self.instant_cluster.state.last_machine_id);
         let ids = last_machine_id.0 + 1..=last_machine_id.0 + u64::from(count);
         let new_machine = |id: u64| NewMachine {
             name: generate_machine_name(POOL_NAME, id),
-            token: TokenId::from_u128(id.into()),
+            token_id: TokenId::from_u128(id.into()),
             secret_sha256: SECRET_SHA256,
         };
         let bootstrap = Bootstrap::default();
@@ -236,25 +242,28 @@ impl ReplayCluster {
             last_machine_id,
             workspace,
         });
-        self.instant.apply(Actor::Leader, &Command::Provision(ProvisionCommand::Order(order)));
+        self.instant_cluster
+            .apply(Actor::Leader, &Command::Provision(ProvisionCommand::Order(order)));
         for id in ids {
             self.report_observation(Observation::Created(generate_machine_name(POOL_NAME, id)));
-            self.events
-                .insert((self.instant.now_ms + self.boot_duration_ms, Event::Boot(MachineId(id))));
+            self.events.insert((
+                self.instant_cluster.now_ms + self.boot_duration_ms,
+                Event::Boot(MachineId(id)),
+            ));
         }
     }
 
     fn report_observation(&mut self, observation: Observation) {
         let observe = Command::Provision(ProvisionCommand::Observe(vec![observation]));
-        self.instant.apply(Actor::User(self.provider), &observe);
+        self.instant_cluster.apply(Actor::User(self.provider), &observe);
     }
 
     fn join_machine(&mut self, id: MachineId) {
-        let machine = &self.instant.state.machines[id];
+        let machine = &self.instant_cluster.state.machines[id];
         let inventory = build_inventory(&machine_resources(), &machine.name, id.0.into());
-        let token = machine.token;
+        let token = machine.token_id;
         let name = machine.name.to_string();
-        let node = self.instant.state.nodes.next_id();
+        let node = self.instant_cluster.state.nodes.next_id();
         let join_inventory = Inventory { capabilities: None, ..inventory.clone() };
         let join = NodeCommand::Join {
             token,
@@ -262,18 +271,21 @@ impl ReplayCluster {
             name,
             inventory: join_inventory,
         };
-        self.instant.apply(Actor::Bearer, &Command::Node(join));
-        self.instant.apply(
+        self.instant_cluster.apply(Actor::Bearer, &Command::Node(join));
+        self.instant_cluster.apply(
             Actor::Node(node),
             &Command::Node(NodeCommand::UpdateInventory { node, inventory }),
         );
     }
 
     fn on_attempt_started(&mut self, id: AllocationId) {
-        let job = self.instant.state.allocations[id].job;
-        self.waits_ms
-            .push(self.instant.now_ms - self.instant.state.jobs[job].submitted_at.cluster_ms);
-        self.events.insert((self.instant.now_ms + self.job_durations_ms[&job], Event::Exit(id)));
+        let job = self.instant_cluster.state.allocations[id].job;
+        self.waits_ms.push(
+            self.instant_cluster.now_ms
+                - self.instant_cluster.state.jobs[job].submitted_at.cluster_ms,
+        );
+        self.events
+            .insert((self.instant_cluster.now_ms + self.job_durations_ms[&job], Event::Exit(id)));
     }
 }
 
@@ -281,7 +293,7 @@ impl ReplayCluster {
 fn machine_resources() -> MachineResources {
     MachineResources {
         amounts: Amounts { cpu_milli: 96_000, memory_bytes: 1 << 40, disk_bytes: 1 << 40 },
-        gpus: GPUS_PER_MACHINE,
+        gpu_count: GPUS_PER_MACHINE,
         gpu_model: "v100".into(),
         gpu_memory: Bytes(32 << 30),
         ..MachineResources::default()

@@ -78,23 +78,23 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
         machines_max,
     );
     cluster.run_until(u64::MAX);
-    let trace_starts_at_ms = cluster.instant.now_ms;
-    let initial_machine_time_ms = cluster.machine_ms();
+    let trace_starts_at_ms = cluster.instant_cluster.now_ms;
+    let initial_machine_time_ms = cluster.machine_time_ms();
     for job in jobs {
         cluster.run_until(trace_starts_at_ms + job.submit_at_ms);
-        cluster.instant.now_ms = trace_starts_at_ms + job.submit_at_ms;
+        cluster.instant_cluster.now_ms = trace_starts_at_ms + job.submit_at_ms;
         let task_count = 1;
         cluster.submit(job, task_count, None);
     }
-    let machine_time_until_last_submission_ms = cluster.machine_ms() - initial_machine_time_ms;
+    let machine_time_until_last_submission_ms = cluster.machine_time_ms() - initial_machine_time_ms;
     cluster.run_until(u64::MAX);
     assert_eq!(cluster.waits_ms.len(), jobs.len(), "every job of a trace starts");
     cluster.waits_ms.sort_unstable();
     Outcome {
-        machine_time_ms: cluster.machine_ms() - initial_machine_time_ms,
+        machine_time_ms: cluster.machine_time_ms() - initial_machine_time_ms,
         machine_time_until_last_submission_ms,
         machines_peak: cluster.machines_peak,
-        ordered_machine_count: cluster.instant.state.machine_last,
+        ordered_machine_count: cluster.instant_cluster.state.last_machine_id,
         unused_machine_count: cluster.unused_machine_count,
         waits_ms: cluster.waits_ms,
     }

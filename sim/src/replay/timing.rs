@@ -27,18 +27,18 @@ pub fn time_decisions() -> Vec<(&'static str, Duration)> {
     let mut cluster = new_cluster();
     cluster.submit(&job_with_gpus(0), 1_000_000, None);
     decision_durations.push(("ordering_for_a_million_tasks", time_decision(&cluster)));
-    cluster.run_until(cluster.instant.now_ms);
+    cluster.run_until(cluster.instant_cluster.now_ms);
     decision_durations.push(("booting_for_a_million_tasks", time_decision(&cluster)));
 
     let mut cluster = new_cluster();
     cluster.submit(&job_with_gpus(GPUS_PER_MACHINE), POOL_SIZE_MAX, None);
-    cluster.run_until(cluster.instant.now_ms + BOOT_DURATION_MS);
+    cluster.run_until(cluster.instant_cluster.now_ms + BOOT_DURATION_MS);
     decision_durations.push(("full_with_nothing_waiting", time_decision(&cluster)));
     cluster.submit(&job_with_gpus(1), 1_000_000, None);
     decision_durations.push(("full_with_a_million_tasks", time_decision(&cluster)));
     for job_number in 0..100_000 {
         // Distinct time limits put the jobs into 200 job classes.
-        cluster.instant.now_ms += 10;
+        cluster.instant_cluster.now_ms += 10;
         cluster.submit(&job_with_gpus(1), 1, Some(DAY_MS + job_number % 200));
     }
     decision_durations.push(("full_with_100000_more_jobs", time_decision(&cluster)));
@@ -48,7 +48,10 @@ pub fn time_decisions() -> Vec<(&'static str, Duration)> {
 fn time_decision(cluster: &ReplayCluster) -> Duration {
     let time_once = |_| {
         let started_at = Instant::now();
-        drop(std::hint::black_box(decide(&cluster.instant.state, cluster.instant.now_ms)));
+        drop(std::hint::black_box(decide(
+            &cluster.instant_cluster.state,
+            cluster.instant_cluster.now_ms,
+        )));
         started_at.elapsed()
     };
     (0..REPETITIONS).map(time_once).min().unwrap_or_default()

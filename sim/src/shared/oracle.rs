@@ -13,7 +13,7 @@ pub(super) const PARTS_PER_GPU: u64 = GPU_PARTS as u64;
 pub(super) struct Round<'a> {
     pub(super) state: &'a State,
     pub(super) now_ms: u64,
-    pub(super) planned: &'a RoundResult,
+    pub(super) result: &'a RoundResult,
 }
 
 /// The GPU parts that one task of a job needs, over all its nodes.
@@ -23,12 +23,12 @@ pub(super) fn task_gpu_parts(job: &Job) -> u64 {
 
 impl Round<'_> {
     pub(super) fn pending_jobs(&self) -> impl Iterator<Item = (JobId, &Job)> {
-        self.state.pending.iter().map(|(key, ())| (key.job, &self.state.jobs[key.job]))
+        self.state.pending_jobs.iter().map(|(key, ())| (key.job, &self.state.jobs[key.job]))
     }
 
     /// Whether the round's plan places a task of the job.
     pub(super) fn is_placed(&self, id: JobId) -> bool {
-        self.planned.plan.placements.iter().any(|placement| placement.job == id)
+        self.result.plan.placements.iter().any(|placement| placement.job == id)
     }
 
     /// Whether only the job order and the free GPUs determine the plan: there are no repairs,
@@ -39,7 +39,7 @@ impl Round<'_> {
             + state.sharing.preemptions.len()
             + state.sharing.reservations.len();
         special_cases == 0
-            && state.holdings.quotas().next().is_none()
+            && state.quota_table.quotas().next().is_none()
             && state.nodes.iter().all(|(_, node)| node.drain.is_none())
     }
 

@@ -60,7 +60,7 @@ impl OrderChecker {
         }
     }
 
-    pub(super) fn forget_deadline(&mut self) {
+    pub(super) fn clear_start_deadline(&mut self) {
         self.start_deadline = None;
     }
 
@@ -74,12 +74,8 @@ impl OrderChecker {
             self.start_deadline =
                 check_first_job_waiting(round, id, rule, deadline_at_ms)?.map(|at_ms| (id, at_ms));
         }
-        for id in round
-            .planned
-            .plan
-            .policy_decisions
-            .iter()
-            .flat_map(|decisions| &decisions.promoted_jobs)
+        for id in
+            round.result.plan.policy_decisions.iter().flat_map(|decisions| &decisions.promoted_jobs)
         {
             let job = &round.state.jobs[*id];
             require(self.is_promotion_due(round, job), "priority_respected", || {
@@ -95,7 +91,7 @@ impl OrderChecker {
     fn is_promotion_due(&self, round: &Round<'_>, job: &Job) -> bool {
         let last_promoted_at_ms =
             self.last_promoted_at_ms.get(&user_account(job)).copied().unwrap_or(0);
-        let aging_ms = round.state.queues[job.queue].settings.policy().promotes_after_ms();
+        let aging_ms = round.state.queues[job.queue].settings.policy().effective_aging_ms();
         aging_ms.is_some_and(|aging_ms| {
             job.submitted_at.cluster_ms.max(last_promoted_at_ms) + aging_ms <= round.now_ms
         })
@@ -170,7 +166,7 @@ fn check_first_job_waiting(
         state.allocations.iter().any(|(_, allocation)| allocation.stop_cause.is_some());
     if is_any_attempt_stopping
         || !job.compiled.other_shapes.is_empty()
-        || !round.planned.plan.preemptions().is_empty()
+        || !round.result.plan.preemptions().is_empty()
     {
         return Ok(None);
     }
@@ -196,7 +192,7 @@ fn check_first_job_waiting(
     if starts_at_ms.is_none() && waited_ms >= HOLD_EXTENSION_INTERVAL_MS * state.nodes.len() as u64
     {
         let mut assignments =
-            round.planned.plan.placements.iter().flat_map(|placement| &placement.assignments);
+            round.result.plan.placements.iter().flat_map(|placement| &placement.assignments);
         let placed_on_needed_node =
             assignments.find(|assignment| !round.fits_on_node(job, assignment.node, |_, _| false));
         require(placed_on_needed_node.is_none(), "no_starvation", || {

@@ -18,11 +18,11 @@ pub(super) struct PreemptionChecker {
 impl PreemptionChecker {
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
         let state = round.state;
-        let plan = &round.planned.plan;
+        let plan = &round.result.plan;
         // A preempting job is not sure to get the freed resources if a reservation can take the
         // nodes in the meantime, or a repair can take its quota.
         let is_start_certain =
-            state.sharing.reservations.is_empty() && state.holdings.quotas().next().is_none();
+            state.sharing.reservations.is_empty() && state.quota_table.quotas().next().is_none();
         self.pending_preemptions.retain(|preemption| {
             is_start_certain
                 && !round.is_placed(preemption.job)
@@ -106,8 +106,7 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
 /// unnecessary. Later holds also depend on the round's earlier decisions, so only the first can be
 /// checked exactly.
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
-    let first_hold =
-        round.planned.withheld.holds.first().filter(|hold| hold.placements_before == 0);
+    let first_hold = round.result.withheld.holds.first().filter(|hold| hold.placements_before == 0);
     let Some(hold) = first_hold.filter(|_| round.is_unconstrained()) else { return Ok(()) };
     let state = round.state;
     let job = &round.state.jobs[hold.job];
@@ -131,7 +130,7 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
             hold.assignments.iter().map(|assignment| (assignment.node, assignment.gpus));
         preemption.job == hold.job && held_gpus.eq(preemption.assignments.iter().map(node_and_gpus))
     };
-    let preemption = round.planned.plan.preemptions().first().filter(is_for_hold);
+    let preemption = round.result.plan.preemptions().first().filter(is_for_hold);
     let victims = preemption.map_or(&[][..], |preemption| &preemption.victims);
     victims.iter().try_for_each(|spared_victim| {
         let fits_without_victim = round.fits(job, |id, allocation| {

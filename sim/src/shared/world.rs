@@ -78,7 +78,7 @@ impl World {
         for node_index in 0..rng.between(3, 8) {
             self.cluster.join_node(&MachineResources {
                 amounts: Amounts { cpu_milli: 32_000, memory_bytes: 1 << 38, disk_bytes: 0 },
-                gpus: GPUS_PER_NODE as u16,
+                gpu_count: GPUS_PER_NODE as u16,
                 gpu_model: "h100".into(),
                 gpu_memory: Bytes(80 << 30),
                 labels: vec![("rack".into(), format!("r{}", node_index % 2))],
@@ -229,7 +229,7 @@ impl World {
         if self.cluster.try_apply(ADMIN, command).is_ok() {
             self.write_trace(|| format!("{command:?}"));
             self.count_coverage(coverage_point, 1);
-            self.order_checker.forget_deadline();
+            self.order_checker.clear_start_deadline();
             self.preemption_checker = PreemptionChecker::default();
         }
     }
@@ -304,9 +304,9 @@ impl World {
         let decisions = round_result.plan.policy_decisions.clone().unwrap_or_default();
         let state = &self.cluster.state;
         let round = Round {
-            state: &state.with_alternatives(&decisions.alternatives),
+            state: &state.copy_with_switched_shapes(&decisions.alternatives),
             now_ms,
-            planned: &round_result,
+            result: &round_result,
         };
         self.order_checker.check(&round)?;
         self.preemption_checker.check(&round)?;

@@ -31,7 +31,7 @@ pub(super) struct TraceJob {
 pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, String> {
     let new_node = |cpu_milli, memory_bytes, gpus, model: &str| MachineResources {
         amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
-        gpus,
+        gpu_count: gpus,
         gpu_model: if model.is_empty() { "gpu".into() } else { model.to_lowercase().into() },
         gpu_memory: Bytes(32 << 30),
         ..MachineResources::default()
@@ -75,7 +75,7 @@ pub(super) fn parse_job(
         cluster_nodes.iter().map(amount_of).max().unwrap_or(0).max(1)
     };
     let nodes_for_gpus =
-        gpu_parts.div_ceil(largest_node_amount(|node| node.gpus.into()) * PARTS_PER_GPU);
+        gpu_parts.div_ceil(largest_node_amount(|node| node.gpu_count.into()) * PARTS_PER_GPU);
     let nodes_for_cpus = cpu_milli.div_ceil(largest_node_amount(|node| node.amounts.cpu_milli));
     let node_count = nodes_for_gpus.max(nodes_for_cpus).max(1);
     if node_count > GANG_NODES_MAX.into() {

@@ -36,7 +36,7 @@ struct Replay {
     total_gpu_parts: u64,
     total_cpu_milli: u64,
     scheduler_cache: Cache,
-    policy: SchedulerInputs,
+    scheduler_inputs: SchedulerInputs,
     job_template: CompiledJob,
     tenants: BTreeMap<String, Tenant>,
     /// Indexed by job id.
@@ -100,7 +100,8 @@ impl Replay {
         let queue =
             QueueConfig { policy, preemptible: is_preemption_enabled, ..QueueConfig::default() };
         cluster.apply(ADMIN, &Command::Config(ConfigCommand::SetQueue(QueueId(0), queue)));
-        let gpu_parts: u64 = nodes.iter().map(|node| u64::from(node.gpus) * PARTS_PER_GPU).sum();
+        let gpu_parts: u64 =
+            nodes.iter().map(|node| u64::from(node.gpu_count) * PARTS_PER_GPU).sum();
         let cpu_milli: u64 = nodes.iter().map(|node| node.amounts.cpu_milli).sum();
         let tenants: BTreeMap<_, _> =
             users.iter().map(|user| ((*user).clone(), cluster.add_tenant())).collect();
@@ -126,7 +127,7 @@ impl Replay {
             total_gpu_parts: gpu_parts,
             total_cpu_milli: cpu_milli,
             scheduler_cache: Cache::default(),
-            policy: SchedulerInputs { victim_choice, ..SchedulerInputs::default() },
+            scheduler_inputs: SchedulerInputs { victim_choice, ..SchedulerInputs::default() },
             job_template: CompiledJob {
                 grace_ms: 0,
                 checkpoint,
@@ -211,14 +212,14 @@ impl Replay {
     /// Runs scheduling rounds until one has an empty plan. Preempted attempts exit immediately.
     fn run_scheduler(&mut self) {
         self.wake_at_ms = None;
-        while !self.cluster.state.pending.is_empty() {
+        while !self.cluster.state.pending_jobs.is_empty() {
             let now_ms = self.cluster.now_ms;
             let round_started_at = Instant::now();
             let round_result = plan(
                 &mut self.scheduler_cache,
                 &self.cluster.state,
                 now_ms,
-                &self.policy,
+                &self.scheduler_inputs,
                 WorkBudget::UNLIMITED,
             );
             self.plan_durations_ms.push(round_started_at.elapsed().as_secs_f64() * 1e3);
@@ -265,7 +266,9 @@ impl Replay {
             }
             self.submit(TraceJob { time_limit_ms: None, ..job.clone() });
             self.run_scheduler();
-            if let Some(pending_job) = self.cluster.state.pending.first().map(|(key, ())| key.job) {
+            if let Some(pending_job) =
+                self.cluster.state.pending_jobs.first().map(|(key, ())| key.job)
+            {
                 self.cluster.cancel(pending_job);
                 dropped_count += 1.0;
             } else {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use yard_core::locality::{CacheEntry, LocalityKey};
 
 /// The age at which a temporary file counts as abandoned.
-const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+const TEMPORARY_FILE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Locality keys, each with the path of its entry.
 pub(super) type RecordedKeys = Vec<(LocalityKey, PathBuf)>;
@@ -48,7 +48,7 @@ pub(super) fn read_recorded_keys(paths: &Paths) -> RecordedKeys {
         let Ok(key) = u64::from_str_radix(file.file_name().to_str()?, 16) else {
             // A temporary file, possibly left by a shim that was killed.
             let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
-            if age > ABANDONED_AFTER {
+            if age > TEMPORARY_FILE_AGE_MAX {
                 let _ = fs::remove_file(file.path());
             }
             return None;

@@ -37,7 +37,7 @@ pub fn read_request<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, ResponseWrite
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
     let request = minicbor::decode(&bytes).map_err(io::Error::other)?;
-    Ok((request, ResponseWriter { file, is_first_line: true }))
+    Ok((request, ResponseWriter { file, still_holds_request: true }))
 }
 
 /// Writes a program's response, line by line. The first line overwrites the request.
@@ -45,14 +45,14 @@ pub fn read_request<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, ResponseWrite
 pub struct ResponseWriter {
     file: File,
     /// Whether the file still contains the request, because no line has been written yet.
-    is_first_line: bool,
+    still_holds_request: bool,
 }
 
 impl ResponseWriter {
     /// Appends a line. If the line is an entry's key, the agent no longer evicts that entry. The
     /// caller must hold the entry's lock during this call.
     pub fn write_line(&mut self, line: &str) -> io::Result<()> {
-        if std::mem::take(&mut self.is_first_line) {
+        if std::mem::take(&mut self.still_holds_request) {
             self.file.set_len(0)?;
             self.file.rewind()?;
         }
@@ -112,7 +112,7 @@ mod tests {
         assert!(
             !read_response(shim_dir.path(), CacheKind::Packages).iter().any(|line| is_key(line))
         );
-        let mut response = ResponseWriter { file, is_first_line: true };
+        let mut response = ResponseWriter { file, still_holds_request: true };
         let key = super::super::compute_key([&b"a"[..]]);
         response.write_line(&key).unwrap();
         response.write_line("../../../etc").unwrap();

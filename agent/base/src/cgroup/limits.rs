@@ -10,7 +10,7 @@ pub struct CgroupLimits {
     /// The memory limit in bytes. Swap cannot be used to exceed it.
     pub memory_bytes: Option<u64>,
     /// The maximum number of processes and threads.
-    pub pids: Option<u32>,
+    pub pids_max: Option<u32>,
     /// Thousandths of a CPU, applied as a weight relative to other cgroups.
     pub cpu_milli: Option<u64>,
     /// The hard limit on CPU use.
@@ -45,7 +45,7 @@ impl Cgroup {
         if let Some(bytes) = limits.memory_bytes {
             self.limit_memory(bytes)?;
         }
-        if let Some(pids_max) = limits.pids {
+        if let Some(pids_max) = limits.pids_max {
             if let Some(path) = self.v2_file("pids.max") {
                 write_control_file(path, pids_max)?;
             } else if let Some(directory) = self.v1_directory("pids") {
@@ -168,7 +168,7 @@ mod tests {
     fn limits_are_written_in_cgroup_v2_units() {
         let limits = CgroupLimits {
             memory_bytes: Some(1 << 30),
-            pids: Some(64),
+            pids_max: Some(64),
             cpu_milli: Some(2_000),
             cpu_limit: CpuLimit::Pinned("4-5".parse().unwrap()),
         };
@@ -207,7 +207,7 @@ mod tests {
     fn limits_without_a_controller_are_skipped() {
         let limits = CgroupLimits {
             memory_bytes: Some(1),
-            pids: Some(1),
+            pids_max: Some(1),
             cpu_milli: Some(1),
             cpu_limit: CpuLimit::Pinned("0".parse().unwrap()),
         };

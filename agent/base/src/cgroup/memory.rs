@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_v1_distinguishes_the_same_oom_causes() {
+    fn cgroup_v1_infers_the_oom_cause_from_peak_usage() {
         let directory = tempfile::tempdir().unwrap();
         let v1_roots = vec![("memory".to_string(), directory.path().to_path_buf())];
         let support = CgroupSupport { v1_roots, ..CgroupSupport::none() };

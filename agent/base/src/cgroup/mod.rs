@@ -202,7 +202,7 @@ impl CgroupSupport {
     }
 
     /// Removes this agent's empty cgroups and their parents, when the node leaves its cluster.
-    pub fn remove(&self) {
+    pub fn remove_roots(&self) {
         self.remove_empty(|_| true);
         for root in self.roots() {
             let _ = fs::remove_dir(root);
@@ -386,7 +386,7 @@ impl Cgroup {
         let procs_file = fs::OpenOptions::new().write(true).open(&procs_path);
         Ok(Some(CgroupHandle {
             directory,
-            procs: procs_file.map_err(open_error(procs_path))?.into(),
+            procs_file: procs_file.map_err(open_error(procs_path))?.into(),
         }))
     }
 

@@ -36,7 +36,7 @@ pub struct Report<'a> {
     /// A complete checkpoint, as a URI or a path relative to `YARD_CHECKPOINT_DIR`, and its step.
     pub checkpoint: Option<(&'a str, u64)>,
     /// Whether the job is making progress on a checkpoint that it is still writing.
-    pub progress: bool,
+    pub is_making_progress: bool,
     /// Whether to wait until the checkpoint is published.
     pub wait_for_publish: bool,
 }
@@ -45,7 +45,7 @@ pub struct Report<'a> {
 #[derive(Debug)]
 pub struct ReportError {
     /// The exit code, with the same meanings as those of `yard`.
-    pub exit: u8,
+    pub exit_code: u8,
     /// The error message.
     pub message: String,
     /// The suggested fix; may be empty.
@@ -64,7 +64,7 @@ impl ReportError {
 
     pub(super) fn unreachable(socket: &Path, error: &io::Error) -> ReportError {
         ReportError {
-            exit: ReportError::UNREACHABLE,
+            exit_code: ReportError::UNREACHABLE,
             message: format!("cannot reach the attempt at {}: {error}", socket.display()),
             hint: "the attempt may have finished, or this process runs as a different user \
                    than the job",
@@ -108,7 +108,7 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
         path_from_env("YARD_SOCKET").zip(path_from_env("YARD_CHECKPOINT_DIR"))
     else {
         return Err(ReportError {
-            exit: ReportError::USAGE,
+            exit_code: ReportError::USAGE,
             message:
                 "--checkpoint and --progress work only inside a rank of a job with checkpoints"
                     .into(),
@@ -121,9 +121,10 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
     match send_request(&socket, &encode_report_request(Report { checkpoint, ..report })) {
         Ok((_, None)) => {
             if let Some((uri, step)) = checkpoint
-                && let Err(error) = record::add(&checkpoint_dir, (uri.into(), step), |name| {
-                    std::env::var(name).ok()
-                })
+                && let Err(error) =
+                    record::record_checkpoint(&checkpoint_dir, (uri.into(), step), |name| {
+                        std::env::var(name).ok()
+                    })
             {
                 eprintln!(
                     "warning: cannot record the checkpoint in checkpoint.dir: {error}; after a \
@@ -133,7 +134,7 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
             Ok(())
         }
         Ok((_, Some(message))) => {
-            Err(ReportError { exit: ReportError::REFUSED, message, hint: "" })
+            Err(ReportError { exit_code: ReportError::REFUSED, message, hint: "" })
         }
         Err(error) => Err(ReportError::unreachable(&socket, &error)),
     }
@@ -148,7 +149,7 @@ fn resolve_checkpoint(uri: &str, checkpoint_dir: &Path) -> Result<String, Report
     let path: PathBuf = checkpoint_dir.join(uri).components().collect();
     match std::fs::symlink_metadata(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(ReportError {
-            exit: ReportError::NOT_FOUND,
+            exit_code: ReportError::NOT_FOUND,
             message: format!("--checkpoint {uri}: {} does not exist", path.display()),
             hint: "write the checkpoint first; a relative path is resolved against \
                  $YARD_CHECKPOINT_DIR",
@@ -180,7 +181,7 @@ pub(crate) fn encode_dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
 
 /// Encodes a `JobSocketRequest` that carries a report.
 pub(crate) fn encode_report_request(
-    Report { checkpoint, progress, wait_for_publish }: Report<'_>,
+    Report { checkpoint, is_making_progress: progress, wait_for_publish }: Report<'_>,
 ) -> Vec<u8> {
     let checkpoint = checkpoint
         .map(|(uri, step)| encode_array(&[encode_text(uri), encode_head(CBOR_UNSIGNED, step)]));
@@ -197,7 +198,7 @@ pub(crate) fn encode_report_request(
 
 /// Consumes the head of a CBOR item, and returns its major type and its number: a value or a
 /// length.
-fn take_head(bytes: &mut &[u8]) -> Option<(u8, u64)> {
+fn consume_head(bytes: &mut &[u8]) -> Option<(u8, u64)> {
     let (first_byte, rest) = bytes.split_first()?;
     let major_type = first_byte >> CBOR_TYPE_SHIFT;
     let info = first_byte & CBOR_INFO_MASK;
@@ -214,13 +215,13 @@ fn take_head(bytes: &mut &[u8]) -> Option<(u8, u64)> {
 
 /// Decodes a reply into its exit code and error message.
 fn decode_reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
-    take_head(&mut bytes).filter(|(major_type, _)| *major_type == CBOR_ARRAY)?;
-    let (code_type, code) = take_head(&mut bytes)?;
+    consume_head(&mut bytes).filter(|(major_type, _)| *major_type == CBOR_ARRAY)?;
+    let (code_type, code) = consume_head(&mut bytes)?;
     let exit_code = u8::try_from(code)
         .ok()
         .filter(|_| code_type == CBOR_UNSIGNED)
         .unwrap_or(SSH_FAILURE_EXIT_CODE);
-    let message_head = take_head(&mut bytes).filter(|(major_type, _)| *major_type == CBOR_TEXT);
+    let message_head = consume_head(&mut bytes).filter(|(major_type, _)| *major_type == CBOR_TEXT);
     let message_bytes = message_head.and_then(|(_, len)| bytes.get(..len as usize));
     Some((exit_code, message_bytes.map(|message| String::from_utf8_lossy(message).into())))
 }

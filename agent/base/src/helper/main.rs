@@ -21,7 +21,7 @@ fn main() -> ExitCode {
         Some("report") => report(arguments),
         _ => Err(usage_error("inside an image, the only available command is yard report".into())),
     };
-    let Err(ReportError { exit: exit_code, message, hint }) = report_result else {
+    let Err(ReportError { exit_code: exit_code, message, hint }) = report_result else {
         return ExitCode::SUCCESS;
     };
     eprintln!("error: {message}");
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
 }
 
 fn usage_error(message: String) -> ReportError {
-    ReportError { exit: ReportError::USAGE, message, hint: USAGE }
+    ReportError { exit_code: ReportError::USAGE, message, hint: USAGE }
 }
 
 fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError> {
@@ -76,7 +76,7 @@ fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError
     let metrics_result =
         if has_metrics { metrics::report(&metric_pairs, step, total_steps) } else { Ok(()) };
     if has_checkpoint_report {
-        call::report(Report { checkpoint, progress: is_progress_report, wait_for_publish })?;
+        call::report(Report { checkpoint, is_making_progress: is_progress_report, wait_for_publish })?;
     }
     metrics_result
 }

@@ -28,7 +28,7 @@ pub fn report(
     }
     let Some(socket) = std::env::var_os("YARD_METRICS_SOCKET") else {
         return Err(ReportError {
-            exit: ReportError::USAGE,
+            exit_code: ReportError::USAGE,
             message: "cannot report metrics: YARD_METRICS_SOCKET is not set".into(),
             hint: "run it inside a job, on a node with agent 0.6.0 or later",
         });
@@ -37,7 +37,7 @@ pub fn report(
         Ok(errors) if errors.is_empty() => Ok(()),
         Ok(errors) => {
             let message = errors.trim().trim_start_matches("error: ").into();
-            Err(ReportError { exit: ReportError::REFUSED, message, hint: "" })
+            Err(ReportError { exit_code: ReportError::REFUSED, message, hint: "" })
         }
         Err(error) => Err(ReportError::unreachable(Path::new(&socket), &error)),
     }
@@ -46,7 +46,7 @@ pub fn report(
 /// Converts a `NAME=VALUE` argument to a member of a JSON object.
 fn to_json_field(pair: &str) -> Result<String, ReportError> {
     let usage_error = |message| ReportError {
-        exit: ReportError::USAGE,
+        exit_code: ReportError::USAGE,
         message,
         hint: "write a name and a number, as in: yard report loss=0.31 --step 400",
     };

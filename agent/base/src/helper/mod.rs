@@ -35,14 +35,17 @@ mod tests {
             dial_message
         );
         for checkpoint in [None, Some(("s3://a", u64::MAX))] {
-            let report =
-                Report { checkpoint, progress: checkpoint.is_none(), wait_for_publish: true };
+            let report = Report {
+                checkpoint,
+                is_making_progress: checkpoint.is_none(),
+                wait_for_publish: true,
+            };
             let decoded: JobSocketRequest =
                 minicbor::decode(&encode_report_request(report)).unwrap();
             let checkpoint = checkpoint.map(|(uri, step)| (uri.into(), step));
             let expected = JobReport {
                 checkpoint,
-                is_making_progress: report.progress,
+                is_making_progress: report.is_making_progress,
                 wait_for_publish: true,
             };
             assert_eq!((decoded.host, decoded.report), (None, Some(expected)));

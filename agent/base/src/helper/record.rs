@@ -92,7 +92,7 @@ pub fn file_name_prefix(task: &str) -> String {
 /// # Errors
 /// If a file operation fails. A missing directory is not an error: a job that reports URIs may
 /// never create it.
-pub fn add(
+pub fn record_checkpoint(
     checkpoint_dir: &Path,
     checkpoint: CheckpointLocation,
     read_env: impl Fn(&str) -> Option<String>,

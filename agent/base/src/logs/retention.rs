@@ -124,7 +124,7 @@ impl Retention {
     /// If the disk cannot be queried, or the log directory cannot be listed.
     pub fn remove_for_space(&self) -> io::Result<RemovalTotals> {
         let needs_cleanup = |log_bytes, log_inodes| {
-            DiskCapacity::of(self.paths.root())
+            DiskCapacity::read(self.paths.root())
                 .map(|disk| disk.needs_cleanup(log_bytes, log_inodes))
         };
         // Skip the scan if the disk would need no cleanup even with logs of any size.
@@ -440,7 +440,7 @@ struct DiskCapacity {
 }
 
 impl DiskCapacity {
-    fn of(path: &Path) -> io::Result<DiskCapacity> {
+    fn read(path: &Path) -> io::Result<DiskCapacity> {
         let stat = statvfs(path)?;
         let block_bytes = stat.fragment_size();
         let to_bytes = |blocks: u64| blocks.saturating_mul(block_bytes);

@@ -17,7 +17,7 @@ pub(super) const DIRECTORY_SUFFIX: &str = ".parts";
 /// The number of tail segments that are kept.
 const TAIL_SEGMENTS_MAX: usize = 2;
 /// How many times a read is tried while the writer keeps deleting the segment to be read.
-const READ_TRIES: u32 = 100;
+const READ_TRIES_MAX: u32 = 100;
 
 /// Writes a segmented stream.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ pub(super) fn read_piece(
     offset: u64,
     bytes_max: usize,
 ) -> io::Result<Option<LogPiece>> {
-    for _ in 0..READ_TRIES {
+    for _ in 0..READ_TRIES_MAX {
         let segments = list_segments(stream_path)?;
         let next_index = segments.partition_point(|(start, _)| *start <= offset);
         let next_start = segments.get(next_index).map(|(start, _)| *start);
@@ -193,7 +193,7 @@ mod tests {
         TestNode { _directory: directory, logs, stream_path }
     }
 
-    fn own_ids() -> (u32, u32) {
+    fn own_uid_and_gid() -> (u32, u32) {
         (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
     }
 
@@ -235,7 +235,8 @@ mod tests {
     #[test]
     fn a_segmented_stream_keeps_its_head_and_tail() {
         let node = test_node();
-        let mut writer = SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_ids()).unwrap();
+        let mut writer =
+            SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
         assert_eq!(node.present_ranges(), []);
         let mut len = 0;
         let chunk_bytes = 33_333;
@@ -263,7 +264,8 @@ mod tests {
     #[test]
     fn bytes_that_cannot_be_written_become_a_gap() {
         let node = test_node();
-        let mut writer = SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_ids()).unwrap();
+        let mut writer =
+            SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
         writer.write(&stream_bytes(0, LIMIT_BYTES / 4));
         // A file in place of the segment directory makes creating a segment fail.
         fs::write(segment_directory(&node.stream_path), "").unwrap();

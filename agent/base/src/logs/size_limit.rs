@@ -128,7 +128,7 @@ mod tests {
 
     const LIMIT_BYTES: u64 = 1 << 20;
 
-    fn layout_without_export(
+    fn larger_hole_if_all_exported(
         layout: StreamLayout,
         size: u64,
         bytes_max: u64,
@@ -171,27 +171,32 @@ mod tests {
     #[test]
     fn head_and_tail_are_kept_and_holes_only_grow() {
         let no_hole = StreamLayout::default();
-        assert_eq!(layout_without_export(no_hole, LIMIT_BYTES, LIMIT_BYTES), None);
-        let first_layout = layout_without_export(no_hole, LIMIT_BYTES + 1, LIMIT_BYTES).unwrap();
+        assert_eq!(larger_hole_if_all_exported(no_hole, LIMIT_BYTES, LIMIT_BYTES), None);
+        let first_layout =
+            larger_hole_if_all_exported(no_hole, LIMIT_BYTES + 1, LIMIT_BYTES).unwrap();
         assert_eq!(
             (first_layout.hole_start, first_layout.hole_end),
             (LIMIT_BYTES / 4, LIMIT_BYTES / 2)
         );
         // A quarter of the limit is free again.
         assert_eq!(
-            layout_without_export(first_layout, LIMIT_BYTES + LIMIT_BYTES / 4, LIMIT_BYTES),
+            larger_hole_if_all_exported(first_layout, LIMIT_BYTES + LIMIT_BYTES / 4, LIMIT_BYTES),
             None
         );
-        let second_layout =
-            layout_without_export(first_layout, LIMIT_BYTES + LIMIT_BYTES / 4 + 1, LIMIT_BYTES)
-                .unwrap();
+        let second_layout = larger_hole_if_all_exported(
+            first_layout,
+            LIMIT_BYTES + LIMIT_BYTES / 4 + 1,
+            LIMIT_BYTES,
+        )
+        .unwrap();
         assert_eq!(second_layout.hole_start, first_layout.hole_start);
         assert_eq!(
             second_layout.hole_end,
             (LIMIT_BYTES / 4 + LIMIT_BYTES / 2 + 1) / BLOCK_BYTES * BLOCK_BYTES
         );
         let file_bytes = 100 * LIMIT_BYTES;
-        let third_layout = layout_without_export(second_layout, file_bytes, LIMIT_BYTES).unwrap();
+        let third_layout =
+            larger_hole_if_all_exported(second_layout, file_bytes, LIMIT_BYTES).unwrap();
         let retained_bytes = file_bytes - (third_layout.hole_end - second_layout.hole_start);
         assert!(retained_bytes <= LIMIT_BYTES, "{retained_bytes}");
     }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 const RECORD_BYTES: usize = 28;
 const CHECKSUM_OFFSET: usize = RECORD_BYTES - 4;
 /// How many times a read is tried while concurrent writes invalidate the checksum.
-const READ_TRIES: u32 = 100;
+const READ_TRIES_MAX: u32 = 100;
 
 /// The missing ranges of one log file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl StreamLayout {
             }
             Err(error) => return Err(error),
         };
-        for _ in 0..READ_TRIES {
+        for _ in 0..READ_TRIES_MAX {
             if let Some(layout) = read_record(&file)? {
                 return Ok(layout);
             }

@@ -49,7 +49,7 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
     let root = match WalkRoot::open(path) {
         Ok(root) => root,
         Err(Errno::NOENT) => return RemoveOutcome::Complete,
-        Err(errno) => return failed_with(errno),
+        Err(errno) => return failure_outcome(errno),
     };
     let entry = root.entry();
     make_accessible(entry);
@@ -60,11 +60,11 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
             Err(Errno::NOENT) => return RemoveOutcome::Complete,
             Err(Errno::NOTDIR | Errno::LOOP) => {
                 let unlink_result = unlinkat(entry.parent, entry.name, AtFlags::empty());
-                return unlink_result.map_or_else(failed_with, |()| RemoveOutcome::Complete);
+                return unlink_result.map_or_else(failure_outcome, |()| RemoveOutcome::Complete);
             }
-            Err(errno) => return failed_with(errno),
+            Err(errno) => return failure_outcome(errno),
         };
-        let Ok(root_fd) = directory.try_clone() else { return failed_with(Errno::MFILE) };
+        let Ok(root_fd) = directory.try_clone() else { return failure_outcome(Errno::MFILE) };
         let mut pass = RemovalPass {
             root: root_fd.as_fd(),
             has_moved_subtree: false,
@@ -87,7 +87,7 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
             Err(errno) if pass.progress_count == 0 || retries > RETRIES_MAX => {
                 return pass
                     .first_failure
-                    .map_or_else(|| failed_with(errno), RemoveOutcome::Failed);
+                    .map_or_else(|| failure_outcome(errno), RemoveOutcome::Failed);
             }
             // The next pass removes entries that were moved up, newly created or not listed.
             Err(_) => {}
@@ -175,7 +175,7 @@ fn make_accessible(entry: TreeEntry<'_>) {
     }
 }
 
-fn failed_with(errno: Errno) -> RemoveOutcome {
+fn failure_outcome(errno: Errno) -> RemoveOutcome {
     RemoveOutcome::Failed(describe_errno(errno))
 }
 

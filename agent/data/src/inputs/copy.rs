@@ -5,7 +5,7 @@
 //! the old one. If an input cannot be copied, or not in time, the job does not fail: it reads the
 //! source directly, and a warning is printed.
 
-use super::tree::{Visit, walk_tree};
+use super::tree::{VisitFn, walk_tree};
 use super::{Input, InputsRequest, RESPONSE_PRESENT, cached_file_name};
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read};
@@ -202,7 +202,7 @@ fn is_world_readable(metadata: &Metadata) -> bool {
 /// after it was copied.
 fn copy_tree(source: &Path, target: &Path, progress: &Progress<'_>) -> io::Result<[u8; 16]> {
     let fingerprint = Fingerprint::default();
-    let visit: &Visit<'_> = &|path, metadata| {
+    let visit: &VisitFn<'_> = &|path, metadata| {
         // Joining an empty path would append a slash, which names a directory.
         let target = if path.as_os_str().is_empty() { target.into() } else { target.join(path) };
         if metadata.is_dir() {

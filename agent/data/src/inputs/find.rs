@@ -62,7 +62,7 @@ fn check_inputs(
         };
         let message = format!("inputs.{id}: {}", problem.reason);
         match input.location {
-            _ if problem.is_fatal => return Ok(Some(message)),
+            _ if problem.is_job_error => return Ok(Some(message)),
             _ if input.spec.is_optional => respond(RESPONSE_ABSENT)?,
             Location::OnNode => {
                 respond(&format!("{RESPONSE_MISSING_ON_NODE} {position} {message}"))?;
@@ -81,13 +81,13 @@ struct InputProblem {
     reason: String,
     /// Whether the job itself must be fixed: another node would not help, and the input counts even
     /// if it is `optional`.
-    is_fatal: bool,
+    is_job_error: bool,
 }
 
 /// Checks one input. Returns `None` if it is usable. An I/O error is the fault of the node or of a
 /// file server.
 fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<InputProblem>> {
-    let job_error = |reason: String| Ok(Some(InputProblem { reason, is_fatal: true }));
+    let job_error = |reason: String| Ok(Some(InputProblem { reason, is_job_error: true }));
     // Users know uploaded files by their relative path, so messages omit the code directory.
     let code_directory = input
         .path
@@ -117,7 +117,7 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
                 "{shown_path} {absence_phrase}{}",
                 strip_code_directory(missing_path_hint(path))
             );
-            return Ok(Some(InputProblem { reason, is_fatal: false }));
+            return Ok(Some(InputProblem { reason, is_job_error: false }));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             return job_error(format!("{shown_path} is not accessible to the job's user"));

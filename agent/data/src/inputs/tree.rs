@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
 
 /// The number of worker threads.
-const THREADS: usize = 8;
+const WORKER_COUNT: usize = 8;
 /// How many paths a worker takes in one batch.
 const BATCH_LEN: usize = 256;
 
@@ -29,10 +29,10 @@ enum WorkItem {
 
 /// Called for each file and directory with its path relative to the root. A directory is visited
 /// before its entries. Symlinks are followed, since a link in a copy would have no target.
-pub(super) type Visit<'a> = dyn Fn(&Path, &Metadata) -> io::Result<()> + Sync + 'a;
+pub(super) type VisitFn<'a> = dyn Fn(&Path, &Metadata) -> io::Result<()> + Sync + 'a;
 
 /// Visits `root` and everything below it, in no particular order.
-pub(super) fn walk_tree(root: &Path, visit: &Visit<'_>) -> io::Result<()> {
+pub(super) fn walk_tree(root: &Path, visit: &VisitFn<'_>) -> io::Result<()> {
     let metadata = fs::metadata(root)?;
     visit(Path::new(""), &metadata)?;
     if !metadata.is_dir() {
@@ -42,7 +42,7 @@ pub(super) fn walk_tree(root: &Path, visit: &Visit<'_>) -> io::Result<()> {
     let queue = Mutex::new(WorkQueue { items, ..WorkQueue::default() });
     let queue_changed = Condvar::new();
     std::thread::scope(|scope| {
-        for _ in 0..THREADS {
+        for _ in 0..WORKER_COUNT {
             scope.spawn(|| run_worker(root, visit, &queue, &queue_changed));
         }
     });
@@ -52,7 +52,7 @@ pub(super) fn walk_tree(root: &Path, visit: &Visit<'_>) -> io::Result<()> {
 
 fn run_worker(
     root: &Path,
-    visit: &Visit<'_>,
+    visit: &VisitFn<'_>,
     shared_queue: &Mutex<WorkQueue>,
     queue_changed: &Condvar,
 ) {
@@ -80,7 +80,7 @@ fn run_worker(
 }
 
 /// Processes one work item. Returns the new items that it produced.
-fn process_item(root: &Path, item: WorkItem, visit: &Visit<'_>) -> io::Result<Vec<WorkItem>> {
+fn process_item(root: &Path, item: WorkItem, visit: &VisitFn<'_>) -> io::Result<Vec<WorkItem>> {
     let mut new_items = Vec::new();
     match item {
         WorkItem::Directory(directory) => {

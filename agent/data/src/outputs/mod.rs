@@ -24,11 +24,13 @@ pub use plan::{
 
 /// Whether a job may leave files that the node must keep.
 pub fn needs_collection(launch: &LaunchSpec) -> bool {
-    launch.code.is_some() || launch.image.is_some() || kept_outputs(launch).next().is_some()
+    launch.code.is_some()
+        || launch.image.is_some()
+        || cluster_stored_outputs(launch).next().is_some()
 }
 
 /// The outputs of a job that the cluster stores, as opposed to those on a volume or in a directory
 /// of the user.
-pub fn kept_outputs(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
+pub fn cluster_stored_outputs(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
     launch.outputs.iter().filter(|output| output.destination == OutputDestination::Cluster)
 }

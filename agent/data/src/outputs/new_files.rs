@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::shim_dir::CODE_BUNDLE;
 use yard_agent_base::tree::{TreeEntry, WalkEvent, stat_at, walk};
 use yard_common::limits::{CODE_LIST_BYTES_MAX, FILES_DEPTH_MAX};
-use yard_runtime::archive::{Content, Kind, StreamReader};
+use yard_runtime::archive::{ContentId, EntryKind, StreamReader};
 use yard_runtime::digest::Sha256;
 
 /// Directories that tools generate and can rebuild.
@@ -44,7 +44,7 @@ pub(super) struct Baseline {
     /// The job's code bundle, if it has one.
     code_bundle: Option<File>,
     /// The bundle's entries by path, read when the first file needs a comparison.
-    uploaded_entries: OnceCell<HashMap<Vec<u8>, Kind>>,
+    uploaded_entries: OnceCell<HashMap<Vec<u8>, EntryKind>>,
 }
 
 impl Baseline {
@@ -113,16 +113,16 @@ impl Baseline {
             return false;
         }
         match self.uploaded_entries().get(path.as_os_str().as_bytes()) {
-            Some(Kind::File { content, .. }) => {
+            Some(EntryKind::File { content, .. }) => {
                 stat.stx_size != content.len || !has_content(entry, content).unwrap_or(false)
             }
-            Some(Kind::Link(target)) => !readlinkat(entry.parent, entry.name, Vec::new())
+            Some(EntryKind::Link(target)) => !readlinkat(entry.parent, entry.name, Vec::new())
                 .is_ok_and(|actual_target| actual_target.as_bytes() == target),
-            Some(Kind::Directory) | None => true,
+            Some(EntryKind::Directory) | None => true,
         }
     }
 
-    fn uploaded_entries(&self) -> &HashMap<Vec<u8>, Kind> {
+    fn uploaded_entries(&self) -> &HashMap<Vec<u8>, EntryKind> {
         self.uploaded_entries.get_or_init(|| {
             let open_reader = |file| StreamReader::open(file, CODE_LIST_BYTES_MAX).ok();
             let reader = self.code_bundle.as_ref().and_then(open_reader);
@@ -152,7 +152,7 @@ fn is_generated_directory(entry: TreeEntry<'_>) -> bool {
 }
 
 /// Whether a file starts with the content that `content` describes by its length and hash.
-fn has_content(entry: TreeEntry<'_>, content: &Content) -> io::Result<bool> {
+fn has_content(entry: TreeEntry<'_>, content: &ContentId) -> io::Result<bool> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut file =

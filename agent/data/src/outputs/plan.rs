@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::shim_dir::WRITABLE_LAYER;
 use yard_agent_base::tree::{TreeEntry, WalkRoot};
-use yard_common::limits::DETAIL_BYTES_MAX;
+use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 use yard_runtime::files;
 
 /// The name of the plan's file. Files that changed after the plan was written count as written by
@@ -103,7 +103,8 @@ impl CollectionPlan {
     /// after a collection.
     pub fn read(shim_dir: &Path) -> Option<CollectionPlan> {
         minicbor::decode(
-            &files::read(&shim_dir.join(COLLECTION_PLAN_FILE), 2 * DETAIL_BYTES_MAX).ok()?,
+            &files::read(&shim_dir.join(COLLECTION_PLAN_FILE), 2 * ASSIGNMENT_DETAIL_BYTES_MAX)
+                .ok()?,
         )
         .ok()
     }

@@ -164,7 +164,7 @@ mod tests {
         - sel(win): pywin32\n  - pip:\n      - -e .\nvariables:\n  A: 1\n  B: 2\nprefix: C:\\e\n";
 
     #[test]
-    fn conda_gets_the_file_without_its_pip_list() {
+    fn the_file_for_conda_omits_the_pip_list() {
         let needs_pip = false;
         let file = CondaFile::parse("e.yml", ENVIRONMENT_FILE, needs_pip).unwrap();
         let expected_text =

@@ -63,7 +63,7 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
     let is_disk_full =
         |line: &&&str| DISK_FULL_ERRORS.iter().any(|phrase| line.to_lowercase().contains(phrase));
     if let Some(line) = lines.iter().rev().find(is_disk_full) {
-        return PackageFailure::node_error(for_display(&format!(
+        return PackageFailure::node_error(sanitize_for_display(&format!(
             "not enough disk space for packages: {}",
             error_detail(line)
         )));
@@ -85,9 +85,9 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
             "the package index{location} {INDEX_UNAVAILABLE_PHRASE}: {}",
             error_detail(line)
         );
-        return PackageFailure::node_error(for_display(&message));
+        return PackageFailure::node_error(sanitize_for_display(&message));
     }
-    let cause = for_display(&extract_cause(&lines));
+    let cause = sanitize_for_display(&extract_cause(&lines));
     let fix = suggest_fix(packages, &cause, &lines).map_or(String::new(), |fix| format!("; {fix}"));
     PackageFailure::job_error(format!("{}: {cause}{fix}", packages.file))
 }
@@ -317,7 +317,7 @@ fn strip_decoration(line: &str) -> &str {
 }
 
 /// Prepares a text for display: redacts credentials, drops control characters and truncates it.
-fn for_display(text: &str) -> String {
+fn sanitize_for_display(text: &str) -> String {
     let text = redact_credentials(text);
     let mut displayed: String =
         text.chars().filter(|character| !character.is_control()).take(MESSAGE_CHARS_MAX).collect();
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn the_real_error_is_quoted_and_not_the_lines_around_it() {
+    fn the_error_line_is_quoted_instead_of_the_surrounding_advice() {
         let scm_error = "   LookupError: setuptools-scm was unable to detect version for /c.\n\n   \
                    Alternatively, set the version in the environment\n";
         let missing_git_message = "cannot be built: LookupError: setuptools-scm was unable to \

@@ -220,7 +220,7 @@ impl EnvironmentBuilder<'_> {
         )?);
         state
             .overlay
-            .write_egg_path_files()
+            .write_pth_files_for_egg_links()
             .map_err(PackageFailure::write_error_at(state.overlay.path()))?;
         if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&write_failure)? {
             entry.mark_complete().map_err(&write_failure)?;

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_does_not_disable_the_index_of_a_job() {
+    fn a_wheel_directory_does_not_disable_the_index_of_a_job() {
         let settings = PackageSettings { index: Some("/srv/wheels".into()), ca_file: None };
         let with_index = RequestedPackages { names_index: true, ..default_packages() };
         for (packages, mut job_variables) in [

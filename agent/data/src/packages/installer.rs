@@ -91,7 +91,7 @@ pub(super) struct InstallDirs<'a> {
 }
 
 impl InstallDirs<'_> {
-    fn python(self) -> PathBuf {
+    fn python_path(self) -> PathBuf {
         self.cache_entry.join(ENVIRONMENT_DIRECTORY).join("bin/python")
     }
 }
@@ -316,10 +316,10 @@ impl<'a> Installer<'a> {
     ) -> Command {
         if let Tool::Uv(uv, _) = self.tool {
             let mut command = self.base_command(uv, dirs, installed);
-            command.args(["pip", subcommand, "--python"]).arg(dirs.python());
+            command.args(["pip", subcommand, "--python"]).arg(dirs.python_path());
             return command;
         }
-        let mut command = self.base_command(&dirs.python(), dirs, installed);
+        let mut command = self.base_command(&dirs.python_path(), dirs, installed);
         command
             .args(["-I", "-m", "pip", subcommand])
             .args((subcommand == "install").then_some("--target="));
@@ -427,7 +427,7 @@ impl<'a> Installer<'a> {
             let name = yard_common::cause::signal_name(signal)
                 .map_or_else(|| format!("signal {signal}"), str::to_string);
             let failure = PackageFailure::node_error(format!("the installer was killed by {name}"));
-            return Err(PackageFailure { is_killed: signal == nix::libc::SIGKILL, ..failure });
+            return Err(PackageFailure { was_killed: signal == nix::libc::SIGKILL, ..failure });
         }
         let diagnose = |output: &str| diagnosis::diagnose(self.packages, output);
         let mut failure = diagnose(&output);

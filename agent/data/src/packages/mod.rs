@@ -102,7 +102,7 @@ struct PackageFailure {
     /// Whether the job is to blame, and not the node or the index.
     is_job_error: bool,
     /// Whether the installer was killed by SIGKILL.
-    is_killed: bool,
+    was_killed: bool,
 }
 
 impl PackageFailure {
@@ -112,11 +112,11 @@ impl PackageFailure {
     }
 
     fn job_error(message: impl Into<String>) -> PackageFailure {
-        PackageFailure { message: message.into(), is_job_error: true, is_killed: false }
+        PackageFailure { message: message.into(), is_job_error: true, was_killed: false }
     }
 
     fn node_error(message: impl Into<String>) -> PackageFailure {
-        PackageFailure { message: message.into(), is_job_error: false, is_killed: false }
+        PackageFailure { message: message.into(), is_job_error: false, was_killed: false }
     }
 }
 
@@ -130,7 +130,7 @@ pub fn main() -> ExitCode {
         });
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(PackageFailure { message, is_job_error, is_killed }) => {
+        Err(PackageFailure { message, is_job_error, was_killed: is_killed }) => {
             eprintln!("python: {message}");
             if is_job_error {
                 ExitCode::from(EXIT_JOB_ERROR)

@@ -74,7 +74,7 @@ impl Overlay {
 
     /// Makes projects importable that pip installed with `setup.py develop`. With `--prefix`,
     /// setuptools writes an `.egg-link` file for each, but no `.pth` file.
-    pub(super) fn write_egg_path_files(&self) -> io::Result<()> {
+    pub(super) fn write_pth_files_for_egg_links(&self) -> io::Result<()> {
         for link in site_entries(&self.prefix, "egg-link") {
             fs::write(link.with_extension("yard.pth"), read_first_line(&link) + "\n")?;
         }

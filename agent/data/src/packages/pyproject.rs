@@ -58,7 +58,7 @@ impl Pyproject {
     }
 
     /// Rejects a project that is not a package and lists nothing to install.
-    pub(super) fn check_not_empty(&self, options: &PythonOptions) -> Result<(), PackageFailure> {
+    pub(super) fn ensure_not_empty(&self, options: &PythonOptions) -> Result<(), PackageFailure> {
         let has_selection = !options.extras.is_empty() || !options.groups.is_empty();
         if self.is_package || has_selection || value_at(&self.document, &DEPENDENCIES_KEY).is_some()
         {
@@ -214,11 +214,11 @@ pub(super) struct UvIndexes {
     /// Whether the settings replace the default index.
     pub(super) replaces_default: bool,
     /// Whether the settings name any index, as a replacement or as an addition.
-    pub(super) names_any: bool,
+    pub(super) names_any_index: bool,
 }
 
 /// Reads the index settings in the `uv.toml` and `pyproject.toml` of a directory.
-pub(super) fn uv_indexes(directory: &Path) -> UvIndexes {
+pub(super) fn read_uv_indexes(directory: &Path) -> UvIndexes {
     let uv_toml = read_optional_toml(&directory.join("uv.toml"));
     let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
     let tool_uv = value_at(&project, &["tool", "uv"]).and_then(Value::as_table);
@@ -233,7 +233,7 @@ pub(super) fn uv_indexes(directory: &Path) -> UvIndexes {
             has_key("index-url") || indexes.is_some_and(|indexes| indexes.iter().any(is_default));
         adds_index |= has_key("extra-index-url") || indexes.is_some();
     }
-    UvIndexes { replaces_default, names_any: replaces_default || adds_index }
+    UvIndexes { replaces_default, names_any_index: replaces_default || adds_index }
 }
 
 /// The files and directories that `[tool.uv.sources]` of the project in a directory names.

@@ -82,7 +82,7 @@ impl RequestedPackages {
         let relative_directory = relative_directory.unwrap_or(Path::new(""));
         let working_directory = code_directory.join(relative_directory);
         let reader =
-            RequirementsReader { code_directory, working_dir: relative_directory, variables };
+            RequirementsReader { code_directory, working_directory: relative_directory, variables };
         let empty_request = || RequestedPackages {
             code_directory: code_directory.into(),
             file: file.into(),
@@ -159,7 +159,7 @@ impl RequestedPackages {
             local_paths = lock.local_paths();
             self.cache_key_parts.push(text);
         } else {
-            project.check_not_empty(options)?;
+            project.ensure_not_empty(options)?;
             self.requires_uv = project.has_uv_sources().then_some("[tool.uv] in pyproject.toml");
             self.pins =
                 dependencies.iter().filter_map(|line| requirements::to_constraint(line)).collect();
@@ -182,12 +182,12 @@ impl RequestedPackages {
 
     /// Adds the inputs outside the package file: uv's settings, and the contents of `node_files`.
     fn add_external_inputs(&mut self) {
-        let uv_indexes = pyproject::uv_indexes(&self.working_directory);
+        let uv_indexes = pyproject::read_uv_indexes(&self.working_directory);
         let index_lines = || self.index_lines.iter();
         self.replaces_index = uv_indexes.replaces_default
             || index_lines().any(|line| requirements::replaces_index(line));
         self.names_index =
-            uv_indexes.names_any || index_lines().any(|line| requirements::names_index(line));
+            uv_indexes.names_any_index || index_lines().any(|line| requirements::names_index(line));
         self.cache_key_parts.push(pyproject::fingerprint(&self.working_directory));
         self.cache_key_parts.extend(self.node_files.iter().map(|path| local::fingerprint(path)));
     }

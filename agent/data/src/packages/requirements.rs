@@ -39,7 +39,7 @@ pub(super) struct Requirements {
 pub(super) struct RequirementsReader<'a> {
     pub(super) code_directory: &'a Path,
     /// Where the installer runs, relative to the code directory.
-    pub(super) working_dir: &'a Path,
+    pub(super) working_directory: &'a Path,
     pub(super) variables: &'a Variables,
 }
 
@@ -68,7 +68,7 @@ impl RequirementsReader<'_> {
         name: &str,
         lines: &[String],
     ) -> Result<Requirements, PackageFailure> {
-        let directory = self.working_dir.into();
+        let directory = self.working_directory.into();
         self.read_with_includes(
             RequirementsSource { name: name.into(), directory, is_constraint: false },
             lines.join("\n"),
@@ -150,7 +150,7 @@ impl RequirementsReader<'_> {
         if let Some(path) = option_value(line, &FIND_LINKS_OPTIONS) {
             // Installers resolve the path against the file's directory first, and then against the
             // working directory.
-            let base_directories = [&*source.directory, self.working_dir].into_iter();
+            let base_directories = [&*source.directory, self.working_directory].into_iter();
             let path_in_code =
                 base_directories.filter_map(|base| self.path_in_code(base, path)).next();
             let links_path = path_in_code.map(|path| self.code_directory.join(path));
@@ -189,7 +189,7 @@ impl RequirementsReader<'_> {
             return Err(format!("this is a Windows path; write {}", path.replace('\\', "/")));
         }
         let node_path = Path::new(&path);
-        match self.path_in_code(self.working_dir, &path) {
+        match self.path_in_code(self.working_directory, &path) {
             Some(file) if self.code_directory.join(&file).is_file() => {
                 requirements
                     .cache_key_parts
@@ -375,19 +375,19 @@ mod tests {
         let variables = [("YARD_CODE_DIR".into(), code.path().display().to_string())].into();
         RequirementsReader {
             code_directory: code.path(),
-            working_dir: Path::new(""),
+            working_directory: Path::new(""),
             variables: &variables,
         }
         .read_file(file)
     }
 
-    fn utf16(text: &str) -> Vec<u8> {
+    fn encode_utf16_with_bom(text: &str) -> Vec<u8> {
         let units = std::iter::once(0xfeff).chain(text.encode_utf16());
         units.flat_map(u16::to_le_bytes).collect()
     }
 
     #[test]
-    fn files_are_read_as_any_editor_saves_them() {
+    fn common_encodings_and_line_endings_are_normalized() {
         let unix_text = "six==1.16.0\ntorch>=2 # the latest\n";
         let windows_text = unix_text.replace('\n', "\r\n");
         let mac_text = unix_text.replace('\n', "\r");
@@ -395,7 +395,7 @@ mod tests {
             format!("\u{feff}{}", unix_text.replace("torch", "\u{feff}torch"));
         for bytes in [
             unix_text.into(),
-            utf16(&windows_text),
+            encode_utf16_with_bom(&windows_text),
             windows_text.into(),
             mac_text.into(),
             with_byte_order_marks.into(),
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn packages_from_servers_are_left_to_the_installer() {
+    fn remote_packages_are_neither_local_projects_nor_rewritten() {
         for line in [
             "six",
             "torch==2.1.0+cu118 ; python_version < '3.12'",
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn an_editable_repository_is_installed_as_a_copy() {
+    fn the_editable_flag_is_removed_from_a_git_requirement() {
         let code = code_with_files(&[("r.txt", b"six\n-e git+https://host/a.git#egg=a\n")]);
         read_requirements(&code, "r.txt").unwrap();
         let rewritten = fs::read_to_string(code.path().join("r.txt")).unwrap();

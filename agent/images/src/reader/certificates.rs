@@ -3,7 +3,7 @@
 /// Explains why a certificate was rejected, and the fix. `cause` is the message of rustls. It must
 /// be matched as text, because `oci-client` keeps nothing else of the error, and accepts no custom
 /// certificate verifier.
-pub(super) fn advice(host: &str, cause: &str) -> String {
+pub(super) fn rejection_advice(host: &str, cause: &str) -> String {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     let alt_name_type = if name.parse::<std::net::Ipv4Addr>().is_ok() { "IP" } else { "DNS" };
     let reissue_fix = format!(
@@ -42,8 +42,12 @@ mod tests {
 
     #[test]
     fn images_ca_is_suggested_only_where_it_helps() {
-        let advice_for =
-            |error| advice("r.example:5000", &rustls::Error::InvalidCertificate(error).to_string());
+        let advice_for = |error| {
+            rejection_advice(
+                "r.example:5000",
+                &rustls::Error::InvalidCertificate(error).to_string(),
+            )
+        };
         assert!(advice_for(CertificateError::UnknownIssuer).contains("add its CA"));
         let time = UnixTime::now();
         let expected = ServerName::try_from("r.example").unwrap();

@@ -40,7 +40,7 @@ pub(super) struct Volume {
     /// The path by which this process reaches the volume. It replaces `job_path` in requests.
     reader_path: String,
     /// Keeps open the descriptor that `reader_path` refers to.
-    _mount: Option<OwnedFd>,
+    _mount_fd: Option<OwnedFd>,
 }
 
 impl Volume {
@@ -57,7 +57,7 @@ impl Volume {
         Ok(Volume {
             job_path,
             reader_path: prefix.unwrap_or_default() + &source_path,
-            _mount: mount_fd,
+            _mount_fd: mount_fd,
         })
     }
 
@@ -96,7 +96,7 @@ pub(super) fn handle_request(
             send_member(Path::new(path), Path::new(name), replies)
         }
         ReaderRequest::ReadFileStamp(path) => {
-            let path = main_file(Path::new(path));
+            let path = image_or_index_file(Path::new(path));
             let metadata = open_regular_file(&path)?.metadata().map_err(read_failure(&path))?;
             let size = metadata.len();
             let inode = (metadata.dev(), metadata.ino());
@@ -105,7 +105,7 @@ pub(super) fn handle_request(
             replies.send_data(format!("{size} {inode:?} {times:?}").as_bytes())
         }
         ReaderRequest::CheckFileExists(path) => {
-            let path = main_file(Path::new(path));
+            let path = image_or_index_file(Path::new(path));
             match path.metadata() {
                 // On an NFS share with `root_squash`, a job's user may have access that the agent
                 // lacks.
@@ -138,7 +138,7 @@ pub(super) fn handle_request(
 }
 
 /// The image file itself, or the `index.json` if the path is an OCI layout directory.
-fn main_file(path: &Path) -> PathBuf {
+fn image_or_index_file(path: &Path) -> PathBuf {
     if path.is_dir() { path.join("index.json") } else { path.into() }
 }
 

@@ -36,7 +36,7 @@ use yard_agent_base::wire::encode_frame;
 use yard_common::format_duration;
 
 /// The cgroup of all readers.
-const CGROUP: &str = "images";
+const READERS_CGROUP: &str = "images";
 /// How long the agent waits for a reader's next message.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an idle reader is kept.
@@ -166,7 +166,7 @@ pub(crate) struct ReaderPool {
     program: PathBuf,
     cgroups: CgroupSupport,
     /// The idle readers, the oldest first, each with the time at which it expires.
-    idle: Arc<Mutex<Vec<(Instant, Reader)>>>,
+    idle_readers: Arc<Mutex<Vec<(Instant, Reader)>>>,
 }
 
 impl fmt::Debug for ReaderPool {
@@ -197,7 +197,7 @@ pub(crate) struct ReplyStream {
     /// The pool that the reader returns to afterwards. If `None`, the reader is killed.
     pool: Option<ReaderPool>,
     /// The total size, if the reader has sent it. It arrives before the first bytes.
-    pub(crate) size: Option<u64>,
+    pub(crate) total_bytes: Option<u64>,
 }
 
 fn connection_lost(error: io::Error) -> ImageFailure {
@@ -206,7 +206,7 @@ fn connection_lost(error: io::Error) -> ImageFailure {
 
 impl ReaderPool {
     pub(crate) fn new(program: PathBuf, cgroups: CgroupSupport) -> ReaderPool {
-        ReaderPool { program, cgroups, idle: Arc::default() }
+        ReaderPool { program, cgroups, idle_readers: Arc::default() }
     }
 
     /// Sends a request to an idle reader with the same setup, or to a new one.
@@ -216,23 +216,27 @@ impl ReaderPool {
         request: &ReaderRequest,
     ) -> Result<ReplyStream, ImageFailure> {
         let idle_reader = {
-            let mut idle_readers = lock(&self.idle);
+            let mut idle_readers = lock(&self.idle_readers);
             let position = idle_readers.iter().rposition(|(_, reader)| reader.setup == *setup);
             position.map(|position| idle_readers.remove(position)).map(|(_, reader)| reader)
         };
         if let Some(mut reader) = idle_reader
             && reader.socket.write_all(&encode_frame(request)).await.is_ok()
         {
-            return Ok(ReplyStream { reader: Some(reader), pool: Some(self.clone()), size: None });
+            return Ok(ReplyStream {
+                reader: Some(reader),
+                pool: Some(self.clone()),
+                total_bytes: None,
+            });
         }
-        let replies = self.send_request_in(Path::new("/"), setup, request).await?;
+        let replies = self.send_request_in_directory(Path::new("/"), setup, request).await?;
         // Do not pool a reader with a volume, since it would keep the volume mounted.
         Ok(ReplyStream { pool: setup.volume.is_none().then(|| self.clone()), ..replies })
     }
 
     /// Sends a request to a new reader whose working directory is `directory`. The reader can use
     /// that directory even if its user cannot reach it by its path.
-    pub(crate) async fn send_request_in(
+    pub(crate) async fn send_request_in_directory(
         &self,
         directory: &Path,
         setup: &ReaderSetup,
@@ -244,13 +248,13 @@ impl ReaderPool {
         })?;
         let messages = [encode_frame(setup), encode_frame(request)].concat();
         reader.socket.write_all(&messages).await.map_err(connection_lost)?;
-        Ok(ReplyStream { reader: Some(reader), pool: None, size: None })
+        Ok(ReplyStream { reader: Some(reader), pool: None, total_bytes: None })
     }
 
     fn start_reader(&self, directory: &Path, setup: &ReaderSetup) -> io::Result<Reader> {
         let cgroup = self
             .cgroups
-            .create_cgroup(CGROUP, &CgroupLimits::default())
+            .create_cgroup(READERS_CGROUP, &CgroupLimits::default())
             .map_err(io::Error::other)?;
         let (agent_socket, reader_socket) = std::os::unix::net::UnixStream::pair()?;
         let variables =
@@ -267,12 +271,12 @@ impl ReaderPool {
     }
 
     fn return_to_pool(self, reader: Reader) {
-        let mut idle_readers = lock(&self.idle);
+        let mut idle_readers = lock(&self.idle_readers);
         idle_readers.push((Instant::now() + IDLE_TIMEOUT, reader));
         if idle_readers.len() > IDLE_READERS_MAX {
             idle_readers.remove(0);
         }
-        let idle_readers = Arc::downgrade(&self.idle);
+        let idle_readers = Arc::downgrade(&self.idle_readers);
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
             if let Some(idle_readers) = idle_readers.upgrade() {
@@ -284,7 +288,7 @@ impl ReaderPool {
 
 impl ReplyStream {
     /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the response.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, ImageFailure> {
+    pub(crate) async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, ImageFailure> {
         while let Some(reader) = &mut self.reader {
             let to_timeout_failure = |_| {
                 let limit = format_duration(READ_TIMEOUT.as_millis());
@@ -295,7 +299,7 @@ impl ReplyStream {
                 .map_err(to_timeout_failure)?
                 .map_err(connection_lost)?
             {
-                Reply::Size(size) => self.size = Some(size),
+                Reply::Size(size) => self.total_bytes = Some(size),
                 Reply::Data(data) => return Ok(Some(data.into())),
                 Reply::Failed(failure) => return Err(failure),
                 Reply::End => {
@@ -311,7 +315,7 @@ impl ReplyStream {
     /// Reads the whole response, and fails if it exceeds `bytes_max`.
     pub(crate) async fn read_to_end(mut self, bytes_max: usize) -> Result<Vec<u8>, ImageFailure> {
         let mut bytes = Vec::new();
-        while let Some(data) = self.next().await? {
+        while let Some(data) = self.next_bytes().await? {
             bytes.extend(data);
             if bytes.len() > bytes_max {
                 return Err(ImageFailure::job_error(format!(

@@ -1,4 +1,4 @@
-//! The reader process, `yard image-reader CGROUP`. Its standard input is a socket to the agent.
+//! The reader process, `yard image-reader READERS_CGROUP`. Its standard input is a socket to the agent.
 
 use super::registry::Registry;
 use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, ReaderRequest, ReaderSetup, Reply, files};

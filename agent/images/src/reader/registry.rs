@@ -45,7 +45,7 @@ pub(super) struct Registry {
     access: RegistryAccess,
     client: Client,
     /// The repository for which the client has authenticated.
-    authenticated_for: Option<String>,
+    authenticated_repository: Option<String>,
 }
 
 fn build_client(access: &RegistryAccess) -> Result<Client, ImageFailure> {
@@ -80,7 +80,12 @@ impl Registry {
         // `oci-client` includes no crypto provider, and uses the default one of the process.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
-        Ok(Registry { runtime, client: build_client(&access)?, access, authenticated_for: None })
+        Ok(Registry {
+            runtime,
+            client: build_client(&access)?,
+            access,
+            authenticated_repository: None,
+        })
     }
 
     pub(super) fn handle_request(
@@ -105,12 +110,12 @@ impl Registry {
             Reference::with_tag(host, path, tag_or_digest.clone())
         };
         Arc::clone(&self.runtime).block_on(async {
-            let is_token_reused = self.authenticated_for.as_ref() == Some(repository);
+            let is_token_reused = self.authenticated_repository.as_ref() == Some(repository);
             match self.try_request(&image, request, replies).await {
                 // `oci-client` falls back to anonymous access if it cannot renew a token, so
                 // authenticate again.
                 Err(failure) if is_token_reused && failure.blame.is_refusal() => {
-                    self.authenticated_for = None;
+                    self.authenticated_repository = None;
                     self.try_request(&image, request, replies).await
                 }
                 result => result,
@@ -179,9 +184,9 @@ impl Registry {
     /// Authenticates for the image's repository. `oci-client` would do so automatically, but would
     /// mistake an unavailable token service for a refusal.
     async fn authenticate(&mut self, image: &Reference) -> Result<(), ImageFailure> {
-        while self.authenticated_for.as_deref() != Some(image.repository()) {
+        while self.authenticated_repository.as_deref() != Some(image.repository()) {
             match self.client.auth(image, &self.registry_auth(), RegistryOperation::Pull).await {
-                Ok(_) => self.authenticated_for = Some(image.repository().into()),
+                Ok(_) => self.authenticated_repository = Some(image.repository().into()),
                 // Fall back to plain HTTP, as Docker does: loopback traffic cannot be intercepted.
                 Err(error)
                     if root_cause(&error).contains(NO_TLS_ERROR)
@@ -314,7 +319,7 @@ fn classify_error(access: &RegistryAccess, error: &OciDistributionError) -> Imag
                  images.plain_http in agent.toml"
             )),
             reason if reason.contains("certificate") => {
-                ImageFailure::node_error(certificates::advice(host, &reason))
+                ImageFailure::node_error(certificates::rejection_advice(host, &reason))
             }
             reason => ImageFailure::source_error(format!("{host} does not respond: {reason}")),
         },

@@ -1,7 +1,7 @@
 //! Writes the files in a container's `/etc` that describe the job's user and configure name
 //! resolution.
 
-use super::tree::Tree;
+use super::tree::ImageTree;
 use super::{ImageFailure, RootInfo, RootRequest};
 use nix::unistd::{Gid, Group};
 use std::path::Path;
@@ -21,7 +21,7 @@ pub(super) const ID_COLUMN: usize = 2;
 /// Writes the network and account files. Stores the image's shell in `info`, and for a squashfs
 /// image also its environment variables.
 pub(super) fn write_etc_files(
-    tree: &Tree,
+    tree: &ImageTree,
     request: &RootRequest,
     info: &mut RootInfo,
 ) -> Result<(), ImageFailure> {

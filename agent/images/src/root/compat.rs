@@ -4,7 +4,7 @@
 //! As in the `enable-cuda-compat` hook of NVIDIA's container toolkit, the library must be newer
 //! than the driver, and must list the driver's branch in its ELF note.
 
-use super::tree::Tree;
+use super::tree::ImageTree;
 use serde::Deserialize;
 use yard_agent_base::elf;
 
@@ -35,7 +35,7 @@ pub(super) enum LibcudaChoice {
     /// The image's `libcuda`, which is in this directory.
     Image(&'static str),
     /// The node's `libcuda`, because the image's newer one cannot be used. The field is the reason.
-    Unsupported(String),
+    ImageUnsupported(String),
 }
 
 /// The JSON in the library's ELF note.
@@ -47,7 +47,7 @@ struct Note {
 
 impl CompatLibrary {
     /// Finds the newest compatibility library in an image.
-    pub(super) fn find(tree: &Tree) -> Option<CompatLibrary> {
+    pub(super) fn find(tree: &ImageTree) -> Option<CompatLibrary> {
         let files = COMPAT_DIRECTORIES.into_iter().rev().flat_map(|directory| {
             tree.list_directory(directory).into_iter().map(move |name| (directory, name))
         });
@@ -66,14 +66,14 @@ impl CompatLibrary {
 
     /// Selects the `libcuda` to use. `version_text` is the text of `/proc/driver/nvidia/version`,
     /// and `models` are the model names of the job's GPUs.
-    pub(super) fn choose(&self, version_text: &str, models: &[&str]) -> LibcudaChoice {
+    pub(super) fn choose_libcuda(&self, version_text: &str, models: &[&str]) -> LibcudaChoice {
         let node_branch = version_text.split_whitespace().find_map(parse_branch);
         let Some(node_branch) = node_branch.filter(|node_branch| *node_branch < self.branch) else {
             return LibcudaChoice::Node;
         };
         let is_consumer = |model: &&&str| CONSUMER_MODELS.iter().any(|word| model.contains(word));
         if let Some(model) = models.iter().find(is_consumer) {
-            return LibcudaChoice::Unsupported(format!(
+            return LibcudaChoice::ImageUnsupported(format!(
                 "a {model} does not support CUDA forward compatibility"
             ));
         }
@@ -81,7 +81,7 @@ impl CompatLibrary {
             Some(supported_branches) if !supported_branches.contains(&node_branch) => {
                 let supported_branches: Vec<String> =
                     supported_branches.iter().map(u32::to_string).collect();
-                LibcudaChoice::Unsupported(format!(
+                LibcudaChoice::ImageUnsupported(format!(
                     "its compatibility library supports the drivers {}, but not {node_branch}",
                     supported_branches.join(", ")
                 ))
@@ -128,7 +128,7 @@ mod tests {
             .current_dir(usr_local)
             .status();
         assert!(objcopy_status.unwrap().success());
-        CompatLibrary::find(&Tree::of_directory(image.path())).unwrap()
+        CompatLibrary::find(&ImageTree::of_directory(image.path())).unwrap()
     }
 
     fn choose_for(note_json: &str, driver_version: &str, model: &str) -> LibcudaChoice {
@@ -142,7 +142,7 @@ mod tests {
         let library = library_with_note(&note);
         let version_text =
             format!("NVRM version: NVIDIA UNIX x86_64 Kernel Module  {driver_version}  Tue");
-        library.choose(&version_text, &[model])
+        library.choose_libcuda(&version_text, &[model])
     }
 
     #[test]
@@ -154,14 +154,14 @@ mod tests {
             [const { LibcudaChoice::Node }; 3]
         );
         for version in ["525.60.13", "545.23.06", "555.42.06"] {
-            let LibcudaChoice::Unsupported(reason) = choice_on_driver(version) else {
+            let LibcudaChoice::ImageUnsupported(reason) = choice_on_driver(version) else {
                 panic!("{version}")
             };
             assert!(reason.ends_with(&format!("570, 575, but not {}", &version[..3])), "{reason}");
         }
         assert!(matches!(
             choose_for(NOTE_JSON, "550.1", "GeForce RTX 4090"),
-            LibcudaChoice::Unsupported(_)
+            LibcudaChoice::ImageUnsupported(_)
         ));
     }
 

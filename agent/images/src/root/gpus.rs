@@ -3,7 +3,7 @@
 
 use super::cdi::{self, Edits, FileMount};
 use super::compat::{self, LibcudaChoice};
-use super::tree::Tree;
+use super::tree::ImageTree;
 use super::{ImageFailure, RootInfo};
 use minicbor::{Decode, Encode};
 use std::env::consts::ARCH;
@@ -44,7 +44,7 @@ const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/n
 const GRAPHICS_DEVICES: [&str; 2] = ["/dev/nvidia-modeset", "/dev/dri"];
 /// The node's files that NVIDIA's cuFile library reads. They are mounted if the container gets a
 /// device for GPUDirect Storage.
-const GDS_FILES: [&str; 2] = ["/run/udev", "/etc/cufile.json"];
+const GPUDIRECT_STORAGE_FILES: [&str; 2] = ["/run/udev", "/etc/cufile.json"];
 /// The command that regenerates the node's CDI spec, for error messages.
 const CDI_GENERATE_COMMAND: &str = "nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml";
 
@@ -67,7 +67,7 @@ impl Gpus {
     /// ranks use, and any notes for the user.
     pub(super) fn container_edits(
         &self,
-        tree: &Tree,
+        tree: &ImageTree,
         info: &mut RootInfo,
     ) -> Result<Edits, ImageFailure> {
         self.choose_libcuda(tree, info);
@@ -76,7 +76,7 @@ impl Gpus {
         Ok(edits)
     }
 
-    fn choose_libcuda(&self, tree: &Tree, info: &mut RootInfo) {
+    fn choose_libcuda(&self, tree: &ImageTree, info: &mut RootInfo) {
         let Some(library) = compat::CompatLibrary::find(tree) else { return };
         let version_text =
             std::fs::read_to_string(Path::new(&self.device_files.directory).join("../version"));
@@ -84,10 +84,10 @@ impl Gpus {
         let node_gpus = self.device_files.list_gpus();
         let granted_gpus = node_gpus.iter().filter(|gpu| self.uuids.contains(&gpu.uuid));
         let models: Vec<&str> = granted_gpus.map(|gpu| gpu.model.as_str()).collect();
-        match library.choose(version_text.as_deref().unwrap_or_default(), &models) {
+        match library.choose_libcuda(version_text.as_deref().unwrap_or_default(), &models) {
             LibcudaChoice::Node => {}
             LibcudaChoice::Image(directory) => info.library_directory = Some(directory.into()),
-            LibcudaChoice::Unsupported(reason) => info.notes.push(format!(
+            LibcudaChoice::ImageUnsupported(reason) => info.notes.push(format!(
                 "image: the image's CUDA is newer than the node's driver, and {reason}; ranks use \
                  the node's libcuda, so if CUDA fails, use an older image"
             )),
@@ -96,7 +96,7 @@ impl Gpus {
 
     /// The edits for the devices and the driver's files: from a CDI spec if one lists the GPUs, and
     /// otherwise from a search for the files by name.
-    fn driver_edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, ImageFailure> {
+    fn driver_edits(&self, tree: &ImageTree, info: &mut RootInfo) -> Result<Edits, ImageFailure> {
         let node_gpus = self.device_files.list_gpus();
         let minor_of =
             |uuid: &str| node_gpus.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
@@ -136,7 +136,7 @@ impl Gpus {
 pub(super) fn add_devices(edits: &mut Edits, devices: &[String]) {
     devices.iter().for_each(|path| add_node_file(edits, path));
     if devices.iter().any(|path| path.starts_with("/dev/nvidia-fs")) {
-        GDS_FILES
+        GPUDIRECT_STORAGE_FILES
             .iter()
             .filter(|path| Path::new(path).exists())
             .for_each(|path| add_node_file(edits, path));
@@ -183,7 +183,7 @@ fn adapt_to_existing_devices(
 
 /// The fallback without CDI: mounts the devices, and puts the libraries into a directory that the
 /// image's loader searches by default.
-fn edits_without_cdi(minors: &[u32], tree: &Tree) -> Edits {
+fn edits_without_cdi(minors: &[u32], tree: &ImageTree) -> Edits {
     let debian_directory = format!("/usr/lib/{ARCH}-linux-gnu");
     let directory = [&*debian_directory, "/usr/lib64"]
         .into_iter()

@@ -4,7 +4,7 @@
 //! A path that cannot be opened is the job's fault only if it would fail on every node. Otherwise
 //! one node with a broken share would fail each job that is placed on it, without a retry.
 
-use super::tree::{Bind, Tree};
+use super::tree::{Bind, ImageTree};
 use super::{ImageFailure, ImageWorkdir, RootRequest, SetupError, accounts};
 use rustix::io::Errno;
 use std::io;
@@ -96,7 +96,7 @@ impl WorkdirMount {
     /// directory could be mistaken for a working directory that the node lacks.
     pub(super) fn prepare_start_directory(
         &self,
-        tree: &Tree,
+        tree: &ImageTree,
         request: &RootRequest,
         binds: &[Bind],
         notes: &mut Vec<String>,
@@ -238,7 +238,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
-    fn a_workdir_is_broken_unless_it_is_missing_or_private_as_root() {
+    fn only_a_missing_or_private_workdir_counts_as_absent_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         let path_of = |name: &str| directory.path().join(name);

@@ -25,7 +25,7 @@ mod probe;
 mod tree;
 
 pub use gpus::Gpus;
-pub use probe::capabilities;
+pub use probe::image_capabilities;
 
 use crate::store::{self, LAYER_ROOT_DIRECTORY};
 use crate::{Blame, ImageFailure, PulledImage};
@@ -203,7 +203,7 @@ impl RootRequest {
     /// A request for an image in the node's store, with defaults for all other fields.
     pub fn for_image(paths: &Paths, image: &PulledImage) -> RootRequest {
         RootRequest {
-            store_directory: store::directory(paths).to_string_lossy().into(),
+            store_directory: store::store_directory(paths).to_string_lossy().into(),
             layers: image
                 .keys_to_mount()
                 .iter()
@@ -295,7 +295,7 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     let job_mounts = request.has_job_mounts.then(JobMounts::take_inherited).transpose();
     let job_mounts = job_mounts.map_err(node_failure("open the job's mount namespace"))?;
     let image_user = ImageUser::look_up(request);
-    let (mount_namespace, user_namespace) = namespaces::enter(request)?;
+    let (mount_namespace, user_namespace) = namespaces::enter_new_namespaces(request)?;
     // Open the host paths before mounting anything, or their recursive binds would include the new
     // mounts.
     let open_host_paths = || HostPaths::open(request);
@@ -347,5 +347,5 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
         .try_for_each(|hook| hook.run(Path::new(&request.writable_layer), tree.mount_point()))?;
     tree::attach_binds(proc_binds)?;
     tree::attach_binds(job_binds)?;
-    Ok(ContainerRoot { info, directory: tree.become_root()?, mount_namespace, user_namespace })
+    Ok(ContainerRoot { info, directory: tree.pivot_into()?, mount_namespace, user_namespace })
 }

@@ -16,11 +16,13 @@ use std::process::{Command, ExitCode, Stdio};
 
 /// Enters a new mount namespace. Returns that namespace, and the ranks' user namespace if they need
 /// one: because the agent is not root, or because they run as root in the container.
-pub(super) fn enter(request: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
+pub(super) fn enter_new_namespaces(
+    request: &RootRequest,
+) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
     let (uid, gid) = request.user.ids;
     let (container_uid, container_gid) = if request.runs_as_root { (0, 0) } else { (uid, gid) };
     let user_namespace = if !geteuid().is_root() {
-        let id_maps = (map_line(container_uid, uid), map_line(container_gid, gid));
+        let id_maps = (id_map_line(container_uid, uid), id_map_line(container_gid, gid));
         unshare(CloneFlags::CLONE_NEWUSER)
             .map_err(io::Error::from)
             .and_then(|()| write_id_maps("self", id_maps))
@@ -28,7 +30,7 @@ pub(super) fn enter(request: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>),
     } else if container_uid == uid {
         Ok(None)
     } else {
-        create_user_namespace((map_line(0, uid), map_line(0, gid))).map(Some)
+        create_user_namespace((id_map_line(0, uid), id_map_line(0, gid))).map(Some)
     };
     let user_namespace =
         user_namespace.map_err(node_failure("create a user namespace (run the agent as root)"))?;
@@ -58,11 +60,11 @@ fn swapping_id_map(id_a: u32, id_b: u32) -> String {
     };
     let low = id_a.min(id_b);
     let high = id_a.max(id_b);
-    let high_to_low = if id_a == id_b { String::new() } else { map_line(high, low) };
+    let high_to_low = if id_a == id_b { String::new() } else { id_map_line(high, low) };
     let successor = |id: u32| id.saturating_add(1);
     [
         identity_range(0, low),
-        map_line(low, high),
+        id_map_line(low, high),
         identity_range(successor(low), high),
         high_to_low,
         identity_range(successor(high), u32::MAX),
@@ -87,7 +89,7 @@ pub(super) fn make_capabilities_ambient() -> Result<(), Errno> {
 }
 
 /// The line of an ID map for a single user or group.
-fn map_line(inside_id: u32, outside_id: u32) -> String {
+fn id_map_line(inside_id: u32, outside_id: u32) -> String {
     format!("{inside_id} {outside_id} 1\n")
 }
 

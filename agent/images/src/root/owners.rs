@@ -5,7 +5,7 @@
 //! owners: that account and the image's account.
 
 use super::accounts::{ID_COLUMN, NAME_COLUMN};
-use super::tree::{TEXT_BYTES_MAX, Tree};
+use super::tree::{ImageTree, TEXT_BYTES_MAX};
 use super::{ImageFailure, ImageWorkdir, RootRequest, namespaces, node_failure};
 use crate::unpack::LayerStack;
 use std::path::{Path, PathBuf};
@@ -61,14 +61,14 @@ pub(super) fn mount_image(
     image_user: Option<&ImageUser>,
     is_rootless: bool,
     notes: &mut Vec<String>,
-) -> Result<Tree, ImageFailure> {
+) -> Result<ImageTree, ImageFailure> {
     let job_ids = request.user.ids;
     let (job_uid, _) = job_ids;
-    let mount_unmapped = || Tree::mount(request, None, is_rootless);
-    let mount_swapped = |image_ids: (u32, u32)| -> Result<Tree, ImageFailure> {
+    let mount_unmapped = || ImageTree::mount(request, None, is_rootless);
+    let mount_swapped = |image_ids: (u32, u32)| -> Result<ImageTree, ImageFailure> {
         let idmap_namespace = namespaces::create_swapping_namespace(image_ids, job_ids)
             .map_err(node_failure("create a user namespace"))?;
-        Tree::mount(request, Some(&idmap_namespace), is_rootless)
+        ImageTree::mount(request, Some(&idmap_namespace), is_rootless)
     };
     let mut add_note = |suffix: &str| {
         let user = non_root_user_name(request).unwrap_or_default();
@@ -122,7 +122,7 @@ pub(super) fn mount_image(
 /// the files of only one of these accounts. This function adds the most important directories of
 /// the other account.
 fn chown_home_and_work_directories(
-    tree: &Tree,
+    tree: &ImageTree,
     request: &RootRequest,
     image_user: &ImageUser,
     owner_uid: u32,

@@ -51,7 +51,7 @@ static PROBE_RESULTS: Mutex<BTreeMap<PathBuf, ProbeResult>> = Mutex::new(BTreeMa
 
 /// The image capabilities of the node whose agent has this data directory and executable. Probes
 /// the node, unless a fresh result is cached.
-pub fn capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
+pub fn image_capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
     let cached_result = lock(&PROBE_RESULTS).get(data_directory).cloned();
     let result = cached_result.filter(ProbeResult::is_fresh).unwrap_or_else(|| {
         let result = probe_node(data_directory, program);

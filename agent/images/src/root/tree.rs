@@ -50,7 +50,7 @@ const PTMX_MINOR: u32 = 2;
 const GROUP_AND_OTHER_EXECUTE: u32 = 0o011;
 
 /// The directory tree of a mounted image.
-pub(super) struct Tree {
+pub(super) struct ImageTree {
     mount_point: PathBuf,
     root_fd: OwnedFd,
     /// The uid and gid that own the files that are created in the image. If `None`, this process
@@ -153,11 +153,11 @@ fn open_layers(
     layers.map_err(node_failure("open the image layers"))
 }
 
-impl Tree {
+impl ImageTree {
     /// A plain directory in place of a mounted image.
     #[cfg(test)]
-    pub(super) fn of_directory(path: &Path) -> Tree {
-        Tree {
+    pub(super) fn of_directory(path: &Path) -> ImageTree {
+        ImageTree {
             mount_point: path.into(),
             root_fd: open(path, DIRECTORY_FLAGS, Mode::empty()).unwrap(),
             owner: None,
@@ -172,7 +172,7 @@ impl Tree {
         request: &RootRequest,
         idmap_namespace: Option<&OwnedFd>,
         is_rootless: bool,
-    ) -> Result<Tree, ImageFailure> {
+    ) -> Result<ImageTree, ImageFailure> {
         let writable_layer = Path::new(&request.writable_layer);
         // A failed mount leaves a marker in `work` that would make the next mount fail.
         let _ = fs::remove_dir_all(writable_layer.join("work"));
@@ -212,7 +212,7 @@ impl Tree {
                 "mount an overlay (the agent's directory must be on ext4, XFS, Btrfs or tmpfs)",
             ),
         )?;
-        Ok(Tree {
+        Ok(ImageTree {
             root_fd: open_subdirectory("root").map_err(node_failure("open the overlay"))?,
             mount_point: path,
             owner,
@@ -454,7 +454,7 @@ impl Tree {
 
     /// Makes the kernel settings read-only, makes the image the root of the mount namespace, and
     /// detaches the old root. Returns the new root directory.
-    pub(super) fn become_root(self) -> Result<OwnedFd, ImageFailure> {
+    pub(super) fn pivot_into(self) -> Result<OwnedFd, ImageFailure> {
         for path in KERNEL_SETTINGS_PATHS.map(Path::new) {
             let Ok(mount_point) = open_in_root(&self.root_fd, path, PATH_FLAGS) else { continue };
             let mount = clone_mount(&mount_point)

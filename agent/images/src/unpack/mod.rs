@@ -262,7 +262,7 @@ impl Layer<'_> {
             return Ok(());
         }
         let attributes = read_attributes(entry).map_err(ExtractError::Read)?;
-        self.count_written(ENTRY_OVERHEAD_BYTES)?;
+        self.count_bytes_and_check_disk(ENTRY_OVERHEAD_BYTES)?;
         let parent = match self.last_parent.take() {
             Some((last_path, parent)) if last_path == parent_path => parent,
             _ => self.ensure_directory(parent_path)?,
@@ -277,11 +277,15 @@ impl Layer<'_> {
             _ if name.as_bytes().starts_with(WHITEOUT_PREFIX) => {
                 self.apply_whiteout(&parent, name)?
             }
-            _ if is_directory => self.make_directory(&parent, name, &attributes)?,
+            _ if is_directory => self.extract_directory(&parent, name, &attributes)?,
             // The device is not created, but still replaces the file of a lower layer.
             _ if is_device => self.make_whiteout(&parent, name)?,
             EntryType::Link => {
-                self.make_link(&parent, name, &confine_path(OsStr::from_bytes(&target).as_ref()))?;
+                self.make_hard_link(
+                    &parent,
+                    name,
+                    &confine_path(OsStr::from_bytes(&target).as_ref()),
+                )?;
             }
             EntryType::Symlink => {
                 create_or_replace(dir_fd, name, || symlinkat(&*target, dir_fd, name))?;
@@ -294,7 +298,7 @@ impl Layer<'_> {
                 self.set_owner_and_mtime_at(dir_fd, name, &attributes)?;
                 chmodat(dir_fd, name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
             }
-            _ => self.make_file(dir_fd, name, entry, &attributes)?,
+            _ => self.extract_file(dir_fd, name, entry, &attributes)?,
         }
         self.last_parent = Some((parent_path.into(), parent));
         Ok(())
@@ -346,7 +350,7 @@ impl Layer<'_> {
         Ok(parent)
     }
 
-    fn make_directory(
+    fn extract_directory(
         &mut self,
         parent: &OpenDirectory,
         name: &OsStr,
@@ -363,7 +367,12 @@ impl Layer<'_> {
     }
 
     /// Creates a hard link, or records it if only a lower layer can have its target.
-    fn make_link(&mut self, parent: &OpenDirectory, name: &OsStr, target: &Path) -> io::Result<()> {
+    fn make_hard_link(
+        &mut self,
+        parent: &OpenDirectory,
+        name: &OsStr,
+        target: &Path,
+    ) -> io::Result<()> {
         let (target_parent, target_name) =
             target.parent().zip(target.file_name()).ok_or(Errno::INVAL)?;
         let (target_parent, target_dir) = match self.open_resolved_directory(target_parent) {
@@ -390,7 +399,7 @@ impl Layer<'_> {
         Ok(())
     }
 
-    fn make_file(
+    fn extract_file(
         &mut self,
         dir_fd: &OwnedFd,
         name: &OsStr,
@@ -407,7 +416,7 @@ impl Layer<'_> {
                 break;
             }
             file.write_all(&self.buffer[..count]).map_err(ExtractError::Write)?;
-            self.count_written(count as u64)?;
+            self.count_bytes_and_check_disk(count as u64)?;
         }
         // Set the owner first, since `chown` clears the setuid bits.
         self.set_owner_and_xattrs(&file, attributes)?;
@@ -485,7 +494,7 @@ impl Layer<'_> {
 
     /// Counts written bytes, and fails if the disk is nearly full: a small archive can expand to
     /// any size, and the last free space is reserved for running jobs.
-    fn count_written(&mut self, bytes: u64) -> Result<(), Errno> {
+    fn count_bytes_and_check_disk(&mut self, bytes: u64) -> Result<(), Errno> {
         self.bytes_since_disk_check += bytes;
         if self.bytes_since_disk_check < DISK_CHECK_INTERVAL_BYTES {
             return Ok(());

@@ -72,7 +72,7 @@ pub(crate) fn create_patches(
                 entry.discard();
                 continue;
             }
-            entry.finish(Some(&patch_directory), keeps_blob)?;
+            entry.mark_complete(Some(&patch_directory), keeps_blob)?;
         }
         mount_keys.push(patch_key);
     }
@@ -97,8 +97,14 @@ fn write_patch(
     let merged = LayerStack(
         [lower_directories.clone(), vec![layer.into(), patch_directory.into()]].concat(),
     );
-    let mut patch =
-        Patch { patch_directory, lower, layer, gaps, merged, attribute_sources: BTreeMap::new() };
+    let mut patch = Patch {
+        patch_directory,
+        lower_layers: lower,
+        layer_directory: layer,
+        gaps,
+        merged_layers: merged,
+        attribute_sources: BTreeMap::new(),
+    };
     let mut restored_symlinks = Vec::new();
     for path in &gaps.implicit_directories {
         let is_symlink_restored =
@@ -129,12 +135,12 @@ struct Patch<'a> {
     /// The directory that the patch is written to.
     patch_directory: &'a Path,
     /// The layers below the patched layer, with their patches.
-    lower: &'a LayerStack,
+    lower_layers: &'a LayerStack,
     /// The directory of the layer that is being patched.
-    layer: &'a Path,
+    layer_directory: &'a Path,
     gaps: &'a Gaps,
     /// The stack of the lower layers, the patched layer, and this patch.
-    merged: LayerStack,
+    merged_layers: LayerStack,
     /// For each directory of the patch, the path on the node from which it gets its attributes;
     /// `None` for default attributes.
     attribute_sources: BTreeMap<PathBuf, Option<PathBuf>>,
@@ -145,12 +151,12 @@ impl Patch<'_> {
     /// wrongly hides: the attributes of a directory, or a symlink to a directory. Returns whether a
     /// symlink was restored.
     fn restore_hidden_entry(&mut self, path: &Path) -> io::Result<bool> {
-        let Some(lower_file) = self.lower.find(path)? else { return Ok(false) };
-        let upper_file = LayerStack(vec![self.layer.into()]).find(path)?;
+        let Some(lower_file) = self.lower_layers.find(path)? else { return Ok(false) };
+        let upper_file = LayerStack(vec![self.layer_directory.into()]).find(path)?;
         let Some(upper_file) = upper_file.filter(|upper_file| upper_file.metadata.is_dir()) else {
             return Ok(false);
         };
-        if path.ancestors().skip(1).any(|parent| is_opaque(&self.layer.join(parent))) {
+        if path.ancestors().skip(1).any(|parent| is_opaque(&self.layer_directory.join(parent))) {
             return Ok(false);
         }
         if lower_file.metadata.is_dir() {
@@ -160,7 +166,8 @@ impl Patch<'_> {
             }
             return Ok(false);
         }
-        let target = self.lower.resolve(path).and_then(|resolved| self.lower.find(&resolved));
+        let target =
+            self.lower_layers.resolve(path).and_then(|resolved| self.lower_layers.find(&resolved));
         if !matches!(target, Ok(Some(file)) if file.metadata.is_dir()) {
             return Ok(false);
         }
@@ -172,10 +179,10 @@ impl Patch<'_> {
     fn redirect_contents(&mut self, path: &Path) -> io::Result<()> {
         let mut pending_directories = vec![(path.to_path_buf(), path.to_path_buf())];
         while let Some((layer_path, target_path)) = pending_directories.pop() {
-            let source = self.layer.join(&layer_path);
+            let source = self.layer_directory.join(&layer_path);
             let is_implicit = self.gaps.implicit_directories.contains(&layer_path);
             let target_path =
-                if is_implicit { self.merged.resolve(&target_path)? } else { target_path };
+                if is_implicit { self.merged_layers.resolve(&target_path)? } else { target_path };
             let directory = self.ensure_directory(&target_path)?;
             if is_opaque(&source) {
                 make_opaque(File::open(directory)?)?;
@@ -198,17 +205,17 @@ impl Patch<'_> {
 
     /// Creates the hard link `path` to the file `target` of a lower layer.
     fn link_to_lower(&mut self, path: &Path, target: &Path) -> io::Result<()> {
-        let file = self.lower.find(&self.lower.resolve_parent(target)?)?;
+        let file = self.lower_layers.find(&self.lower_layers.resolve_parent(target)?)?;
         let file = file.filter(|file| !file.metadata.is_dir());
         let file = file.ok_or(rustix::io::Errno::NOENT)?;
-        let path = self.merged.resolve_parent(path)?;
+        let path = self.merged_layers.resolve_parent(path)?;
         self.hard_link(&file.path, &path)
     }
 
     /// Adds a directory with whiteouts to the patch if only one layer has it. overlayfs would
     /// otherwise list the whiteouts as files.
     fn hide_whiteouts(&mut self, path: &Path) -> io::Result<()> {
-        if self.merged.find(path)?.is_some_and(|file| file.layer_count == 1) {
+        if self.merged_layers.find(path)?.is_some_and(|file| file.layer_count == 1) {
             self.ensure_directory(path)?;
         }
         Ok(())
@@ -222,7 +229,8 @@ impl Patch<'_> {
         for name in path {
             prefix.push(name);
             if !self.attribute_sources.contains_key(&prefix) {
-                let source = self.merged.find(&prefix)?.filter(|file| file.metadata.is_dir());
+                let source =
+                    self.merged_layers.find(&prefix)?.filter(|file| file.metadata.is_dir());
                 let full_path = self.patch_directory.join(&prefix);
                 remove_tree(&full_path).and_then(|()| fs::create_dir(&full_path))?;
                 self.attribute_sources.insert(prefix.clone(), source.map(|file| file.path));

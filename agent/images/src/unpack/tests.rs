@@ -28,21 +28,24 @@ fn append_entry(archive: &mut Builder<Vec<u8>>, kind: EntryType, name: &str, tex
 }
 
 /// Archive entries: the type, the name, and the content or link target.
-type Entries<'a> = &'a [(EntryType, &'a str, &'a str)];
+type ArchiveEntries<'a> = &'a [(EntryType, &'a str, &'a str)];
 
-fn archive_of(entries: Entries<'_>) -> Vec<u8> {
+fn archive_of(entries: ArchiveEntries<'_>) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     entries.iter().for_each(|(kind, name, text)| append_entry(&mut archive, *kind, name, text));
     archive.into_inner().unwrap()
 }
 
 /// Returns a temporary directory, the layer's directory in it, and the result of unpacking.
-fn unpack_entries(entries: Entries<'_>) -> (TempDir, PathBuf, Result<(), ImageFailure>) {
+fn unpack_entries(entries: ArchiveEntries<'_>) -> (TempDir, PathBuf, Result<(), ImageFailure>) {
     unpack_bytes(&archive_of(entries))
 }
 
 /// Unpacks and patches the layers of an image in a store, where equal layers share an entry.
-fn build_image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<LayerStack, ImageFailure> {
+fn build_image(
+    directory: &TempDir,
+    layers: &[ArchiveEntries<'_>],
+) -> Result<LayerStack, ImageFailure> {
     let store = Store::new(&Paths::new(directory.path()));
     let mut keys = Vec::new();
     for entries in layers {
@@ -53,7 +56,7 @@ fn build_image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<LayerStack
             let unpack_directory = entry.create_unpack_directory()?;
             unpack(&archive[..], &unpack_directory)?;
             let keeps_blob = false;
-            entry.finish(Some(&unpack_directory), keeps_blob)?;
+            entry.mark_complete(Some(&unpack_directory), keeps_blob)?;
         }
         keys.push(key);
     }
@@ -63,12 +66,12 @@ fn build_image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<LayerStack
     ))
 }
 
-fn text_in(image: &LayerStack, path: &str) -> Option<String> {
+fn read_image_text(image: &LayerStack, path: &str) -> Option<String> {
     let bytes_max = 100;
     image.read_text(Path::new(path), bytes_max)
 }
 
-fn metadata_in(image: &LayerStack, path: &str) -> fs::Metadata {
+fn image_metadata(image: &LayerStack, path: &str) -> fs::Metadata {
     image.find(Path::new(path)).unwrap().unwrap().metadata
 }
 
@@ -179,7 +182,7 @@ fn names_and_links_cannot_escape_the_layer() {
     let path = outside_file.path().to_str().unwrap();
     let path_through_symlink = format!("host{path}");
     for target in [path, path_through_symlink.as_str()] {
-        let layers: [Entries<'_>; 2] =
+        let layers: [ArchiveEntries<'_>; 2] =
             [&[(EntryType::Symlink, "host", "/")], &[(EntryType::Link, "a", target)]];
         assert_eq!(build_image(&directory, &layers).unwrap_err().blame, Blame::Job);
     }
@@ -204,17 +207,17 @@ fn an_implicit_directory_keeps_the_attributes_of_the_lower_layer() {
     let patched = build_image(&store, &[&lower, &upper, &highest]).unwrap();
     // `append_entry` gives directories the mode 0o1550, and the default is 0o755. The mask omits
     // the owner's bits, which a non-root agent always sets.
-    let modes = directories.map(|name| metadata_in(&patched, name).mode() & 0o7077);
+    let modes = directories.map(|name| image_metadata(&patched, name).mode() & 0o7077);
     assert_eq!(modes, [0o1050, 0o1050, 0o1050, 0o055, 0o055]);
     let LayerStack(layer_directories) = &patched;
     let original = layer_directories[0].join("a/b").metadata().unwrap();
-    assert_eq!(metadata_in(&patched, "a/b").uid(), original.uid());
-    assert_eq!(text_in(&patched, "a/b/x").unwrap(), "upper");
+    assert_eq!(image_metadata(&patched, "a/b").uid(), original.uid());
+    assert_eq!(read_image_text(&patched, "a/b/x").unwrap(), "upper");
 
     // The same layer in another image inherits nothing from this one, and needs no patch.
     let other_image = build_image(&store, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
     let LayerStack(other_layers) = &other_image;
-    assert_eq!((metadata_in(&other_image, "a").mode() & 0o7777, other_layers.len()), (0o755, 2));
+    assert_eq!((image_metadata(&other_image, "a").mode() & 0o7777, other_layers.len()), (0o755, 2));
 }
 
 #[test]
@@ -247,7 +250,7 @@ fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
         ("own/libc", Some("lower")),
         ("sbin/sh", None),
     ] {
-        assert_eq!(text_in(&patched, path).as_deref(), text, "{path}");
+        assert_eq!(read_image_text(&patched, path).as_deref(), text, "{path}");
     }
 }
 
@@ -263,9 +266,9 @@ fn a_hard_link_resolves_its_target_in_the_lower_layers() {
     ];
     let highest = [(EntryType::Regular, "usr/a", "new")];
     let patched = build_image(&store, &[&lower, &links, &highest]).unwrap();
-    let texts = ["usr/a", "b", "opt/c", "d"].map(|path| text_in(&patched, path).unwrap());
+    let texts = ["usr/a", "b", "opt/c", "d"].map(|path| read_image_text(&patched, path).unwrap());
     assert_eq!(texts, ["new", "old", "old", "own"]);
-    assert_eq!(metadata_in(&patched, "b").ino(), metadata_in(&patched, "opt/c").ino());
+    assert_eq!(image_metadata(&patched, "b").ino(), image_metadata(&patched, "opt/c").ino());
 }
 
 #[test]
@@ -281,9 +284,9 @@ fn an_entry_replaces_a_file_of_any_type() {
         (EntryType::Fifo, "fifo", ""),
     ];
     let patched = build_image(&store, &[&lower, &upper]).unwrap();
-    let texts = ["device", "tree/old", "kept", "file"].map(|path| text_in(&patched, path));
+    let texts = ["device", "tree/old", "kept", "file"].map(|path| read_image_text(&patched, path));
     assert_eq!(texts, [None, None, Some("lower".into()), Some("upper".into())]);
-    assert_eq!(metadata_in(&patched, "fifo").mode() & 0o7777, 0o4750);
+    assert_eq!(image_metadata(&patched, "fifo").mode() & 0o7777, 0o4750);
     let opaque_root = [(EntryType::Regular, ".wh..wh..opq", "")];
     let LayerStack(visible_layers) = build_image(&store, &[&lower, &opaque_root]).unwrap();
     assert_eq!(visible_layers.len(), 1);

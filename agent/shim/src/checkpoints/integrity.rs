@@ -30,7 +30,7 @@ pub(super) fn open_nonblocking(path: &Path) -> io::Result<File> {
 /// Whether a file is complete. A file of an unknown format counts as complete.
 pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
     let is_complete_in_format = match path.extension().and_then(|extension| extension.to_str()) {
-        Some("pt" | "pth" | "ckpt" | "bin" | "npz" | "keras" | "zip") => is_complete_archive,
+        Some("pt" | "pth" | "ckpt" | "bin" | "npz" | "keras" | "zip") => is_complete_zip,
         Some("safetensors") => is_complete_safetensors,
         Some("json") => is_complete_json,
         _ => return path.metadata().map(|_| true),
@@ -45,7 +45,7 @@ fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
     file.read_exact_at(&mut bytes, offset).map(|()| bytes)
 }
 
-fn is_complete_archive(file: &File, len: u64) -> io::Result<bool> {
+fn is_complete_zip(file: &File, len: u64) -> io::Result<bool> {
     let first_bytes = read_at(file, 0, len.min(ZIP_ENTRY_SIGNATURE.len() as u64))?;
     if !ZIP_ENTRY_SIGNATURE.starts_with(&first_bytes) {
         // Not a zip archive but a plain pickle or raw data, which cannot be checked.
@@ -113,7 +113,7 @@ impl Pickle {
     pub(super) fn read(path: &Path) -> io::Result<Pickle> {
         let mut bytes = Vec::new();
         open_nonblocking(path)?.take(PICKLE_BYTES_MAX).read_to_end(&mut bytes)?;
-        let second_entry_offset = match_offsets(&bytes, ZIP_ENTRY_SIGNATURE).nth(1);
+        let second_entry_offset = occurrence_offsets(&bytes, ZIP_ENTRY_SIGNATURE).nth(1);
         bytes.truncate(second_entry_offset.unwrap_or(bytes.len()));
         Ok(Pickle { bytes, is_whole: second_entry_offset.is_some() })
     }
@@ -121,7 +121,7 @@ impl Pickle {
     /// Whether it is certain that no dictionary has this key. Returns false if only a part of the
     /// pickle was read.
     pub(super) fn lacks_key(&self, key: &str) -> bool {
-        self.is_whole && match_offsets(&self.bytes, key.as_bytes()).next().is_none()
+        self.is_whole && occurrence_offsets(&self.bytes, key.as_bytes()).next().is_none()
     }
 
     /// The first integer that is stored under this key. Opcodes are named as in Python's
@@ -129,7 +129,7 @@ impl Pickle {
     pub(super) fn find_integer(&self, key: &str) -> Option<u64> {
         // The opcode `X` is BINUNICODE, which is followed by the string's length and its bytes.
         let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
-        match_offsets(&self.bytes, &encoded_key).find_map(|offset| {
+        occurrence_offsets(&self.bytes, &encoded_key).find_map(|offset| {
             let value_bytes = match &self.bytes[offset + encoded_key.len()..] {
                 // Skip a BINPUT (`q`) or LONG_BINPUT (`r`), which stores the key in pickle's memo
                 // table.
@@ -149,7 +149,7 @@ impl Pickle {
     }
 }
 
-fn match_offsets<'a>(bytes: &'a [u8], needle: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
+fn occurrence_offsets<'a>(bytes: &'a [u8], needle: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
     bytes
         .windows(needle.len())
         .enumerate()

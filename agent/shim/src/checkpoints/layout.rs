@@ -68,7 +68,7 @@ pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Sc
         if is_older_than_best && scan.complete.len() > 1 {
             break;
         }
-        match examine(format, &candidate) {
+        match examine_candidate(format, &candidate) {
             Ok(checkpoint) => scan.complete.extend(checkpoint),
             Err(_) if is_older_than_best => {}
             Err(defect) => scan.incomplete.push((candidate.path, defect)),
@@ -162,7 +162,7 @@ pub(super) fn list_files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// A description of the defect that makes the candidate incomplete.
-pub(super) fn examine(
+pub(super) fn examine_candidate(
     format: &CheckpointFormat,
     candidate: &Candidate,
 ) -> Result<Option<CompleteCheckpoint>, String> {

@@ -104,7 +104,7 @@ impl CheckpointFilesInput {
         Path::new(&self.directory)
     }
 
-    fn format(&self) -> Option<CheckpointFormat> {
+    fn parse_format(&self) -> Option<CheckpointFormat> {
         self.format.as_ref()?.parse().ok()
     }
 
@@ -126,7 +126,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let failure = match (arguments.next().as_deref(), read_request::<CheckpointFilesInput>()) {
         (Some("watch"), Ok((input, _))) => return watch::run(&input),
         (Some("resume"), Ok((input, mut result_file))) => {
-            let result = resume::prepare(&input).and_then(|choice| {
+            let result = resume::choose_and_prepare(&input).and_then(|choice| {
                 let line =
                     serde_json::to_string(&choice).expect("strings and numbers serialize to JSON");
                 result_file

@@ -119,7 +119,7 @@ fn agree_with_gang(
 
 #[cfg(test)]
 mod tests {
-    use super::super::resume::prepare;
+    use super::super::resume::choose_and_prepare;
     use super::*;
     use tempfile::TempDir;
 
@@ -137,7 +137,7 @@ mod tests {
                 input: CheckpointFilesInput::default(),
             };
             task.input = CheckpointFilesInput {
-                directory: task.directory(1_002).display().to_string(),
+                directory: task.attempt_directory(1_002).display().to_string(),
                 is_published_mode: true,
                 display_task_id: "7.3".into(),
                 attempt: 1_002,
@@ -150,14 +150,14 @@ mod tests {
             task
         }
 
-        fn directory(&self, attempt: u32) -> PathBuf {
+        fn attempt_directory(&self, attempt: u32) -> PathBuf {
             self.root.path().join(format!("attempt-{attempt}"))
         }
 
         /// Writes a checkpoint without reporting it.
         fn save(&self, attempt: u32, step: u64) -> CheckpointLocation {
-            fs::create_dir_all(self.directory(attempt)).unwrap();
-            let path = self.directory(attempt).join(format!("step-{step:03}"));
+            fs::create_dir_all(self.attempt_directory(attempt)).unwrap();
+            let path = self.attempt_directory(attempt).join(format!("step-{step:03}"));
             fs::write(&path, "").unwrap();
             (path.to_string_lossy().into(), step)
         }
@@ -173,13 +173,19 @@ mod tests {
                 _ => Some("3".into()),
             };
             let location = self.save(attempt, step);
-            record::add(&self.directory(attempt), location.clone(), get_variable).unwrap();
+            record::record_checkpoint(
+                &self.attempt_directory(attempt),
+                location.clone(),
+                get_variable,
+            )
+            .unwrap();
             location
         }
 
         /// The steps of the checkpoint to resume from, and of the one before it.
         fn chosen_steps(&self) -> [Option<u64>; 2] {
-            let ResumeChoice { resume_from, previous, .. } = prepare(&self.input).unwrap();
+            let ResumeChoice { resume_from, previous, .. } =
+                choose_and_prepare(&self.input).unwrap();
             [resume_from, previous].map(|location| location.map(|(_, step)| step))
         }
 
@@ -215,16 +221,18 @@ mod tests {
     }
 
     #[test]
-    fn a_start_from_the_beginning_after_a_restore_does_not_blame_the_job() {
+    fn starting_over_after_a_restore_does_not_blame_the_job() {
         let mut task = RestoredTask::new();
-        fs::remove_dir_all(task.directory(1)).unwrap();
+        fs::remove_dir_all(task.attempt_directory(1)).unwrap();
         task.save(1, 20);
         task.input.last_checkpoint = None;
-        let ResumeChoice { resume_from, notes, .. } = prepare(&task.input).unwrap();
+        let ResumeChoice { resume_from, notes, .. } = choose_and_prepare(&task.input).unwrap();
         assert_eq!(resume_from, None);
         assert!(notes[0].contains("restored from a backup") && notes[0].contains("attempt-1"));
         task.input.is_cluster_restored = false;
-        assert!(prepare(&task.input).unwrap().notes[0].contains("reported no checkpoint"));
+        assert!(
+            choose_and_prepare(&task.input).unwrap().notes[0].contains("reported no checkpoint")
+        );
     }
 
     #[test]
@@ -236,7 +244,7 @@ mod tests {
             [Some(10), None],
             "nothing shows that step 120 is complete"
         );
-        fs::remove_file(task.directory(1).join("step-010")).unwrap();
+        fs::remove_file(task.attempt_directory(1).join("step-010")).unwrap();
         assert_eq!(task.chosen_steps(), [Some(120), None]);
         task.save(2, 130);
         task.save(2, 140);

@@ -20,7 +20,9 @@ const STALE_LISTING_TIMEOUT: Duration = Duration::from_secs(15);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Chooses the checkpoint to resume from, and prepares the checkpoint directory.
-pub(super) fn prepare(input: &CheckpointFilesInput) -> Result<ResumeChoice, MountFailure> {
+pub(super) fn choose_and_prepare(
+    input: &CheckpointFilesInput,
+) -> Result<ResumeChoice, MountFailure> {
     let mut notes = Vec::new();
     if input.directory != input.root_directory && !input.is_published_mode {
         // Ignore errors: in `simple` mode, the job's own program reports a directory that cannot be
@@ -28,7 +30,7 @@ pub(super) fn prepare(input: &CheckpointFilesInput) -> Result<ResumeChoice, Moun
         let _ = fs::create_dir_all(input.directory());
         notes.extend(shared_files_note(input));
     }
-    let mut choice = match input.format() {
+    let mut choice = match input.parse_format() {
         Some(format) => choose_from_directory(input, &format)?,
         None => choose_from_reports(input)?,
     };
@@ -61,7 +63,7 @@ fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, Mou
     }
     let previous = input.previous_checkpoint.clone().filter(may_exist);
     let Some(missing_last) = input.last_checkpoint.as_ref().filter(|last| !may_exist(last)) else {
-        let notes = unreported_note(input).into_iter().collect();
+        let notes = unreported_checkpoints_note(input).into_iter().collect();
         return Ok(ResumeChoice { resume_from: input.last_checkpoint.clone(), previous, notes });
     };
     let problem = format!(
@@ -93,7 +95,7 @@ fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> MountFa
 
 /// A warning for a retry without a reported checkpoint, if earlier attempts seem to have saved
 /// checkpoints that the job did not report.
-fn unreported_note(input: &CheckpointFilesInput) -> Option<String> {
+fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
     if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_rank > 0 {
         return None;
     }

@@ -22,7 +22,7 @@ fn safetensors_file() -> Vec<u8> {
     [&(header.len() as u64).to_le_bytes()[..], header, b"data"].concat()
 }
 
-const TRAINER_STATE: &[u8] = br#"{"log": [{"loss": NaN, "note": "\"}]}"}]}"#;
+const TRAINER_STATE_JSON: &[u8] = br#"{"log": [{"loss": NaN, "note": "\"}]}"}]}"#;
 
 struct Fixture {
     directory: TempDir,
@@ -63,16 +63,16 @@ impl Fixture {
     }
 
     fn choose_checkpoint(&self) -> ResumeChoice {
-        resume::prepare(&self.input).unwrap()
+        resume::choose_and_prepare(&self.input).unwrap()
     }
 
     /// Saves a checkpoint as Hugging Face's Trainer does with three ranks. Returns the names of the
     /// required files.
-    fn save_trainer(&self, step: u64) -> Vec<&'static str> {
+    fn save_trainer_checkpoint(&self, step: u64) -> Vec<&'static str> {
         let write = |name, bytes: &[u8]| self.write(&format!("checkpoint-{step}/{name}"), bytes);
         write("training_args.bin", &torch_archive(&[("num_processes", 3)]));
         write("model.safetensors", &safetensors_file());
-        write("trainer_state.json", TRAINER_STATE);
+        write("trainer_state.json", TRAINER_STATE_JSON);
         let archives = vec![
             "optimizer.pt",
             "scheduler.pt",
@@ -84,7 +84,7 @@ impl Fixture {
         [archives, vec!["model.safetensors", "trainer_state.json"]].concat()
     }
 
-    fn save_lightning(&self, name: &str, step: u8) {
+    fn save_lightning_checkpoint(&self, name: &str, step: u8) {
         self.write(name, &torch_archive(&[("global_step", step), ("optimizer_states", 0)]));
     }
 }
@@ -95,7 +95,7 @@ fn a_file_that_is_truncated_at_any_byte_is_incomplete() {
     for (name, bytes) in [
         ("a.pt", torch_archive(&[])),
         ("a.safetensors", safetensors_file()),
-        ("a.json", TRAINER_STATE.into()),
+        ("a.json", TRAINER_STATE_JSON.into()),
     ] {
         for len in 0..=bytes.len() {
             fixture.write(name, &bytes[..len]);
@@ -108,12 +108,12 @@ fn a_file_that_is_truncated_at_any_byte_is_incomplete() {
 #[test]
 fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
     let fixture = Fixture::new(Some("huggingface"));
-    fixture.save_trainer(9);
-    let files = fixture.save_trainer(10);
+    fixture.save_trainer_checkpoint(9);
+    let files = fixture.save_trainer_checkpoint(10);
     // Each file is removed once, and truncated once.
     let cases = files.iter().flat_map(|file| [(file, true), (file, false)]);
     for (set_aside_number, (file, is_missing)) in (1..).zip(cases) {
-        fixture.save_trainer(100);
+        fixture.save_trainer_checkpoint(100);
         assert_eq!(
             fixture.choose_checkpoint().resume_from,
             fixture.location("checkpoint-100", 100)
@@ -124,9 +124,11 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
         } else {
             fixture.remove_last_byte(&name);
         }
-        let second_node_choice =
-            resume::prepare(&CheckpointFilesInput { node_rank: 1, ..fixture.input.clone() })
-                .unwrap();
+        let second_node_choice = resume::choose_and_prepare(&CheckpointFilesInput {
+            node_rank: 1,
+            ..fixture.input.clone()
+        })
+        .unwrap();
         assert!(fixture.path_of("checkpoint-100").exists(), "only the first node moves it");
         let ResumeChoice { resume_from, previous, notes } = fixture.choose_checkpoint();
         assert_eq!(resume_from, fixture.location("checkpoint-10", 10), "{name}");
@@ -147,7 +149,7 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
 #[test]
 fn every_shard_of_a_model_is_required_and_optimizer_state_is_optional() {
     let fixture = Fixture::new(Some("huggingface"));
-    fixture.write("checkpoint-5/trainer_state.json", TRAINER_STATE);
+    fixture.write("checkpoint-5/trainer_state.json", TRAINER_STATE_JSON);
     let index = br#"{"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}"#;
     fixture.write("checkpoint-5/model.safetensors.index.json", index);
     fixture.write("checkpoint-5/1.safetensors", &safetensors_file());
@@ -164,10 +166,10 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
     let last_ckpt = "logs/version_0/last.ckpt";
     let epoch_ckpt = "logs/version_0/epoch=1.ckpt";
     fixture.write("logs/version_0/weights-only.ckpt", &torch_archive(&[("global_step", 99)]));
-    fixture.save_lightning(epoch_ckpt, 20);
+    fixture.save_lightning_checkpoint(epoch_ckpt, 20);
     // `last.ckpt` is first truncated, and then intact but older.
     for (set_aside_number, step, is_truncated) in [(1, 20, true), (2, 10, false)] {
-        fixture.save_lightning(last_ckpt, step);
+        fixture.save_lightning_checkpoint(last_ckpt, step);
         if is_truncated {
             fixture.remove_last_byte(last_ckpt);
         }
@@ -182,20 +184,20 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
             old_content
         );
     }
-    fixture.save_lightning("logs/version_1/epoch=2.ckpt", 30);
+    fixture.save_lightning_checkpoint("logs/version_1/epoch=2.ckpt", 30);
     fixture.remove_last_byte("logs/version_1/epoch=2.ckpt");
     assert_eq!(fixture.choose_checkpoint().resume_from, fixture.location(last_ckpt, 20));
     assert!(fixture.path_of(".set-aside/epoch=2.ckpt.1").exists());
 }
 
 #[test]
-fn a_lost_checkpoint_is_an_error_that_names_its_node_unless_the_previous_one_exists() {
+fn a_lost_checkpoint_falls_back_to_the_previous_one_or_fails_naming_its_node() {
     for format in [None, Some("s*")] {
         let mut fixture = Fixture::new(format);
         fixture.input.last_checkpoint = fixture.location("s2", 2);
         fixture.input.previous_checkpoint = fixture.location("s1", 1);
         fixture.input.reported_by = Some("n7".into());
-        let failure = resume::prepare(&fixture.input).unwrap_err();
+        let failure = resume::choose_and_prepare(&fixture.input).unwrap_err();
         let expected_phrases = ["saved on node n7", "does not exist on node n1", "all nodes share"];
         assert!(
             failure.is_job_fault

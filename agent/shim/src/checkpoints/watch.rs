@@ -34,7 +34,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     // Stop and checkpoint signals are meant for the ranks.
     let _ = SigSet::all().thread_block();
     let shim_pid = getppid();
-    let format = input.format();
+    let format = input.parse_format();
     let root = &input.root_directory;
     let node = input.node_name();
     match sharing::check_markers(input) {
@@ -63,16 +63,16 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     let mut watcher =
         Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
     if let Some((path, step)) = &input.last_checkpoint {
-        watcher.report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
+        watcher.flush_and_report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
     let mut is_final_scan = false;
     // The parent pid changes when the shim exits.
     while getppid() == shim_pid {
         let scan_started_at = Instant::now();
-        let new_checkpoint = watcher.scan();
+        let new_checkpoint = watcher.scan_for_new_checkpoint();
         let pause = (scan_started_at.elapsed() * PAUSE_TO_SCAN_RATIO).min(PAUSE_MAX);
         if let Some(new_checkpoint) = &new_checkpoint {
-            watcher.report(new_checkpoint);
+            watcher.flush_and_report(new_checkpoint);
         }
         if is_final_scan {
             break;
@@ -116,7 +116,7 @@ struct Watcher<'a> {
 impl Watcher<'_> {
     /// Scans the directory, and returns the best complete checkpoint that is newer than the one
     /// reported last.
-    fn scan(&mut self) -> Option<CompleteCheckpoint> {
+    fn scan_for_new_checkpoint(&mut self) -> Option<CompleteCheckpoint> {
         let is_new = |step: u64| self.last_reported_step.is_none_or(|last_step| step > last_step);
         let candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;
         let mut intact_candidates = BTreeSet::new();
@@ -125,7 +125,8 @@ impl Watcher<'_> {
             candidates.into_iter().filter(|candidate| candidate.step.is_none_or(is_new))
         {
             if !self.intact_candidates.contains(&candidate) {
-                let Ok(complete_checkpoint) = layout::examine(&self.format, &candidate) else {
+                let Ok(complete_checkpoint) = layout::examine_candidate(&self.format, &candidate)
+                else {
                     continue;
                 };
                 new_checkpoints
@@ -137,7 +138,7 @@ impl Watcher<'_> {
         new_checkpoints.into_iter().max_by_key(CompleteCheckpoint::preference_key)
     }
 
-    fn report(&mut self, checkpoint: &CompleteCheckpoint) {
+    fn flush_and_report(&mut self, checkpoint: &CompleteCheckpoint) {
         // Flush the files, the checkpoint and its parent directory: frameworks do not call fsync,
         // and a reported checkpoint must survive a power failure.
         let files = layout::list_files(&checkpoint.path).unwrap_or_default();
@@ -147,12 +148,12 @@ impl Watcher<'_> {
         let path = checkpoint.path.to_string_lossy();
         let report = Report {
             checkpoint: Some((&*path, checkpoint.step)),
-            progress: false,
+            is_making_progress: false,
             wait_for_publish: false,
         };
         match call::report(report) {
             // The job has already replaced the checkpoint with a newer one.
-            Err(error) if error.exit == call::ReportError::NOT_FOUND => return,
+            Err(error) if error.exit_code == call::ReportError::NOT_FOUND => return,
             Err(error) => print_note(&format!("cannot report {path}: {}", error.message)),
             Ok(()) => {}
         }

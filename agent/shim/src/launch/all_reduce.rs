@@ -76,7 +76,7 @@ impl Sandbox {
             None,
             &argv,
             &self.environment(&context, None),
-            context.files.stream_paths("prepare"),
+            context.log_files.stream_paths("prepare"),
         )
     }
 }

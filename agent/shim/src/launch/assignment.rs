@@ -1,6 +1,6 @@
 //! Details of an assignment, which the coordinator sends along with the desired set.
 
-use crate::gang_tree::parent;
+use crate::gang_tree::parent_node_rank;
 use minicbor::{Decode, Encode};
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::prepare_error::PrepareError;
@@ -191,7 +191,7 @@ impl Assignment {
         // Nodes connect to their parents in the gang's tree. The parents are exactly the nodes up
         // to the last node's parent.
         let last_parent =
-            parent(last_node_rank).filter(|_| self.needs_gang_link(is_single_host))?;
+            parent_node_rank(last_node_rank).filter(|_| self.needs_gang_link(is_single_host))?;
         self.nodes.iter().take(last_parent as usize + 1).find(|node| node.agent_port == 0)
     }
 

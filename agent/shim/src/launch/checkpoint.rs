@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
-use yard_core::launch::Checkpoint;
+use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
@@ -34,13 +34,13 @@ impl Sandbox {
     /// The directory in which an attempt saves checkpoints, `$YARD_CHECKPOINT_DIR`.
     pub(crate) fn checkpoint_directory(
         &self,
-        checkpoint: &Checkpoint,
+        checkpoint: &CheckpointSettings,
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> PathBuf {
         let root = Path::new(&*checkpoint.dir);
         self.attempt_checkpoint_directory(task, attempt).unwrap_or_else(|| {
-            if !checkpoint.per_task {
+            if !checkpoint.has_task_directories {
                 root.into()
             } else if self.launch.trial.is_some() {
                 // Include the job's id, since the same trial index in another search has different
@@ -55,11 +55,12 @@ impl Sandbox {
     /// The program that chooses the checkpoint to resume from; `None` if there is nothing to check.
     pub(crate) fn resume_chooser_process(&self) -> Result<Option<Process>, PrepareError> {
         let (_, AttemptNumber(attempt)) = self.first_task()?;
-        let is_needed = |checkpoint_spec: &&Checkpoint| {
+        let is_needed = |checkpoint_spec: &&CheckpointSettings| {
             checkpoint_spec.format.is_some()
-                || checkpoint_spec.per_task
-                || checkpoint_spec.checks_sharing
-                || checkpoint_spec.reports && (attempt > 1 || checkpoint_spec.restored)
+                || checkpoint_spec.has_task_directories
+                || checkpoint_spec.should_check_sharing
+                || checkpoint_spec.are_reports_accepted
+                    && (attempt > 1 || checkpoint_spec.is_after_restore)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint
@@ -79,8 +80,8 @@ impl Sandbox {
         };
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
         let choice = result.map_err(|source| PrepareError::CreatePath { path, source })?;
-        checkpoint.resume = choice.resume_from;
-        checkpoint.previous = choice.previous;
+        checkpoint.last_checkpoint = choice.resume_from;
+        checkpoint.previous_checkpoint = choice.previous;
         let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
         self.notes.extend(notes);
         Ok(())
@@ -89,8 +90,9 @@ impl Sandbox {
     /// The program that watches for new checkpoints; `None` if this node needs none.
     pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
         let is_first_node = self.input.assignment.node_rank == 0;
-        let is_needed = |checkpoint_spec: &&Checkpoint| {
-            is_first_node && (checkpoint_spec.format.is_some() || checkpoint_spec.checks_sharing)
+        let is_needed = |checkpoint_spec: &&CheckpointSettings| {
+            is_first_node
+                && (checkpoint_spec.format.is_some() || checkpoint_spec.should_check_sharing)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint
@@ -101,7 +103,7 @@ impl Sandbox {
     /// Writes the input file for a subcommand of `yard checkpoint-files`, and returns its process.
     fn checkpoint_files_process(
         &self,
-        checkpoint_spec: &Checkpoint,
+        checkpoint_spec: &CheckpointSettings,
         subcommand: &str,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
@@ -113,16 +115,16 @@ impl Sandbox {
                 .to_string_lossy()
                 .into(),
             format: checkpoint_spec.format.clone(),
-            is_published_mode: checkpoint_spec.published,
+            is_published_mode: checkpoint_spec.is_published_mode,
             task_id: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
             node_names: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
             node_rank: assignment.node_rank as usize,
-            checks_sharing: checkpoint_spec.checks_sharing,
-            last_checkpoint: checkpoint_spec.resume.clone(),
-            previous_checkpoint: checkpoint_spec.previous.clone(),
-            reported_by: checkpoint_spec.reported_by.clone(),
-            is_cluster_restored: checkpoint_spec.restored,
+            checks_sharing: checkpoint_spec.should_check_sharing,
+            last_checkpoint: checkpoint_spec.last_checkpoint.clone(),
+            previous_checkpoint: checkpoint_spec.previous_checkpoint.clone(),
+            reported_by: checkpoint_spec.reporting_node.clone(),
+            is_cluster_restored: checkpoint_spec.is_after_restore,
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation: self.input.id.allocation.0,
         };
@@ -153,7 +155,8 @@ impl Sandbox {
     /// if the job has no such flag, or no checkpoint.
     pub(super) fn resume_arguments(&self) -> Option<Vec<String>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
-        let (flag, (path, _)) = checkpoint.resume_flag.as_ref().zip(checkpoint.resume.as_ref())?;
+        let (flag, (path, _)) =
+            checkpoint.resume_flag.as_ref().zip(checkpoint.last_checkpoint.as_ref())?;
         Some(if flag.ends_with('=') {
             vec![format!("{flag}{path}")]
         } else {

@@ -3,15 +3,19 @@
 use std::path::Path;
 use yard_agent_base::cgroup::CpuList;
 use yard_agent_sys::CpuShare;
-use yard_core::launch::{CpuGroup, Mpi};
+use yard_core::launch::{CpuTopologyLevel, MpiOptions};
 
 /// The sysfs directory that describes the CPU topology.
 const SYSFS_TOPOLOGY_DIRECTORY: &str = "/sys/devices/system";
 
 /// The CPUs to bind one of a node's `rank_count` ranks to; `None` if the rank may use all CPUs.
-pub(super) fn rank_cpu_share(mpi: &Mpi, local_rank: u32, rank_count: u32) -> Option<CpuShare> {
-    let binding_level = mpi.within;
-    let is_binding_requested = mpi.binds;
+pub(super) fn rank_cpu_share(
+    mpi: &MpiOptions,
+    local_rank: u32,
+    rank_count: u32,
+) -> Option<CpuShare> {
+    let binding_level = mpi.binding_level;
+    let is_binding_requested = mpi.binds_to_cores;
     let groups = match (binding_level, is_binding_requested) {
         (Some(kind), _) => {
             let detected_groups = read_cpu_groups(kind, Path::new(SYSFS_TOPOLOGY_DIRECTORY));
@@ -29,20 +33,20 @@ pub(super) fn rank_cpu_share(mpi: &Mpi, local_rank: u32, rank_count: u32) -> Opt
 }
 
 /// The CPUs of each socket, or of each NUMA node.
-fn read_cpu_groups(kind: CpuGroup, sysfs_directory: &Path) -> Vec<CpuList> {
+fn read_cpu_groups(kind: CpuTopologyLevel, sysfs_directory: &Path) -> Vec<CpuList> {
     let read_list = |name: &str| -> Option<CpuList> {
         std::fs::read_to_string(sysfs_directory.join(name)).ok()?.parse().ok()
     };
     let online_file = match kind {
-        CpuGroup::Numa => "node/online",
-        CpuGroup::Socket => "cpu/online",
+        CpuTopologyLevel::Numa => "node/online",
+        CpuTopologyLevel::Socket => "cpu/online",
     };
     let mut groups: Vec<CpuList> = Vec::new();
     for node_or_cpu_number in read_list(online_file).unwrap_or_default().numbers() {
         let group = match kind {
-            CpuGroup::Numa => read_list(&format!("node/node{node_or_cpu_number}/cpulist")),
+            CpuTopologyLevel::Numa => read_list(&format!("node/node{node_or_cpu_number}/cpulist")),
             // Each CPU lists all CPUs of its socket.
-            CpuGroup::Socket => {
+            CpuTopologyLevel::Socket => {
                 read_list(&format!("cpu/cpu{node_or_cpu_number}/topology/core_siblings_list"))
             }
         };
@@ -74,8 +78,8 @@ mod tests {
             let groups = read_cpu_groups(kind, sysfs.path());
             groups.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert_eq!(cpu_lists(CpuGroup::Numa), ["0-3", "4-7"]);
-        assert_eq!(cpu_lists(CpuGroup::Socket), ["0-7"]);
-        assert_eq!(read_cpu_groups(CpuGroup::Numa, Path::new("/nowhere")), []);
+        assert_eq!(cpu_lists(CpuTopologyLevel::Numa), ["0-3", "4-7"]);
+        assert_eq!(cpu_lists(CpuTopologyLevel::Socket), ["0-7"]);
+        assert_eq!(read_cpu_groups(CpuTopologyLevel::Numa, Path::new("/nowhere")), []);
     }
 }

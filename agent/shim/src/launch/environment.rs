@@ -39,14 +39,18 @@ impl Sandbox {
         self.set_gpu_variables(local_rank, &mut env);
         if let Some(local_rank) = local_rank {
             let rank = self.input.assignment.first_rank().saturating_add(local_rank);
-            set(&mut env, "YARD_RANK", rank);
-            set(&mut env, "YARD_LOCAL_RANK", local_rank);
+            set_variable(&mut env, "YARD_RANK", rank);
+            set_variable(&mut env, "YARD_LOCAL_RANK", local_rank);
             let first_rank_in_group = self.input.assignment.first_rank_in_group();
-            set(&mut env, "YARD_ROLE_RANK", first_rank_in_group.saturating_add(local_rank));
+            set_variable(
+                &mut env,
+                "YARD_ROLE_RANK",
+                first_rank_in_group.saturating_add(local_rank),
+            );
         }
         env.extend(self.variables.clone());
-        if self.launch.port.is_some() {
-            set(&mut env, "YARD_MASTER_PORT", context.rendezvous_port);
+        if self.launch.rendezvous_port.is_some() {
+            set_variable(&mut env, "YARD_MASTER_PORT", context.rendezvous_port);
         }
         add_expanded_variables(&self.launch.launcher_variables, &mut env);
         let job_env = self.launch.env.iter();
@@ -80,104 +84,113 @@ impl Sandbox {
         let job_python_path = env.remove("PYTHONPATH").filter(|path| !path.is_empty());
         let module_directory = self.script_module_directory().map(str::to_string);
         let python_paths = [module_directory, job_python_path, Some(yard_package_path)];
-        set(&mut env, "PYTHONPATH", Vec::from_iter(python_paths.into_iter().flatten()).join(":"));
+        set_variable(
+            &mut env,
+            "PYTHONPATH",
+            Vec::from_iter(python_paths.into_iter().flatten()).join(":"),
+        );
         let marker = assignment_marker(
             &self.input.settings,
             &yard_agent_base::paths::assignment_tag(self.input.id),
         );
         let (name, value) = marker.split_once('=').unwrap_or_default();
-        set(&mut env, name, value);
+        set_variable(&mut env, name, value);
         env
     }
 
     fn set_account_variables(&self, env: &mut Variables) {
         let account = &self.account;
         let assignment = &self.input.assignment;
-        set(env, "HOME", &account.home);
-        set(env, "USER", &account.name);
-        set(env, "LOGNAME", &account.name);
-        set(env, "SHELL", &account.shell);
-        set(env, "LANG", "C.UTF-8");
-        set(env, "PATH", &self.input.settings.job_search_path);
-        set(env, "PYTHONUNBUFFERED", 1);
+        set_variable(env, "HOME", &account.home);
+        set_variable(env, "USER", &account.name);
+        set_variable(env, "LOGNAME", &account.name);
+        set_variable(env, "SHELL", &account.shell);
+        set_variable(env, "LANG", "C.UTF-8");
+        set_variable(env, "PATH", &self.input.settings.job_search_path);
+        set_variable(env, "PYTHONUNBUFFERED", 1);
         let rank_count = assignment.this_node().map_or(1, |node| node.rank_count.max(1));
         let cpus_per_rank = assignment.amounts.cpu_milli / 1_000 / u64::from(rank_count);
-        set(env, "OMP_NUM_THREADS", cpus_per_rank.max(1));
+        set_variable(env, "OMP_NUM_THREADS", cpus_per_rank.max(1));
     }
 
     fn set_job_variables(&self, context: &TaskContext, env: &mut Variables) {
         let assignment = &self.input.assignment;
-        set(env, "YARD_JOB_ID", assignment.job);
-        set(env, "YARD_JOB_NAME", &assignment.job_name);
-        set(env, "YARD_WORKSPACE", &assignment.workspace);
-        set(env, "YARD_EXPERIMENT", assignment.experiment.as_deref().unwrap_or_default());
-        set(env, "YARD_OWNER", &assignment.owner);
-        set(env, "YARD_TASK_INDEX", assignment.display_index(context.task));
-        set(env, "YARD_TASK_COUNT", assignment.task_count);
-        set(env, "YARD_ATTEMPT", context.attempt);
+        set_variable(env, "YARD_JOB_ID", assignment.job);
+        set_variable(env, "YARD_JOB_NAME", &assignment.job_name);
+        set_variable(env, "YARD_WORKSPACE", &assignment.workspace);
+        set_variable(env, "YARD_EXPERIMENT", assignment.experiment.as_deref().unwrap_or_default());
+        set_variable(env, "YARD_OWNER", &assignment.owner);
+        set_variable(env, "YARD_TASK_INDEX", assignment.display_index(context.task));
+        set_variable(env, "YARD_TASK_COUNT", assignment.task_count);
+        set_variable(env, "YARD_ATTEMPT", context.attempt);
         let last_cause =
             assignment.last_exit_cause.map_or(String::new(), |cause| cause.to_string());
-        set(env, "YARD_LAST_CAUSE", last_cause);
-        set(env, "YARD_ROLE", &assignment.group_name);
-        let log_directory = context.files.directory.display();
-        set(env, "YARD_LOG_DIR", &log_directory);
-        set(env, "YARD_METRICS_SOCKET", self.shim_dir.join(METRICS_SOCKET).display());
+        set_variable(env, "YARD_LAST_CAUSE", last_cause);
+        set_variable(env, "YARD_ROLE", &assignment.group_name);
+        let log_directory = context.log_files.directory.display();
+        set_variable(env, "YARD_LOG_DIR", &log_directory);
+        set_variable(env, "YARD_METRICS_SOCKET", self.shim_dir.join(METRICS_SOCKET).display());
         // The `AZ_BATCH*` variables, here and below, are for scripts written for Azure Batch AI.
-        set(env, "AZ_BATCHAI_STDOUTERR_DIR", &log_directory);
+        set_variable(env, "AZ_BATCHAI_STDOUTERR_DIR", &log_directory);
         if let Some(checkpoint) = &self.launch.checkpoint {
             let directory = self.checkpoint_directory(checkpoint, context.task, context.attempt);
-            set(env, "YARD_CHECKPOINT_DIR", directory.display());
-            let (resume_from, resume_step) = checkpoint.resume.clone().unwrap_or_default();
-            set(env, "YARD_RESUME_FROM", resume_from);
-            set(env, "YARD_RESUME_STEP", resume_step);
-            let (previous_path, previous_step) = checkpoint.previous.clone().unwrap_or_default();
-            set(env, "YARD_RESUME_PREVIOUS", previous_path);
-            set(env, "YARD_RESUME_PREVIOUS_STEP", previous_step);
+            set_variable(env, "YARD_CHECKPOINT_DIR", directory.display());
+            let (resume_from, resume_step) = checkpoint.last_checkpoint.clone().unwrap_or_default();
+            set_variable(env, "YARD_RESUME_FROM", resume_from);
+            set_variable(env, "YARD_RESUME_STEP", resume_step);
+            let (previous_path, previous_step) =
+                checkpoint.previous_checkpoint.clone().unwrap_or_default();
+            set_variable(env, "YARD_RESUME_PREVIOUS", previous_path);
+            set_variable(env, "YARD_RESUME_PREVIOUS_STEP", previous_step);
             let request_file = checkpoint::request_file_path(&self.scratch_dir);
-            set(env, "YARD_CHECKPOINT_REQUEST", request_file.display());
+            set_variable(env, "YARD_CHECKPOINT_REQUEST", request_file.display());
         }
         if let Some(trial) = &self.launch.trial {
-            set(env, "YARD_SEARCH_METRIC", &trial.objective.metric);
+            set_variable(env, "YARD_SEARCH_METRIC", &trial.objective.metric);
         }
-        if let Some(deadline_wall_s) = context.time_limit_wall_s {
-            set(env, "YARD_END_TIME", deadline_wall_s);
+        if let Some(deadline_wall_s) = context.deadline_wall_s {
+            set_variable(env, "YARD_END_TIME", deadline_wall_s);
         }
         let task_params = assignment.params.iter().find(|params| params.task == context.task);
         for (name, value) in task_params.iter().flat_map(|task_params| &task_params.params) {
-            set(env, &format!("YARD_PARAM_{}", name.to_ascii_uppercase()), value);
+            set_variable(env, &format!("YARD_PARAM_{}", name.to_ascii_uppercase()), value);
         }
     }
 
     fn set_gang_variables(&self, env: &mut Variables) {
         let assignment = &self.input.assignment;
         let nodes = &assignment.nodes;
-        set(env, "YARD_WORLD_SIZE", assignment.world_size());
-        set(env, "YARD_LOCAL_WORLD_SIZE", assignment.this_node().map_or(0, |node| node.rank_count));
-        set(env, "YARD_NODE_RANK", assignment.node_rank);
-        set(env, "YARD_NODE_NAME", &self.input.settings.node_name);
+        set_variable(env, "YARD_WORLD_SIZE", assignment.world_size());
+        set_variable(
+            env,
+            "YARD_LOCAL_WORLD_SIZE",
+            assignment.this_node().map_or(0, |node| node.rank_count),
+        );
+        set_variable(env, "YARD_NODE_RANK", assignment.node_rank);
+        set_variable(env, "YARD_NODE_NAME", &self.input.settings.node_name);
         if self.input.settings.is_managed {
-            set(env, "YARD_MANAGED_NODE", "true");
+            set_variable(env, "YARD_MANAGED_NODE", "true");
         }
-        set(env, "YARD_NUM_NODES", nodes.len());
+        set_variable(env, "YARD_NUM_NODES", nodes.len());
         let addresses: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
-        set(env, "YARD_HOSTS", addresses.join(","));
-        set(env, "YARD_MASTER_ADDR", addresses.first().copied().unwrap_or_default());
+        set_variable(env, "YARD_HOSTS", addresses.join(","));
+        set_variable(env, "YARD_MASTER_ADDR", addresses.first().copied().unwrap_or_default());
         if nodes.len() > 1 {
-            set(env, "AZ_BATCH_HOST_LIST", addresses.join(","));
+            set_variable(env, "AZ_BATCH_HOST_LIST", addresses.join(","));
         }
         for name in ["AZ_BATCHAI_JOB_MASTER_NODE_IP", "AZ_BATCHAI_MPI_MASTER_NODE"] {
-            set(env, name, addresses.first().copied().unwrap_or_default());
+            set_variable(env, name, addresses.first().copied().unwrap_or_default());
         }
-        set(env, "AZ_BATCHAI_MOUNT_ROOT", yard_common::environment::BATCH_AI_MOUNT_ROOT);
+        set_variable(env, "AZ_BATCHAI_MOUNT_ROOT", yard_common::environment::BATCH_AI_MOUNT_ROOT);
     }
 
     fn set_gpu_variables(&self, local_rank: Option<u32>, env: &mut Variables) {
         let assignment = &self.input.assignment;
         let mut visible_gpus = assignment.gpus.as_slice();
-        set(env, "YARD_NUM_GPUS", visible_gpus.len());
-        set(env, "AZ_BATCHAI_NUM_GPUS", visible_gpus.len());
-        set(env, "AZ_BATCHAI_NUM_GPUS_PER_NODE", visible_gpus.len());
-        if self.launch.gpu_view.by_rank
+        set_variable(env, "YARD_NUM_GPUS", visible_gpus.len());
+        set_variable(env, "AZ_BATCHAI_NUM_GPUS", visible_gpus.len());
+        set_variable(env, "AZ_BATCHAI_NUM_GPUS_PER_NODE", visible_gpus.len());
+        if self.launch.gpu_visibility.is_per_rank
             && let Some(local_rank) = local_rank
         {
             let rank_count =
@@ -192,17 +205,17 @@ impl Sandbox {
         let device_names: Vec<String> = visible_gpus
             .iter()
             .map(|gpu| {
-                if self.launch.gpu_view.by_index {
+                if self.launch.gpu_visibility.uses_indices {
                     self.cuda_index_of(gpu).to_string()
                 } else {
                     gpu.uuid.clone()
                 }
             })
             .collect();
-        set(env, "CUDA_VISIBLE_DEVICES", device_names.join(","));
-        if self.launch.gpu_view.by_index {
+        set_variable(env, "CUDA_VISIBLE_DEVICES", device_names.join(","));
+        if self.launch.gpu_visibility.uses_indices {
             // By default, CUDA numbers the GPUs fastest first.
-            set(env, "CUDA_DEVICE_ORDER", "PCI_BUS_ID");
+            set_variable(env, "CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         }
     }
 
@@ -229,6 +242,6 @@ pub(super) fn add_expanded_variables(templates: &[Variable], env: &mut Variables
     }
 }
 
-fn set(env: &mut Variables, name: &str, value: impl ToString) {
+fn set_variable(env: &mut Variables, name: &str, value: impl ToString) {
     env.insert(name.to_string(), value.to_string());
 }

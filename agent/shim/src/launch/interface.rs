@@ -24,7 +24,7 @@ pub(crate) struct InterfaceAddress {
 
 /// The interface that a job names, and the job's requirements for it.
 #[derive(Clone, Copy)]
-struct Requirement<'a> {
+struct InterfaceRequirement<'a> {
     name: &'a str,
     /// Whether the job may use MPI, which needs the exact name. NCCL also accepts a prefix.
     is_mpi: bool,
@@ -43,12 +43,16 @@ impl Sandbox {
         if is_mpi && rdma_ports(Path::new(RDMA_SYSFS_DIRECTORY)).iter().any(|port| port == name) {
             return Ok(());
         }
-        let Some(addresses) = list_addresses() else { return Ok(()) };
+        let Some(addresses) = list_interface_addresses() else { return Ok(()) };
         let assignment = &self.input.assignment;
         let gang_address = assignment.this_node().map_or("", |node| node.address.as_str());
         let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
-        let requirement =
-            Requirement { name, is_mpi, is_distributed, gang_address: gang_address.parse().ok() };
+        let requirement = InterfaceRequirement {
+            name,
+            is_mpi,
+            is_distributed,
+            gang_address: gang_address.parse().ok(),
+        };
         let Some(reason) = unusable_reason(requirement, &addresses) else { return Ok(()) };
         let node = self.input.settings.node_name.clone();
         let error = PrepareError::UnusableInterface { name: name.into(), node, reason };
@@ -62,7 +66,7 @@ impl Sandbox {
 }
 
 /// The addresses of all interfaces that are up; `None` if they cannot be listed.
-pub(crate) fn list_addresses() -> Option<Vec<InterfaceAddress>> {
+pub(crate) fn list_interface_addresses() -> Option<Vec<InterfaceAddress>> {
     let up_entries =
         getifaddrs().ok()?.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
     let interface_addresses = up_entries.filter_map(|entry| {
@@ -76,7 +80,10 @@ pub(crate) fn list_addresses() -> Option<Vec<InterfaceAddress>> {
 
 /// Why ranks cannot use the interface, followed by the interfaces that they can use; `None` if the
 /// interface is usable.
-fn unusable_reason(requirement: Requirement<'_>, addresses: &[InterfaceAddress]) -> Option<String> {
+fn unusable_reason(
+    requirement: InterfaceRequirement<'_>,
+    addresses: &[InterfaceAddress],
+) -> Option<String> {
     let matches_name = |entry: &InterfaceAddress| {
         entry.interface == requirement.name
             || !requirement.is_mpi && entry.interface.starts_with(requirement.name)
@@ -115,13 +122,13 @@ mod tests {
         let addresses = [("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("docker0", "172.17.0.1")]
             .map(|(name, ip)| InterfaceAddress { interface: name.into(), ip: ip.parse().unwrap() });
         let gang_address = "10.0.0.1".parse().ok();
-        let mpi_requirement = |name: &'static str| Requirement {
+        let mpi_requirement = |name: &'static str| InterfaceRequirement {
             name,
             is_mpi: true,
             is_distributed: true,
             gang_address,
         };
-        let reason_for = |requirement: Requirement<'_>| {
+        let reason_for = |requirement: InterfaceRequirement<'_>| {
             unusable_reason(requirement, &addresses).unwrap_or_default()
         };
         assert_eq!(reason_for(mpi_requirement("eth0")), "");
@@ -129,19 +136,22 @@ mod tests {
             reason_for(mpi_requirement("ib0")).ends_with("has no IP address (the node has eth0)")
         );
         assert!(reason_for(mpi_requirement("eth")).contains("does not exist"));
-        assert_eq!(reason_for(Requirement { is_mpi: false, ..mpi_requirement("eth") }), "");
+        assert_eq!(
+            reason_for(InterfaceRequirement { is_mpi: false, ..mpi_requirement("eth") }),
+            ""
+        );
         for name in ["docker0", "lo"] {
             assert!(
                 reason_for(mpi_requirement(name)).starts_with("other nodes cannot reach"),
                 "{name}"
             );
             assert_eq!(
-                reason_for(Requirement { is_distributed: false, ..mpi_requirement(name) }),
+                reason_for(InterfaceRequirement { is_distributed: false, ..mpi_requirement(name) }),
                 ""
             );
         }
         assert_eq!(
-            reason_for(Requirement {
+            reason_for(InterfaceRequirement {
                 gang_address: "172.17.0.1".parse().ok(),
                 ..mpi_requirement("docker0")
             }),

@@ -58,7 +58,7 @@ impl Sandbox {
                 String::new()
             },
             metrics_socket: self.shim_dir.join(METRICS_SOCKET),
-            agent_directory: self.input.settings.data_directory.clone(),
+            data_directory: self.input.settings.data_directory.clone(),
             job: assignment.job,
             task: context.task,
             attempt: context.attempt,

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys::{CpuShare, EXTRA_FD, FsIdentityGuard, Namespace};
 use yard_common::id::{AttemptNumber, TaskIndex};
-use yard_core::launch::{Mpi, MpiKind, StartMode};
+use yard_core::launch::{MpiKind, MpiOptions, StartMode};
 
 /// The sysfs directories of high-speed network devices. Without such devices, Open MPI wastes a
 /// quarter of a second probing for them, or longer with some libraries.
@@ -43,7 +43,7 @@ pub(crate) struct PmixSetup {
 
 impl Sandbox {
     /// The job's MPI settings; `None` if it is not an MPI job.
-    fn mpi_settings(&self) -> Option<&Mpi> {
+    fn mpi_settings(&self) -> Option<&MpiOptions> {
         match &self.launch.start_mode {
             StartMode::Program(starter) => starter.mpi.as_ref(),
             StartMode::Ranks | StartMode::FirstRank => None,
@@ -70,7 +70,7 @@ impl Sandbox {
         let detected = mpi_kind::detect(
             required_kind,
             &arguments,
-            SearchContext { path, library_path, workdir, to_shim_path },
+            SearchContext { search_path: path, library_path, workdir, to_shim_path },
         )?;
         drop(fs_identity);
         // A single rank works with any MPI, so a wrong guess is harmless and counts as certain.
@@ -151,7 +151,7 @@ impl Sandbox {
             variables.insert(name.into(), value.into());
         }
         let argv = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
-        let server = yard_process(&argv, &variables, context.files.stream_paths("prepare"))?;
+        let server = yard_process(&argv, &variables, context.log_files.stream_paths("prepare"))?;
         let assignment = &self.input.assignment;
         let node_index = assignment.node_rank;
         let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);

@@ -46,7 +46,7 @@ pub(crate) struct DetectedMpi {
 #[derive(Clone, Copy)]
 pub(super) struct SearchContext<'a> {
     /// The job's `PATH`.
-    pub(super) path: &'a str,
+    pub(super) search_path: &'a str,
     /// The job's `LD_LIBRARY_PATH`.
     pub(super) library_path: &'a str,
     /// The job's working directory.
@@ -137,7 +137,7 @@ fn named_files<'a>(
     let names =
         parts.filter(move |part| !part.is_empty() && part.chars().all(is_file_name_character));
     names.take(PROGRAM_CANDIDATES_MAX).filter_map(move |name| {
-        let files = candidate_paths(name, context.path).into_iter();
+        let files = candidate_paths(name, context.search_path).into_iter();
         let mut files = files.map(|file| context.workdir.join(file));
         files.find(|file| (context.to_shim_path)(file).is_some_and(|file| file.is_file()))
     })
@@ -145,8 +145,9 @@ fn named_files<'a>(
 
 /// The family of the `mpirun` or `mpiexec` on the job's `PATH`.
 fn mpirun_kind(context: SearchContext<'_>) -> Option<MpiKind> {
-    let mut files =
-        ["mpirun", "mpiexec"].into_iter().flat_map(|name| candidate_paths(name, context.path));
+    let mut files = ["mpirun", "mpiexec"]
+        .into_iter()
+        .flat_map(|name| candidate_paths(name, context.search_path));
     files.find_map(|file| {
         // If several MPIs are installed, `mpirun` is a symlink to the selected one.
         let file = (context.to_shim_path)(Path::new(&file)).filter(|file| file.is_file())?;
@@ -205,7 +206,7 @@ mod tests {
             let search_path = directory.path().display().to_string();
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
             let context = SearchContext {
-                path: &search_path,
+                search_path: &search_path,
                 library_path: "",
                 workdir: directory.path(),
                 to_shim_path,
@@ -229,7 +230,7 @@ mod tests {
         let detect_kind = |required_kind| {
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
             let context = SearchContext {
-                path: &search_path,
+                search_path: &search_path,
                 library_path: "",
                 workdir: Path::new("/"),
                 to_shim_path,

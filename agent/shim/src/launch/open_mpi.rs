@@ -74,7 +74,7 @@ pub(super) fn find_servable(
 
 /// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` without one.
 fn installation_prefix(context: SearchContext<'_>) -> Option<PathBuf> {
-    for path in candidate_paths("mpirun", context.path) {
+    for path in candidate_paths("mpirun", context.search_path) {
         let file = (context.to_shim_path)(Path::new(&path))?;
         if file.is_file() {
             // A symlink in `/usr/bin` leads to the selected installation, so use the resolved path
@@ -106,12 +106,16 @@ mod tests {
         }
     }
 
-    fn pmix_library(root: &Path, library_path: &str) -> Option<String> {
+    fn find_pmix_library(root: &Path, library_path: &str) -> Option<String> {
         let path = root.join("bin").display().to_string();
         let to_shim_path =
             &|path: &Path| (!path.starts_with("/volume")).then(|| path.to_path_buf());
-        let context =
-            SearchContext { path: &path, library_path, workdir: Path::new("/"), to_shim_path };
+        let context = SearchContext {
+            search_path: &path,
+            library_path,
+            workdir: Path::new("/"),
+            to_shim_path,
+        };
         let library = find_servable(None, context)?.pmix_library;
         Some(library.strip_prefix(root).unwrap_or(&library).display().to_string())
     }
@@ -121,11 +125,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         install(root, &["bin/mpirun"]);
-        assert_eq!(pmix_library(root, ""), None, "the mpirun is not Open MPI's");
+        assert_eq!(find_pmix_library(root, ""), None, "the mpirun is not Open MPI's");
         install(root, &["lib/libmpi.so.40", "lib/libpmix.so.2", "lib/openmpi/mca_pmix_pmix3x.so"]);
-        assert_eq!(pmix_library(root, ""), None, "it has an embedded PMIx");
+        assert_eq!(find_pmix_library(root, ""), None, "it has an embedded PMIx");
         install(root, &["lib/openmpi/mca_pmix_ext3x.so"]);
-        assert_eq!(pmix_library(root, ""), None, "4.0 works only under mpirun");
+        assert_eq!(find_pmix_library(root, ""), None, "4.0 works only under mpirun");
         install(root, &["lib/openmpi/mca_schizo_jsm.so"]);
         for (text, is_supported_version) in [
             ("", false),
@@ -134,17 +138,17 @@ mod tests {
             ("O OpenPMIx 4.2.2rc2 (PMIx Standard: 4.2)\0", true),
         ] {
             fs::write(root.join("lib/libpmix.so.2"), text).unwrap();
-            assert_eq!(pmix_library(root, "").is_some(), is_supported_version, "{text}");
+            assert_eq!(find_pmix_library(root, "").is_some(), is_supported_version, "{text}");
         }
-        assert_eq!(pmix_library(root, "").unwrap(), "lib/libpmix.so.2");
+        assert_eq!(find_pmix_library(root, "").unwrap(), "lib/libpmix.so.2");
         let other_installation = tempfile::tempdir().unwrap();
         install(other_installation.path(), &["libmpi.so.40"]);
         assert_eq!(
-            pmix_library(root, &other_installation.path().display().to_string()),
+            find_pmix_library(root, &other_installation.path().display().to_string()),
             None,
             "the library on LD_LIBRARY_PATH is loaded first"
         );
-        assert_eq!(pmix_library(root, "/volume/lib"), None, "a volume cannot be searched");
+        assert_eq!(find_pmix_library(root, "/volume/lib"), None, "a volume cannot be searched");
     }
 
     /// An ELF file without code. `entries` are its dynamic entries, each a tag and a string.
@@ -205,8 +209,12 @@ mod tests {
         );
         let path = "/usr/bin";
         let to_shim_path = &|path: &Path| Some(path.to_path_buf());
-        let context =
-            SearchContext { path, library_path: "", workdir: Path::new("/"), to_shim_path };
+        let context = SearchContext {
+            search_path: path,
+            library_path: "",
+            workdir: Path::new("/"),
+            to_shim_path,
+        };
         assert_eq!(find_servable(Some(&program), context), None, "its MPI lacks the components");
         assert!(
             find_servable(None, context).is_some(),

@@ -323,7 +323,7 @@ impl Sandbox {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Option<PathBuf> {
-        let checkpoint = self.launch.checkpoint.as_ref().filter(|spec| spec.published)?;
+        let checkpoint = self.launch.checkpoint.as_ref().filter(|spec| spec.is_published_mode)?;
         Some(Path::new(&*checkpoint.dir).join(self.attempt_subdirectory(task, attempt)))
     }
 
@@ -331,7 +331,7 @@ impl Sandbox {
     pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
         let assignment = &self.input.assignment;
         let job = assignment.job;
-        if self.launch.logs.by_task {
+        if self.launch.logs.exports_per_task {
             format!("{job}/task-{}/attempt-{attempt}", assignment.display_index(task))
         } else {
             format!("{job}/attempt-{attempt}")

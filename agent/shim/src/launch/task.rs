@@ -46,7 +46,7 @@ pub(crate) struct Process {
     /// The log files for stdout and stderr.
     pub(crate) log_files: [PathBuf; 2],
     /// The CPUs that it is bound to; `None` if it may use all.
-    pub(crate) cpus: Option<CpuShare>,
+    pub(crate) cpu_share: Option<CpuShare>,
     /// Text to write at the start of its stderr, such as a warning about a missing virtual
     /// environment.
     pub(crate) stderr_preamble: Option<String>,
@@ -75,11 +75,11 @@ pub(crate) struct LogPipe {
 pub(super) struct TaskContext {
     pub(super) task: TaskIndex,
     pub(super) attempt: AttemptNumber,
-    pub(super) files: TaskLogFiles,
+    pub(super) log_files: TaskLogFiles,
     /// The rendezvous port of the first rank.
     pub(super) rendezvous_port: u16,
     /// When the time limit expires, in seconds since the Unix epoch.
-    pub(super) time_limit_wall_s: Option<u64>,
+    pub(super) deadline_wall_s: Option<u64>,
 }
 
 /// The processes of one task on this node.
@@ -110,14 +110,14 @@ impl Sandbox {
     fn log_export(&self, task: TaskIndex, attempt: AttemptNumber) -> Option<LogExport> {
         let ShimInput { settings, .. } = &self.input;
         let log_settings = &self.launch.logs;
-        let dir = log_settings.dir.as_ref()?.to_string();
+        let dir = log_settings.export_dir.as_ref()?.to_string();
         let subdirectory = self.attempt_subdirectory(task, attempt);
         let target = ExportTarget::new(dir, self.account.identity.as_ref(), self.umask());
         Some(LogExport {
             target,
             subdirectory,
             node: settings.node_name.clone(),
-            bytes_max: log_settings.bytes_max,
+            bytes_max: log_settings.rank_bytes_max,
         })
     }
 
@@ -140,7 +140,7 @@ impl Sandbox {
 
     /// The rendezvous port that the job sets explicitly, if any.
     fn fixed_port(&self) -> Option<u16> {
-        self.launch.port.and_then(|port| port.fixed)
+        self.launch.rendezvous_port.and_then(|port| port.fixed_port)
     }
 
     /// The rendezvous port that all nodes derive independently.
@@ -150,7 +150,7 @@ impl Sandbox {
 
     /// Whether the first rank runs on this node and listens on a rendezvous port.
     fn hosts_rendezvous(&self) -> bool {
-        self.launch.port.is_some() && self.input.assignment.node_rank == 0
+        self.launch.rendezvous_port.is_some() && self.input.assignment.node_rank == 0
     }
 
     /// Chooses the rendezvous port. On the first node, checks that the port is free.
@@ -209,7 +209,7 @@ impl Sandbox {
                 mpi::skip_fabric_probing(variables);
             }
             self.avoid_bridges(variables);
-            log_pipes = self.log_pipes(&context.files)?;
+            log_pipes = self.prepare_log_pipes(&context.log_files)?;
             exit_pipes = self.exit_pipes();
             if role == NodeRole::StartsLauncher {
                 let mut argv = expand_arguments(&starter.arguments, "", variables);
@@ -218,7 +218,7 @@ impl Sandbox {
                     None,
                     &argv,
                     variables,
-                    context.files.stream_paths("launcher"),
+                    context.log_files.stream_paths("launcher"),
                 )?);
             }
         }
@@ -233,9 +233,9 @@ impl Sandbox {
             }
             self.avoid_bridges(&mut variables);
             let argv = self.rank_command_line(&variables);
-            let log_files = context.files.stream_paths(&self.log_name(local_rank));
+            let log_files = context.log_files.stream_paths(&self.log_file_stem(local_rank));
             let process = new_process(Some(local_rank), &argv, &variables, log_files)?;
-            processes.push(Process { cpus: self.rank_cpu_share(local_rank), ..process });
+            processes.push(Process { cpu_share: self.rank_cpu_share(local_rank), ..process });
         }
         if let Some(first_process) = processes.first_mut() {
             first_process.stderr_preamble = self.stderr_preamble();
@@ -268,9 +268,9 @@ impl Sandbox {
         Ok(TaskContext {
             task,
             attempt,
-            files: log_files,
+            log_files,
             rendezvous_port: self.choose_rendezvous_port()?,
-            time_limit_wall_s: deadline_wall_s,
+            deadline_wall_s,
         })
     }
 
@@ -305,12 +305,12 @@ impl Sandbox {
 
     /// Creates the directory of the log pipes for ranks that a launcher starts, and returns the
     /// pipes' paths.
-    fn log_pipes(&self, files: &TaskLogFiles) -> Result<Vec<LogPipe>, PrepareError> {
+    fn prepare_log_pipes(&self, files: &TaskLogFiles) -> Result<Vec<LogPipe>, PrepareError> {
         let directory = self.shim_dir.join(RANK_PIPES_DIR);
         task_files::create_directories(&directory, 0o711)?;
         let log_files = self
             .local_ranks()
-            .flat_map(|local_rank| files.stream_paths(&self.log_name(local_rank)));
+            .flat_map(|local_rank| files.stream_paths(&self.log_file_stem(local_rank)));
         let to_pipe = |log_file: PathBuf| {
             Some(LogPipe { pipe_path: directory.join(log_file.file_name()?), log_file })
         };
@@ -320,7 +320,8 @@ impl Sandbox {
     /// The pipes on which the ranks that a launcher starts report their exit, by local rank.
     fn exit_pipes(&self) -> Vec<(u32, PathBuf)> {
         let directory = self.shim_dir.join(RANK_PIPES_DIR);
-        let pipe_path = |local_rank| directory.join(format!("{}.end", self.log_name(local_rank)));
+        let pipe_path =
+            |local_rank| directory.join(format!("{}.end", self.log_file_stem(local_rank)));
         self.local_ranks().map(|local_rank| (local_rank, pipe_path(local_rank))).collect()
     }
 
@@ -334,7 +335,7 @@ impl Sandbox {
     }
 
     /// The base name of a rank's log files: its global rank.
-    fn log_name(&self, local_rank: u32) -> String {
+    fn log_file_stem(&self, local_rank: u32) -> String {
         self.input.assignment.first_rank().saturating_add(local_rank).to_string()
     }
 
@@ -354,9 +355,9 @@ impl Sandbox {
         Ok(TaskContext {
             task,
             attempt,
-            files: log_files,
+            log_files,
             rendezvous_port: self.agreed_port(),
-            time_limit_wall_s: None,
+            deadline_wall_s: None,
         })
     }
 
@@ -367,7 +368,7 @@ impl Sandbox {
         let context = self.first_task_context()?;
         let variables = self.environment(&context, None);
         let argv = self.program_arguments(program, &variables);
-        new_process(None, &argv, &variables, context.files.stream_paths("prepare")).map(Some)
+        new_process(None, &argv, &variables, context.log_files.stream_paths("prepare")).map(Some)
     }
 
     /// The process that creates the log export directory; `None` without a log export.
@@ -429,7 +430,7 @@ impl Sandbox {
         let variables = self.environment(&context, None);
         let argv = ["yard".to_string(), subcommand.to_string()];
         let base_process =
-            new_process(None, &argv, &variables, context.files.stream_paths("prepare"))?;
+            new_process(None, &argv, &variables, context.log_files.stream_paths("prepare"))?;
         let executable_paths = vec![c"/proc/self/exe".into()];
         Ok(Process { executable_paths, stdin: Some(stdin), workdir: Some(workdir), ..base_process })
     }
@@ -466,7 +467,7 @@ impl Sandbox {
 
     /// The log directory of the first task. Creates it if necessary.
     pub(crate) fn ensure_first_log_directory(&self) -> Result<PathBuf, PrepareError> {
-        Ok(self.first_task_context()?.files.directory)
+        Ok(self.first_task_context()?.log_files.directory)
     }
 
     /// The first task of the chain, and its attempt.
@@ -499,7 +500,7 @@ impl TaskPlan {
     pub(crate) fn log_finding(&self, line: &str) {
         // Ignore errors: a full disk must not fail the task.
         let file = task_files::open_stream(
-            &self.context.files.directory.join(yard_agent_base::logs::FINDINGS_FILE),
+            &self.context.log_files.directory.join(yard_agent_base::logs::FINDINGS_FILE),
         );
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
@@ -514,7 +515,7 @@ impl TaskPlan {
     }
 
     /// Adds variables to the ranks of this node. `variables_by_rank` is indexed by local rank.
-    pub(crate) fn add_variables(
+    pub(crate) fn add_rank_variables(
         &mut self,
         variables_by_rank: &[pmix::RankVariables],
     ) -> Result<(), PrepareError> {
@@ -546,7 +547,8 @@ impl TaskPlan {
         argv.extend(
             expected_open_mpi.map(|open_mpi| open_mpi.mpi_library.to_string_lossy().into_owned()),
         );
-        yard_process(&argv, &Variables::new(), self.context.files.stream_paths("prepare")).map(Some)
+        yard_process(&argv, &Variables::new(), self.context.log_files.stream_paths("prepare"))
+            .map(Some)
     }
 
     /// The process for a remote command, which the gang's launcher asks this node to run.
@@ -561,7 +563,7 @@ impl TaskPlan {
             None,
             &argv,
             &self.non_rank_variables(sandbox),
-            self.context.files.stream_paths("launcher"),
+            self.context.log_files.stream_paths("launcher"),
         )
     }
 
@@ -649,7 +651,7 @@ pub(super) fn new_process(
         argv: to_c_strings(argv.to_vec())?,
         variables: variables.iter().map(to_env_entry).collect::<Result<_, _>>()?,
         log_files,
-        cpus: None,
+        cpu_share: None,
         stderr_preamble: None,
         stdin: None,
         workdir: None,

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prepared_environment_removes_the_variables_of_others() {
+    fn a_prepared_environment_removes_the_variables_of_other_environments() {
         let pairs = [("PATH", "/bin"), ("PYTHONHOME", "/opt/python"), ("CONDA_PREFIX", "/c")];
         let mut variables: Variables =
             pairs.map(|(name, value)| (name.into(), value.into())).into();

@@ -83,7 +83,7 @@ fn serve() -> io::Result<()> {
         use_count: 0,
     };
     while let Some(request) = read_frame::<WriterRequest>(&mut input)? {
-        let reply = files.handle(&request).unwrap_or_else(|error| {
+        let reply = files.handle_request(&request).unwrap_or_else(|error| {
             // Reopen the directory for the next request: its share may have been unmounted.
             files.directory = None;
             WriterReply::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
@@ -111,7 +111,7 @@ fn truncate_file(file: &File, len: u64, agent_pid: Pid) -> io::Result<()> {
 struct OpenFile {
     file: File,
     /// The value of `ExportFiles::use_count` at the file's last use.
-    last_use: u64,
+    last_use_count: u64,
 }
 
 /// The files being written. The most recently used ones stay open.
@@ -128,7 +128,7 @@ struct ExportFiles {
 }
 
 impl ExportFiles {
-    fn handle(&mut self, request: &WriterRequest) -> io::Result<WriterReply> {
+    fn handle_request(&mut self, request: &WriterRequest) -> io::Result<WriterReply> {
         match request {
             WriterRequest::Open { path, len_max } => {
                 self.open_files.remove(path);
@@ -176,13 +176,14 @@ impl ExportFiles {
         self.use_count += 1;
         if !self.open_files.contains_key(path) {
             let file = self.ensure_directory_open()?.open_file(path)?;
-            self.open_files.insert(path.to_string(), OpenFile { file, last_use: 0 });
+            self.open_files.insert(path.to_string(), OpenFile { file, last_use_count: 0 });
         }
         if let Some(open_file) = self.open_files.get_mut(path) {
-            open_file.last_use = self.use_count;
+            open_file.last_use_count = self.use_count;
         }
         while self.open_files.len() > LOG_EXPORT_FILES_MAX {
-            let oldest = self.open_files.iter().min_by_key(|(_, open_file)| open_file.last_use);
+            let oldest =
+                self.open_files.iter().min_by_key(|(_, open_file)| open_file.last_use_count);
             let Some(oldest_path) = oldest.map(|(path, _)| path.clone()) else { break };
             self.open_files.remove(&oldest_path);
         }
@@ -218,26 +219,26 @@ mod tests {
     fn unacknowledged_bytes_are_truncated() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = export_files(directory.path(), getppid());
-        assert_eq!(files.handle(&open_request(None)).unwrap(), WriterReply::Size(0));
-        assert_eq!(files.handle(&write_request(0, b"abc")).unwrap(), WriterReply::Done);
+        assert_eq!(files.handle_request(&open_request(None)).unwrap(), WriterReply::Size(0));
+        assert_eq!(files.handle_request(&write_request(0, b"abc")).unwrap(), WriterReply::Done);
         // Simulate a write of which the share stored the end, but not the beginning.
         let path = directory.path().join("8/0.out");
         std::fs::write(&path, b"abc\0\0\0gh").unwrap();
-        assert_eq!(files.handle(&open_request(Some(3))).unwrap(), WriterReply::Size(3));
+        assert_eq!(files.handle_request(&open_request(Some(3))).unwrap(), WriterReply::Size(3));
         assert_eq!(std::fs::read(&path).unwrap(), b"abc");
         // A file that is shorter than the limit is not extended.
-        assert_eq!(files.handle(&open_request(Some(9))).unwrap(), WriterReply::Size(3));
-        assert_eq!(files.handle(&open_request(None)).unwrap(), WriterReply::Size(3));
+        assert_eq!(files.handle_request(&open_request(Some(9))).unwrap(), WriterReply::Size(3));
+        assert_eq!(files.handle_request(&open_request(None)).unwrap(), WriterReply::Size(3));
     }
 
     #[test]
     fn a_writer_whose_agent_has_exited_changes_no_file() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = export_files(directory.path(), getppid());
-        files.handle(&write_request(0, b"abcdef")).unwrap();
+        files.handle_request(&write_request(0, b"abcdef")).unwrap();
         files.agent_pid = nix::unistd::getpid();
         for request in [write_request(2, b"xx"), open_request(Some(2))] {
-            let error = files.handle(&request).unwrap_err();
+            let error = files.handle_request(&request).unwrap_err();
             assert_eq!(error.raw_os_error(), Some(nix::libc::ESRCH), "{request:?}");
         }
         assert_eq!(std::fs::read(directory.path().join("8/0.out")).unwrap(), b"abcdef");

@@ -33,7 +33,7 @@ pub(crate) struct ReadPosition {
 }
 
 /// Reads the metric files of one attempt as they grow.
-pub(super) struct MetricFiles<'a> {
+pub(super) struct MetricFileFollower<'a> {
     config: &'a MetricReaderConfig,
     /// The read state of each file, by path.
     followed_files: BTreeMap<String, FollowedFile>,
@@ -47,7 +47,7 @@ pub(super) struct MetricFiles<'a> {
 #[derive(Default)]
 struct FollowedFile {
     position: ReadPosition,
-    line_buffer: LineSplitter,
+    line_splitter: LineSplitter,
     event_reader: EventReader,
     /// A description of this event file's writer, if that is not this attempt. Such a file is
     /// ignored.
@@ -75,8 +75,8 @@ pub(super) fn end_positions(config: &MetricReaderConfig) -> BTreeMap<String, Rea
     list_metric_files(config, &mut ignored_problems).into_iter().filter_map(end_position).collect()
 }
 
-impl MetricFiles<'_> {
-    pub(super) fn new(config: &MetricReaderConfig) -> MetricFiles<'_> {
+impl MetricFileFollower<'_> {
+    pub(super) fn new(config: &MetricReaderConfig) -> MetricFileFollower<'_> {
         let follow_from_baseline = |(path, position): (&String, &ReadPosition)| {
             // A TensorBoard writer always starts a new file, so this attempt never appends to an
             // event file that existed before it.
@@ -87,7 +87,7 @@ impl MetricFiles<'_> {
                 FollowedFile { position: *position, other_writer, ..FollowedFile::default() },
             )
         };
-        MetricFiles {
+        MetricFileFollower {
             config,
             followed_files: config.baseline.iter().map(follow_from_baseline).collect(),
             fields_with_values: BTreeSet::new(),
@@ -135,7 +135,7 @@ impl MetricFiles<'_> {
             }
             if is_last_read {
                 // The file's last line may lack a newline.
-                let last_lines = followed_file.line_buffer.push(b"\n");
+                let last_lines = followed_file.line_splitter.push(b"\n");
                 last_lines.iter().try_for_each(|line| send(Report::parse(line)))?;
             }
         }
@@ -193,7 +193,7 @@ impl FollowedFile {
             match metric_file.event_prefix {
                 Some(_) => self.event_reader.push(&bytes).into_iter().try_for_each(&mut *sink)?,
                 None => self
-                    .line_buffer
+                    .line_splitter
                     .push(&bytes)
                     .iter()
                     .try_for_each(|line| sink(Report::parse(line)))?,

@@ -13,7 +13,7 @@ pub(super) struct LogFollower {
     rank: u32,
     streams: [FollowedStream; 2],
     /// The parser for the job's `metrics.patterns`.
-    patterns: PatternParser,
+    pattern_parser: PatternParser,
     /// Present if the job's `metrics.format` selects the logs of the Hugging Face `Trainer`.
     hugging_face_parser: Option<HuggingFaceParser>,
     /// Whether any line has yielded a metric value.
@@ -24,7 +24,7 @@ pub(super) struct LogFollower {
 struct FollowedStream {
     kind: StreamKind,
     offset: u64,
-    line_buffer: LineSplitter,
+    line_splitter: LineSplitter,
 }
 
 impl LogFollower {
@@ -36,9 +36,9 @@ impl LogFollower {
             streams: [StreamKind::Stderr, StreamKind::Stdout].map(|kind| FollowedStream {
                 kind,
                 offset: 0,
-                line_buffer: LineSplitter::default(),
+                line_splitter: LineSplitter::default(),
             }),
-            patterns: PatternParser::new(&sources.patterns),
+            pattern_parser: PatternParser::new(&sources.patterns),
             hugging_face_parser: sources.has_huggingface_logs.then(HuggingFaceParser::default),
             has_found_values: false,
         })
@@ -101,7 +101,7 @@ impl LogFollower {
                 }
                 LogPiece::Gap { resume_offset, reason } if resume_offset > stream.offset => {
                     stream.offset = resume_offset;
-                    stream.line_buffer = LineSplitter::default();
+                    stream.line_splitter = LineSplitter::default();
                     sink(Report::from_problem(format!("some log lines were not read: {reason}")))?;
                 }
                 LogPiece::Bytes(_) | LogPiece::Gap { .. } => break,
@@ -116,14 +116,14 @@ impl LogFollower {
         bytes: &[u8],
         sink: &mut ReportSink<'_>,
     ) -> io::Result<()> {
-        let mut lines = self.streams[stream_index].line_buffer.push(bytes);
+        let mut lines = self.streams[stream_index].line_splitter.push(bytes);
         // Skip yard's own warnings: a pattern must not match the warnings that it causes.
         lines.retain(|line| !line.starts_with("yard: "));
         let mut reports: Vec<Report> =
-            lines.iter().filter_map(|line| self.patterns.parse(line)).collect();
+            lines.iter().filter_map(|line| self.pattern_parser.parse(line)).collect();
         if let Some(parser) = &mut self.hugging_face_parser {
             lines.iter().for_each(|line| parser.push_line(line));
-            let unfinished_line = self.streams[stream_index].line_buffer.unfinished();
+            let unfinished_line = self.streams[stream_index].line_splitter.unfinished();
             parser.push_progress_bar(&String::from_utf8_lossy(unfinished_line));
             let is_round_over = false;
             reports.extend(parser.take_reports(is_round_over));

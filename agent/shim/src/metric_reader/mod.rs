@@ -10,7 +10,7 @@ mod files;
 mod logs;
 
 use crate::checkpoints::FINISH_SIGNAL;
-use files::{MetricFiles, ReadPosition};
+use files::{MetricFileFollower, ReadPosition};
 use logs::LogFollower;
 use minicbor::{Decode, Encode};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -58,7 +58,7 @@ pub(crate) struct MetricReaderConfig {
     pub(crate) metrics_socket: PathBuf,
     /// The agent's data directory, which contains the logs.
     #[n(3)]
-    pub(crate) agent_directory: String,
+    pub(crate) data_directory: String,
     #[n(4)]
     pub(crate) job: JobId,
     #[n(5)]
@@ -104,13 +104,13 @@ fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
     let finish_signal = SignalFd::new(&FINISH_SIGNAL.into())?;
     let mut socket = BufWriter::new(connect(&config.metrics_socket)?);
     let attempt_logs = AttemptLogs::new(
-        &Paths::new(&config.agent_directory),
+        &Paths::new(&config.data_directory),
         config.job,
         config.task,
         config.attempt,
     );
     let mut log_follower = LogFollower::new(attempt_logs, &config.sources);
-    let mut file_follower = MetricFiles::new(config);
+    let mut file_follower = MetricFileFollower::new(config);
     let mut problems = config.problems.clone();
     let mut is_last_read = false;
     while getppid() == shim_pid {

@@ -35,7 +35,7 @@ pub(crate) type RankVariables = Vec<(String, String)>;
 pub(crate) enum ToServer {
     /// The first message, which describes the job's nodes and ranks.
     #[n(0)]
-    Begin(#[n(0)] Namespace),
+    DescribeJob(#[n(0)] Namespace),
     /// Completes the oldest pending fence with the data of all nodes.
     #[n(1)]
     FenceComplete(#[n(0)] Option<ByteVec>),

@@ -52,7 +52,7 @@ fn run(library_path: &Path) -> io::Result<()> {
     }
     let mut stream = UnixStream::from(sys::take_stdin()?);
     let shim = Arc::new(ShimConnection::new(stream.try_clone()?));
-    let ToServer::Begin(namespace) = wire::read_message(&mut stream, PMI_BYTES_MAX)? else {
+    let ToServer::DescribeJob(namespace) = wire::read_message(&mut stream, PMI_BYTES_MAX)? else {
         return Err(io::Error::other("the shim's first message did not describe the job's ranks"));
     };
     for directory in [namespace.server_directory(), namespace.ranks_directory()] {
@@ -67,7 +67,7 @@ fn run(library_path: &Path) -> io::Result<()> {
     };
     loop {
         match wire::read_message(&mut stream, PMI_BYTES_MAX) {
-            Ok(ToServer::Begin(_)) => {}
+            Ok(ToServer::DescribeJob(_)) => {}
             Ok(ToServer::FenceComplete(data)) => {
                 let reply = shim.lock_pending_requests().fences.pop_front();
                 if let Some(reply) = reply {

@@ -30,7 +30,7 @@ pub(crate) struct RankTracker {
     queued_fences: VecDeque<Vec<u8>>,
     /// The kind of part that this node has sent for the current round; `None` until it has sent
     /// one.
-    sent_part: Option<PartKind>,
+    sent_part_kind: Option<PartKind>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl RankTracker {
     /// Creates the state for a node with `rank_count` ranks.
     pub(crate) fn new(rank_count: u32) -> RankTracker {
         let ranks = vec![RankState::default(); rank_count as usize];
-        RankTracker { ranks, queued_fences: VecDeque::new(), sent_part: None }
+        RankTracker { ranks, queued_fences: VecDeque::new(), sent_part_kind: None }
     }
 
     /// Handles a rank's initialization of MPI.
@@ -110,7 +110,7 @@ impl RankTracker {
         let parts = parts.iter().map(|part| minicbor::decode::<Part>(part).unwrap_or_default());
         let parts: Vec<Part> = parts.collect();
         let mut actions = Vec::new();
-        if self.sent_part.take() == Some(PartKind::FenceData) {
+        if self.sent_part_kind.take() == Some(PartKind::FenceData) {
             // The fence fails if the ranks of any node have exited instead of entering it.
             let data_by_node: Option<Vec<ByteVec>> = parts.into_iter().collect();
             let fence_data = data_by_node
@@ -140,14 +140,14 @@ impl RankTracker {
     /// Returns the action that sends this node's part, once per round, when a fence is queued or
     /// all ranks have exited.
     fn contribute_if_ready(&mut self) -> Option<PmixAction> {
-        if self.sent_part.is_some() {
+        if self.sent_part_kind.is_some() {
             return None;
         }
         let part: Part = self.queued_fences.pop_front().map(ByteVec::from);
         if part.is_none() && !self.ranks.iter().all(|rank| rank.has_exited) {
             return None;
         }
-        self.sent_part =
+        self.sent_part_kind =
             Some(if part.is_some() { PartKind::FenceData } else { PartKind::AllRanksExited });
         Some(PmixAction::Contribute(
             minicbor::to_vec(part).expect("writing to memory does not fail"),

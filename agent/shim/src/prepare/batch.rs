@@ -6,9 +6,9 @@ use super::{Step, StepProgram, mkdir_program};
 use crate::launch::Sandbox;
 use yard_agent_base::prepare_error::PrepareError;
 
-pub(super) struct CreateBatchOutput;
+pub(super) struct CreateBatchOutputDirectory;
 
-impl Step for CreateBatchOutput {
+impl Step for CreateBatchOutputDirectory {
     fn name(&self) -> &'static str {
         "batch.output"
     }

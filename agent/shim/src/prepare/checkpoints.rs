@@ -7,7 +7,7 @@ use crate::limits::CHECKPOINT_DIR_TIMEOUT_MS;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
-use yard_core::launch::Checkpoint;
+use yard_core::launch::CheckpointSettings;
 
 /// Provides the `yard` command, and creates the checkpoint directory.
 pub(super) struct SetUpCheckpoints;
@@ -35,8 +35,10 @@ impl Step for SetUpCheckpoints {
         // The directory must exist beforehand if yard reads or writes it, or if the job has an
         // image: a directory that is created inside the image is deleted with the attempt. In all
         // other cases the job creates it.
-        let needs_directory = |checkpoint: &&Checkpoint| {
-            checkpoint.published || checkpoint.format.is_some() || sandbox.launch.image.is_some()
+        let needs_directory = |checkpoint: &&CheckpointSettings| {
+            checkpoint.is_published_mode
+                || checkpoint.format.is_some()
+                || sandbox.launch.image.is_some()
         };
         let Some(checkpoint) = sandbox.launch.checkpoint.as_ref().filter(needs_directory) else {
             return Ok(None);

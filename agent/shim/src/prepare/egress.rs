@@ -9,8 +9,8 @@ use yard_agent_sys::EgressFilter;
 /// node stay reachable.
 pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
     let Some((policy, gang_addresses)) = &sandbox.input.assignment.egress else { return Ok(()) };
-    let interfaces =
-        interface::list_addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
+    let interfaces = interface::list_interface_addresses()
+        .ok_or_else(|| io::Error::other("cannot list interfaces"))?;
     let local_ips = interfaces.iter().map(|address| address.ip);
     let gang_ips = gang_addresses.iter().filter_map(|address| address.parse().ok());
     let network_rules = policy.rules(gang_ips.chain(local_ips));
@@ -18,7 +18,7 @@ pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
         network_rules.map_err(|entry| io::Error::other(format!("{entry:?} is not a network")))?;
     let filter_rules: Vec<_> = network_rules
         .iter()
-        .map(|(network, is_allowed)| (network.address, network.prefix, *is_allowed))
+        .map(|(network, is_allowed)| (network.address, network.prefix_len, *is_allowed))
         .collect();
     let cgroup_path = sandbox
         .cgroup

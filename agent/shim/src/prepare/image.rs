@@ -18,7 +18,7 @@ use yard_agent_base::shim_dir::{STAGED_IMAGE, WRITABLE_LAYER};
 use yard_agent_images::root::{ContainerRoot, Gpus, ImageWorkdir, RootRequest, StagedImage, User};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
-use yard_core::launch::{ImageSpec, SHARED_TEMP};
+use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 
 /// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow share,
 /// and GPU hooks take time.
@@ -174,15 +174,20 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
         |name: &str| PATH_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     let path_variables = sandbox.variables.iter().filter(|(name, _)| is_path_variable(name));
     paths.extend(path_variables.map(|(_, path)| path.into()));
-    let shared_temp_variables =
-        launch_spec.launcher_variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
+    let shared_temp_variables = launch_spec
+        .launcher_variables
+        .iter()
+        .filter(|variable| *variable.name == *SHARED_TEMP_VARIABLE);
     paths.extend(shared_temp_variables.map(|variable| PathBuf::from(&*variable.value)));
     paths.extend(launch_spec.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
     paths.extend(launch_spec.worker.as_ref().map(|worker| PathBuf::from(&worker.output_dir)));
     if launch_spec.secrets.iter().any(|secret| !secret.is_passed_by_value) {
         paths.extend(
-            SecretDirectory::of(Path::new(&shim_input.settings.data_directory), shim_input.id)
-                .map(|secret_directory| secret_directory.files_dir()),
+            SecretDirectory::for_assignment(
+                Path::new(&shim_input.settings.data_directory),
+                shim_input.id,
+            )
+            .map(|secret_directory| secret_directory.files_dir()),
         );
     }
     paths.extend(image.mounts_home.then(|| PathBuf::from(&sandbox.account.home)));

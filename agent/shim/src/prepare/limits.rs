@@ -39,10 +39,10 @@ fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
     let cpu_list = std::fs::read_to_string(sandbox.shim_dir.join(CPUS_FILE)).ok();
     let limits = CgroupLimits {
         memory_bytes: Some(amounts.memory_bytes).filter(|bytes| *bytes > 0),
-        pids: match sandbox.launch.limits.pids {
+        pids_max: match sandbox.launch.limits.pids {
             None => Some(default_pids_max()),
             Some(LimitValue::Max) => None,
-            Some(LimitValue::At(count)) => u32::try_from(count).ok(),
+            Some(LimitValue::Exactly(count)) => u32::try_from(count).ok(),
         },
         cpu_milli: Some(amounts.cpu_milli).filter(|cpu_milli| *cpu_milli > 0),
         cpu_limit: match cpu_list.and_then(|text| text.parse().ok()) {
@@ -63,7 +63,7 @@ fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
 
 /// The per-process limits, and a note for each requested value that this node cannot grant. A
 /// request for `max` never causes a note.
-fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
+fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimit>, Vec<String>) {
     // The kernel's maximum, which even root cannot exceed.
     let kernel_open_files_max = read_number("/proc/sys/fs/nr_open").unwrap_or(OPEN_FILES_MAX);
     let requests = [
@@ -80,10 +80,11 @@ fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<
         let value = match requested_limit {
             LimitValue::Max if name == "nofile" => ceiling.min(OPEN_FILES_MAX),
             LimitValue::Max => ceiling,
-            LimitValue::At(value) => value.min(ceiling),
+            LimitValue::Exactly(value) => value.min(ceiling),
         };
-        if let LimitValue::At(requested_value) = requested_limit {
-            let (granted_value, reason) = match try_raise_hard_limit(nix_resource, value) {
+        if let LimitValue::Exactly(requested_value) = requested_limit {
+            let (granted_value, reason) = match raise_hard_limit_or_get_current(nix_resource, value)
+            {
                 Some(hard_limit) => {
                     (hard_limit, "the agent lacks CAP_SYS_RESOURCE to raise its own limit")
                 }
@@ -102,7 +103,7 @@ fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<
 
 /// Raises the shim's own hard limit to `value`, since only trying shows whether that is permitted.
 /// Returns the current, lower hard limit if the raise is refused, and otherwise `None`.
-fn try_raise_hard_limit(resource: Resource, value: u64) -> Option<u64> {
+fn raise_hard_limit_or_get_current(resource: Resource, value: u64) -> Option<u64> {
     let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
     let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();
     has_failed.then_some(hard_limit)
@@ -126,8 +127,8 @@ mod tests {
 
     fn limits_with_nofile(nofile: LimitValue) -> (Vec<ProcessLimit>, Vec<String>) {
         let memlock = LimitValue::Max;
-        let core = LimitValue::At(0);
-        process_limits(&launch::Limits { nofile, memlock, core, stack: None, pids: None })
+        let core = LimitValue::Exactly(0);
+        process_limits(&launch::ResourceLimits { nofile, memlock, core, stack: None, pids: None })
     }
 
     #[test]
@@ -143,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_file_limit_above_the_kernel_maximum_causes_a_note() {
-        let (_, notes) = limits_with_nofile(LimitValue::At(4_000_000_000));
+        let (_, notes) = limits_with_nofile(LimitValue::Exactly(4_000_000_000));
         assert_eq!(notes.len(), 1, "{notes:?}");
         assert!(notes[0].starts_with("limits.nofile: 4000000000 was requested"), "{notes:?}");
     }

@@ -66,7 +66,7 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &wrappers::WriteWrappers,
     &log_directory::CreateLogExportDirectory,
     &checkpoints::SetUpCheckpoints,
-    &batch::CreateBatchOutput,
+    &batch::CreateBatchOutputDirectory,
     &shared_temp::CreateSharedTemp,
     &inputs::CheckInputs,
     &inputs::CopyToSharedCache,

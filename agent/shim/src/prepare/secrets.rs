@@ -83,8 +83,10 @@ impl Step for PassSecrets {
 
 fn secret_directory(sandbox: &Sandbox) -> Result<SecretDirectory, PrepareError> {
     let shim_input = &sandbox.input;
-    let directory =
-        SecretDirectory::of(Path::new(&shim_input.settings.data_directory), shim_input.id);
+    let directory = SecretDirectory::for_assignment(
+        Path::new(&shim_input.settings.data_directory),
+        shim_input.id,
+    );
     directory.ok_or_else(|| secret_error(io::Error::other(NO_TMPFS_MESSAGE)))
 }
 

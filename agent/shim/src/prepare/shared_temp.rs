@@ -10,7 +10,7 @@ use std::process::Command;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
-use yard_core::launch::SHARED_TEMP;
+use yard_core::launch::SHARED_TEMP_VARIABLE;
 
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::prepare::shared";
@@ -99,5 +99,7 @@ impl Step for CreateSharedTemp {
 
 fn shared_temp_path(sandbox: &Sandbox) -> Option<&str> {
     let mut variables = sandbox.launch.launcher_variables.iter();
-    variables.find(|variable| *variable.name == *SHARED_TEMP).map(|variable| &*variable.value)
+    variables
+        .find(|variable| *variable.name == *SHARED_TEMP_VARIABLE)
+        .map(|variable| &*variable.value)
 }

@@ -27,7 +27,7 @@ fn history_of(samples: &[Sample]) -> SampleHistory {
     let info = Arc::new(assignment_info());
     let mut history = None;
     for sample in samples {
-        history = Some(SampleHistory::from_sample(
+        history = Some(SampleHistory::append_sample(
             info.clone(),
             Default::default(),
             sample.clone(),
@@ -74,7 +74,7 @@ fn the_network_rate_needs_two_traffic_samples() {
 }
 
 #[test]
-fn the_next_task_of_a_chain_is_not_compared_with_the_one_before() {
+fn a_new_task_of_a_chain_starts_without_rates_or_idle_time() {
     let history = history_of(&[fake_sample(1_000, 0, 0, 900), fake_sample(2_000, 1, 9_000_000, 1)]);
     let report = history.usage_report(2_000).expect("the position is in the chain");
     assert_eq!((report.task, report.rates, report.idle_ms), (4, None, 0));
@@ -155,5 +155,5 @@ fn a_usage_query_enables_traffic_sampling_temporarily() {
         None
     );
     assert!(sampler.was_queried_recently(boot_ms()));
-    assert!(!sampler.was_queried_recently(boot_ms() + TRAFFIC_AFTER_QUERY_MS + 1_000));
+    assert!(!sampler.was_queried_recently(boot_ms() + TRAFFIC_SAMPLING_AFTER_QUERY_MS + 1_000));
 }

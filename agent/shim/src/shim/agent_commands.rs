@@ -14,7 +14,7 @@ impl Shim {
 
     /// Executes the commands that the agent has sent.
     pub(super) fn receive_agent_commands(&mut self) -> Result<(), ShimError> {
-        let Some(agent) = &mut self.journal.agent else { return Ok(()) };
+        let Some(agent) = &mut self.journal.agent_wire else { return Ok(()) };
         let receive_result = agent.flush().and_then(|()| agent.receive::<ToShim>());
         match receive_result {
             Ok(commands) => {
@@ -22,7 +22,7 @@ impl Shim {
                     self.handle_command(&command)?;
                 }
             }
-            Err(_) => self.journal.agent = None,
+            Err(_) => self.journal.agent_wire = None,
         }
         Ok(())
     }
@@ -71,7 +71,7 @@ impl Shim {
             }
             // The main loop then reads the lease again.
             ToShim::LeaseChanged => {
-                self.fence.has_lease_changed = true;
+                self.fencing_deadlines.has_lease_changed = true;
                 Ok(())
             }
             ToShim::Exit => {

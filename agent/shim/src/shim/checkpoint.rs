@@ -19,7 +19,7 @@ const EARLY_SUCCESS_WARNING: &str = "warning: the job exited with 0 after the ch
 #[derive(Debug, Default)]
 pub(super) struct TimedRequests {
     /// The task's run time at the last periodic request (`checkpoint.every`).
-    run_time_at_last_periodic_ms: u64,
+    last_periodic_run_time_ms: u64,
     /// The time limit that has triggered a request. A changed limit triggers another.
     handled_time_limit_ms: Option<u64>,
 }
@@ -45,7 +45,7 @@ impl TimedRequests {
     ) -> Option<(u64, Trigger)> {
         let periodic_request = interval_ms.map(|interval_ms| {
             let interval_ms = interval_ms.max(CHECKPOINT_INTERVAL_MS_MIN);
-            let next_period = self.run_time_at_last_periodic_ms / interval_ms + 1;
+            let next_period = self.last_periodic_run_time_ms / interval_ms + 1;
             (next_period.saturating_mul(interval_ms), Trigger::Periodic)
         });
         let unhandled_limit_ms =
@@ -80,9 +80,9 @@ impl Shim {
         }
         let limit_ms = self.time_limit_ms.or(sandbox.input.assignment.time_limit_ms);
         let (due_run_time_ms, trigger) = running_task.timed_requests.next_request(
-            checkpoint.every_ms,
+            checkpoint.interval_ms,
             limit_ms,
-            checkpoint.notice_ms,
+            checkpoint.time_limit_lead_ms,
         )?;
         Some((running_task.started_at_ms.saturating_add(due_run_time_ms), trigger))
     }
@@ -107,7 +107,7 @@ impl Shim {
                 self.request_checkpoint_or_log("time limit");
             }
             Trigger::Periodic => {
-                running_task.timed_requests.run_time_at_last_periodic_ms =
+                running_task.timed_requests.last_periodic_run_time_ms =
                     now_ms - running_task.started_at_ms;
                 self.request_checkpoint_or_log("every");
             }
@@ -252,7 +252,7 @@ mod tests {
             Some((CHECKPOINT_INTERVAL_MS_MIN, Trigger::Periodic))
         );
         // A node that was frozen for two periods makes only one request.
-        timed_requests.run_time_at_last_periodic_ms = 6_100;
+        timed_requests.last_periodic_run_time_ms = 6_100;
         assert_eq!(
             timed_requests.next_request(Some(2_000), Some(9_000), NOTICE_MS),
             Some((8_000, Trigger::Periodic))

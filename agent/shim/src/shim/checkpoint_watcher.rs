@@ -68,7 +68,7 @@ impl Shim {
         let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {
             return;
         };
-        if self.reports.watcher != WatcherState::NotStarted {
+        if self.reports.checkpoint_watcher != WatcherState::NotStarted {
             return;
         }
         let pid = start_watcher_process(sandbox, running_task.plan.processes.first())
@@ -76,16 +76,16 @@ impl Shim {
                 log(format_args!("cannot start the checkpoint watcher: {error}"));
                 None
             });
-        self.reports.watcher = pid.map_or(WatcherState::Done, WatcherState::Running);
+        self.reports.checkpoint_watcher = pid.map_or(WatcherState::Done, WatcherState::Running);
     }
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
     /// attempt.
     pub(super) fn handle_checkpoint_watcher_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
-        if !self.reports.watcher.has_pid(pid) {
+        if !self.reports.checkpoint_watcher.has_pid(pid) {
             return false;
         }
-        self.reports.watcher = WatcherState::Done;
+        self.reports.checkpoint_watcher = WatcherState::Done;
         let fatal_exit_codes =
             [(EXIT_JOB_ERROR, PrepareStep::Setup), (EXIT_NODES_DISAGREE, PrepareStep::Mount)];
         for (exit_code, step) in fatal_exit_codes {

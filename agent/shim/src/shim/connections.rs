@@ -62,7 +62,7 @@ impl ConnectionWatch {
     /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
     pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> Option<ConnectionWatch> {
         let assignment = &sandbox.input.assignment;
-        let rendezvous_port = sandbox.launch.port.map(|_| plan.rendezvous_port());
+        let rendezvous_port = sandbox.launch.rendezvous_port.map(|_| plan.rendezvous_port());
         let should_watch = match sandbox.launch.start_mode {
             StartMode::Ranks => rendezvous_port.is_some() && assignment.node_rank < 2,
             StartMode::FirstRank => assignment.node_rank == 0,

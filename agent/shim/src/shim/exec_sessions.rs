@@ -17,7 +17,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::process;
-use yard_agent_base::wire::{Wire, is_peer_trusted};
+use yard_agent_base::wire::{FramedConnection, is_peer_trusted};
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
 
@@ -38,14 +38,14 @@ enum ExecSession {
     /// The file descriptors have not arrived.
     AwaitingFileDescriptors(UnixStream),
     /// The request has not arrived.
-    AwaitingRequest(Wire, Vec<OwnedFd>),
+    AwaitingRequest(FramedConnection, Vec<OwnedFd>),
     /// The program runs with this process id.
-    Running(Wire, i32),
+    Running(FramedConnection, i32),
     /// The client has disconnected, and the program with this process id got SIGHUP. The second
     /// value is the time at which the program is killed, or `None` after the kill.
     HungUp(i32, Option<u64>),
     /// The last reply is queued, and the client has yet to disconnect.
-    Done(Wire),
+    Done(FramedConnection),
 }
 
 impl ExecSessions {
@@ -145,7 +145,7 @@ impl Shim {
                 let mut byte = [0];
                 match sys::receive_files(stream.as_fd(), &mut byte) {
                     Ok((1, stdio_fds)) => self.advance_session(ExecSession::AwaitingRequest(
-                        Wire::new(stream).ok()?,
+                        FramedConnection::new(stream).ok()?,
                         stdio_fds,
                     )),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -184,7 +184,7 @@ impl Shim {
 
     fn handle_request(
         &mut self,
-        mut wire: Wire,
+        mut wire: FramedConnection,
         stdio_fds: Vec<OwnedFd>,
         request: &ExecRequest,
     ) -> ExecSession {

@@ -30,15 +30,16 @@ pub(super) struct FencingDeadlines {
 
 impl Shim {
     /// Stops or kills the ranks when their deadline has passed, unless the lease was renewed.
-    pub(super) fn enforce_fence(&mut self) -> Result<(), ShimError> {
+    pub(super) fn enforce_fencing_deadlines(&mut self) -> Result<(), ShimError> {
         let now_ms = sys::boot_ms();
-        let is_check_due =
-            std::mem::take(&mut self.fence.has_lease_changed) || now_ms >= self.fence.check_at_ms;
-        let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_check_due && self.is_fence_armed())
+        let is_check_due = std::mem::take(&mut self.fencing_deadlines.has_lease_changed)
+            || now_ms >= self.fencing_deadlines.check_at_ms;
+        let Some(sandbox) =
+            self.sandbox.as_ref().filter(|_| is_check_due && self.is_fencing_armed())
         else {
             return Ok(());
         };
-        let deadlines = &mut self.fence;
+        let deadlines = &mut self.fencing_deadlines;
         match self.lease_file.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
                 let isolation = sandbox.input.isolation;
@@ -56,10 +57,12 @@ impl Shim {
         if now_ms >= deadline_at_ms {
             self.begin_kill(KillReason::FenceDeadline)?;
         } else if now_ms >= signal_at_ms {
-            self.stop_for_fence(deadline_at_ms);
+            self.stop_for_fencing(deadline_at_ms);
         }
-        if deadline_at_ms >= self.fence.recorded_deadline_at_ms + DEADLINE_RECORD_STEP_MS {
-            self.fence.recorded_deadline_at_ms = deadline_at_ms;
+        if deadline_at_ms
+            >= self.fencing_deadlines.recorded_deadline_at_ms + DEADLINE_RECORD_STEP_MS
+        {
+            self.fencing_deadlines.recorded_deadline_at_ms = deadline_at_ms;
             self.journal.write(&Entry::FenceDeadline(deadline_at_ms))?;
         }
         Ok(())
@@ -67,7 +70,7 @@ impl Shim {
 
     /// Sends the stop signal. The stop is not cancelled even if the lease is regained: the ranks
     /// may already have acted on the signal.
-    fn stop_for_fence(&mut self, kill_at_ms: u64) {
+    fn stop_for_fencing(&mut self, kill_at_ms: u64) {
         let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return;
         };

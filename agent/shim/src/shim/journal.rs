@@ -9,7 +9,7 @@ use super::event_batch::EventBatch;
 use super::message::{FromShim, ShimState};
 use super::record::{Entry, RecordWriter, RecordedState};
 use crate::limits::SHIM_FLUSH_DELAY_MS;
-use yard_agent_base::wire::Wire;
+use yard_agent_base::wire::FramedConnection;
 use yard_agent_sys as sys;
 use yard_core::agent::{CheckpointReport, Progress};
 
@@ -22,7 +22,7 @@ pub(super) struct Journal {
     /// The state that results from applying all entries of the record.
     pub(super) recorded_state: RecordedState,
     /// The connection to the agent, if there is one.
-    pub(super) agent: Option<Wire>,
+    pub(super) agent_wire: Option<FramedConnection>,
     /// Starts and exits that have not been sent to the agent yet.
     pub(super) unsent_events: EventBatch,
     /// The number of task exits that are durable: flushed in this record, or saved by the agent.
@@ -36,11 +36,15 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(record: RecordWriter, recorded_state: RecordedState, agent: Wire) -> Journal {
+    pub(super) fn new(
+        record: RecordWriter,
+        recorded_state: RecordedState,
+        agent: FramedConnection,
+    ) -> Journal {
         Journal {
             record,
             recorded_state,
-            agent: Some(agent),
+            agent_wire: Some(agent),
             unsent_events: EventBatch::default(),
             durable_exit_count: 0,
             flush_at_ms: None,
@@ -90,16 +94,16 @@ impl Journal {
     /// Sends the messages in one write. An agent that does not read them is disconnected: it
     /// receives the whole state when it reconnects.
     fn send_to_agent(&mut self, mut messages: impl Iterator<Item = FromShim>) {
-        let Some(agent) = &mut self.agent else { return };
+        let Some(agent) = &mut self.agent_wire else { return };
         let queue_result = messages.try_for_each(|message| agent.queue(&message));
         if queue_result.and_then(|()| agent.flush()).is_err() {
-            self.agent = None;
+            self.agent_wire = None;
         }
     }
 
     /// Switches to a new agent, and sends it the whole state.
-    pub(super) fn attach_agent(&mut self, agent: Wire) {
-        self.agent = Some(agent);
+    pub(super) fn attach_agent(&mut self, agent: FramedConnection) {
+        self.agent_wire = Some(agent);
         // The state includes the batched events, so drop them.
         self.unsent_events = EventBatch::default();
         self.report(FromShim::State(self.shim_state()));
@@ -129,7 +133,7 @@ impl Journal {
             let now_ms = sys::boot_ms();
             let flush_at_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_DELAY_MS);
             // Without an agent, only the shim can make the exits durable.
-            let has_no_agent = self.agent.is_none();
+            let has_no_agent = self.agent_wire.is_none();
             let is_final_flush = self.recorded_state.kill_reason.is_some() && has_zombies;
             if has_no_agent || is_final_flush || now_ms >= flush_at_ms {
                 let is_flushed = self.record.sync().map_err(ShimError::Record)?;

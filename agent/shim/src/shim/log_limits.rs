@@ -16,7 +16,7 @@ impl Shim {
             self.log_check_at_ms = None;
             return;
         };
-        if self.journal.agent.is_some() {
+        if self.journal.agent_wire.is_some() {
             self.log_check_at_ms = None;
             return;
         }
@@ -34,10 +34,10 @@ impl Shim {
             // Only an agent exports logs to `logs.dir`. Raise the limit, so that the next agent
             // finds the bytes that have not been exported yet.
             let export_lag_bytes =
-                if sandbox.launch.logs.dir.is_some() { LOG_EXPORT_LAG_BYTES_MAX } else { 0 };
+                if sandbox.launch.logs.export_dir.is_some() { LOG_EXPORT_LAG_BYTES_MAX } else { 0 };
             enforce_attempt_size_limits(
                 &logs,
-                sandbox.launch.logs.bytes_max.saturating_add(export_lag_bytes),
+                sandbox.launch.logs.rank_bytes_max.saturating_add(export_lag_bytes),
             );
         }
     }

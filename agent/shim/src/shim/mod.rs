@@ -1,6 +1,6 @@
 //! The shim: one small, single-threaded process per assignment that outlives the agent.
 //!
-//! The shim is the `yard` binary with a hidden subcommand, `yard shim CGROUP...`. Some shims are
+//! The shim is the `yard` binary with a hidden subcommand, `yard shim READERS_CGROUP...`. Some shims are
 //! started ahead of their assignment, see `standby`. A shim has its own session and cgroup, and is
 //! the subreaper of its ranks' descendants. It communicates with the agent over a socket in its
 //! directory, so agents can restart and reconnect. It holds a lock on its directory until it exits,
@@ -75,10 +75,11 @@ pub const SHIMS_CGROUP: &str = "shims";
 /// Then runs the assignment until the agent commands the shim to exit.
 #[must_use]
 pub fn main(cgroups: impl Iterator<Item = OsString>) -> ExitCode {
-    let run = || match startup::stand_by(cgroups.map(PathBuf::from).collect())? {
-        Some(shim_startup) => startup::start_assignment(shim_startup)?.run(),
-        None => Ok(()),
-    };
+    let run =
+        || match startup::set_up_and_wait_for_assignment(cgroups.map(PathBuf::from).collect())? {
+            Some(shim_startup) => startup::start_assignment(shim_startup)?.run(),
+            None => Ok(()),
+        };
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -127,7 +127,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let mut poll_interval = POLL_INTERVAL_MIN;
     while started_at.elapsed() < WATCH_DURATION_MAX && getppid() == shim_pid {
         if let Some(LoadedMpi { program, library, kind }) =
-            find_other_family(shim_pid.as_raw(), expected_kind)
+            find_rank_with_other_kind(shim_pid.as_raw(), expected_kind)
         {
             let library_name =
                 library.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -139,7 +139,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         }
         if let Some(expected_library) = &expected_library
             && let Some(LoadedMpi { program, library, .. }) =
-                find_other_library(shim_pid.as_raw(), expected_library)
+                find_rank_with_other_library(shim_pid.as_raw(), expected_library)
         {
             // The rank may be about to connect anyway. The shim then ignores the mismatch.
             std::thread::sleep(CONNECT_GRACE);
@@ -168,12 +168,12 @@ struct LoadedMpi {
 }
 
 /// Finds a rank below `ancestor_pid` that has loaded an MPI of another kind than `expected_kind`.
-fn find_other_family(ancestor_pid: i32, expected_kind: MpiKind) -> Option<LoadedMpi> {
+fn find_rank_with_other_kind(ancestor_pid: i32, expected_kind: MpiKind) -> Option<LoadedMpi> {
     loaded_mpi_of_ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.kind != expected_kind)
 }
 
 /// Finds a rank below `ancestor_pid` that has loaded an MPI library other than `expected_library`.
-fn find_other_library(ancestor_pid: i32, expected_library: &Path) -> Option<LoadedMpi> {
+fn find_rank_with_other_library(ancestor_pid: i32, expected_library: &Path) -> Option<LoadedMpi> {
     loaded_mpi_of_ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.library != expected_library)
 }
 
@@ -231,6 +231,6 @@ mod tests {
             Some(("/opt/a b/lib/libmpi.so.40.30.4".into(), MpiKind::Openmpi))
         );
         assert_eq!(loaded_library(&format!("{line_prefix}/usr/lib/libopen-rte.so.40\n")), None);
-        assert_eq!(find_other_family(std::process::id() as i32, MpiKind::Mpich), None);
+        assert_eq!(find_rank_with_other_kind(std::process::id() as i32, MpiKind::Mpich), None);
     }
 }

@@ -57,11 +57,11 @@ impl Shim {
     /// SIGTERM, this method sleeps briefly, since the shim's own SIGTERM may still arrive.
     pub(super) fn cause_unless_shut_down(&mut self, cause: ExitCause) -> ExitCause {
         let sigterm_causes = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
-        if self.node_shutdown.sigterm_at_ms.is_none() && sigterm_causes.contains(&cause) {
+        if self.shutdown_detector.sigterm_at_ms.is_none() && sigterm_causes.contains(&cause) {
             std::thread::sleep(SIGNAL_DELAY_MAX);
         }
-        self.node_shutdown.poll_sigterm();
-        match self.node_shutdown.sigterm_at_ms {
+        self.shutdown_detector.poll_sigterm();
+        match self.shutdown_detector.sigterm_at_ms {
             Some(sigterm_at_ms) if boot_ms() < sigterm_at_ms + SHUTDOWN_DURATION_MS_MAX => {
                 ExitCause::Lost(LostReason::Reboot)
             }

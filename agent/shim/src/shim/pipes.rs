@@ -66,7 +66,7 @@ struct Pipe {
     /// The pipe's `inotify` watch descriptor.
     watch: Option<i32>,
     /// Bytes that were read, but not yet written to the log.
-    buffered: Vec<u8>,
+    buffered_bytes: Vec<u8>,
     /// Present if the job's secrets are masked in its logs.
     masker: Option<MaskedStream>,
 }
@@ -107,7 +107,7 @@ impl SingleFile {
     fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
         let is_rank_stdout =
             matches!(parse_stream_path(path), Some((_, (WriterId::Rank(_), StreamKind::Stdout))));
-        let should_create_now = is_rank_stdout || sandbox.launch.logs.dir.is_some();
+        let should_create_now = is_rank_stdout || sandbox.launch.logs.export_dir.is_some();
         let owner_ids = sandbox.owner_ids();
         let file = should_create_now.then(|| open_owned_stream(path, owner_ids)).transpose()?;
         Ok(SingleFile { path: path.into(), owner_ids, file, lost_bytes: 0 })
@@ -151,7 +151,7 @@ impl SingleFile {
 impl LogSink {
     fn new(log_path: &Path, sandbox: &Sandbox) -> io::Result<LogSink> {
         // The two streams of a rank share its size limit.
-        let bytes_max = sandbox.launch.logs.bytes_max / 2;
+        let bytes_max = sandbox.launch.logs.rank_bytes_max / 2;
         if sandbox.input.settings.lacks_hole_punching {
             SegmentWriter::new(log_path, bytes_max, sandbox.owner_ids()).map(LogSink::Segmented)
         } else {
@@ -228,7 +228,14 @@ impl LogPipes {
         let (log_directory, stream_id) = parse_stream_path(log_path).unzip();
         self.log_directory = self.log_directory.take().or(log_directory);
         let masker = sandbox.masker.clone().map(MaskedStream::new);
-        self.pipes.push(Pipe { reader, sink, stream_id, watch, buffered: Vec::new(), masker });
+        self.pipes.push(Pipe {
+            reader,
+            sink,
+            stream_id,
+            watch,
+            buffered_bytes: Vec::new(),
+            masker,
+        });
     }
 
     /// Adds the descriptors to poll.
@@ -244,7 +251,8 @@ impl LogPipes {
         let mut write_order = Vec::new();
         self.read_write_order(&mut write_order);
         self.read_pipes();
-        let active_pipe_count = self.pipes.iter().filter(|pipe| !pipe.buffered.is_empty()).count();
+        let active_pipe_count =
+            self.pipes.iter().filter(|pipe| !pipe.buffered_bytes.is_empty()).count();
         if active_pipe_count > 0 && self.order_recorder.is_none() {
             self.order_recorder = self.log_directory.take().map(WriteOrderRecorder::new);
         }
@@ -256,12 +264,13 @@ impl LogPipes {
                 let Some(pipe) = self.pipes.iter_mut().find(has_watch) else { continue };
                 // Assume one line per write. A pipe's last write gets all its remaining data.
                 let writes_again = write_order[index + 1..].contains(watch);
-                let len = if writes_again { pipe.first_line_len() } else { pipe.buffered.len() };
+                let len =
+                    if writes_again { pipe.first_line_len() } else { pipe.buffered_bytes.len() };
                 pipe.write_to_log(len, &mut self.order_recorder);
             }
         }
         for pipe in &mut self.pipes {
-            pipe.write_to_log(pipe.buffered.len(), &mut self.order_recorder);
+            pipe.write_to_log(pipe.buffered_bytes.len(), &mut self.order_recorder);
         }
         if let Some(order_recorder) = &mut self.order_recorder {
             order_recorder.flush();
@@ -288,7 +297,7 @@ impl LogPipes {
                 return true;
             }
             let is_open = pipe.read_into_buffer(&mut read_buffer);
-            total_buffered_len += pipe.buffered.len();
+            total_buffered_len += pipe.buffered_bytes.len();
             read_pipe_count += usize::from(is_open);
             is_open
         });
@@ -329,7 +338,7 @@ impl Pipe {
         loop {
             match rustix::io::read(&self.reader, &mut *buffer) {
                 Ok((bytes, _)) => {
-                    self.buffered.extend_from_slice(bytes);
+                    self.buffered_bytes.extend_from_slice(bytes);
                     return !bytes.is_empty();
                 }
                 Err(rustix::io::Errno::INTR) => {}
@@ -340,7 +349,7 @@ impl Pipe {
 
     /// The length of the first complete line in `buffered_bytes`, or 0.
     fn first_line_len(&self) -> usize {
-        self.buffered.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1)
+        self.buffered_bytes.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1)
     }
 
     /// Writes the first `len` buffered bytes to the log.
@@ -349,12 +358,12 @@ impl Pipe {
             return;
         }
         match &mut self.masker {
-            Some(masker) => self.sink.write(&masker.push(&self.buffered[..len])),
-            None => self.sink.write(&self.buffered[..len]),
+            Some(masker) => self.sink.write(&masker.push(&self.buffered_bytes[..len])),
+            None => self.sink.write(&self.buffered_bytes[..len]),
         }
-        self.buffered.drain(..len);
-        if self.buffered.is_empty() {
-            self.buffered = Vec::new();
+        self.buffered_bytes.drain(..len);
+        if self.buffered_bytes.is_empty() {
+            self.buffered_bytes = Vec::new();
         }
         if let (Some(order_recorder), Some(stream_id)) = (order_recorder, self.stream_id) {
             order_recorder.record_write(
@@ -405,7 +414,7 @@ fn chown_to_job_user(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
 impl Shim {
     /// Copies the ranks' pending stdout and stderr to their logs.
     pub(super) fn copy_rank_logs(&mut self) {
-        self.pipes.copy_to_logs();
+        self.log_pipes.copy_to_logs();
     }
 }
 
@@ -434,12 +443,13 @@ mod tests {
                 sink,
                 stream_id: None,
                 watch: None,
-                buffered: Vec::new(),
+                buffered_bytes: Vec::new(),
                 masker: None,
             });
         }
         pipes.read_pipes();
-        let total_buffered_len: usize = pipes.pipes.iter().map(|pipe| pipe.buffered.len()).sum();
+        let total_buffered_len: usize =
+            pipes.pipes.iter().map(|pipe| pipe.buffered_bytes.len()).sum();
         assert_eq!(total_buffered_len, BUFFERED_BYTES_MAX);
         while pipes.copy_to_logs() {}
         for number in 0..PIPE_COUNT {

@@ -259,7 +259,7 @@ mod tests {
     use std::io::{BufRead, BufReader};
 
     /// Creates a service for `count` ranks, and the ranks' ends of their sockets.
-    fn server_with_ranks(count: u32) -> (PmiService, Vec<BufReader<UnixStream>>) {
+    fn service_with_ranks(count: u32) -> (PmiService, Vec<BufReader<UnixStream>>) {
         let mut pmi = PmiService::new(&[count], 0);
         let connect_rank = |_| BufReader::new(UnixStream::from(pmi.create_rank_socket().unwrap()));
         let rank_sockets = (0..count).map(connect_rank).collect();
@@ -277,8 +277,8 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_answered_however_they_are_split() {
-        let (mut pmi, mut rank_sockets) = server_with_ranks(2);
+    fn a_request_split_across_reads_is_answered() {
+        let (mut pmi, mut rank_sockets) = service_with_ranks(2);
         send(&rank_sockets[0], "cmd=get_app");
         pmi.serve();
         send(&rank_sockets[0], "num\ncmd=barrier_in\n");
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_rank_that_sends_long_lines_or_reads_no_replies_uses_limited_memory() {
-        let (mut pmi, rank_sockets) = server_with_ranks(2);
+        let (mut pmi, rank_sockets) = service_with_ranks(2);
         send(&rank_sockets[0], &"x".repeat(PMI_LINE_BYTES_MAX + 1));
         pmi.serve();
         assert!(matches!(pmi.pending_actions.pop_front(), Some(ShimAction::Warn(0, _))));

@@ -17,7 +17,7 @@ use std::os::unix::net::UnixStream;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::process;
-use yard_agent_base::wire::{Wire, WireError};
+use yard_agent_base::wire::{FramedConnection, WireError};
 use yard_agent_sys as sys;
 use yard_agent_sys::{Namespace, StartError, StartStep, WaitStatus};
 use yard_common::format_duration;
@@ -40,7 +40,7 @@ pub(super) struct PmixServer {
     /// `None` once the process has exited.
     pid: Option<i32>,
     /// `None` once the connection is closed.
-    wire: Option<Wire>,
+    wire: Option<FramedConnection>,
     namespace: Namespace,
     state: ServerState,
     /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
@@ -76,7 +76,7 @@ enum ServerState {
 }
 
 impl PmixServer {
-    fn new(pid: i32, wire: Wire, namespace: Namespace) -> PmixServer {
+    fn new(pid: i32, wire: FramedConnection, namespace: Namespace) -> PmixServer {
         PmixServer {
             pid: Some(pid),
             wire: Some(wire),
@@ -453,8 +453,8 @@ fn start_server_process(
     let (process, namespace) = process.map_err(StartFailure::Prepare)?;
     let pid = start_with_log_files(sandbox, &process, lease_expires_at_ms)
         .map_err(StartFailure::Process)?;
-    let wire = Wire::with_limit(shim_socket, PMI_BYTES_MAX).map_err(setup_error)?;
+    let wire = FramedConnection::with_limit(shim_socket, PMI_BYTES_MAX).map_err(setup_error)?;
     let mut server = PmixServer::new(pid, wire, namespace);
-    server.send(&ToServer::Begin(server.namespace.clone()));
+    server.send(&ToServer::DescribeJob(server.namespace.clone()));
     Ok(server)
 }

@@ -114,11 +114,11 @@ impl Shim {
             match step.prepare(sandbox).and_then(|()| step.build_program(sandbox)) {
                 Ok(None) => log_if_slow(step_index, started_at_ms),
                 Ok(Some(program)) => {
-                    self.preparation =
+                    self.step_execution =
                         Some(StepExecution::new(step_index, program, sandbox.owner_ids()));
                     return Ok(());
                 }
-                Err(error) => return self.fail_and_explain(&error),
+                Err(error) => return self.fail_preparation_and_explain(&error),
             }
         }
         self.journal.write(&Entry::Prepared)?;
@@ -131,7 +131,10 @@ impl Shim {
     }
 
     /// Fails the preparation, and writes the error to the attempt's logs for the user.
-    pub(super) fn fail_and_explain(&mut self, error: &PrepareError) -> Result<(), ShimError> {
+    pub(super) fn fail_preparation_and_explain(
+        &mut self,
+        error: &PrepareError,
+    ) -> Result<(), ShimError> {
         // The exit cause alone does not show the user which value was wrong.
         if let Some(sandbox) = &self.sandbox
             && let Some((task, attempt)) = sandbox.input.chain.tasks().next()
@@ -149,7 +152,7 @@ impl Shim {
 
     /// Reaps the step's program if it has exited.
     pub(super) fn reap_step_program(&mut self) -> Result<(), ShimError> {
-        let Some(execution) = &mut self.preparation else { return Ok(()) };
+        let Some(execution) = &mut self.step_execution else { return Ok(()) };
         let Some(pid) = execution.pid.filter(|_| execution.exit_status.is_none()) else {
             return Ok(());
         };
@@ -165,10 +168,10 @@ impl Shim {
     /// Starts the step's program, enforces its timeout, or handles its exit.
     pub(super) fn advance_preparation(&mut self) -> Result<(), ShimError> {
         let is_stopping = self.journal.is_stopping();
-        let Some(execution) = &mut self.preparation else { return Ok(()) };
+        let Some(execution) = &mut self.step_execution else { return Ok(()) };
         if !execution.has_started() {
             if is_stopping {
-                self.preparation = None;
+                self.step_execution = None;
                 return Ok(());
             }
             return self.start_step_program();
@@ -186,9 +189,9 @@ impl Shim {
             self.is_killing = true;
             return Ok(());
         }
-        self.pipes.finish();
+        self.log_pipes.finish();
         // During a stop, the program's exit status does not matter.
-        match self.preparation.take() {
+        match self.step_execution.take() {
             Some(execution) if !is_stopping => self.finish_step_program(&execution, status),
             _ => Ok(()),
         }
@@ -197,7 +200,7 @@ impl Shim {
     /// Reports a slow step. Fast steps are not reported, since each report wakes the agent.
     fn report_slow_step(&mut self) {
         let Some(execution) =
-            self.preparation.as_mut().filter(|execution| !execution.is_reported_slow)
+            self.step_execution.as_mut().filter(|execution| !execution.is_reported_slow)
         else {
             return;
         };
@@ -213,7 +216,7 @@ impl Shim {
     fn start_step_program(&mut self) -> Result<(), ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
-        let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.preparation) else {
+        let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.step_execution) else {
             return Ok(());
         };
         if sys::boot_ms() >= lease_expires_at_ms {
@@ -222,7 +225,8 @@ impl Shim {
         }
         execution.oom_counters_at_start = sandbox.cgroup.oom_counters();
         let program = &execution.program;
-        match start_piped(sandbox, &program.process, None, lease_expires_at_ms, &mut self.pipes) {
+        match start_piped(sandbox, &program.process, None, lease_expires_at_ms, &mut self.log_pipes)
+        {
             Ok(pid) => {
                 self.is_waiting_for_lease = false;
                 execution.pid = Some(pid);
@@ -236,7 +240,7 @@ impl Shim {
             // A probe that cannot start has a negative result, and the preparation continues.
             Err(_) if PREPARE_STEPS[execution.step_index].probe_result_slot(sandbox).is_some() => {
                 let next_step_index = execution.step_index + 1;
-                self.preparation = None;
+                self.step_execution = None;
                 self.is_waiting_for_lease = false;
                 self.continue_preparing(next_step_index)
             }
@@ -319,11 +323,11 @@ impl Shim {
 
     fn continue_preparing(&mut self, next_step_index: usize) -> Result<(), ShimError> {
         self.prepare_from(next_step_index)?;
-        if self.preparation.is_some() { self.start_step_program() } else { Ok(()) }
+        if self.step_execution.is_some() { self.start_step_program() } else { Ok(()) }
     }
 
     fn fail_preparation_with_cause(&mut self, cause: ExitCause) -> Result<(), ShimError> {
-        self.preparation = None;
+        self.step_execution = None;
         self.is_waiting_for_lease = false;
         let cause = self.cause_unless_shut_down(cause);
         self.on_prepare_failed(cause)

@@ -62,7 +62,7 @@ impl RankServer {
                 Some(RankServer::Pmi(PmiService::for_task(sandbox)))
             }
             (Some(MpiBootstrapProtocol::Pmix), Some(RankServer::Pmix(mut server))) => {
-                plan.add_variables(&server.take_variables())?;
+                plan.add_rank_variables(&server.take_variables())?;
                 Some(RankServer::Pmix(server))
             }
             (Some(MpiBootstrapProtocol::Pmix) | None, _) => None,

@@ -94,12 +94,12 @@ impl Shim {
             let mut inherited_pids = self.live_children();
             inherited_pids.retain(|pid| !self.is_auxiliary(*pid));
             if let Some(running_task) = &mut self.running_task {
-                running_task.daemons.extend(inherited_pids);
+                running_task.daemon_pids.extend(inherited_pids);
             }
         }
         let is_stopping = self.journal.is_stopping();
         if let Some(running_task) = &mut self.running_task
-            && running_task.daemons.remove(&pid)
+            && running_task.daemon_pids.remove(&pid)
             && status != WaitStatus::Exited(0)
             && !is_stopping
         {
@@ -111,13 +111,13 @@ impl Shim {
     /// a zombie whose exit is not durable yet.
     fn must_not_reap(&self, pid: i32) -> bool {
         let is_step_program =
-            self.preparation.as_ref().is_some_and(|execution| execution.has_pid(pid));
+            self.step_execution.as_ref().is_some_and(|execution| execution.has_pid(pid));
         is_step_program
             || self.zombies.iter().any(|(_, zombie_pid)| *zombie_pid == pid)
-            || self.is_main(pid)
+            || self.is_main_process(pid)
     }
 
-    fn is_main(&self, pid: i32) -> bool {
+    fn is_main_process(&self, pid: i32) -> bool {
         self.running_task
             .iter()
             .flat_map(|running_task| &running_task.main_processes)
@@ -151,7 +151,7 @@ impl Shim {
         let is_rank_server = self.rank_server.as_ref().is_some_and(|server| server.has_pid(pid));
         is_mpi_watcher
             || is_rank_server
-            || self.reports.watcher.has_pid(pid)
+            || self.reports.checkpoint_watcher.has_pid(pid)
             || self.metrics.reader.has_pid(pid)
             || process::stat(pid)
                 .is_some_and(|stat| self.exec_sessions.owns_unix_session(stat.session))
@@ -185,8 +185,8 @@ impl Shim {
         running_task.mpi_watch.kill();
         if !self.is_killing {
             let waits_for_watcher =
-                self.reports.watcher.request_last_scan(WATCHER_FINISH_TIMEOUT_MS);
-            let waits_for_reader = self.metrics.finish_reader(&mut self.pipes);
+                self.reports.checkpoint_watcher.request_last_scan(WATCHER_FINISH_TIMEOUT_MS);
+            let waits_for_reader = self.metrics.finish_reader(&mut self.log_pipes);
             if waits_for_watcher || waits_for_reader {
                 return Ok(());
             }
@@ -250,7 +250,7 @@ impl Shim {
             return Ok(());
         }
         if !self.has_no_processes() {
-            let spared_pid = self.spare_pmix_server();
+            let spared_pid = self.request_graceful_pmix_exit();
             if let (None, Some(sandbox)) = (spared_pid, &mut self.sandbox) {
                 sandbox.kill_processes();
             }
@@ -284,7 +284,7 @@ impl Shim {
     /// Requests the exit of the PMIx server, and returns its process id while it has time to clean
     /// up the ranks' files, so that the kill spares it. A kill for fencing does not spare the
     /// server.
-    fn spare_pmix_server(&mut self) -> Option<i32> {
+    fn request_graceful_pmix_exit(&mut self) -> Option<i32> {
         let has_grace = self.journal.recorded_state.kill_reason != Some(KillReason::FenceDeadline);
         self.rank_server.as_mut().filter(|_| has_grace)?.as_pmix_mut()?.request_exit_and_get_pid()
     }

@@ -21,7 +21,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_agent_base::helper::message::{JobReport, JobSocketReply, JobSocketRequest};
 use yard_agent_base::lease_file::LeaseFile;
-use yard_agent_base::wire::{Wire, WireError, is_peer_trusted};
+use yard_agent_base::wire::{FramedConnection, WireError, is_peer_trusted};
 use yard_agent_sys::WaitStatus;
 
 /// The exit code for a program that did not run, the same as that of `ssh`.
@@ -31,7 +31,7 @@ const EXIT_NOT_RUN: i32 = 255;
 const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How many requests from other nodes may wait for the task to start on this node. A launcher sends
 /// one per node.
-const NODE_REQUESTS_MAX: usize = 64;
+const QUEUED_NODE_REQUESTS_MAX: usize = 64;
 
 /// The remote commands that the job's processes, on this or other nodes, have requested.
 #[derive(Default)]
@@ -40,25 +40,25 @@ pub(super) struct RemoteExec {
     pub(super) has_used_other_nodes: bool,
     listener: Option<UnixListener>,
     clients: Vec<Client>,
-    last_client_number: u64,
+    last_client_id: u64,
     /// The sizes of unanswered requests to other nodes, by client id.
-    forwarded_bytes: BTreeMap<u64, usize>,
+    forwarded_bytes_by_client: BTreeMap<u64, usize>,
 }
 
 /// A requester and the state of its single request.
 struct Client {
     /// Identifies the client. It is also the request id if the request is forwarded to another
     /// node.
-    number: u64,
+    id: u64,
     requester: Requester,
     state: ClientState,
 }
 
 enum Requester {
     /// A process on this node, with its connection.
-    Process(Wire),
+    Process(FramedConnection),
     /// Another node, with its node rank, the id of its request, and the reply while that is unsent.
-    Node { node_rank: u32, request_number: u64, reply: Option<JobSocketReply> },
+    Node { node_rank: u32, request_id: u64, reply: Option<JobSocketReply> },
 }
 
 /// The state of a request.
@@ -121,8 +121,8 @@ impl RemoteExec {
     }
 
     fn add_client(&mut self, requester: Requester, state: ClientState) {
-        self.last_client_number += 1;
-        self.clients.push(Client { number: self.last_client_number, requester, state });
+        self.last_client_id += 1;
+        self.clients.push(Client { id: self.last_client_id, requester, state });
     }
 
     /// The number of requests that occupy the shim's memory.
@@ -151,7 +151,8 @@ impl RemoteExec {
             std::iter::from_fn(accept_stream).take(REMOTE_COMMANDS_MAX).collect();
         for stream in streams.into_iter().filter(|stream| is_peer_trusted(stream, Some(job_uid))) {
             if self.clients.len() < REMOTE_COMMANDS_MAX
-                && let Ok(wire) = Wire::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX)
+                && let Ok(wire) =
+                    FramedConnection::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX)
             {
                 self.add_client(Requester::Process(wire), ClientState::Reading);
             }
@@ -159,7 +160,7 @@ impl RemoteExec {
     }
 
     /// Takes the connections that carry a `yard report`, rather than a command.
-    fn take_reports(&mut self) -> Vec<(Wire, JobReport)> {
+    fn take_reports(&mut self) -> Vec<(FramedConnection, JobReport)> {
         let is_report = |client: &mut Client| match (&client.requester, &client.state) {
             (Requester::Process(_), ClientState::Queued(request)) => request.report.is_some(),
             _ => false,
@@ -177,9 +178,7 @@ impl RemoteExec {
     fn take_replies(&mut self) -> Vec<(u32, u64, JobSocketReply)> {
         let mut replies = Vec::new();
         self.clients.retain_mut(|client| {
-            let Requester::Node { node_rank, request_number: request_id, reply } =
-                &mut client.requester
-            else {
+            let Requester::Node { node_rank, request_id, reply } = &mut client.requester else {
                 return true;
             };
             replies.extend(reply.take().map(|reply| (*node_rank, *request_id, reply)));
@@ -273,24 +272,21 @@ impl Shim {
             }
             // A request from another node is refused rather than left in a socket, since it is
             // already in memory.
-            Ok(_) if self.remote_exec.buffered_count() >= NODE_REQUESTS_MAX => {
+            Ok(_) if self.remote_exec.buffered_count() >= QUEUED_NODE_REQUESTS_MAX => {
                 format!(
                     "too many remote commands are waiting for the task to start on this \
-                     node; the limit is {NODE_REQUESTS_MAX}"
+                     node; the limit is {QUEUED_NODE_REQUESTS_MAX}"
                 )
             }
             Ok(request) => {
-                let requester =
-                    Requester::Node { node_rank, request_number: request_id, reply: None };
+                let requester = Requester::Node { node_rank, request_id, reply: None };
                 return self.remote_exec.add_client(requester, ClientState::Queued(request));
             }
             Err(error) => format!("cannot decode the request: {error}"),
         };
         let reply = Some(JobSocketReply { exit_code: EXIT_NOT_RUN, error_message: Some(refusal) });
-        self.remote_exec.add_client(
-            Requester::Node { node_rank, request_number: request_id, reply },
-            ClientState::Answered,
-        );
+        self.remote_exec
+            .add_client(Requester::Node { node_rank, request_id, reply }, ClientState::Answered);
     }
 
     /// Handles another node's reply to a forwarded request.
@@ -299,9 +295,9 @@ impl Shim {
             body.and_then(|body| minicbor::decode(&body).map_err(|error| error.to_string()));
         let failure_reply =
             |reason| JobSocketReply { exit_code: EXIT_NOT_RUN, error_message: Some(reason) };
-        self.remote_exec.forwarded_bytes.remove(&client_id);
+        self.remote_exec.forwarded_bytes_by_client.remove(&client_id);
         if let Some(client) =
-            self.remote_exec.clients.iter_mut().find(|client| client.number == client_id)
+            self.remote_exec.clients.iter_mut().find(|client| client.id == client_id)
         {
             client.send_reply(reply.unwrap_or_else(failure_reply));
         }
@@ -342,7 +338,8 @@ impl Shim {
 
     /// Forwards a request to another node of the gang.
     fn forward_request(&mut self, client_index: usize, node_rank: u32, request: JobSocketRequest) {
-        let RemoteExec { clients, forwarded_bytes, .. } = &mut self.remote_exec;
+        let RemoteExec { clients, forwarded_bytes_by_client: forwarded_bytes, .. } =
+            &mut self.remote_exec;
         let client = &mut clients[client_index];
         if forwarded_bytes.values().sum::<usize>() >= FORWARDED_BYTES_MAX {
             // The request stays queued until others have been answered.
@@ -354,8 +351,8 @@ impl Shim {
         };
         let request = JobSocketRequest { host: None, ..request };
         let request = minicbor::to_vec(&request).expect("writing to memory does not fail");
-        forwarded_bytes.insert(client.number, request.len());
-        gang.send_request(node_rank, client.number, request);
+        forwarded_bytes.insert(client.id, request.len());
+        gang.send_request(node_rank, client.id, request);
         client.state = ClientState::Forwarded;
         self.remote_exec.has_used_other_nodes = true;
     }
@@ -410,7 +407,7 @@ mod tests {
     use yard_agent_base::wire::encode_frame;
 
     fn add_process_client(remote_exec: &mut RemoteExec, stream: UnixStream) {
-        let wire = Wire::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX).unwrap();
+        let wire = FramedConnection::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX).unwrap();
         remote_exec.add_client(Requester::Process(wire), ClientState::Reading);
     }
 
@@ -455,7 +452,7 @@ mod tests {
         client_socket.write_all(&(REMOTE_COMMAND_BYTES_MAX as u32 + 1).to_le_bytes()).unwrap();
         remote_exec.receive_requests();
         assert!(remote_exec.clients.is_empty());
-        let mut wire = Wire::new(client_socket).unwrap();
+        let mut wire = FramedConnection::new(client_socket).unwrap();
         let reply = wire.receive::<JobSocketReply>().unwrap().remove(0);
         assert!(reply.error_message.unwrap().ends_with("at most 131072 are allowed"));
     }

@@ -20,7 +20,7 @@ use std::path::{Component, Path};
 use yard_agent_base::helper::message::{JobReport, JobSocketReply};
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::wire::Wire;
+use yard_agent_base::wire::FramedConnection;
 use yard_agent_sys as sys;
 use yard_agent_volumes::mounts::PendingUploads;
 use yard_common::format_duration;
@@ -34,7 +34,7 @@ const UPLOAD_POLL_MS: u64 = 100;
 
 /// The state of a job's checkpoint reports, on their way to the agent.
 #[derive(Debug, Default)]
-pub(super) struct Reports {
+pub(super) struct CheckpointReports {
     /// The number of the last checkpoint that was sent to the agent, and when it was sent.
     last_sent: Option<(u64, u64)>,
     /// Whether that checkpoint answered a stop's checkpoint request.
@@ -47,9 +47,9 @@ pub(super) struct Reports {
     progress_sent_at_ms: Option<u64>,
     waiters: Vec<Waiter>,
     /// Reports that wait for a write-back volume to upload their files, in order of arrival.
-    awaiting_upload: Vec<ReportAwaitingUpload>,
+    reports_awaiting_upload: Vec<ReportAwaitingUpload>,
     /// The process that finds and reports checkpoints for a job with `checkpoint.format`.
-    pub(super) watcher: WatcherState,
+    pub(super) checkpoint_watcher: WatcherState,
 }
 
 /// A report that is accepted once the files written before it are uploaded. The reporting process
@@ -58,7 +58,7 @@ pub(super) struct Reports {
 struct ReportAwaitingUpload {
     /// The connection to the reporting process. `None` if the process got its reply early, because
     /// a file is still open and is uploaded only once the process closes it.
-    wire: Option<Wire>,
+    wire: Option<FramedConnection>,
     report: JobReport,
     uploads: PendingUploads,
     timeout_at_ms: u64,
@@ -67,7 +67,7 @@ struct ReportAwaitingUpload {
 /// A process that waits for the reply to its report.
 #[derive(Debug)]
 struct Waiter {
-    wire: Wire,
+    wire: FramedConnection,
     /// The number of the checkpoint that must be published first; 0 for none.
     awaited_number: u64,
     /// Whether the report answers a stop's checkpoint request. The reply is then delayed until the
@@ -75,7 +75,7 @@ struct Waiter {
     is_awaiting_stop_signal: bool,
 }
 
-impl Reports {
+impl CheckpointReports {
     /// When to send the latest checkpoint; `None` if it was sent, or the previous one is in flight.
     fn checkpoint_due_at_ms(&self, latest_checkpoint: &CheckpointReport) -> Option<u64> {
         let Some((sent_number, sent_at_ms)) = self.last_sent else { return Some(0) };
@@ -139,14 +139,14 @@ fn save_checkpoint_report(shim_dir: &Path, report: &CheckpointReport) {
     }
 }
 
-fn send_reply(mut wire: Wire, error_message: Option<String>) {
+fn send_reply(mut wire: FramedConnection, error_message: Option<String>) {
     // The client may have disconnected.
     let _ =
         wire.send(&JobSocketReply { exit_code: i32::from(error_message.is_some()), error_message });
 }
 
 /// Refuses a report. If its process already got a reply, the refusal is only logged.
-fn refuse(wire: Option<Wire>, reason: String) {
+fn refuse_report(wire: Option<FramedConnection>, reason: String) {
     match wire {
         Some(wire) => send_reply(wire, Some(reason)),
         None => log(format_args!("checkpoint report rejected: {reason}")),
@@ -155,10 +155,11 @@ fn refuse(wire: Option<Wire>, reason: String) {
 
 impl Shim {
     /// Handles a report from a process of the job.
-    pub(super) fn on_report(&mut self, wire: Wire, report: &JobReport) {
+    pub(super) fn on_report(&mut self, wire: FramedConnection, report: &JobReport) {
         // Drop waiters that have disconnected, or that keep sending and would fill the memory.
-        let is_still_waiting =
-            |wire: &mut Wire| wire.receive::<()>().is_ok() && !wire.has_partial_message();
+        let is_still_waiting = |wire: &mut FramedConnection| {
+            wire.receive::<()>().is_ok() && !wire.has_partial_message()
+        };
         self.reports.waiters.retain_mut(|waiter| is_still_waiting(&mut waiter.wire));
         let checkpoint_path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
         let needs_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
@@ -170,9 +171,9 @@ impl Shim {
         if uploads.poll_done() {
             return self.accept_report(Some(wire), report);
         }
-        if self.reports.awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
+        if self.reports.reports_awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
             let max = CHECKPOINT_WAITERS_MAX;
-            return refuse(
+            return refuse_report(
                 Some(wire),
                 format!("{max} reports are already waiting for uploads; report less often"),
             );
@@ -182,7 +183,7 @@ impl Shim {
                 let open_file = open_file.display();
                 let reason =
                     format!("{open_file} is still open, so it is not uploaded; close it first");
-                return refuse(Some(wire), reason);
+                return refuse_report(Some(wire), reason);
             }
             Some(_) => {
                 send_reply(wire, None);
@@ -192,7 +193,7 @@ impl Shim {
         };
         let report = report.clone();
         let timeout_at_ms = sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX;
-        self.reports.awaiting_upload.push(ReportAwaitingUpload {
+        self.reports.reports_awaiting_upload.push(ReportAwaitingUpload {
             wire,
             report,
             uploads,
@@ -200,7 +201,7 @@ impl Shim {
         });
     }
 
-    fn accept_report(&mut self, wire: Option<Wire>, report: &JobReport) {
+    fn accept_report(&mut self, wire: Option<FramedConnection>, report: &JobReport) {
         match (self.record_report(report), wire) {
             (Ok(Some(checkpoint)), Some(wire)) => {
                 let awaited_number = if report.wait_for_publish { checkpoint.number } else { 0 };
@@ -208,25 +209,25 @@ impl Shim {
                 self.reports.waiters.push(Waiter { wire, awaited_number, is_awaiting_stop_signal });
             }
             (Ok(_), wire) => wire.into_iter().for_each(|wire| send_reply(wire, None)),
-            (Err(reason), wire) => refuse(wire, reason),
+            (Err(reason), wire) => refuse_report(wire, reason),
         }
     }
 
     /// Accepts the reports whose files have been uploaded, and refuses those whose uploads have
     /// timed out.
     fn poll_uploads(&mut self, now_ms: u64) {
-        for mut pending_report in std::mem::take(&mut self.reports.awaiting_upload) {
+        for mut pending_report in std::mem::take(&mut self.reports.reports_awaiting_upload) {
             if self.running_task.is_none() || pending_report.uploads.poll_done() {
                 self.accept_report(pending_report.wire, &pending_report.report);
             } else if now_ms >= pending_report.timeout_at_ms {
                 let limit = format_duration(CHECKPOINT_WAIT_MS_MAX);
                 let reason = format!("uploading the files to the volume timed out after {limit}");
-                refuse(pending_report.wire, reason);
+                refuse_report(pending_report.wire, reason);
             } else {
                 // An upload counts as progress, so that a stop waits for the upload as it does for
                 // the writing of the checkpoint.
                 self.reports.has_unsent_progress = true;
-                self.reports.awaiting_upload.push(pending_report);
+                self.reports.reports_awaiting_upload.push(pending_report);
             }
         }
     }
@@ -245,7 +246,7 @@ impl Shim {
                 "the job has no checkpoints configured: add checkpoint: { dir: /path }".into()
             );
         };
-        if !checkpoint_spec.reports {
+        if !checkpoint_spec.are_reports_accepted {
             return Err(
                 "the job was submitted while the cluster was below feature level 8, which \
                  reports require; run `yard cluster raise-level`, then submit the job again"
@@ -264,7 +265,7 @@ impl Shim {
             task.and_then(|(task, attempt)| sandbox.attempt_checkpoint_directory(task, attempt));
         // A job that has made no progress may report the checkpoint that it resumed from.
         let mut inherited_checkpoints =
-            checkpoint_spec.resume.iter().chain(&checkpoint_spec.previous);
+            checkpoint_spec.last_checkpoint.iter().chain(&checkpoint_spec.previous_checkpoint);
         let is_inherited = inherited_checkpoints.any(|(inherited_uri, _)| *inherited_uri == uri);
         check_uri(&uri, attempt_directory.as_deref().filter(|_| !is_inherited))?;
         let previous_checkpoint = self.journal.last_checkpoint.as_ref();
@@ -304,24 +305,24 @@ impl Shim {
     }
 
     fn progress_report_due_at_ms(&self) -> Option<u64> {
-        let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.notice_ms;
+        let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.time_limit_lead_ms;
         let is_stop_waiting = self.stop_signal_at_ms.is_some() && !self.journal.is_stopping();
         // Progress is not part of the state that is sent to a new agent. So it is kept until an
         // agent is connected.
-        self.journal.agent.as_ref()?;
+        self.journal.agent_wire.as_ref()?;
         self.reports.progress_due_at_ms(notice_ms, is_stop_waiting)
     }
 
     /// When the next report, upload check or watcher signal is due.
     pub(super) fn reports_due_at_ms(&self) -> Option<u64> {
         let upload_poll_at_ms =
-            self.reports.awaiting_upload.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
+            self.reports.reports_awaiting_upload.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
         let due_times = [
             self.checkpoint_report_due_at_ms(),
             self.progress_report_due_at_ms(),
             upload_poll_at_ms,
         ];
-        due_times.into_iter().chain([self.reports.watcher.due_at_ms()]).flatten().min()
+        due_times.into_iter().chain([self.reports.checkpoint_watcher.due_at_ms()]).flatten().min()
     }
 
     /// Sends the due reports to the agent, and replies to the processes that need not wait any
@@ -381,7 +382,7 @@ mod tests {
 
     #[test]
     fn only_the_answer_to_a_stop_is_sent_while_a_checkpoint_is_in_flight() {
-        let mut reports = Reports::default();
+        let mut reports = CheckpointReports::default();
         assert_eq!(reports.checkpoint_due_at_ms(&checkpoint_report(1)), Some(0));
         reports.last_sent = Some((1, 50));
         assert_eq!(reports.checkpoint_due_at_ms(&checkpoint_report(900)), None);
@@ -405,9 +406,10 @@ mod tests {
     fn progress_is_sent_once_unless_a_stop_waits() {
         let notice_ms = 8_000;
         let due_during_stop =
-            |reports: &Reports, notice_ms| reports.progress_due_at_ms(notice_ms, true);
-        let due_without_stop = |reports: &Reports| reports.progress_due_at_ms(notice_ms, false);
-        let mut reports = Reports::default();
+            |reports: &CheckpointReports, notice_ms| reports.progress_due_at_ms(notice_ms, true);
+        let due_without_stop =
+            |reports: &CheckpointReports| reports.progress_due_at_ms(notice_ms, false);
+        let mut reports = CheckpointReports::default();
         assert_eq!(due_during_stop(&reports, notice_ms), None);
         reports.has_unsent_progress = true;
         assert_eq!(due_without_stop(&reports), Some(0));

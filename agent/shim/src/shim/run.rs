@@ -14,7 +14,7 @@ use super::preparation::StepExecution;
 use super::rank_server::RankServer;
 use super::record::Entry;
 use super::remote_exec::RemoteExec;
-use super::reports::Reports;
+use super::reports::CheckpointReports;
 use super::startup::AssignmentResources;
 use super::task::RunningTask;
 use super::trial::Trial;
@@ -31,7 +31,7 @@ use yard_agent_base::cgroup::OomCounters;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::RECORD_FILE;
-use yard_agent_base::wire::Wire;
+use yard_agent_base::wire::FramedConnection;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_core::agent::Permit;
@@ -39,7 +39,7 @@ use yard_core::agent::Permit;
 /// How often the lease is checked while a start waits for it.
 const LEASE_POLL_MS: u64 = 100;
 /// The longest single `poll` while a timer is pending.
-const POLL_TIMEOUT_MS: u64 = 60_000;
+const POLL_TIMEOUT_MS_MAX: u64 = 60_000;
 
 /// The state of a shim.
 pub(super) struct Shim {
@@ -54,14 +54,14 @@ pub(super) struct Shim {
     /// input.
     pub(super) sandbox: Option<Sandbox>,
     /// The prepare step whose program is about to start or is running, if any.
-    pub(super) preparation: Option<StepExecution>,
+    pub(super) step_execution: Option<StepExecution>,
     pub(super) remote_exec: RemoteExec,
     /// The connections to the other nodes; `None` if this shim needs none.
     pub(super) gang: Option<GangNetwork>,
     /// Present while the shim waits for the other nodes to be prepared.
     pub(super) barrier: Option<Barrier>,
     /// The pipes that carry the ranks' stdout and stderr.
-    pub(super) pipes: LogPipes,
+    pub(super) log_pipes: LogPipes,
     pub(super) exec_sessions: ExecSessions,
     /// The running task.
     pub(super) running_task: Option<RunningTask>,
@@ -74,14 +74,14 @@ pub(super) struct Shim {
     pub(super) zombies: Vec<(u32, i32)>,
     /// When log sizes are checked next, while no agent is connected.
     pub(super) log_check_at_ms: Option<u64>,
-    pub(super) fence: FencingDeadlines,
-    pub(super) node_shutdown: ShutdownDetector,
+    pub(super) fencing_deadlines: FencingDeadlines,
+    pub(super) shutdown_detector: ShutdownDetector,
     /// How long a task may run, as set by the agent.
     pub(super) time_limit_ms: Option<u64>,
     /// When the stop signal is sent at the latest. Set once a stop has requested a checkpoint.
     pub(super) stop_signal_at_ms: Option<u64>,
     /// The job's checkpoint reports.
-    pub(super) reports: Reports,
+    pub(super) reports: CheckpointReports,
     pub(super) metrics: MetricsCollector,
     pub(super) trial: Trial,
     pub(super) work_socket: WorkSocket,
@@ -114,22 +114,22 @@ impl Shim {
             journal,
             lease_file,
             sandbox: None,
-            preparation: None,
+            step_execution: None,
             remote_exec: RemoteExec::default(),
             gang: None,
             barrier: None,
-            pipes: LogPipes::default(),
+            log_pipes: LogPipes::default(),
             exec_sessions: ExecSessions::default(),
             running_task: None,
             rank_server: None,
             oom_counters: None,
             zombies: Vec::new(),
             log_check_at_ms: None,
-            fence: FencingDeadlines::default(),
-            node_shutdown: ShutdownDetector::default(),
+            fencing_deadlines: FencingDeadlines::default(),
+            shutdown_detector: ShutdownDetector::default(),
             time_limit_ms: None,
             stop_signal_at_ms: None,
-            reports: Reports::default(),
+            reports: CheckpointReports::default(),
             metrics: MetricsCollector::default(),
             trial: Trial::default(),
             work_socket: WorkSocket::default(),
@@ -174,7 +174,7 @@ impl Shim {
         while !self.should_exit {
             self.wait_for_event()?;
             while let Ok(Some(signal)) = self.signal_fd.read_signal() {
-                self.node_shutdown.on_signal(signal.ssi_signo);
+                self.shutdown_detector.on_signal(signal.ssi_signo);
             }
             // Poll the children first, so that an earlier exit is not attributed to a new stop or
             // kill.
@@ -186,14 +186,14 @@ impl Shim {
             self.poll_rank_exit_pipes();
             self.start_mpi_watcher_if_due();
             self.serve_exec_sessions();
-            self.enforce_fence()?;
+            self.enforce_fencing_deadlines()?;
             self.enforce_time_limit();
             self.request_due_checkpoint();
             self.deliver_checkpoint_signal();
             let has_task_exited = false;
             self.watch_connections(has_task_exited);
             self.serve_reports();
-            self.advance()?;
+            self.advance_assignment()?;
             self.start_checkpoint_watcher();
             self.start_metric_reader();
             self.serve_metrics();
@@ -202,7 +202,7 @@ impl Shim {
             self.flush_record_and_reap()?;
             let expects_more_events = self.running_task.is_some() || self.may_start_task();
             self.journal.send_events_if_due(expects_more_events);
-            self.leave_agent_cgroup();
+            self.leave_agent_cgroup_if_due();
         }
         self.remote_exec.close();
         self.finish_metrics();
@@ -213,8 +213,8 @@ impl Shim {
     /// Leaves the agent's cgroup, so that stopping the agent's unit does not kill the shim. Moving
     /// a process can take milliseconds. So a shim that did not move while on standby moves only
     /// after its first process has started, or while it waits for the lease.
-    fn leave_agent_cgroup(&mut self) {
-        let is_preparing = self.preparation.as_ref().is_some_and(StepExecution::has_started);
+    fn leave_agent_cgroup_if_due(&mut self) {
+        let is_preparing = self.step_execution.as_ref().is_some_and(StepExecution::has_started);
         let has_started =
             self.running_task.is_some() || self.journal.recorded_state.started_count > 0;
         let is_due = is_preparing || has_started || self.is_waiting_for_lease;
@@ -244,7 +244,7 @@ impl Shim {
     }
 
     /// Whether the shim still enforces the fencing deadline.
-    pub(super) fn is_fence_armed(&self) -> bool {
+    pub(super) fn is_fencing_armed(&self) -> bool {
         self.journal.recorded_state.kill_reason.is_none() && !self.journal.recorded_state.is_reaped
     }
 
@@ -252,7 +252,7 @@ impl Shim {
     /// their metrics and answers their MPI requests, none of which needs a pass of the main loop.
     fn wait_for_event(&mut self) -> Result<(), ShimError> {
         let mut due_at_ms = self.next_timer_at_ms();
-        while self.poll_finds_only_rank_io(due_at_ms)? {
+        while self.poll_for_rank_io_only(due_at_ms)? {
             self.copy_rank_logs();
             self.serve_metrics();
             if self.answer_rank_requests() {
@@ -271,9 +271,9 @@ impl Shim {
 
     /// Calls `poll` once. Returns `true` if only logs, metrics or MPI requests are ready, and no
     /// timer is due.
-    fn poll_finds_only_rank_io(&self, due_at_ms: Option<u64>) -> Result<bool, ShimError> {
+    fn poll_for_rank_io_only(&self, due_at_ms: Option<u64>) -> Result<bool, ShimError> {
         let remaining_ms = due_at_ms
-            .map(|due_at_ms| due_at_ms.saturating_sub(sys::boot_ms()).min(POLL_TIMEOUT_MS));
+            .map(|due_at_ms| due_at_ms.saturating_sub(sys::boot_ms()).min(POLL_TIMEOUT_MS_MAX));
         let timeout = remaining_ms.map_or(PollTimeout::NONE, |remaining_ms| {
             PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::MAX)
         });
@@ -281,7 +281,7 @@ impl Shim {
             PollFd::new(self.signal_fd.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.agent_listener.as_fd(), PollFlags::POLLIN),
         ];
-        if let Some(agent) = &self.journal.agent {
+        if let Some(agent) = &self.journal.agent_wire {
             let write_flags =
                 if agent.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | write_flags));
@@ -294,7 +294,7 @@ impl Shim {
             running_task.rank_exit_pipes.add_poll_fds(&mut fds);
         }
         let control_fd_count = fds.len();
-        self.pipes.add_poll_fds(&mut fds);
+        self.log_pipes.add_poll_fds(&mut fds);
         self.metrics.add_poll_fds(&mut fds);
         if let Some(server) = &self.rank_server {
             server.add_poll_fds(&mut fds);
@@ -312,13 +312,13 @@ impl Shim {
     /// When the earliest timer is due.
     fn next_timer_at_ms(&self) -> Option<u64> {
         let now_ms = sys::boot_ms();
-        let fence_check_at_ms =
-            Some(self.fence.check_at_ms).filter(|at_ms| *at_ms > 0 && self.is_fence_armed());
+        let fence_check_at_ms = Some(self.fencing_deadlines.check_at_ms)
+            .filter(|at_ms| *at_ms > 0 && self.is_fencing_armed());
         // Before the first renewal there is no fencing deadline to wait for, so poll the lease.
         let has_begun_work =
-            self.journal.recorded_state.has_received_start || self.preparation.is_some();
+            self.journal.recorded_state.has_received_start || self.step_execution.is_some();
         let is_deadline_unknown =
-            self.fence.check_at_ms == 0 && has_begun_work && self.is_fence_armed();
+            self.fencing_deadlines.check_at_ms == 0 && has_begun_work && self.is_fencing_armed();
         let lease_poll_at_ms =
             (self.is_waiting_for_lease || is_deadline_unknown).then(|| now_ms + LEASE_POLL_MS);
         let kill_poll_at_ms =
@@ -334,7 +334,7 @@ impl Shim {
             kill_poll_at_ms,
             background_processes.map(BackgroundProcesses::due_at_ms),
             task.and_then(|task| task.kill_at_ms),
-            self.preparation.as_ref().and_then(StepExecution::due_at_ms),
+            self.step_execution.as_ref().and_then(StepExecution::due_at_ms),
             self.journal.unsent_events.due_at_ms,
             self.log_check_at_ms,
             self.exec_sessions.due_at_ms(),
@@ -369,16 +369,16 @@ impl Shim {
                 continue;
             }
             self.receive_agent_commands()?;
-            let Ok(wire) = Wire::new(stream) else { continue };
+            let Ok(wire) = FramedConnection::new(stream) else { continue };
             // Forget the time limit, because an agent of an earlier version would not report
             // changes to it.
             self.time_limit_ms = None;
             self.journal.attach_agent(wire);
-            self.node_shutdown.on_agent_connected();
+            self.shutdown_detector.on_agent_connected();
             // The state that the new agent receives does not include stuck processes and slow
             // steps, so report them again.
             self.kill_timer.report_again();
-            self.preparation.iter_mut().for_each(StepExecution::report_again);
+            self.step_execution.iter_mut().for_each(StepExecution::report_again);
             self.barrier.iter_mut().for_each(Barrier::report_again);
             self.gang.iter_mut().for_each(GangNetwork::reset_parent_unreachable);
         }

@@ -8,8 +8,8 @@ use super::message::FromShim;
 use super::record::{Entry, RecordWriter, RecordedState};
 use super::run::Shim;
 use super::standby::{Handover, StandbyShim};
-use crate::gang::LocalGang;
 use crate::launch::{Sandbox, ShimInput};
+use crate::local_gang::LocalGang;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use std::fs::{File, Permissions};
@@ -26,11 +26,11 @@ use yard_agent_base::shim_dir::{
     WORK_SOCKET,
 };
 use yard_agent_base::task_files::write_prepare_error;
-use yard_agent_base::wire::{self, Wire, short_socket_path};
+use yard_agent_base::wire::{self, FramedConnection, short_socket_path};
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_common::limits::DETAIL_BYTES_MAX;
+use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 
 /// A shim that has received an assignment, with the descriptor that signals its children's exits.
 pub(super) struct Startup {
@@ -48,7 +48,9 @@ fn errno_error(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
 
 /// Does the setup that all assignments share, and waits for one. Returns `None` if the agent has
 /// exited.
-pub(super) fn stand_by(cgroups: Vec<PathBuf>) -> Result<Option<Startup>, ShimError> {
+pub(super) fn set_up_and_wait_for_assignment(
+    cgroups: Vec<PathBuf>,
+) -> Result<Option<Startup>, ShimError> {
     // This fails only for a process group leader, and the agent never starts a shim as one.
     let _ = nix::unistd::setsid();
     let agent_stream = sys::take_stdin().map_err(io_error("take over the agent connection"))?;
@@ -120,8 +122,8 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
     let resources = input.and_then(|input| {
         create_resources_or_log_error(input, directory, &directory_fd, standby.enter_result)
     });
-    let agent_wire =
-        Wire::new(standby.agent_stream).map_err(io_error("set up the agent connection"))?;
+    let agent_wire = FramedConnection::new(standby.agent_stream)
+        .map_err(io_error("set up the agent connection"))?;
     let journal = Journal::new(record, recorded_state, agent_wire);
     let mut shim = Shim::new(lock, signal_fd, agent_listener, journal, lease_file);
     shim.entered_cgroups = standby.cgroups;
@@ -146,7 +148,7 @@ pub(super) struct AssignmentResources {
 fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
     let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))
         .map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))?;
-    if bytes.len() > 2 * DETAIL_BYTES_MAX {
+    if bytes.len() > 2 * ASSIGNMENT_DETAIL_BYTES_MAX {
         return Err(PrepareError::UnreadableShimInput(format!("{} bytes", bytes.len())));
     }
     ShimInput::from_bytes(&bytes)

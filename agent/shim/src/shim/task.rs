@@ -69,7 +69,7 @@ pub(super) struct RunningTask {
     /// The processes that outlive the main processes; `None` until there are any.
     pub(super) background_processes: Option<BackgroundProcesses>,
     /// The process ids of the daemons that remote commands left behind to serve the launcher.
-    pub(super) daemons: BTreeSet<i32>,
+    pub(super) daemon_pids: BTreeSet<i32>,
     /// The first local rank that exited without `MPI_Finalize`.
     pub(super) unfinalized_rank: Option<u32>,
     /// The exit code pipes of ranks that a launcher starts.
@@ -120,7 +120,7 @@ impl RunningTask {
             has_run_remote_command: false,
             has_signalled_all: false,
             background_processes: None,
-            daemons: BTreeSet::new(),
+            daemon_pids: BTreeSet::new(),
             unfinalized_rank: None,
             rank_exit_pipes: RankExitPipes::new(&plan, sandbox),
             mpi_watch: MpiWatch::new(&plan),
@@ -146,7 +146,7 @@ impl RunningTask {
 
     /// Sends the stop signal.
     pub(super) fn send_stop_signal(&mut self, sandbox: &Sandbox) {
-        self.has_signalled_all |= sandbox.launch.stop.to_all;
+        self.has_signalled_all |= sandbox.launch.stop.signals_all_processes;
         self.graceful_stop.begin(sandbox, self.plan.role, &self.live_main_pids());
     }
 
@@ -164,7 +164,7 @@ impl RunningTask {
 
 impl Shim {
     /// Advances the assignment: stops, kills, prepare steps and the start of the next task.
-    pub(super) fn advance(&mut self) -> Result<(), ShimError> {
+    pub(super) fn advance_assignment(&mut self) -> Result<(), ShimError> {
         let kill_at_ms =
             self.running_task.as_ref().and_then(|running_task| running_task.kill_at_ms);
         if kill_at_ms.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
@@ -240,7 +240,7 @@ impl Shim {
             sandbox,
             &mut running_task,
             lease_expires_at_ms,
-            (&mut self.pipes, pmi),
+            (&mut self.log_pipes, pmi),
         )
         .unzip();
         let failed_rank = failed_rank.flatten();
@@ -324,7 +324,7 @@ impl Shim {
         self.watch_connections(has_task_exited);
         let Some(mut running_task) = self.running_task.take() else { return Ok(()) };
         // The logs must be complete before the exit is reported.
-        self.pipes.finish();
+        self.log_pipes.finish();
         self.sandbox.iter().for_each(|sandbox| running_task.explain_checkpoint_signal(sandbox));
         self.report_checkpoint();
         self.report_trial();
@@ -618,13 +618,13 @@ pub(super) fn start_with_stdio(
     let (mount_namespace, extra_fd) =
         if process.is_privileged { (None, mount_namespace) } else { (mount_namespace, extra_fd) };
     sys::start(&Program {
-        paths: &process.executable_paths,
+        executable_paths: &process.executable_paths,
         arguments: &process.argv,
         variables: &process.variables,
         directory: process.workdir.as_deref().unwrap_or(directory),
         stdio,
         extra_fd,
-        cpus: process.cpus.as_ref(),
+        cpu_share: process.cpu_share.as_ref(),
         session_kind,
         cgroup: sandbox.cgroup_handle.as_ref(),
         mount_namespace,

@@ -19,7 +19,7 @@ pub(super) struct Trial {
 
 impl Shim {
     /// Updates the trial's result after a metrics report, which may have set `total_steps`.
-    pub(super) fn observe_trial(&mut self, total_steps: Option<u64>) {
+    pub(super) fn update_trial_result(&mut self, total_steps: Option<u64>) {
         let Some(spec) = self.sandbox.as_ref().and_then(|sandbox| sandbox.launch.trial.as_ref())
         else {
             return;

@@ -15,11 +15,11 @@ use yard_metrics::report::LineSplitter;
 pub(super) struct WorkSocket {
     pub(super) listener: Option<UnixListener>,
     stream: Option<UnixStream>,
-    line_buffer: LineSplitter,
+    line_splitter: LineSplitter,
     /// The number of work units that have been sent to the worker.
-    sent_units: u32,
+    sent_unit_count: u32,
     /// Whether the worker has reported on its last unit, and waits for the next one.
-    is_waiting: bool,
+    is_worker_waiting: bool,
 }
 
 impl WorkSocket {
@@ -38,7 +38,7 @@ impl WorkSocket {
         }
         let mut buffer = [0; 64];
         let line = match self.stream.as_ref()?.read(&mut buffer) {
-            Ok(len @ 1..) => self.line_buffer.push(&buffer[..len]).pop()?,
+            Ok(len @ 1..) => self.line_splitter.push(&buffer[..len]).pop()?,
             Err(error) if error.kind() == ErrorKind::WouldBlock => return None,
             Ok(0) | Err(_) => {
                 self.stream = None;
@@ -47,18 +47,20 @@ impl WorkSocket {
         };
         let (listed_items, failed_items) = line.split_once(' ')?;
         let report = WorkReport {
-            completed_units: self.sent_units,
+            completed_units: self.sent_unit_count,
             listed_items: listed_items.parse().ok()?,
             failed_items: failed_items.parse().ok()?,
         };
-        let was_waiting = std::mem::replace(&mut self.is_waiting, true);
+        let was_waiting = std::mem::replace(&mut self.is_worker_waiting, true);
         (!was_waiting).then_some(report)
     }
 
     /// Sends the next unit of `grant`, or the command to exit, if the worker is waiting.
     fn send_next_unit(&mut self, grant: &WorkGrant) {
-        let Some(mut stream) = self.stream.as_ref().filter(|_| self.is_waiting) else { return };
-        let next_index = self.sent_units.checked_sub(grant.completed_units);
+        let Some(mut stream) = self.stream.as_ref().filter(|_| self.is_worker_waiting) else {
+            return;
+        };
+        let next_index = self.sent_unit_count.checked_sub(grant.completed_units);
         let next_unit = next_index.and_then(|index| grant.units.get(index as usize));
         let command = match next_unit {
             Some(WorkUnit::List) => "list".into(),
@@ -69,8 +71,8 @@ impl WorkSocket {
             None if grant.is_last && grant.units.is_empty() => "exit".into(),
             None => return,
         };
-        self.sent_units += 1;
-        self.is_waiting = false;
+        self.sent_unit_count += 1;
+        self.is_worker_waiting = false;
         if stream.write_all(format!("{} {command}\n", grant.list_writer).as_bytes()).is_err()
             || command == "exit"
         {

@@ -85,8 +85,8 @@ impl WriteOrderRecorder {
 mod tests {
     use super::*;
 
-    const OUT: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stdout);
-    const ERR: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stderr);
+    const STDOUT: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stdout);
+    const STDERR: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stderr);
 
     fn turn(stream: (WriterId, StreamKind), stream_len: u64, end_wall_ms: u64) -> WriteTurn {
         WriteTurn { stream, stream_len, end_wall_ms }
@@ -98,24 +98,24 @@ mod tests {
         let new_recorder = || WriteOrderRecorder::new(directory.path().into());
         let read_order = || WriteOrder::read(directory.path());
         let mut single_stream_recorder = new_recorder();
-        single_stream_recorder.record_write(OUT, 4, (700, 10));
+        single_stream_recorder.record_write(STDOUT, 4, (700, 10));
         single_stream_recorder.finish();
         assert!(read_order().is_empty(), "one stream has no order");
         let mut first_recorder = new_recorder();
         // The second write extends the first turn, and the clock is set back before the last.
         for (stream, stream_len, wall_ms) in
-            [(OUT, 4, 700), (OUT, 8, 705), (ERR, 3, 705), (OUT, 9, 600)]
+            [(STDOUT, 4, 700), (STDOUT, 8, 705), (STDERR, 3, 705), (STDOUT, 9, 600)]
         {
             first_recorder.record_write(stream, stream_len, (wall_ms, 10));
         }
         first_recorder.flush();
-        let mut expected_turns = vec![turn(OUT, 8, 705), turn(ERR, 3, 706)];
+        let mut expected_turns = vec![turn(STDOUT, 8, 705), turn(STDERR, 3, 706)];
         assert_eq!(read_order(), WriteOrder::from(expected_turns.clone()));
         first_recorder.finish();
         let mut second_recorder = new_recorder();
-        second_recorder.record_write(ERR, 5, (601, 11));
+        second_recorder.record_write(STDERR, 5, (601, 11));
         second_recorder.finish();
-        expected_turns.extend([turn(OUT, 9, 707), turn(ERR, 5, 708)]);
+        expected_turns.extend([turn(STDOUT, 9, 707), turn(STDERR, 5, 708)]);
         assert_eq!(read_order(), WriteOrder::from(expected_turns));
     }
 
@@ -124,7 +124,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut recorder = WriteOrderRecorder::new(directory.path().into());
         for index in 0..50_000 {
-            let stream = if index % 2 == 0 { OUT } else { ERR };
+            let stream = if index % 2 == 0 { STDOUT } else { STDERR };
             // Ten writes per millisecond.
             recorder.record_write(stream, index, (1_000_000 + index / 10, 7 + index / 10));
         }

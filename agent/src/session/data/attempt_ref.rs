@@ -14,7 +14,7 @@ use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_base::tree::WalkRoot;
 use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
-use yard_common::limits::{DETAIL_BYTES_MAX, RANKS_PER_NODE_MAX};
+use yard_common::limits::{ASSIGNMENT_DETAIL_BYTES_MAX, RANKS_PER_NODE_MAX};
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::AssignmentRef;
@@ -85,7 +85,7 @@ impl AttemptRef {
     /// Reads the input of the assignment's shim; `None` once the assignment is released.
     pub(super) fn read_shim_input(&self) -> Option<ShimInput> {
         let path = self.shared.paths.shim_dir(self.assignment_id).join(SHIM_INPUT_FILE);
-        let bytes = files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?;
+        let bytes = files::read(&path, 2 * ASSIGNMENT_DETAIL_BYTES_MAX).ok()?;
         ShimInput::from_bytes(&bytes).ok()
     }
 

@@ -121,7 +121,7 @@ pub(crate) fn main() -> ExitCode {
             }
         }
         // The agent cannot receive an error message.
-        Err(AccessError::AgentGone) => ExitCode::FAILURE,
+        Err(AccessError::AgentDisconnected) => ExitCode::FAILURE,
     }
 }
 
@@ -130,7 +130,7 @@ enum AccessError {
     /// The request failed, and the agent receives this error.
     Request(DataError),
     /// The agent has exited or abandoned the request, so its pipes are closed.
-    AgentGone,
+    AgentDisconnected,
 }
 
 impl From<DataError> for AccessError {
@@ -141,7 +141,7 @@ impl From<DataError> for AccessError {
 
 impl From<io::Error> for AccessError {
     fn from(_: io::Error) -> AccessError {
-        AccessError::AgentGone
+        AccessError::AgentDisconnected
     }
 }
 
@@ -187,7 +187,8 @@ impl FileRequest {
                 send_file(FileReader::open(root, path, offset)?, len, should_follow, output)
             }
             Operation::Write(path) => {
-                UploadWriter { root, path, is_volume, current_upload: None }.run(input, output)
+                UploadWriter { root, destination_dir: path, is_volume, current_upload: None }
+                    .run(input, output)
             }
         }
     }
@@ -279,7 +280,7 @@ fn send_file(
 struct UploadWriter {
     root: SafeRoot,
     /// The destination directory, relative to the root.
-    path: String,
+    destination_dir: String,
     /// Whether the destination is a volume, which may be on a file server.
     is_volume: bool,
     current_upload: Option<PartialFile>,
@@ -325,7 +326,7 @@ impl UploadWriter {
 
     /// Returns the open parent directory of a path, the file name, and the path from the root.
     fn open_parent(&self, path: &str) -> Result<(File, String, String), DataError> {
-        let parts = [self.path.trim_matches('/'), path.trim_matches('/')];
+        let parts = [self.destination_dir.trim_matches('/'), path.trim_matches('/')];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         let full_path = parts.join("/");
         let (parent, name) = full_path.rsplit_once('/').unwrap_or(("", &full_path));
@@ -487,7 +488,7 @@ mod tests {
         match request.execute(&mut &*input, &mut output) {
             Ok(()) => {}
             Err(AccessError::Request(error)) => return Err(error.kind),
-            Err(AccessError::AgentGone) => panic!("the request was aborted"),
+            Err(AccessError::AgentDisconnected) => panic!("the request was aborted"),
         }
         let mut output = &*output;
         let mut replies = Vec::new();

@@ -35,13 +35,13 @@ pub(super) async fn handle_request(
     let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     let logs =
         AttemptLogs::new(&shared.paths, attempt_ref.job, attempt_ref.task, attempt_ref.attempt);
-    let cursors = parse_sources(&request.sources)?;
+    let cursors = cursors_for_sources(&request.sources)?;
     let start_filter =
         StartFilter { tail_lines: request.tail_lines, since_wall_ms: request.since_wall_ms };
     let follower = LogFollower {
         attempt_ref,
         logs,
-        sources: cursors,
+        cursors,
         start_filter,
         should_follow: request.follow,
         should_split_by_time: request.times,
@@ -52,7 +52,7 @@ pub(super) async fn handle_request(
     follower.run(replies).await
 }
 
-fn parse_sources(requested: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
+fn cursors_for_sources(requested: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
     let mut cursors = Vec::new();
     for source in requested {
         let kinds: &[StreamKind] = match source.stream() {
@@ -79,7 +79,7 @@ fn parse_sources(requested: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
 struct LogFollower {
     attempt_ref: AttemptRef,
     logs: AttemptLogs,
-    sources: Vec<LogCursor>,
+    cursors: Vec<LogCursor>,
     start_filter: StartFilter,
     should_follow: bool,
     /// Whether pieces are split where the timestamp changes.
@@ -136,20 +136,20 @@ impl LogFollower {
         phase: AttemptPhase,
         replies: &ReplySender,
     ) -> Result<bool, ServeError> {
-        for index in 0..self.sources.len() {
-            if self.sources[index].reader.is_none() {
-                self.open_source(index, phase == AttemptPhase::Finished).await?;
+        for index in 0..self.cursors.len() {
+            if self.cursors[index].reader.is_none() {
+                self.open_cursor_file(index, phase == AttemptPhase::Finished).await?;
             }
         }
         self.has_opened_existing_files |= self.is_prepare_log || self.first_rank.is_some();
-        let mut cursors = std::mem::take(&mut self.sources);
+        let mut cursors = std::mem::take(&mut self.cursors);
         let should_split_by_time = self.should_split_by_time;
         let read_piece = move || {
             let next_piece = read_next_piece(&mut cursors, should_split_by_time)?;
             Ok((cursors, next_piece))
         };
         let (cursors, next_piece) = run_blocking(read_piece).await?;
-        self.sources = cursors;
+        self.cursors = cursors;
         let Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }) = next_piece
         else {
             return Ok(false);
@@ -178,7 +178,7 @@ impl LogFollower {
         replies: &ReplySender,
     ) -> Result<(), ServeError> {
         let is_complete = phase == AttemptPhase::Finished;
-        for LogCursor { local_rank, kind, offset, .. } in &self.sources {
+        for LogCursor { local_rank, kind, offset, .. } in &self.cursors {
             let stream = stream_to_proto(*kind);
             let end =
                 LogEnd { local_rank: *local_rank, stream, offset: *offset, complete: is_complete };
@@ -188,7 +188,7 @@ impl LogFollower {
     }
 
     /// Opens the file of a stream, if it exists yet.
-    async fn open_source(
+    async fn open_cursor_file(
         &mut self,
         cursor_index: usize,
         has_attempt_finished: bool,
@@ -197,7 +197,7 @@ impl LogFollower {
             let attempt_ref = self.attempt_ref.clone();
             self.first_rank = run_blocking(move || attempt_ref.first_rank()).await?;
         }
-        let LogCursor { local_rank, kind, offset, .. } = self.sources[cursor_index];
+        let LogCursor { local_rank, kind, offset, .. } = self.cursors[cursor_index];
         let logs = self.logs.clone();
         let start_filter = self.start_filter;
         let first_rank = self.first_rank;
@@ -219,7 +219,13 @@ impl LogFollower {
             let fallback = if is_prepare_log {
                 None
             } else {
-                fallback_log(&logs, requested_log.as_ref(), local_rank, kind, has_attempt_finished)?
+                open_fallback_log(
+                    &logs,
+                    requested_log.as_ref(),
+                    local_rank,
+                    kind,
+                    has_attempt_finished,
+                )?
             };
             // A file may appear after the request started: the stderr file is created on the first
             // write. All of such a file is new to the client, so the start filter does not apply.
@@ -230,8 +236,8 @@ impl LogFollower {
             Ok(Some((reader, offset)))
         });
         if let Some((reader, offset)) = open_reader.await? {
-            self.sources[cursor_index].reader = Some(Arc::new(reader));
-            self.sources[cursor_index].offset = offset;
+            self.cursors[cursor_index].reader = Some(Arc::new(reader));
+            self.cursors[cursor_index].offset = offset;
         }
         Ok(())
     }
@@ -251,7 +257,7 @@ fn open_if_exists(
 
 /// Opens the launcher's log or the preparation log, if the node's first rank finished without
 /// writing anything. Such a log explains why the job failed to start.
-fn fallback_log(
+fn open_fallback_log(
     logs: &AttemptLogs,
     rank_log: Option<&LogStreamReader>,
     local_rank: u32,
@@ -459,7 +465,7 @@ mod tests {
         let shown_text = |rank: u32, kind, has_finished| {
             let rank_log = open_if_exists(&logs, WriterId::Rank(rank), kind).unwrap();
             let fallback =
-                fallback_log(&logs, rank_log.as_ref(), rank, kind, has_finished).unwrap();
+                open_fallback_log(&logs, rank_log.as_ref(), rank, kind, has_finished).unwrap();
             let shown_log = fallback.or(rank_log).unwrap();
             match shown_log.read(0, 100).unwrap() {
                 LogPiece::Bytes(bytes) => String::from_utf8(bytes).unwrap(),

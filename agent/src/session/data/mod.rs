@@ -300,7 +300,7 @@ async fn connect_and_serve(
 
 /// A client for the coordinator that holds a request.
 fn client_for(shared: &Shared, call: &DataCall) -> Result<link::Client, String> {
-    let address = shared.cluster.rosters.effective_address(&call.address);
+    let address = shared.cluster.roster_store.effective_address(&call.address);
     let member = MemberId(call.member_id);
     let relay_address = shared.cluster.relay_for(&address);
     let connections = &shared.cluster.connections;

@@ -36,10 +36,11 @@ pub(super) struct SafeRoot {
 }
 
 /// Paths must stay beneath the directory.
-const BENEATH: ResolveFlag = ResolveFlag::RESOLVE_BENEATH.union(ResolveFlag::RESOLVE_NO_MAGICLINKS);
+const STAY_BENEATH: ResolveFlag =
+    ResolveFlag::RESOLVE_BENEATH.union(ResolveFlag::RESOLVE_NO_MAGICLINKS);
 /// Like `STAY_BENEATH`, and also forbids symlinks and mount points.
-const STRICT: ResolveFlag =
-    BENEATH.union(ResolveFlag::RESOLVE_NO_SYMLINKS).union(ResolveFlag::RESOLVE_NO_XDEV);
+const NO_SYMLINKS_OR_MOUNTS: ResolveFlag =
+    STAY_BENEATH.union(ResolveFlag::RESOLVE_NO_SYMLINKS).union(ResolveFlag::RESOLVE_NO_XDEV);
 
 impl SafeRoot {
     /// Opens a directory whose parents only the agent can change.
@@ -56,7 +57,7 @@ impl SafeRoot {
         })?);
         let metadata = directory.metadata().map_err(|error| DataError::io(error.to_string()))?;
         let owner = (creator == Creator::Job).then(|| (metadata.uid(), metadata.gid()));
-        Ok(SafeRoot { directory, owner, resolve_flags: STRICT })
+        Ok(SafeRoot { directory, owner, resolve_flags: NO_SYMLINKS_OR_MOUNTS })
     }
 
     /// Opens a volume. Symlinks that stay inside it are followed. The process must already run as
@@ -73,7 +74,7 @@ impl SafeRoot {
             ),
             errno => DataError::io(format!("cannot open the volume: {}", errno.desc())),
         })?;
-        Ok(SafeRoot { directory: File::from(directory), owner: None, resolve_flags: BENEATH })
+        Ok(SafeRoot { directory: File::from(directory), owner: None, resolve_flags: STAY_BENEATH })
     }
 
     /// Opens a directory beneath the root.
@@ -113,8 +114,11 @@ impl SafeRoot {
                 "this kernel cannot open files safely; Linux 5.6 or later is required",
             )),
             Err(Errno::EACCES | Errno::EPERM) => {
-                let account =
-                    if self.resolve_flags == STRICT { "the job's user" } else { "your account" };
+                let account = if self.resolve_flags == NO_SYMLINKS_OR_MOUNTS {
+                    "the job's user"
+                } else {
+                    "your account"
+                };
                 Err(DataError::not_allowed(format!("{account} may not read {display_path}")))
             }
             Err(errno) => Err(DataError::io(format!("cannot open {display_path}: {errno}"))),

@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
-use yard_agent_base::account::{Account, AccountPolicy, account_of};
+use yard_agent_base::account::{Account, AccountPolicy, resolve_account};
 use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_volumes::mounts::{failed_uploads, find_kind, flush, release};
 use yard_agent_volumes::temporary_mounts::{VolumeSource, resolve_volume};
@@ -57,7 +57,7 @@ pub(crate) struct TemporaryMounts {
 #[derive(Clone, Debug)]
 struct TemporaryMount {
     /// The name under which the temporary mount is registered as a consumer of the volume.
-    registration_name: String,
+    consumer_name: String,
     /// The number of requests in progress.
     request_count: usize,
     last_used_at: Instant,
@@ -87,14 +87,10 @@ impl TemporaryMounts {
         let mut mounts = self.lock_mounts();
         let mount = mounts.entry(directory.to_string()).or_insert_with(|| {
             let name = format!("visit-{:08x}", rand::random::<u32>());
-            TemporaryMount {
-                registration_name: name,
-                request_count: 0,
-                last_used_at: Instant::now(),
-            }
+            TemporaryMount { consumer_name: name, request_count: 0, last_used_at: Instant::now() }
         });
         mount.request_count += 1;
-        mount.registration_name.clone()
+        mount.consumer_name.clone()
     }
 
     /// Removes a mount's entry and returns its consumer name, if the mount has been idle for
@@ -104,7 +100,7 @@ impl TemporaryMounts {
         let mount = mounts.get(directory)?;
         let is_expired =
             mount.request_count == 0 && mount.last_used_at.elapsed() >= IDLE_UNMOUNT_DELAY;
-        is_expired.then(|| mounts.remove(directory)).flatten().map(|mount| mount.registration_name)
+        is_expired.then(|| mounts.remove(directory)).flatten().map(|mount| mount.consumer_name)
     }
 }
 
@@ -150,7 +146,7 @@ pub(super) async fn run_on_volume(
     }
     // The user lookup (NSS) may block.
     let look_up_account = move || {
-        let account = account_of(login.as_deref(), &policy);
+        let account = resolve_account(login.as_deref(), &policy);
         account.map_err(|error| DataError::not_allowed(error.to_string()))
     };
     let account: Account = run_blocking(look_up_account).await?;

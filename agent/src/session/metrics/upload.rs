@@ -31,7 +31,7 @@ impl Uploader {
         cluster: &Cluster,
         request: &PutMetricsRequest,
     ) -> Result<BTreeSet<u32>, String> {
-        let members = cluster.rosters.subscribe().borrow().members.clone();
+        let members = cluster.roster_store.subscribe().borrow().members.clone();
         let is_small = prost::Message::encoded_len(request) <= SMALL_UPLOAD_BYTES_MAX;
         self.clients.retain(|member, _| members.contains(member));
         let mut calls = FuturesUnordered::new();

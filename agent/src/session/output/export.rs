@@ -30,7 +30,7 @@ pub(super) struct LogExporter {
     progress: ExportProgress,
     workers: BTreeMap<ExportTarget, WorkerSlot>,
     /// The incomplete exports of finished attempts.
-    pending_finished: BTreeMap<Attempt, LogExport>,
+    finished_exports: BTreeMap<Attempt, LogExport>,
     /// Whether attempts were left out of `finished_exports` because it was full.
     has_overflowed: bool,
     /// Attempts whose logs already have a warning about their export.
@@ -59,7 +59,7 @@ impl LogExporter {
             agent_executable,
             progress,
             workers: BTreeMap::new(),
-            pending_finished: BTreeMap::new(),
+            finished_exports: BTreeMap::new(),
             has_overflowed: false,
             warned_attempts: BTreeSet::new(),
             problems: BTreeMap::new(),
@@ -75,13 +75,13 @@ impl LogExporter {
     /// `finished_exports`.
     pub(super) fn resume(&mut self, pending: Vec<(Attempt, LogExport)>) {
         for (attempt, export) in pending {
-            self.add_pending_finished(attempt, export);
+            self.add_finished_export(attempt, export);
         }
     }
 
-    fn add_pending_finished(&mut self, attempt: Attempt, export: LogExport) {
-        if self.pending_finished.len() < LOG_EXPORT_FINISHED_MAX {
-            self.pending_finished.insert(attempt, export);
+    fn add_finished_export(&mut self, attempt: Attempt, export: LogExport) {
+        if self.finished_exports.len() < LOG_EXPORT_FINISHED_MAX {
+            self.finished_exports.insert(attempt, export);
         } else {
             self.has_overflowed = true;
         }
@@ -91,7 +91,7 @@ impl LogExporter {
     /// so, clears the overflow flag.
     pub(super) fn take_rescan_request(&mut self) -> bool {
         let should_rescan =
-            self.has_overflowed && self.pending_finished.len() < LOG_EXPORT_FINISHED_MAX / 2;
+            self.has_overflowed && self.finished_exports.len() < LOG_EXPORT_FINISHED_MAX / 2;
         self.has_overflowed &= !should_rescan;
         should_rescan
     }
@@ -109,12 +109,12 @@ impl LogExporter {
         };
         for item in scanned_items {
             if item.is_finished {
-                self.add_pending_finished(item.attempt, item.export);
+                self.add_finished_export(item.attempt, item.export);
             } else {
                 add_item(item);
             }
         }
-        for (attempt, export) in &self.pending_finished {
+        for (attempt, export) in &self.finished_exports {
             add_item(ExportItem { attempt: *attempt, export: export.clone(), is_finished: true });
         }
         let exporting_attempts: BTreeSet<Attempt> =
@@ -174,7 +174,7 @@ impl LogExporter {
             self.problems.remove(&attempt);
         }
         for attempt in completed {
-            self.pending_finished.remove(&attempt);
+            self.finished_exports.remove(&attempt);
             self.warned_attempts.remove(&attempt);
         }
         self.problems.extend(failed.iter().cloned());

@@ -25,7 +25,7 @@ use yard_agent_shim::log_export::{
     ExportTarget, LogExport, WriterReply, WriterRequest, read_frame, write_frame,
 };
 use yard_common::limits::{
-    LOG_EXPORT_MESSAGE_BYTES_MAX, LOG_EXPORT_PIECE_BYTES_MAX, LOG_READ_BYTES_MAX,
+    LOG_EXPORT_CHUNK_BYTES_MAX, LOG_EXPORT_MESSAGE_BYTES_MAX, LOG_READ_BYTES_MAX,
 };
 
 /// How long a round continues while there is more data.
@@ -425,7 +425,7 @@ fn read_next_piece(
 ) -> io::Result<LogPiece> {
     let reader = logs.open(stream.writer, stream.kind).map_err(io::Error::other)?;
     let mut data = Vec::new();
-    while data.len() + LOG_READ_BYTES_MAX <= LOG_EXPORT_PIECE_BYTES_MAX {
+    while data.len() + LOG_READ_BYTES_MAX <= LOG_EXPORT_CHUNK_BYTES_MAX {
         let offset = start_offset.saturating_add(data.len() as u64);
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
             LogPiece::Bytes(bytes) if !bytes.is_empty() => data.extend(bytes),

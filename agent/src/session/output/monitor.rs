@@ -14,7 +14,7 @@ use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_shim::log_export::LogExport;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
-use yard_common::limits::DETAIL_BYTES_MAX;
+use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 use yard_common::spec::storage::Logs;
 use yard_core::agent::{AssignmentId, Chain};
 use yard_runtime::files;
@@ -78,14 +78,14 @@ struct AssignmentLogState {
     /// Whether the logs are also exported to a user's directory.
     is_exported: bool,
     /// The number of the chain's tasks that had finished at the last scan.
-    finished_tasks: u32,
+    finished_task_count: u32,
 }
 
 /// The last observed size of a stream, and its timestamps.
 #[derive(Debug, Default)]
 struct StreamState {
     size: u64,
-    times: StreamTimestamps,
+    timestamps: StreamTimestamps,
 }
 
 impl LogMonitor {
@@ -114,7 +114,7 @@ impl LogMonitor {
             let bytes_max = state.bytes_max;
             let is_exported = state.is_exported;
             let first_unfinished =
-                std::mem::replace(&mut state.finished_tasks, status.exited_count);
+                std::mem::replace(&mut state.finished_task_count, status.exited_count);
             let tasks: Vec<_> =
                 state.chain.slice(first_unfinished, status.started_count).tasks().collect();
             for (position, (task, attempt)) in (first_unfinished..).zip(tasks) {
@@ -135,7 +135,7 @@ impl LogMonitor {
             // The settings of an assignment that was never scanned are unknown, so check for an
             // export.
             let is_exported = state.as_ref().is_none_or(|state| state.is_exported);
-            let first_unfinished = state.as_ref().map_or(0, |state| state.finished_tasks);
+            let first_unfinished = state.as_ref().map_or(0, |state| state.finished_task_count);
             let bytes_max = state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.bytes_max);
             let tasks: Vec<_> = chain.slice(first_unfinished, chain.len()).tasks().collect();
             for (task, attempt) in tasks {
@@ -169,12 +169,14 @@ impl LogMonitor {
         if !self.assignments.contains_key(&id) {
             let path = self.paths.shim_dir(id).join(SHIM_INPUT_FILE);
             let shim_input =
-                ShimInput::from_bytes(&files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?).ok()?;
+                ShimInput::from_bytes(&files::read(&path, 2 * ASSIGNMENT_DETAIL_BYTES_MAX).ok()?)
+                    .ok()?;
             let job = shim_input.assignment.job;
             let chain = shim_input.chain;
             let log_settings = shim_input.assignment.launch_spec().ok()?.logs;
             // If this fails, the default retention applies.
-            if let Err(error) = self.retention.record_retention_time(job, log_settings.keep_ms) {
+            if let Err(error) = self.retention.record_retention_time(job, log_settings.retention_ms)
+            {
                 tracing::warn!(
                     target: LOG_TARGET,
                     %job,
@@ -182,11 +184,11 @@ impl LogMonitor {
                     "cannot record a job's log retention period; using the default"
                 );
             }
-            let bytes_max = log_settings.bytes_max;
-            let is_exported = log_settings.dir.is_some();
+            let bytes_max = log_settings.rank_bytes_max;
+            let is_exported = log_settings.export_dir.is_some();
             self.assignments.insert(
                 id,
-                AssignmentLogState { job, chain, bytes_max, is_exported, finished_tasks: 0 },
+                AssignmentLogState { job, chain, bytes_max, is_exported, finished_task_count: 0 },
             );
         }
         self.assignments.get_mut(&id)
@@ -279,7 +281,7 @@ impl LogMonitor {
         let state = self
             .streams
             .entry((attempt, stream.writer, stream.kind))
-            .or_insert_with(|| StreamState { size: 0, times: StreamTimestamps::read(&path) });
+            .or_insert_with(|| StreamState { size: 0, timestamps: StreamTimestamps::read(&path) });
         if stream.size < state.size {
             return logs.record_truncation(stream, state.size);
         }
@@ -287,7 +289,7 @@ impl LogMonitor {
             return Ok(());
         }
         state.size = stream.size;
-        state.times.record(&path, stream.size, wall_ms)
+        state.timestamps.record(&path, stream.size, wall_ms)
     }
 }
 
@@ -320,7 +322,7 @@ mod tests {
             chain,
             bytes_max: LOG_BYTES_MAX,
             is_exported: true,
-            finished_tasks: 0,
+            finished_task_count: 0,
         }
     }
 

@@ -8,8 +8,8 @@
 use super::monitor::Attempt;
 use crate::cluster::link;
 use crate::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_FINISHED_MAX, LOG_REPLICA_HEAD_BYTES,
-    LOG_REPLICA_PIECES_MAX, LOG_REPLICA_ROUND_BYTES_MAX, LOG_REPLICA_TAIL_BYTES, REPLICA_COUNT,
+    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_FINISHED_MAX,
+    LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_ROUND_BYTES_MAX, LOG_REPLICA_TAIL_BYTES, REPLICA_COUNT,
 };
 use crate::session::Shared;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,16 +41,16 @@ type RankStreamId = (Attempt, u32, StreamKind);
 pub(super) struct LogReplicator {
     shared: Arc<Shared>,
     /// The replication state of each coordinator.
-    replicas: BTreeMap<MemberId, Replica>,
+    replicas: BTreeMap<MemberId, ReplicaState>,
     /// The finished attempts that may not be completely replicated, each with the deadline for
     /// retries.
-    pending_finished: BTreeMap<Attempt, Instant>,
+    retry_deadlines: BTreeMap<Attempt, Instant>,
     round_count: usize,
 }
 
 /// The replication state of one coordinator.
 #[derive(Debug, Default)]
-struct Replica {
+struct ReplicaState {
     /// How far each stream was sent.
     sent_offsets: BTreeMap<RankStreamId, u64>,
     /// The cached connection, with the address that it leads to.
@@ -61,7 +61,7 @@ struct Replica {
 struct Transfer {
     member: MemberId,
     address: String,
-    replica: Replica,
+    replica: ReplicaState,
     attempts: Vec<Attempt>,
     /// Attempts whose logs no longer grow.
     finished_attempts: BTreeSet<Attempt>,
@@ -74,14 +74,14 @@ impl LogReplicator {
         LogReplicator {
             shared: shared.clone(),
             replicas: BTreeMap::new(),
-            pending_finished: BTreeMap::new(),
+            retry_deadlines: BTreeMap::new(),
             round_count: 0,
         }
     }
 
     /// The number of finished attempts that are still being sent.
     pub(super) fn backlog_len(&self) -> usize {
-        self.pending_finished.len()
+        self.retry_deadlines.len()
     }
 
     /// Sends the new data of each attempt to the coordinators that store its replicas.
@@ -91,8 +91,8 @@ impl LogReplicator {
         newly_finished: BTreeSet<Attempt>,
     ) -> LogReplicator {
         let now = Instant::now();
-        let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.pending_finished.len());
-        self.pending_finished.extend(
+        let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.retry_deadlines.len());
+        self.retry_deadlines.extend(
             newly_finished
                 .into_iter()
                 .take(capacity)
@@ -101,10 +101,10 @@ impl LogReplicator {
         // An attempt may be listed twice: two assignments of a gang can share a node.
         let running_attempts: BTreeSet<Attempt> = running_attempts.into_iter().collect();
         let finished_attempts =
-            self.pending_finished.keys().filter(|attempt| !running_attempts.contains(attempt));
+            self.retry_deadlines.keys().filter(|attempt| !running_attempts.contains(attempt));
         let finished_attempts: BTreeSet<Attempt> = finished_attempts.copied().collect();
         let active_attempts: BTreeSet<Attempt> =
-            running_attempts.into_iter().chain(self.pending_finished.keys().copied()).collect();
+            running_attempts.into_iter().chain(self.retry_deadlines.keys().copied()).collect();
         let attempts: Vec<Attempt> = active_attempts.iter().copied().collect();
         if attempts.is_empty() {
             return self;
@@ -112,7 +112,7 @@ impl LogReplicator {
         self.round_count = self.round_count.wrapping_add(1);
         let transfers = self.build_transfers(&attempts, &finished_attempts);
         let mut missing_replica_counts: BTreeMap<Attempt, usize> =
-            self.pending_finished.keys().map(|attempt| (*attempt, 0)).collect();
+            self.retry_deadlines.keys().map(|attempt| (*attempt, 0)).collect();
         for attempt in transfers.iter().flat_map(|transfer| &transfer.attempts) {
             missing_replica_counts.entry(*attempt).and_modify(|count| *count += 1);
         }
@@ -131,10 +131,10 @@ impl LogReplicator {
             }
             self.replicas.insert(transfer.member, transfer.replica);
         }
-        self.pending_finished.retain(|attempt, deadline| {
+        self.retry_deadlines.retain(|attempt, deadline| {
             *deadline > now && missing_replica_counts.get(attempt) != Some(&0)
         });
-        let retry_deadlines = &self.pending_finished;
+        let retry_deadlines = &self.retry_deadlines;
         for replica in self.replicas.values_mut() {
             let is_done = |attempt: &Attempt| {
                 missing_replica_counts.contains_key(attempt)
@@ -154,7 +154,7 @@ impl LogReplicator {
         attempts: &[Attempt],
         finished_attempts: &BTreeSet<Attempt>,
     ) -> Vec<Transfer> {
-        let roster = self.shared.cluster.rosters.subscribe().borrow().clone();
+        let roster = self.shared.cluster.roster_store.subscribe().borrow().clone();
         let members: Vec<MemberId> = roster.members.iter().map(|(member, _)| *member).collect();
         self.replicas.retain(|member, _| members.contains(member));
         let mut attempts_by_member: BTreeMap<MemberId, Vec<Attempt>> = BTreeMap::new();
@@ -270,7 +270,7 @@ impl UnsentLogs {
     fn push(&mut self, piece: LogCopy) {
         let fits = self.messages.last().is_some_and(|message| {
             let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
-            message.len() < LOG_REPLICA_PIECES_MAX
+            message.len() < LOG_REPLICA_CHUNKS_MAX
                 && bytes + piece.data.len() <= LOG_REPLICA_BYTES_MAX
         });
         if !fits {
@@ -463,7 +463,7 @@ mod tests {
         assert_eq!(unsent.up_to_date, [attempt(1), attempt(2)].into());
         for message in &unsent.messages {
             let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
-            assert!(bytes <= LOG_REPLICA_BYTES_MAX && message.len() <= LOG_REPLICA_PIECES_MAX);
+            assert!(bytes <= LOG_REPLICA_BYTES_MAX && message.len() <= LOG_REPLICA_CHUNKS_MAX);
         }
         sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));
         // The next round sends the rest.

@@ -57,74 +57,79 @@ pub(super) struct AttributeArray {
 
 /// The completion callback of an operation.
 // SAFETY: callers must call it only once, with the context pointer that came with it.
-pub(super) type OnDone = Option<unsafe extern "C" fn(Status, *mut c_void)>;
+pub(super) type DoneCallback = Option<unsafe extern "C" fn(Status, *mut c_void)>;
 /// The callback that releases a buffer when the library no longer needs it.
-pub(super) type OnRelease = Option<extern "C" fn(*mut c_void)>;
+pub(super) type ReleaseCallback = Option<extern "C" fn(*mut c_void)>;
 /// The callback through which this server passes data to the library; `None` for a null pointer.
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
-pub(super) type OnReplyData = Option<ReplyDataCallback>;
+pub(super) type OptionalReplyCallback = Option<ReplyCallback>;
 // SAFETY: callers must meet the requirements above.
-type ReplyDataCallback =
-    unsafe extern "C" fn(Status, *const c_char, usize, Context, OnRelease, Context);
+type ReplyCallback =
+    unsafe extern "C" fn(Status, *const c_char, usize, Context, ReleaseCallback, Context);
 /// An opaque pointer that is passed back unchanged.
 type Context = *mut c_void;
 /// The callback through which the library returns the data that a local rank has published. The
 /// library keeps ownership of the data.
-pub(super) type OnRankData = extern "C" fn(Status, *const c_char, usize, *mut c_void);
+pub(super) type RankDataCallback = extern "C" fn(Status, *const c_char, usize, *mut c_void);
 
 /// `pmix_server_module_t`: the callbacks that the library calls. Unimplemented ones are null, which
 /// the library tolerates where possible.
 #[repr(C)]
-pub(super) struct Module {
+pub(super) struct ServerCallbacks {
     /// The old form of `client_connected2`.
     pub(super) client_connected: Unimplemented,
     pub(super) finalized:
-        extern "C" fn(*const ProcessId, *mut c_void, OnDone, *mut c_void) -> Status,
-    pub(super) abort: OnAbort,
-    pub(super) fence: OnFence,
+        extern "C" fn(*const ProcessId, *mut c_void, DoneCallback, *mut c_void) -> Status,
+    pub(super) abort: AbortCallback,
+    pub(super) fence: FenceCallback,
     /// `direct_modex`: a request for the data that a rank of another node has published.
-    pub(super) modex: OnModex,
+    pub(super) modex: ModexCallback,
     pub(super) unused_before_job_control: [Unimplemented; 14],
-    pub(super) job_control: OnJobControl,
+    pub(super) job_control: JobControlCallback,
     pub(super) unused_after_job_control: [Unimplemented; 7],
-    pub(super) client_connected2: OnConnected,
+    pub(super) client_connected2: ConnectedCallback,
     /// Slots for callbacks that later versions add.
     pub(super) reserved: [Unimplemented; 36],
 }
 
 /// A callback that is not implemented.
 pub(super) type Unimplemented = Option<extern "C" fn()>;
-pub(super) type OnConnected = extern "C" fn(
+pub(super) type ConnectedCallback = extern "C" fn(
     *const ProcessId,
     *mut c_void,
     *const c_void,
     usize,
-    OnDone,
+    DoneCallback,
     *mut c_void,
 ) -> Status;
-pub(super) type OnAbort = extern "C" fn(
+pub(super) type AbortCallback = extern "C" fn(
     *const ProcessId,
     *mut c_void,
     Status,
     *const c_char,
     *const ProcessId,
     usize,
-    OnDone,
+    DoneCallback,
     *mut c_void,
 ) -> Status;
-pub(super) type OnFence = extern "C" fn(
+pub(super) type FenceCallback = extern "C" fn(
     *const ProcessId,
     usize,
     *const c_void,
     usize,
     *const c_char,
     usize,
-    OnReplyData,
+    OptionalReplyCallback,
     *mut c_void,
 ) -> Status;
-pub(super) type OnModex =
-    extern "C" fn(*const ProcessId, *const c_void, usize, OnReplyData, *mut c_void) -> Status;
-pub(super) type OnJobControl = extern "C" fn(
+pub(super) type ModexCallback = extern "C" fn(
+    *const ProcessId,
+    *const c_void,
+    usize,
+    OptionalReplyCallback,
+    *mut c_void,
+) -> Status;
+pub(super) type JobControlCallback = extern "C" fn(
     *const ProcessId,
     *const ProcessId,
     usize,
@@ -192,20 +197,20 @@ functions! {
     /// Encodes the ranks of each node as a process map.
     map_ranks, c"PMIx_generate_ppn", (*const c_char, *mut *mut c_char) -> Status;
     /// Initializes the server with its callbacks and attributes.
-    init, c"PMIx_server_init", (*const Module, *const c_void, usize) -> Status;
+    init, c"PMIx_server_init", (*const ServerCallbacks, *const c_void, usize) -> Status;
     /// Registers a namespace. Blocks until completion if no callback is given, as do the next two
     /// functions.
     register, c"PMIx_server_register_nspace",
-        (*const c_char, c_int, *const c_void, usize, OnDone, *mut c_void) -> Status;
+        (*const c_char, c_int, *const c_void, usize, DoneCallback, *mut c_void) -> Status;
     /// Registers a local rank, with its UID and GID.
     register_rank, c"PMIx_server_register_client",
-        (*const ProcessId, u32, u32, *mut c_void, OnDone, *mut c_void) -> Status;
+        (*const ProcessId, u32, u32, *mut c_void, DoneCallback, *mut c_void) -> Status;
     /// Deregisters a namespace.
-    deregister, c"PMIx_server_deregister_nspace", (*const c_char, OnDone, *mut c_void);
+    deregister, c"PMIx_server_deregister_nspace", (*const c_char, DoneCallback, *mut c_void);
     /// Returns the environment variables of a rank, in memory that is never freed.
     variables, c"PMIx_server_setup_fork", (*const ProcessId, *mut *mut *mut c_char) -> Status;
     /// Requests the data that a local rank has published.
-    find, c"PMIx_server_dmodex_request", (*const ProcessId, OnRankData, *mut c_void) -> Status;
+    find, c"PMIx_server_dmodex_request", (*const ProcessId, RankDataCallback, *mut c_void) -> Status;
 }
 
 /// Loads the library from a file, and checks its version.

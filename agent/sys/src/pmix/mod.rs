@@ -10,9 +10,9 @@ pub use library::{PmixError, is_supported_pmix};
 pub use namespace::Namespace;
 
 use library::{
-    AttributeArray, ERROR, Library, Module, NOT_SUPPORTED, OPERATION_SUCCEEDED, OnDone,
-    OnReplyData, ProcessId, RANK_WILDCARD, SUCCESS, Status, TYPE_BOOL, TYPE_REGEX, TYPE_STRING,
-    TYPE_UINT32,
+    AttributeArray, DoneCallback, ERROR, Library, NOT_SUPPORTED, OPERATION_SUCCEEDED,
+    OptionalReplyCallback, ProcessId, RANK_WILDCARD, SUCCESS, ServerCallbacks, Status, TYPE_BOOL,
+    TYPE_REGEX, TYPE_STRING, TYPE_UINT32,
 };
 use nix::libc::{c_char, c_void};
 use nix::unistd::{getgid, getuid};
@@ -40,7 +40,7 @@ pub enum PmixEvent {
 
 /// A handle for replying to a request that waits for data.
 pub struct PmixReply {
-    callback: OnReplyData,
+    callback: OptionalReplyCallback,
     context: *mut c_void,
 }
 
@@ -335,7 +335,7 @@ unsafe fn copy_bytes(data: *const c_char, len: usize) -> Vec<u8> {
 }
 
 /// The callbacks that the library calls, on its own thread.
-static CALLBACKS: Module = Module {
+static CALLBACKS: ServerCallbacks = ServerCallbacks {
     client_connected: None,
     finalized: on_finalized,
     abort: on_abort,
@@ -354,7 +354,7 @@ fn rank_of(process: *const ProcessId) -> u32 {
 }
 
 /// Completes a request, so that the calling rank continues.
-fn complete_request(on_done: OnDone, context: *mut c_void) -> Status {
+fn complete_request(on_done: DoneCallback, context: *mut c_void) -> Status {
     let Some(on_done) = on_done else { return OPERATION_SUCCEEDED };
     // SAFETY: the callback is called once, with the context that came with it.
     unsafe { on_done(SUCCESS, context) };
@@ -366,7 +366,7 @@ extern "C" fn on_connected(
     _: *mut c_void,
     _: *const c_void,
     _: usize,
-    _: OnDone,
+    _: DoneCallback,
     _: *mut c_void,
 ) -> Status {
     emit(PmixEvent::Connected(rank_of(process)));
@@ -376,7 +376,7 @@ extern "C" fn on_connected(
 extern "C" fn on_finalized(
     process: *const ProcessId,
     _: *mut c_void,
-    on_done: OnDone,
+    on_done: DoneCallback,
     context: *mut c_void,
 ) -> Status {
     // A call without a callback means that the rank disconnected without finalizing.
@@ -393,7 +393,7 @@ extern "C" fn on_abort(
     _: *const c_char,
     _: *const ProcessId,
     _: usize,
-    on_done: OnDone,
+    on_done: DoneCallback,
     context: *mut c_void,
 ) -> Status {
     emit(PmixEvent::Aborted(rank_of(process), code));
@@ -407,7 +407,7 @@ extern "C" fn on_fence(
     _: usize,
     data: *const c_char,
     len: usize,
-    callback: OnReplyData,
+    callback: OptionalReplyCallback,
     context: *mut c_void,
 ) -> Status {
     // Only fences over all ranks are supported, which is all that MPI uses. A fence over some of
@@ -427,7 +427,7 @@ extern "C" fn on_direct_modex(
     process: *const ProcessId,
     _: *const c_void,
     _: usize,
-    callback: OnReplyData,
+    callback: OptionalReplyCallback,
     context: *mut c_void,
 ) -> Status {
     emit(PmixEvent::DataRequested(rank_of(process), PmixReply { callback, context }));

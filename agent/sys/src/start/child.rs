@@ -48,7 +48,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         // Kill the ranks if the shim dies, since nothing would supervise them.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
         reset_signals(args.ignored_signals);
-        if let Some(cgroup_procs_fd) = args.cgroup_procs
+        if let Some(cgroup_procs_fd) = args.cgroup_procs_fd
             && libc::write(cgroup_procs_fd, c"0".as_ptr().cast(), 1) != 1
         {
             return (StartStep::Cgroup, errno());
@@ -104,7 +104,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
             return (StartStep::Deadline, libc::ETIME);
         }
         let mut exec_errno = libc::ENOENT;
-        for path in args.paths.iter().filter(|path| !path.is_null()) {
+        for path in args.executable_paths.iter().filter(|path| !path.is_null()) {
             libc::execve(*path, args.arguments.as_ptr(), args.variables.as_ptr());
             match errno() {
                 libc::ENOENT | libc::ENOTDIR => {}

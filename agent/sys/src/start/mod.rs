@@ -63,7 +63,7 @@ const SIGNAL_MAX: libc::c_int = 64;
 #[derive(Debug)]
 pub struct Program<'a> {
     /// The paths at which to try the executable, in order.
-    pub paths: &'a [CString],
+    pub executable_paths: &'a [CString],
     /// The arguments, starting with the program's name.
     pub arguments: &'a [CString],
     /// The environment, as `NAME=value` entries.
@@ -75,7 +75,7 @@ pub struct Program<'a> {
     /// An extra descriptor that the program inherits as [`EXTRA_FD`].
     pub extra_fd: Option<BorrowedFd<'a>>,
     /// The share of CPUs to bind to; `None` means all allowed CPUs.
-    pub cpus: Option<&'a CpuShare>,
+    pub cpu_share: Option<&'a CpuShare>,
     /// The process group, session and terminal.
     pub session_kind: SessionKind,
     /// The cgroup to start in.
@@ -130,7 +130,7 @@ pub struct StartError {
 
 /// A [`Program`] converted to raw pointers and numbers, so that the child need not allocate.
 pub(crate) struct ChildArgs {
-    pub(crate) paths: Vec<*const libc::c_char>,
+    pub(crate) executable_paths: Vec<*const libc::c_char>,
     pub(crate) arguments: Vec<*const libc::c_char>,
     pub(crate) variables: Vec<*const libc::c_char>,
     pub(crate) directory: *const libc::c_char,
@@ -143,7 +143,7 @@ pub(crate) struct ChildArgs {
     pub(crate) session_kind: SessionKind,
     /// The `cgroup.procs` file that the child must write to, if the kernel did not start it in its
     /// cgroup.
-    pub(crate) cgroup_procs: Option<RawFd>,
+    pub(crate) cgroup_procs_fd: Option<RawFd>,
     pub(crate) mount_namespace: Option<RawFd>,
     pub(crate) user_namespace: Option<RawFd>,
     pub(crate) limits: Vec<ProcessLimit>,
@@ -170,21 +170,21 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         pointers.chain(std::iter::once(ptr::null())).collect::<Vec<_>>()
     };
     let mut args = ChildArgs {
-        paths: to_c_array(program.paths),
+        executable_paths: to_c_array(program.executable_paths),
         arguments: to_c_array(program.arguments),
         variables: to_c_array(program.variables),
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
         extra_fd: program.extra_fd.map(|fd| fd.as_raw_fd()),
-        cpu_share: program.cpus.map(|share| (share.index, share.count)),
+        cpu_share: program.cpu_share.map(|share| (share.index, share.count)),
         cpu_groups: program
-            .cpus
+            .cpu_share
             .iter()
             .flat_map(|share| &share.groups)
             .map(|group| cpu_set(group))
             .collect(),
         session_kind: program.session_kind,
-        cgroup_procs: None,
+        cgroup_procs_fd: None,
         mount_namespace: program.mount_namespace.map(|fd| fd.as_raw_fd()),
         user_namespace: program.user_namespace.map(|fd| fd.as_raw_fd()),
         limits: program.limits.to_vec(),
@@ -212,7 +212,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     // `CLONE_INTO_CGROUP` needs Linux 5.7, and some sandboxes block it. The child then enters the
     // cgroup itself.
     let spawn_result = spawn_result.or_else(|_| {
-        args.cgroup_procs = program.cgroup.map(|cgroup| cgroup.procs.as_raw_fd());
+        args.cgroup_procs_fd = program.cgroup.map(|cgroup| cgroup.procs_file.as_raw_fd());
         spawn_child(&args, &mut stack, None)
     });
     let fork_error = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
@@ -261,5 +261,5 @@ pub struct CgroupHandle {
     /// The cgroup's directory, for `CLONE_INTO_CGROUP`; `None` disables that method.
     pub directory: Option<OwnedFd>,
     /// The `cgroup.procs` file, to which the process writes `0` as the fallback.
-    pub procs: OwnedFd,
+    pub procs_file: OwnedFd,
 }

@@ -153,12 +153,12 @@ impl BindList {
             let mount_point =
                 MountPoint::find_or_create(&bind.target, &scratch_dir, self.owner, is_nested);
             mount_point
-                .and_then(|mount_point| self.mount_one(bind, &mount_point))
+                .and_then(|mount_point| self.apply_bind(bind, &mount_point))
                 .map_err(prefix_with_target)
         })
     }
 
-    fn mount_one(&self, bind: &Bind, mount_point: &MountPoint) -> Result<(), MountFailure> {
+    fn apply_bind(&self, bind: &Bind, mount_point: &MountPoint) -> Result<(), MountFailure> {
         let to_failure = |errno: Errno| MountFailure::from(errno.desc().to_string());
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         if bind.is_read_only {

@@ -67,7 +67,7 @@ pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> R
 fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
     let deadline = Instant::now() + UNBLOCK_TIMEOUT;
     // If this does not succeed, the caller detaches the mount anyway.
-    while mount_table::is_mounted_in_job(entry, mount_point)
+    while mount_table::is_mounted_in_other_namespace(entry, mount_point)
         && Instant::now() < deadline
         && fail_pending_io(mount_point).is_ok()
     {

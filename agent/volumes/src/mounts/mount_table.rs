@@ -51,7 +51,7 @@ pub fn is_mounted_elsewhere(entry: &MountEntry, mount_point: &Path) -> io::Resul
 }
 
 /// Whether the file system is still mounted in another mount namespace, such as a job's.
-pub(super) fn is_mounted_in_job(entry: &MountEntry, mount_point: &Path) -> bool {
+pub(super) fn is_mounted_in_other_namespace(entry: &MountEntry, mount_point: &Path) -> bool {
     let list_entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
     // Check all threads: the main thread of a killed process may exit before the others.
     let threads =

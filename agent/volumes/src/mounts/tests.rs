@@ -79,11 +79,11 @@ impl Drop for Sshd {
 }
 
 /// The volumes of one test, in a temporary directory.
-struct Node {
+struct FakeNode {
     directory: tempfile::TempDir,
 }
 
-impl Node {
+impl FakeNode {
     fn volumes_dir(&self) -> PathBuf {
         self.directory.path().join("volumes")
     }
@@ -134,7 +134,7 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let sshd = Sshd::start();
     let share = tempfile::tempdir().unwrap();
-    let node = Node { directory: tempfile::tempdir().unwrap() };
+    let node = FakeNode { directory: tempfile::tempdir().unwrap() };
     let mount = |volume, consumer, path: &Path, host_key: &str| {
         node.execute(volume, consumer, mount_operation(&sshd, path, host_key))
     };
@@ -182,7 +182,7 @@ fn failing_pending_io_keeps_the_mount_as_root() {
     let entry = mount_table::find(&mount_point).unwrap().unwrap();
     assert!(
         !mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap()
-            && !mount_table::is_mounted_in_job(&entry, &mount_point)
+            && !mount_table::is_mounted_in_other_namespace(&entry, &mount_point)
     );
     let mut job_command = Command::new("unshare");
     job_command.args(["--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && echo && exec cat"]);
@@ -199,12 +199,12 @@ fn failing_pending_io_keeps_the_mount_as_root() {
         assert_eq!(mount_table::find(&mount_point).unwrap().as_ref(), Some(&entry));
         assert!(
             !mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap()
-                && mount_table::is_mounted_in_job(&entry, &mount_point)
+                && mount_table::is_mounted_in_other_namespace(&entry, &mount_point)
         );
     }
     drop(job.stdin.take());
     job.wait().unwrap();
-    assert!(!mount_table::is_mounted_in_job(&entry, &mount_point));
+    assert!(!mount_table::is_mounted_in_other_namespace(&entry, &mount_point));
     assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
 }
 
@@ -214,7 +214,7 @@ fn a_hung_share_can_be_force_unmounted_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let sshd = Sshd::start();
     let share = tempfile::tempdir().unwrap();
-    let node = Node { directory: tempfile::tempdir().unwrap() };
+    let node = FakeNode { directory: tempfile::tempdir().unwrap() };
     node.execute("a", "57-0", mount_operation(&sshd, share.path(), &sshd.host_key())).unwrap();
     std::fs::write(share.path().join("file"), "").unwrap();
     sshd.freeze();

@@ -33,7 +33,7 @@ pub(super) fn parse(arguments: &[OsString]) -> Option<Cli> {
 
 /// Parses a command without subcommands, such as `yard ls`.
 fn parse_command<T: Args>(arguments: &[OsString], to_command: fn(T) -> Command) -> Option<Cli> {
-    parse_with(T::augment_args, arguments, to_command)
+    parse_with_minimal_parser(T::augment_args, arguments, to_command)
 }
 
 /// Parses a command with subcommands, such as `yard node`.
@@ -41,13 +41,13 @@ fn parse_command_group<T: Subcommand>(
     arguments: &[OsString],
     to_command: fn(T) -> Command,
 ) -> Option<Cli> {
-    parse_with(T::augment_subcommands, arguments, to_command)
+    parse_with_minimal_parser(T::augment_subcommands, arguments, to_command)
 }
 
 /// Parses `arguments`, which start with the command's name, with a parser that has only the global
 /// flags and the arguments that `add_arguments` defines. `to_command` wraps the result in its
 /// variant of [`Command`].
-fn parse_with<T: FromArgMatches>(
+fn parse_with_minimal_parser<T: FromArgMatches>(
     add_arguments: fn(clap::Command) -> clap::Command,
     arguments: &[OsString],
     to_command: fn(T) -> Command,

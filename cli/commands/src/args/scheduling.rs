@@ -15,7 +15,7 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "true|false")]
     pub fair_share: Option<bool>,
     /// Wait after which a user's oldest job goes first, or none [default: 1d with fair share]
-    #[arg(long, value_name = "DURATION", value_parser = parse_period_ms_or_none)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration_ms_or_none)]
     pub aging: Option<u64>,
     /// Let this queue's jobs preempt preemptible jobs of any queue [default: false]
     #[arg(long, value_name = "true|false")]
@@ -30,10 +30,10 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub idle_gpu_below: Option<u32>,
     /// Idle time until a warning, or none [default: half of --idle-gpu-stop]
-    #[arg(long, value_name = "DURATION", value_parser = parse_period_ms_or_none)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration_ms_or_none)]
     pub idle_gpu_warn: Option<u64>,
     /// Idle time until the job is checkpointed, stopped and held, or none [default: none]
-    #[arg(long, value_name = "DURATION", value_parser = parse_period_ms_or_none)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration_ms_or_none)]
     pub idle_gpu_stop: Option<u64>,
 }
 
@@ -67,7 +67,7 @@ pub struct ReserveArgs {
     #[arg(long, value_name = "TIME", value_parser = super::parse_start_time)]
     pub from: Time,
     /// Length, such as 4h
-    #[arg(long = "for", value_name = "DURATION", value_parser = parse_period)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_positive_duration)]
     pub length: DurationMs,
     /// Workspace whose jobs may use the nodes
     #[arg(long)]
@@ -102,7 +102,7 @@ pub enum SchedulerCommand {
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
         /// Time after which past usage counts half [default: 7d]
-        #[arg(long, group = "change", value_name = "DURATION", value_parser = parse_period)]
+        #[arg(long, group = "change", value_name = "DURATION", value_parser = parse_positive_duration)]
         half_life: Option<DurationMs>,
         /// Up to four node labels, tightest level first, or none [default: nvlink,rack,block]
         #[arg(long, group = "change", value_name = "LABELS", value_delimiter = ',')]
@@ -120,15 +120,17 @@ fn parse_duration_ms_or_none(text: &str) -> Result<u64, String> {
 
 /// Parses a duration of at least 1s into milliseconds. `none` and its synonyms yield 0, which
 /// disables the setting. A literal 0 is rejected, because the user could mean "immediately".
-fn parse_period_ms_or_none(text: &str) -> Result<u64, String> {
+fn parse_positive_duration_ms_or_none(text: &str) -> Result<u64, String> {
     match text {
         "none" | "off" | "never" => Ok(0),
-        _ => parse_period(text).map(DurationMs::ms).map_err(|error| format!("{error}, or none")),
+        _ => parse_positive_duration(text)
+            .map(DurationMs::ms)
+            .map_err(|error| format!("{error}, or none")),
     }
 }
 
 /// Parses a duration of at least 1s.
-fn parse_period(text: &str) -> Result<DurationMs, String> {
+fn parse_positive_duration(text: &str) -> Result<DurationMs, String> {
     let duration: DurationMs = text.parse()?;
     if duration.ms() < 1_000 { Err("write a duration of at least 1s".into()) } else { Ok(duration) }
 }

@@ -8,7 +8,7 @@ use clap::{Arg, Command};
 use std::ffi::OsString;
 use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Features};
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 
 /// The characters that chat programs and web pages substitute for `-` and `--`.
 const TYPOGRAPHIC_DASHES: [char; 7] =
@@ -97,7 +97,7 @@ fn classify_arguments(root: &Command, arguments: &[String]) -> (Vec<ArgumentKind
 }
 
 /// Returns the definition of all commands, with the global flags added to every subcommand.
-fn built_command() -> Command {
+fn command_with_global_flags() -> Command {
     let mut root = command();
     // Clap propagates global flags to the subcommands only in `build`.
     root.build();
@@ -107,7 +107,7 @@ fn built_command() -> Command {
 /// Joins the arguments into a shell command line, with quotes and without the program's directory.
 fn format_command_line(arguments: &[String]) -> String {
     let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or("yard");
-    let quoted_arguments = arguments.iter().skip(1).map(|argument| quoted(argument));
+    let quoted_arguments = arguments.iter().skip(1).map(|argument| shell_quote(argument));
     std::iter::once(program.into()).chain(quoted_arguments).collect::<Vec<_>>().join(" ")
 }
 
@@ -145,7 +145,7 @@ pub fn check_dashes(arguments: &[String]) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    let (kinds, _) = classify_arguments(&built_command(), arguments);
+    let (kinds, _) = classify_arguments(&command_with_global_flags(), arguments);
     let mut corrected = arguments.to_vec();
     let mut first_correction = None;
     for (argument, kind) in corrected.iter_mut().zip(kinds) {
@@ -193,7 +193,7 @@ pub fn suggest_correction(
     else {
         return None;
     };
-    let (kinds, subcommand) = classify_arguments(&built_command(), arguments);
+    let (kinds, subcommand) = classify_arguments(&command_with_global_flags(), arguments);
     let is_submission = matches!(subcommand.as_str(), "run" | "submit");
     let index_if_positional = |(index, kind): (usize, &ArgumentKind)| {
         (*kind == ArgumentKind::Positional).then_some(index)
@@ -265,7 +265,7 @@ fn suggest_for_common_mistake(arguments: &[String], error: &clap::Error) -> Opti
     let (parent, _, hint) =
         COMMON_MISTAKES.iter().find(|(_, mistake, _)| *mistake == unknown_argument)?;
     let message = format!("yard {parent} has no {unknown_argument}");
-    let (_, subcommand) = classify_arguments(&built_command(), arguments);
+    let (_, subcommand) = classify_arguments(&command_with_global_flags(), arguments);
     (subcommand == *parent).then(|| Failure::usage(message, *hint))
 }
 
@@ -275,11 +275,12 @@ fn suggest_outputs_flag(arguments: &[String], error: &clap::Error) -> Option<Fai
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let value = error.get(ContextKind::InvalidValue)?.to_string();
     let is_submission = || {
-        let (_, subcommand) = classify_arguments(&built_command(), arguments);
+        let (_, subcommand) = classify_arguments(&command_with_global_flags(), arguments);
         matches!(subcommand.as_str(), "run" | "submit")
     };
     let message = format!("--output selects a format, such as json or yaml, not {value}");
-    let hint = format!("write --outputs {}, or put the program's flags after --", quoted(&value));
+    let hint =
+        format!("write --outputs {}, or put the program's flags after --", shell_quote(&value));
     (flag.starts_with("--output ") && is_submission()).then(|| Failure::usage(message, hint))
 }
 
@@ -374,7 +375,10 @@ pub(crate) fn missing_job_file_hint(args: &SubmissionArgs, failure: &Failure) ->
     } else if has_command {
         format!("put values that contain spaces in quotes; {file} was read as a job file")
     } else if looks_like_program(&file) {
-        format!("to run a command: yard run -- {}; for a job file, check the path", quoted(&file))
+        format!(
+            "to run a command: yard run -- {}; for a job file, check the path",
+            shell_quote(&file)
+        )
     } else {
         "check the path".into()
     }

@@ -98,7 +98,7 @@ async fn remove_coordinator(
         if removal.is_removed {
             break removal;
         }
-        let progress = view::replication::progress(coordinator_id, &removal);
+        let progress = view::replication::removal_progress(coordinator_id, &removal);
         if progress != last_progress {
             print_message(&progress);
             last_progress = progress;

@@ -5,7 +5,7 @@
 use crate::args::ConfigCommand;
 use crate::failure::Failure;
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
@@ -20,7 +20,7 @@ pub(crate) async fn config(
 ) -> Result<u8, Failure> {
     match command {
         ConfigCommand::Ls => {
-            let Rows { rows: settings, .. } = all_pages(|page| async move {
+            let Rows { rows: settings, .. } = fetch_all_pages(|page| async move {
                 let request = v1::ListSettingsRequest { page: Some(page) };
                 let response = session.client.settings(request).await?;
                 Ok((response.settings, response.page))

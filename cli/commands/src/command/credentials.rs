@@ -17,7 +17,9 @@ use yard_present::text;
 use yard_present::view::access;
 use yard_proto::{convert, v1};
 use yard_runtime::files;
-use yard_runtime::identity::{CREDENTIAL_LIFE_MS, Credential, KeyRequest, Principal, Trust};
+use yard_runtime::identity::{
+    CREDENTIAL_LIFETIME_RANGE_MS, Credential, KeyRequest, Principal, Trust,
+};
 use zeroize::Zeroizing;
 
 /// The JSON of a new credential.
@@ -51,7 +53,7 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
             files::write_durably(file, line.as_bytes(), files::PRIVATE_MODE).map_err(|error| {
                 Failure::local(&error, "run the command again with another --file")
             })?;
-            format!("set YARD_CREDENTIAL_FILE={}", text::quoted(&file.display().to_string()))
+            format!("set YARD_CREDENTIAL_FILE={}", text::shell_quote(&file.display().to_string()))
         }
         None => {
             let json = to_value(IssuedCredential {
@@ -64,7 +66,7 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
             "store it as a secret, and pass it in YARD_CREDENTIAL".into()
         }
     };
-    let expiry = text::moment(expires_wall_ms);
+    let expiry = text::timestamp(expires_wall_ms);
     print_message(&format!(
         "anyone who has this credential can act as {user_name} until {expiry}; {usage_hint}"
     ));
@@ -75,7 +77,7 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
 /// Rejects bad arguments before `--rotate` revokes anything.
 fn validate_args(args: &CredentialArgs) -> Result<(), Failure> {
     let lifetime_ms = args.life.ms();
-    if !CREDENTIAL_LIFE_MS.contains(&lifetime_ms) {
+    if !CREDENTIAL_LIFETIME_RANGE_MS.contains(&lifetime_ms) {
         let message = format!("--life {} is out of range", text::duration(lifetime_ms));
         return Err(Failure::usage(message, "give a lifetime from 1m to 365d"));
     }

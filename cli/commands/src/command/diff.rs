@@ -11,16 +11,17 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use yard_present::output::Format;
-use yard_present::view::diff::{self, Difference, Side};
+use yard_present::view::diff::{self, ComparisonSide, Difference};
 use yard_runtime::digest::{Hash, Sha256};
-use yard_sdk::inspect::side;
+use yard_sdk::inspect::read_diff_side;
 
 /// Files larger than this are reported as changed, but without a patch.
 const PATCH_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs `yard diff`.
 pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failure> {
-    let sides = [side(session, &args.first).await?, side(session, &args.second).await?];
+    let sides =
+        [read_diff_side(session, &args.first).await?, read_diff_side(session, &args.second).await?];
     let mut differences = diff::compare(&sides);
     let [first, second] = &sides;
     let code_bundles = first.details.code.as_ref().zip(second.details.code.as_ref());
@@ -46,7 +47,10 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
 }
 
 /// Downloads the code of both jobs to a temporary directory, and returns the files that differ.
-async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Difference>, Failure> {
+async fn compare_code(
+    session: &Session,
+    sides: &[ComparisonSide; 2],
+) -> Result<Vec<Difference>, Failure> {
     let to_failure = |error: io::Error| Failure::local(&error, "");
     let owner_only = fs::Permissions::from_mode(0o700);
     let directory =

@@ -22,7 +22,7 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
             Some(Time::After(delay)) => delay.ms(),
             Some(time) => {
                 let start_wall_ms =
-                    local_time::wall_ms(&local_time::resolve("--at", time, &local_now)?);
+                    local_time::to_wall_ms(&local_time::resolve("--at", time, &local_now)?);
                 let cluster_now = get_node(session, node).await?.now.unwrap_or_default();
                 delay_until_ms(start_wall_ms, &cluster_now)?
             }
@@ -56,7 +56,7 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         if !job_ids.is_empty() {
             print_message(&format!(
                 "{node}: {}: {}",
-                view::vm::jobs(&job_ids),
+                view::vm::describe_jobs(&job_ids),
                 describe_effect_on_jobs(delay_ms, evict_after_ms)
             ));
         }
@@ -98,7 +98,7 @@ pub(super) async fn undrain(
         let conditions = response.node.unwrap_or_default().conditions;
         let has_cloud_notice = conditions.contains(&v1::NodeCondition::Notice.into());
         if has_cloud_notice {
-            let notice_text = view::lines_of(&response.leaving);
+            let notice_text = view::sanitized_lines(&response.leaving);
             print_message(&format!("{node}: undrained, but {}", notice_text.trim()))
         } else {
             print_message(&format!("{node}: accepts jobs again{gpu_suffix}"))
@@ -115,8 +115,8 @@ async fn get_node(session: &Session, node: &str) -> Result<v1::GetNodeResponse, 
 /// is in the past.
 fn delay_until_ms(start_wall_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
     start_wall_ms.checked_sub(now.wall_ms).ok_or_else(|| {
-        let start_text = text::moment(start_wall_ms);
-        let now_text = text::moment(now.wall_ms);
+        let start_text = text::timestamp(start_wall_ms);
+        let now_text = text::timestamp(now.wall_ms);
         Failure::usage(
             format!("--at: {start_text} is in the past; the time is now {now_text}"),
             "omit --at to drain now",

@@ -338,7 +338,7 @@ pub(super) async fn wait_until_running(session: &Session, job_id: u64) -> Result
         if is_running {
             return Ok(true);
         }
-        let mut watch = yard_sdk::follow::watch(session, job_id, response.applied_index);
+        let mut watch = yard_sdk::follow::watch_job(session, job_id, response.applied_index);
         // Wait for the job's next event, then fetch the job again.
         while let Some(WatchItem::Progress(_)) = watch.next().await? {}
     }

@@ -107,7 +107,7 @@ async fn show(
     let mut runs = Vec::new();
     for job in &jobs {
         let runs_max = usize::MAX;
-        runs.extend(yard_sdk::inspect::runs_of(session, job, runs_max).await?);
+        runs.extend(yard_sdk::inspect::runs_with_parameters(session, job, runs_max).await?);
     }
     let task_key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task_index, _)| task_index));
     let row_metrics: Vec<_> =

@@ -3,7 +3,7 @@
 use crate::args::{FileserverArgs, FileserverCommand};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use serde_json::json;
 use std::time::{Duration, Instant};
 use yard_present::text;
@@ -141,7 +141,7 @@ async fn list_file_servers(
     session: &Session,
     request: &v1::ListFileServersRequest,
 ) -> Result<Vec<v1::FileServer>, Failure> {
-    let Rows { rows: servers, .. } = all_pages(|page| {
+    let Rows { rows: servers, .. } = fetch_all_pages(|page| {
         let request = v1::ListFileServersRequest { page: Some(page), ..request.clone() };
         async move {
             let response = session.client.file_servers(request).await?;

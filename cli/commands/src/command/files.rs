@@ -5,11 +5,11 @@ use crate::args::{FilesCatArgs, FilesCommand, FilesLsArgs};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::output_writer::{OutputWriter, Pipe};
-use crate::session::{Session, all_pages, on_stream_wait};
+use crate::session::{Session, fetch_all_pages, note_stream_wait};
 use std::collections::BTreeMap;
 use yard_present::{text, view};
 use yard_proto::v1;
-use yard_runtime::download::{Kind, RemoteDirectory};
+use yard_runtime::download::{RemoteDirectory, RemoteEntryKind};
 use yard_sdk::files::{Place, RemoteFiles, TaskFiles};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::resolve_one;
@@ -30,7 +30,7 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
     if let Place::Job { job, .. } = &remote_path
         && remote_path.is_whole_job()
     {
-        return ls_roots(session, job, args).await;
+        return ls_top_level(session, job, args).await;
     }
     let all_tasks_by_default = false;
     let scope = args.spot.scope();
@@ -58,7 +58,7 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
 }
 
 /// Lists the top-level directories of a job: its outputs and its code.
-async fn ls_roots(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
+async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
     // Resolving the path `logs` yields the nodes that the job's first selected task ran on.
     let logs_path = Place::Job { job: job.into(), path: "logs".into() };
     let all_tasks_by_default = false;
@@ -85,7 +85,8 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8
             ..Default::default()
         });
     }
-    session.print_list(&view::file::roots(&directories.into_values().collect::<Vec<_>>()))?;
+    session
+        .print_list(&view::file::root_listing(&directories.into_values().collect::<Vec<_>>()))?;
     Ok(0)
 }
 
@@ -110,7 +111,7 @@ async fn list_on_node(
     session: &Session,
     directory: &v1::FilePlace,
 ) -> Result<Vec<v1::FileEntry>, Failure> {
-    let Rows { rows: entries, .. } = all_pages(|page| {
+    let Rows { rows: entries, .. } = fetch_all_pages(|page| {
         let directory = Some(directory.clone());
         async move {
             let request = v1::ListFilesRequest { place: directory, page: Some(page) };
@@ -157,7 +158,7 @@ async fn print_file(
     writer: &mut OutputWriter,
 ) -> Result<(), Failure> {
     let location = files.locate().await?;
-    if location.kind != Kind::Directory {
+    if location.kind != RemoteEntryKind::Directory {
         files.note_other_versions(&location);
     }
     let remote_file = Some(files.place(location.nodes[0], &location.path));
@@ -165,7 +166,7 @@ async fn print_file(
     // A length of 0 reads to the end of the file.
     let len = args.len.unwrap_or(0);
     let request = v1::ReadFileRequest { place: remote_file, offset, len, follow: false };
-    let mut file = session.client.read_file(request).on_wait(on_stream_wait);
+    let mut file = session.client.read_file(request).on_wait(note_stream_wait);
     // Stop early if the reader of stdout closes the pipe.
     while !writer.is_closed(Pipe::Out) {
         writer.ready().await;
@@ -181,6 +182,6 @@ async fn print_file(
 fn report_missing(missing_notes: &[String]) -> u8 {
     missing_notes
         .iter()
-        .for_each(|note| print_message(&format!("missing: {}", text::harmless(note))));
+        .for_each(|note| print_message(&format!("missing: {}", text::sanitize(note))));
     if missing_notes.is_empty() { 0 } else { exit::REFUSED }
 }

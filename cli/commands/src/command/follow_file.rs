@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use yard_proto::v1;
 use yard_sdk::files::Place;
-use yard_sdk::follow::{last_run, next_attempt};
+use yard_sdk::follow::{next_attempt, read_task_status};
 
 /// Only this many bytes at the end of a file are searched for its last lines.
 const TAIL_SCAN_BYTES: u64 = 256 * 1024;
@@ -128,7 +128,8 @@ impl FileFollower<'_> {
         if !remote_file.volume.is_empty() {
             return Ok(true);
         }
-        let task_run = last_run(self.session, remote_file.job_id, remote_file.task).await?.run;
+        let task_run =
+            read_task_status(self.session, remote_file.job_id, remote_file.task).await?.run;
         let is_active =
             matches!(task_run.state(), v1::TaskState::Preparing | v1::TaskState::Running);
         Ok(task_run.attempt == remote_file.attempt && is_active)

@@ -22,8 +22,8 @@ pub(super) fn resolve_period(
     let since_wall_ms = since.map_or(0, PastTime::wall_ms);
     let until_wall_ms = until.map(PastTime::wall_ms);
     if let Some(until_wall_ms) = until_wall_ms.filter(|wall_ms| *wall_ms <= since_wall_ms) {
-        let since_text = yard_present::text::moment(since_wall_ms);
-        let until_text = yard_present::text::moment(until_wall_ms);
+        let since_text = yard_present::text::timestamp(since_wall_ms);
+        let until_text = yard_present::text::timestamp(until_wall_ms);
         return Err(Failure::usage(
             format!("--until ({until_text}) is not after --since ({since_text})"),
             "give an earlier --since",

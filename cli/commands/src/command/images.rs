@@ -37,7 +37,7 @@ pub(crate) async fn image(
                 call_each_node(&select_nodes(session, nodes).await?, list_images, collect_images)
                     .await;
             if result.is_ok() || !node_images.is_empty() {
-                session.print_list(&view::images::list(&node_images, now_wall_ms()))?;
+                session.print_list(&view::images::listing(&node_images, now_wall_ms()))?;
             }
             result?;
         }
@@ -158,7 +158,7 @@ async fn pull(
         }
         let Some(update) = received.map_err(ClientError::from)? else { return Ok(digest) };
         if shows_progress && update.total_bytes > 0 {
-            eprint!("{}", view::images::progress(update.done_bytes, update.total_bytes));
+            eprint!("{}", view::images::progress_bar(update.done_bytes, update.total_bytes));
         }
         digest = update.digest;
     }

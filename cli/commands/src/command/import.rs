@@ -8,7 +8,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 use yard_present::output::Format;
 use yard_present::text;
-use yard_sdk::error::chain;
+use yard_sdk::error::format_error_chain;
 
 /// The largest input file that is accepted.
 const FILE_BYTES_MAX: usize = 1 << 20;
@@ -27,9 +27,9 @@ pub(super) fn import(global: &GlobalArgs, command: &ImportCommand) -> Result<u8,
         translation
             .notes
             .iter()
-            .for_each(|note| print_message(&format!("note: {}", text::harmless(note))));
+            .for_each(|note| print_message(&format!("note: {}", text::sanitize(note))));
         translation.commands.iter().for_each(|command_line| {
-            print_message(&format!("run once: {}", text::harmless(command_line)))
+            print_message(&format!("run once: {}", text::sanitize(command_line)))
         });
     }
     Ok(0)
@@ -39,7 +39,7 @@ fn read_json(path: &Path) -> Result<Value, Failure> {
     let invalid_file_failure =
         |problem: String, fix| Failure::usage(format!("{}: {problem}", path.display()), fix);
     let bytes = yard_runtime::files::read(path, FILE_BYTES_MAX);
-    let bytes = bytes.map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?;
+    let bytes = bytes.map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?;
     let text = yard_common::decode::text(&bytes)
         .map_err(|problem| invalid_file_failure(problem.message, problem.fix))?;
     serde_json::from_str(&text)

@@ -59,7 +59,8 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
 
 /// Returns the jobs that match the filter flags of `yard ls`.
 async fn list_matching_jobs(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failure> {
-    let states: Result<Vec<i32>, _> = args.state.iter().map(|name| inspect::state(name)).collect();
+    let states: Result<Vec<i32>, _> =
+        args.state.iter().map(|name| inspect::parse_job_state(name)).collect();
     let (since_wall_ms, ended_until_wall_ms) = history::resolve_period(args.since, args.until)?;
     let includes_history = args.all || args.since.is_some() || args.until.is_some();
     // Send a duration as such, so that the cluster counts back from its own clock.
@@ -112,7 +113,8 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
     let request = v1::ExplainRequest { job_id: selected.job, task_index };
     let mut response = session.client.explain(request).await?;
     // This adds a hint to a failure report, or returns a line on the files that the job uses.
-    let files_note = yard_sdk::hints::add(session, &mut response).await.map(|line| line + "\n");
+    let files_note =
+        yard_sdk::hints::add_failure_hint(session, &mut response).await.map(|line| line + "\n");
     let value = view::explain::value(&response);
     let row = Row { value, name: selected.to_string(), ..Row::default() };
     let text = view::explain::render(&response) + &files_note.unwrap_or_default();
@@ -171,7 +173,7 @@ async fn print_trials(
 ) -> Result<(), Failure> {
     let job_ids: BTreeSet<u64> = search.trials.iter().map(|trial| trial.job_id).collect();
     let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &Vec::from_iter(job_ids)).await;
-    view::search::update(&mut search, &latest_metrics);
+    view::search::update_running_trials(&mut search, &latest_metrics);
     let metrics_by_task: BTreeMap<_, _> =
         latest_metrics.iter().map(|task_metrics| (task_metrics.task, task_metrics)).collect();
     let row_metrics: Vec<_> =

@@ -248,11 +248,12 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
         let job = response.job.unwrap_or_default();
         let now = response.now.unwrap_or_default();
         changes.extend(
-            view::job::left(&job, &now)
+            view::job::time_left(&job, &now)
                 .map(|time_left| format!("the running attempt has {time_left} left\n")),
         );
     }
-    session.print_item(&view::job_details::adjusted(job_id, &old_job, &new_job, changes))?;
+    session
+        .print_item(&view::job_details::adjusted_job_item(job_id, &old_job, &new_job, changes))?;
     Ok(0)
 }
 

@@ -19,7 +19,7 @@ const VOLUME_NOTE_PREFIX: &str = "mounts: ";
 
 /// Prints the warnings of finished jobs on stderr. With `shows_job_ids`, a line with the job's id
 /// precedes each job's warnings.
-pub(super) async fn print(session: &Session, jobs: &[v1::Job], shows_job_ids: bool) {
+pub(super) async fn print_for_jobs(session: &Session, jobs: &[v1::Job], shows_job_ids: bool) {
     let deadline = Instant::now() + TOTAL_TIMEOUT;
     let job_ids: Vec<u64> = jobs.iter().filter(|job| job.attempt > 0).map(|job| job.id).collect();
     let checks = stream::iter(job_ids.clone()).map(|job_id| fetch_warnings(session, job_id));

@@ -5,13 +5,14 @@ use crate::error_pages;
 use crate::failure::{Failure, exit};
 use crate::input::read_stdin_text;
 use crate::output::{print_message, print_to_stdout};
-use crate::session::on_wait;
+use crate::session::note_coordinator_wait;
 use std::path::Path;
 use yard_client::{Client, Options};
 use yard_portal::device::Approval;
 use yard_present::view::doctor::{
-    EXPIRY_MS, Finding, expiry, finding, of_alarm, of_cluster, of_cordons, of_detours, of_health,
-    of_members, of_shortages, of_versions,
+    EXPIRY_WARNING_MS, Finding, certificate_expiry_finding, cluster_findings, coordinator_findings,
+    cordon_findings, finding, finding_from_alarm, health_findings, relayed_node_findings,
+    shortage_findings, version_mismatch_finding,
 };
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -44,7 +45,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     let Approval { token, coordinators, .. } = match args.token.as_deref() {
         Some("-") => approval_from_token(read_stdin_text()?),
         Some(token) => approval_from_token(token.into()),
-        None => super::portal::authorize(&args.address).await?,
+        None => super::portal::authorize_with_sso(&args.address).await?,
     };
     let login_result = yard_client::login_at_any(&coordinators, &token).await?;
     let context_directory = contexts.add(&config_directory, &name, coordinators);
@@ -58,7 +59,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     if !certificate.is_renewable() {
         print_message(&format!(
             "note: log in again after {}",
-            text::moment(certificate.not_after_wall_ms)
+            text::timestamp(certificate.not_after_wall_ms)
         ));
     }
     Ok(0)
@@ -163,13 +164,14 @@ pub(super) fn client_options(
     let address_flag = global.address.as_deref();
     let address_override = address_flag.or(environment.address.as_deref());
     if context_flag.is_none()
-        && let Some(options) = yard_sdk::credential::options(address_override, on_wait)?
+        && let Some(options) =
+            yard_sdk::credential::options(address_override, note_coordinator_wait)?
     {
         return Ok(("credential".into(), options));
     }
     let SelectedContext { name, context, addresses_only } =
         Contexts::load(&environment.folder()?)?.choose(context_flag, address_flag, environment)?;
-    let options = context.options(context.load_identity()?, addresses_only, on_wait);
+    let options = context.options(context.load_identity()?, addresses_only, note_coordinator_wait);
     Ok((format!("context {name}"), options))
 }
 
@@ -179,24 +181,24 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
     let (login_source, options) = client_options(global, &environment)?;
     let identity = options.identity.clone();
     let expires_wall_ms = identity.peer().not_after_wall_ms;
-    findings.extend(expiry(expires_wall_ms, now_wall_ms()));
+    findings.extend(certificate_expiry_finding(expires_wall_ms, now_wall_ms()));
     print_message(&format!("{login_source}: {}", options.addresses.join(", ")));
     let client = Client::connect(&options)?;
     let status = client.status(v1::StatusRequest::default()).await?;
     // All other checks need a quorum, and so do their fixes.
     if let Some(alarm) = view::cluster::quorum_alarm(&status) {
-        findings.push(of_alarm(alarm));
+        findings.push(finding_from_alarm(alarm));
         print_message("note: the remaining checks did not run, because they need a quorum");
         return Ok(());
     }
     let now_local_wall_ms = now_wall_ms();
-    findings.extend(of_cluster(&status, now_local_wall_ms));
-    findings.extend(of_members(&status));
-    findings.extend(of_versions(&status.members));
-    findings.extend(status.alarms.iter().map(of_alarm));
+    findings.extend(cluster_findings(&status, now_local_wall_ms));
+    findings.extend(coordinator_findings(&status));
+    findings.extend(version_mismatch_finding(&status.members));
+    findings.extend(status.alarms.iter().map(finding_from_alarm));
     let replication = client.replication_status(v1::ReplicationStatusRequest::default()).await;
     if let Some(replication) =
-        data_or_finding("stored data", replication.map_err(Failure::from), findings)
+        unwrap_or_add_finding("stored data", replication.map_err(Failure::from), findings)
     {
         findings.extend(view::replication::findings(&replication));
     }
@@ -210,13 +212,13 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
     let leader_client = Client::connect(&Options { addresses, ..options })?;
     let all_pools = "";
     let nodes = super::nodes::list_nodes(&leader_client, all_pools).await?;
-    findings.extend(of_cordons(&nodes));
-    findings.extend(of_shortages(&nodes));
-    findings.extend(of_health(&nodes));
-    findings.extend(of_detours(&nodes, &status));
+    findings.extend(cordon_findings(&nodes));
+    findings.extend(shortage_findings(&nodes));
+    findings.extend(health_findings(&nodes));
+    findings.extend(relayed_node_findings(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
     if let Some(pools) =
-        data_or_finding("pools", super::pools::list_pools(&leader_client).await, findings)
+        unwrap_or_add_finding("pools", super::pools::list_pools(&leader_client).await, findings)
     {
         findings.extend(view::lease::findings(&pools, &status.members));
         for coordinator in
@@ -231,12 +233,12 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
     }
     let include_deleted = false;
     let machines = super::scale::list_machines(&leader_client, all_pools, include_deleted).await;
-    if let Some(machines) = data_or_finding("machines", machines, findings) {
-        let retention_problems = machines.rows.iter().filter_map(view::vm::kept);
+    if let Some(machines) = unwrap_or_add_finding("machines", machines, findings) {
+        let retention_problems = machines.rows.iter().filter_map(view::vm::kept_machine_problem);
         findings.extend(retention_problems.map(|(problem, fix)| finding(problem, fix)));
     }
     if let Some(users) =
-        data_or_finding("administrators", super::users::list_users(&client).await, findings)
+        unwrap_or_add_finding("administrators", super::users::list_users(&client).await, findings)
     {
         let certificate_remaining_ms = expires_wall_ms.saturating_sub(now_wall_ms());
         let own_user_id = identity.peer().principal.numeric_id();
@@ -248,7 +250,7 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
 
 /// Returns the data that a check needs. If fetching it failed, adds a finding that `subject` could
 /// not be checked. A missing role is not a problem of the cluster, so it only prints a note.
-fn data_or_finding<T>(
+fn unwrap_or_add_finding<T>(
     subject: &str,
     result: Result<T, Failure>,
     findings: &mut Vec<Finding>,
@@ -280,7 +282,7 @@ fn check_sole_administrator(
     let name = &sole_admin.name;
     let fix = "yard user add NAME --role admin; yard user invite NAME. To recover lost \
          credentials, run as root on a coordinator: yard coordinator login";
-    if u64::from(sole_admin.id) == own_user_id && certificate_remaining_ms < EXPIRY_MS {
+    if u64::from(sole_admin.id) == own_user_id && certificate_remaining_ms < EXPIRY_WARNING_MS {
         let remaining = text::duration(certificate_remaining_ms);
         let problem =
             format!("the certificate of {name}, the only administrator, expires in {remaining}");
@@ -310,7 +312,7 @@ mod tests {
         let mut findings = Vec::new();
         for code in [exit::DENIED, exit::UNREACHABLE] {
             let failure = Failure::new(code, "no answer", "retry");
-            assert_eq!(data_or_finding::<()>("pools", Err(failure), &mut findings), None);
+            assert_eq!(unwrap_or_add_finding::<()>("pools", Err(failure), &mut findings), None);
         }
         assert_eq!(findings, [finding("cannot check pools: no answer", "retry")]);
     }
@@ -351,12 +353,12 @@ mod tests {
             v1::User { disabled: true, ..user(2, v1::Role::Admin) },
         ];
         let expiry_finding =
-            check_sole_administrator(&users, admin_id.into(), EXPIRY_MS - 1).unwrap();
+            check_sole_administrator(&users, admin_id.into(), EXPIRY_WARNING_MS - 1).unwrap();
         assert_eq!(
             expiry_finding.problem,
             "the certificate of u0, the only administrator, expires in 2d23h"
         );
-        assert_eq!(check_sole_administrator(&users, admin_id.into(), EXPIRY_MS), None);
+        assert_eq!(check_sole_administrator(&users, admin_id.into(), EXPIRY_WARNING_MS), None);
         assert_eq!(
             check_sole_administrator(&users, operator_id.into(), 0),
             None,

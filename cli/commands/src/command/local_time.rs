@@ -65,7 +65,7 @@ fn resolve_time_of_day(
 
 /// Converts an instant to milliseconds since the Unix epoch. Never returns 0, which means "now" in
 /// requests.
-pub(super) fn wall_ms(instant: &ZonedDateTime) -> u64 {
+pub(super) fn to_wall_ms(instant: &ZonedDateTime) -> u64 {
     instant.timestamp().as_millisecond().max(1).unsigned_abs()
 }
 
@@ -74,7 +74,7 @@ fn duration_from_ms(ms: u64) -> Option<SignedDuration> {
 }
 
 /// Formats a time in the local time zone, such as `Mon 2027-01-04 09:00 CET`.
-pub(super) fn format(wall_ms: u64) -> String {
+pub(super) fn format_wall_ms(wall_ms: u64) -> String {
     let local_time =
         timestamp_from_ms(wall_ms).unwrap_or_default().to_zoned_datetime(TimeZone::system());
     local_time.strftime("%a %F %H:%M %Z").to_string()

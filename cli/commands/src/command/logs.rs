@@ -6,10 +6,10 @@ use crate::args::{LogsArgs, PastTime};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::output_writer::Pipe;
-use crate::session::{Session, on_stream_wait};
+use crate::session::{Session, note_stream_wait};
 use yard_client::LogItem;
 use yard_proto::v1;
-use yard_sdk::follow::{last_run, next_attempt};
+use yard_sdk::follow::{next_attempt, read_task_status};
 use yard_sdk::now_wall_ms;
 use yard_sdk::select::{SelectedJob, resolve_one};
 use yard_sdk::tasks::{self, Task};
@@ -40,7 +40,7 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failu
         return print_logs_of_tasks(session, args, &selected_job, since_wall_ms).await;
     };
     if task.is_none() {
-        note_other_tasks(session, selected_job.job).await?;
+        note_first_task_only(session, selected_job.job).await?;
     }
     print_logs_of_task(session, args, selected_job.job, task, since_wall_ms, Retries::Enabled)
         .await
@@ -58,7 +58,7 @@ async fn print_logs_of_tasks(
     let mut exit_code = 0;
     let mut failed_count = 0;
     let mut retries = Retries::Enabled;
-    for Task { index, attempt, .. } in tasks::selected(session, selected_job).await? {
+    for Task { index, attempt, .. } in tasks::selected_tasks(session, selected_job).await? {
         print_message(&format!("==> {job_id}[{index}] <=="));
         if attempt == 0 && !args.follow {
             print_message("note: this task has not run");
@@ -199,7 +199,7 @@ fn create_printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<LogPrinter, 
 }
 
 /// Prints a note if the job is an array, because only its first task is shown.
-async fn note_other_tasks(session: &Session, job_id: u64) -> Result<(), Failure> {
+async fn note_first_task_only(session: &Session, job_id: u64) -> Result<(), Failure> {
     let response = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = response.job.unwrap_or_default();
     if job.is_array && job.task_count > 1 {
@@ -222,7 +222,7 @@ async fn print_attempt(
 ) -> Result<Option<u32>, Failure> {
     let mut attempt = request.attempt;
     let main_pipe = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
-    let mut logs = session.client.logs(request).on_wait(on_stream_wait);
+    let mut logs = session.client.logs(request).on_wait(note_stream_wait);
     if retries == Retries::Disabled {
         logs = logs.without_retries();
     }
@@ -245,7 +245,7 @@ async fn previous_attempt(
     job_id: u64,
     task: Option<u32>,
 ) -> Result<u32, Failure> {
-    let latest_attempt = last_run(session, job_id, task).await?.run.attempt;
+    let latest_attempt = read_task_status(session, job_id, task).await?.run.attempt;
     let hint = "list the attempts: yard show JOB --attempts";
     let no_such_attempt =
         || Failure::usage(format!("there is no attempt before attempt {latest_attempt}"), hint);

@@ -123,7 +123,7 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
             wait_until_deleted(session, &machine.name, &mut progress).await?;
         }
         for vm in &unknown_vm_list {
-            unknown_vms::await_deleted(session, vm, &mut progress).await?;
+            unknown_vms::wait_until_deleted(session, vm, &mut progress).await?;
         }
     }
     Ok(())
@@ -155,12 +155,12 @@ pub(super) fn describe_forced_removal(machine: &v1::Machine) -> Option<String> {
         return None;
     }
     let lost_data = match &machine.unsaved {
-        Some(unsaved) => vm::unsaved(unsaved),
+        Some(unsaved) => vm::describe_unsaved_data(unsaved),
         None => "outputs and logs that exist only on this machine".into(),
     };
     let jobs_clause = match machine.job_ids.as_slice() {
         [] => String::new(),
-        ids => format!(", and {} will be killed without a checkpoint", vm::jobs(ids)),
+        ids => format!(", and {} will be killed without a checkpoint", vm::describe_jobs(ids)),
     };
     Some(format!("{}: {lost_data} will be lost{jobs_clause}", machine.name))
 }
@@ -176,7 +176,7 @@ async fn note_replacements(session: &Session, pool_name: &str) -> Result<(), Fai
             "note: pool {pool_name} keeps at least {minimum_text}, and orders replacements"
         ));
     }
-    if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
+    if let Some((problem, fix)) = managed_pool::no_provider_problem(&pool) {
         print_message(&format!("warning: {problem}\n  fix: {fix}"));
     }
     Ok(())
@@ -193,8 +193,8 @@ async fn wait_until_deleted(
             print_message(&format!("{name}: deleted"));
             return Ok(());
         }
-        if !vm::is_leaving(machine.state()) {
-            let (problem, fix) = vm::kept(&machine).unwrap_or_else(|| {
+        if !vm::is_being_removed(machine.state()) {
+            let (problem, fix) = vm::kept_machine_problem(&machine).unwrap_or_else(|| {
                 let problem = format!("the removal of machine {name} was cancelled");
                 (problem, format!("see `yard machine show {name}`"))
             });

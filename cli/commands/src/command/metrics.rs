@@ -159,7 +159,7 @@ async fn print_points(
         let new_series = page.iter().filter(|series| names.insert(series.name.clone()));
         let new_names: Vec<String> = new_series.map(|series| series.name.clone()).collect();
         match format {
-            Format::Name => writer.push(Pipe::Out, view::lines_of(&new_names)),
+            Format::Name => writer.push(Pipe::Out, view::sanitized_lines(&new_names)),
             Format::Json | Format::Yaml => document.rows.extend(view::metrics::points(&page).rows),
             // Each rendered CSV page starts with the header, which was already printed.
             _ => writer.push(
@@ -197,7 +197,7 @@ pub(super) fn print_with_metric_columns(
     sort_args: &SortArgs,
     existing_column: Option<&str>,
 ) -> Result<(), Failure> {
-    let mut names = view::metrics::names(row_metrics);
+    let mut names = view::metrics::metric_names(row_metrics);
     let sort_metric = sort_args.sort.as_deref();
     print_warnings(&view::metrics::warnings(row_metrics.iter().flatten().copied()));
     if let Some(name) = sort_metric.filter(|name| !names.contains(name)) {

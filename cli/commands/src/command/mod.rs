@@ -94,7 +94,7 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         | Command::Provider(_)
         | Command::Cluster(ClusterCommand::Snapshot(_))
         | Command::Schema { .. }
-        | Command::Report(_) => return Err(client_only_error()),
+        | Command::Report(_) => return Err(needs_full_program_failure()),
         Command::Exec(args) if exec_pipes::needs_child_process(args) => {
             return exec_pipes::run_in_child_process();
         }
@@ -160,7 +160,7 @@ async fn run_on_cluster(
             Some(PortalCommand::Token { life: lifetime }) => {
                 portal::token(session, global, *lifetime).await
             }
-            _ => Err(client_only_error()),
+            _ => Err(needs_full_program_failure()),
         },
         Command::Experiment(command) => experiments::experiment(session, command).await,
         Command::Usage(args) => history::usage(session, args).await,
@@ -224,6 +224,6 @@ async fn run_on_cluster(
 
 /// Returns the error for a command that this crate does not implement: it needs a daemon's code,
 /// which only the package `yard` links.
-fn client_only_error() -> Failure {
+fn needs_full_program_failure() -> Failure {
     Failure::usage("this program has only the client commands", "run this command on Linux")
 }

@@ -4,7 +4,7 @@ use super::references;
 use crate::args::{MountArgs, MountCommand};
 use crate::failure::Failure;
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use serde_json::{Map, Value, json};
 use yard_present::view;
 use yard_proto::v1;
@@ -84,7 +84,7 @@ async fn set_volume(session: &Session, workspace: &str, args: &MountArgs) -> Res
     print_message(&format!("volume {} updated; the change applies to new attempts", args.volume));
     let volumes = list_volumes(session, workspace).await.unwrap_or_default();
     let volume = volumes.iter().find(|candidate| candidate.name == args.volume);
-    if let Some(used_by) = volume.and_then(view::volume::users) {
+    if let Some(used_by) = volume.and_then(view::volume::mounting_jobs_and_pools) {
         print_message(&format!(
             "note: running mounts keep their settings and their key: {used_by}"
         ));
@@ -123,7 +123,7 @@ async fn rotation_notes(
 }
 
 async fn list_volumes(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Failure> {
-    let Rows { rows: volumes, .. } = all_pages(|page| async move {
+    let Rows { rows: volumes, .. } = fetch_all_pages(|page| async move {
         let workspace = workspace.to_string();
         let request = v1::ListVolumesRequest { page: Some(page), workspace };
         let response = session.client.volumes(request).await?;

@@ -5,7 +5,7 @@ use crate::args::NodeCommand;
 use crate::failure::Failure;
 use crate::input::confirm;
 use crate::output::{print_message, print_warnings};
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use std::io::{self, IsTerminal};
 use yard_client::{Client, ClientError};
 use yard_present::view;
@@ -88,7 +88,7 @@ async fn remove(session: &Session, node: &str, skip_confirmation: bool) -> Resul
 pub(super) async fn describe_unreplicated_files(session: &Session, node: &str) -> Option<String> {
     let request = v1::ReplicationStatusRequest { node: node.into() };
     match session.client.replication_status(request).await {
-        Ok(status) => view::replication::only_on_node(node, &status),
+        Ok(status) => view::replication::sole_copy_warning(node, &status),
         // The node does not exist, the coordinator is too old, or the user lacks permission.
         Err(ClientError::Refused(_) | ClientError::Denied(_)) => None,
         Err(error) => {
@@ -105,7 +105,7 @@ async fn ls(session: &Session, pool: Option<&str>) -> Result<(), Failure> {
 
 /// Returns all nodes of a pool, or of all pools if `pool` is empty.
 pub(super) async fn list_nodes(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Failure> {
-    let Rows { rows: nodes, .. } = all_pages(|page| async move {
+    let Rows { rows: nodes, .. } = fetch_all_pages(|page| async move {
         let request = v1::ListNodesRequest {
             page: Some(page),
             pool: pool.to_string(),

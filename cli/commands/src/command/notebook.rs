@@ -66,7 +66,7 @@ pub(super) async fn notebook(
     }
     let job_handle = session.job(&job_id.to_string()).await?;
     let serve = async {
-        let outcome = connect(session, target, listener, !args.no_browser).await;
+        let outcome = forward_to_jupyter(session, target, listener, !args.no_browser).await;
         // A failed connection usually means that the job is finishing. Wait, so that the `select!`
         // below reports the end of the job instead, which is more informative.
         tokio::time::sleep(JOB_END_GRACE).await;
@@ -140,7 +140,7 @@ async fn possible_pools(session: &Session, args: &NotebookArgs) -> Result<Vec<v1
 }
 
 /// Waits for JupyterLab, prints its local URL, and forwards connections until forwarding fails.
-async fn connect(
+async fn forward_to_jupyter(
     session: &Session,
     target: v1::RankPlace,
     listener: TcpListener,

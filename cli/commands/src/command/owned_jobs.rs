@@ -3,10 +3,10 @@
 use crate::failure::{Failure, exit};
 use crate::input::UNCONFIRMED_JOBS_MAX;
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use std::collections::BTreeSet;
 use yard_present::text;
-use yard_present::view::access::{listed, role_in};
+use yard_present::view::access::{abbreviated_list, role_in};
 use yard_proto::v1::{self, JobState};
 
 /// The states of jobs that have a task on a node.
@@ -71,7 +71,7 @@ async fn list_unfinished_jobs(session: &Session, owner: &str) -> Result<Vec<v1::
     let states: Vec<i32> =
         ACTIVE_STATES.into_iter().chain([JobState::Queued]).map(i32::from).collect();
     let request = v1::ListJobsRequest { owner: owner.into(), states, ..Default::default() };
-    let jobs = all_pages(|page| {
+    let jobs = fetch_all_pages(|page| {
         let request = v1::ListJobsRequest { page: Some(page), ..request.clone() };
         async move {
             let response = session.client.jobs(request).await?;
@@ -104,7 +104,7 @@ fn report_lines(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
 /// Returns the number of jobs and their ids, such as `2 jobs (7, 9)`.
 fn summarize_jobs(jobs: &[&v1::Job]) -> String {
     let count = text::count(jobs.len() as u64, "job");
-    format!("{count} ({})", listed(jobs.iter().map(|job| job.id)))
+    format!("{count} ({})", abbreviated_list(jobs.iter().map(|job| job.id)))
 }
 
 /// Returns a command line that cancels `jobs`. A few jobs are listed by id. Many are selected by
@@ -119,7 +119,7 @@ fn cancel_command(owner: &str, jobs: &[&v1::Job], states: &str) -> String {
         format!(
             "yard ls --owner {} --workspace {workspace} --state {states} -o name | xargs -r -n \
              1000 yard cancel --yes",
-            text::quoted(owner)
+            text::shell_quote(owner)
         )
     };
     workspaces.into_iter().map(command_for_workspace).collect::<Vec<_>>().join("; ")

@@ -3,7 +3,7 @@
 use crate::args::PoolArgs;
 use crate::failure::Failure;
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use yard_common::egress::{Cidr, Policy};
 use yard_proto::v1;
 
@@ -69,7 +69,7 @@ pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> R
     if policy.allow.is_empty() && denies("0.0.0.0/0") && !denies("::/0") {
         print_message("warning: IPv6 is still allowed; add ::/0 to --deny-networks");
     }
-    let nodes = all_pages(|page| async move {
+    let nodes = fetch_all_pages(|page| async move {
         let request = v1::ListNodesRequest {
             page: Some(page),
             pool: args.pool.clone(),

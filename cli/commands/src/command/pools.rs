@@ -4,7 +4,7 @@ use super::{lease, pool_networks, provisioning, scale, setup, stop_pools, unknow
 use crate::args::{PoolArgs, PoolCommand};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_client::Client;
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns all pools of the cluster.
 pub(super) async fn list_pools(client: &Client) -> Result<Vec<v1::Pool>, Failure> {
-    let pools = all_pages(|page| async move {
+    let pools = fetch_all_pages(|page| async move {
         let response = client.pools(v1::ListPoolsRequest { page: Some(page) }).await?;
         Ok((response.pools, response.page))
     });
@@ -44,15 +44,15 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
         PoolCommand::Create(args) => {
             create(session, args).await?;
             note_shared_volumes(args);
-            lease::warn_if_refused(session, args).await;
-            check_fallback(session, args).await?;
+            lease::warn_if_lease_not_allowed(session, args).await;
+            verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
         }
         PoolCommand::Set(args) => {
             set(session, args).await?;
             note_shared_volumes(args);
-            lease::warn_if_refused(session, args).await;
-            check_fallback(session, args).await?;
+            lease::warn_if_lease_not_allowed(session, args).await;
+            verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
             wait_for_image_check(session, args).await?;
         }
@@ -110,7 +110,7 @@ async fn show(session: &Session, name: &str) -> Result<(), Failure> {
     let listing = view::admin::pools(std::slice::from_ref(&pool));
     let text = listing.render(Format::Wide)
         + &managed_lines.unwrap_or_default()
-        + &view::isolation::of_pool(&pool)
+        + &view::isolation::pool_lines(&pool)
         + &view::setup::describe(&pool);
     session.print_row(listing.kind, &row, &text)?;
     print_image_warnings(&pool);
@@ -137,7 +137,7 @@ pub(super) fn ignored_setting_error(setting: &str) -> Failure {
 }
 
 /// Verifies that the cluster has stored `--on-demand-fallback`, and warns if it has no price.
-async fn check_fallback(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+async fn verify_on_demand_fallback(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     if !args.provisioning.on_demand_fallback {
         return Ok(());
     }
@@ -281,7 +281,7 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     print_message(&format!("pool {pool} updated"));
     let changed_settings = old_provisioning
         .map(|old_provisioning| {
-            provisioning::changes_for_new_machines(old_provisioning, &new_provisioning)
+            provisioning::changes_affecting_only_new_machines(old_provisioning, &new_provisioning)
         })
         .unwrap_or_default();
     if machine_count > 0 && !changed_settings.is_empty() {
@@ -312,11 +312,11 @@ async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), F
     let pool = wait_for_shape_descriptions(session, &args.pool).await?;
     let settings = pool.settings.clone().unwrap_or_default();
     let capacity = text::capacity(settings.capacity).to_lowercase();
-    print_message(&format!("size: {}", managed_pool::size(&settings)));
-    for line in managed_pool::shapes(&pool) {
+    print_message(&format!("size: {}", managed_pool::describe_size(&settings)));
+    for line in managed_pool::shape_lines(&pool) {
         print_message(&format!("{capacity} shape {line}"));
     }
-    if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
+    if let Some((problem, fix)) = managed_pool::no_provider_problem(&pool) {
         print_message(&format!("warning: {problem}, and shapes are not checked\n  fix: {fix}"));
     } else if has_undescribed_shape(&pool) {
         print_message(&format!(
@@ -406,7 +406,10 @@ async fn with_emptying_hint(session: &Session, name: &str, failure: Failure) -> 
     };
     let Some(pool) = pool.filter(|pool| !pool.machines.is_empty()) else { return failure };
     Failure {
-        message: format!("pool {name} still has machines: {}", managed_pool::machines(&pool)),
+        message: format!(
+            "pool {name} still has machines: {}",
+            managed_pool::describe_machines(&pool)
+        ),
         hint: format!("delete them first: yard pool scale {name} 0 --wait"),
         ..failure
     }

@@ -57,7 +57,7 @@ pub(super) async fn link(session: &Session) -> Result<u8, Failure> {
     session.print_item(&Item::new("PortalLink", url.clone(), json, url + "\n"))?;
     print_message(&format!(
         "note: the link works once, until {}",
-        text::moment(response.expires_wall_ms)
+        text::timestamp(response.expires_wall_ms)
     ));
     Ok(0)
 }
@@ -92,7 +92,7 @@ pub(super) async fn token(
     ))?;
     print_message(&format!(
         "note: anyone with this token can act as you until {}",
-        text::moment(expires_wall_ms)
+        text::timestamp(expires_wall_ms)
     ));
     Ok(0)
 }
@@ -113,7 +113,7 @@ async fn create_session_token(
 }
 
 /// Gets a login token through the identity provider of the portal at this address.
-pub(super) async fn authorize(address: &str) -> Result<Approval, Failure> {
+pub(super) async fn authorize_with_sso(address: &str) -> Result<Approval, Failure> {
     let fix = "give a portal's URL, or a coordinator's HOST:PORT followed by a token";
     let url = address.parse().map_err(|reason| {
         Failure::usage(format!("cannot log in at {address} without a token: {reason}"), fix)
@@ -128,7 +128,7 @@ pub(super) async fn authorize(address: &str) -> Result<Approval, Failure> {
     };
     let approval = device::authorize(&url, print_prompt).await?;
     for warning in &approval.warnings {
-        print_message(&format!("warning: {}", text::harmless(warning)));
+        print_message(&format!("warning: {}", text::sanitize(warning)));
     }
     Ok(approval)
 }

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use yard_client::LogItem;
 use yard_present::text;
-use yard_present::view::escapes::Escapes;
-use yard_present::view::lines::{Lines, Style};
+use yard_present::view::escapes::EscapeFilter;
+use yard_present::view::lines::{LineMerger, Style};
 use yard_proto::v1;
 
 /// Moves the cursor to the start of its line, and clears the line.
@@ -65,9 +65,9 @@ enum StreamFormat {
     Exact { is_mid_line: bool },
     /// The text of a single rank on a terminal. Control sequences are filtered, but carriage
     /// returns are kept.
-    Text(Escapes),
+    Text(EscapeFilter),
     /// Whole lines, optionally prefixed with the rank and the time.
-    Lines(Lines),
+    Lines(LineMerger),
 }
 
 /// Tracks unfinished lines on a terminal that the stdout and stderr of a single rank share.
@@ -138,13 +138,13 @@ impl LogPrinter {
             StreamFormat::Exact { is_mid_line: false }
         } else if is_rank_implied && !shows_timestamps {
             if is_on_terminal {
-                StreamFormat::Text(Escapes::default())
+                StreamFormat::Text(EscapeFilter::default())
             } else {
                 StreamFormat::Exact { is_mid_line: false }
             }
         } else {
             let columns = if is_on_terminal { terminal::size().columns as usize } else { 0 };
-            StreamFormat::Lines(Lines::new(Style {
+            StreamFormat::Lines(LineMerger::new(Style {
                 tags: !is_rank_implied,
                 times: shows_timestamps,
                 columns,
@@ -184,7 +184,7 @@ impl LogPrinter {
         let is_raw = self.options.is_raw;
         let rank = gap.rank;
         let missing_bytes = gap.len;
-        let reason = text::harmless(&gap.reason);
+        let reason = text::sanitize(&gap.reason);
         if missing_bytes == 0 {
             // The gap's length is unknown. Both streams of a rank are interrupted together, so skip
             // the note if it was printed for the other stream.
@@ -257,7 +257,7 @@ impl LogPrinter {
             self.writer.push(Pipe::Err, line_end);
         }
         self.erase_progress();
-        self.writer.push(Pipe::Err, text::harmless(text) + "\n");
+        self.writer.push(Pipe::Err, text::sanitize(text) + "\n");
         self.writer.push(Pipe::Err, self.progress_text.clone());
         BOTH_PIPES.into_iter().for_each(|pipe| self.restore_unfinished_line(pipe));
     }
@@ -274,7 +274,7 @@ impl LogPrinter {
         if is_terminal(Pipe::Err) {
             // Text that wraps or scrolls would be erased only in part.
             let size = terminal::size();
-            let text = text::harmless(text);
+            let text = text::sanitize(text);
             let clip =
                 |line: &str| line.chars().take((size.columns as usize).saturating_sub(1)).collect();
             let lines: Vec<String> =

@@ -38,12 +38,12 @@ impl LiveProgress {
         // that of a single trial, and trials stop routinely.
         let state = match job.state() {
             v1::JobState::Queued if job.reason() != v1::PendingReason::ArrayThrottle => {
-                view::job::explained(job, None)
+                view::job::state_with_reason(job, None)
             }
             _ if job.ended.is_none() => "Running".into(),
             _ => text::job_state(job.state),
         };
-        self.result_line = view::progress::result(details);
+        self.result_line = view::progress::result_line(details);
         let summary = self.summary.insert(format!("{state}: {progress}"));
         let mut text = format!("job {} is {summary}", job.id);
         if job.ended.is_some() {
@@ -64,7 +64,7 @@ impl LiveProgress {
             details.batch.map(|batch| u64::from(batch.done) * 10 / u64::from(batch.items.max(1)));
         let phase_key = format!("{:?}", (tenths_done, &self.result_line, job.attempt > 0));
         if let Some(search) = details.search.as_mut().filter(|search| !search.trials.is_empty()) {
-            view::search::update(search, &self.latest_metrics);
+            view::search::update_running_trials(search, &self.latest_metrics);
             text = format!("{text}\n{}", view::search::leaderboard(search).trim_end());
         }
         printer.show_progress(&text, &phase_key);

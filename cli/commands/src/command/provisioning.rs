@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use yard_common::gpu::model_name;
 use yard_common::spec::nearest;
 use yard_common::{Bytes, Cpus};
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 use yard_proto::v1;
 
 /// The maximum size of a new pool, unless `--min` or `--initial` is larger.
@@ -98,7 +98,7 @@ pub(super) fn running_jobs_to_proto(action: RunningJobsAction) -> v1::RunningJob
 }
 
 /// Returns the names of the changed settings that apply only to new machines.
-pub(super) fn changes_for_new_machines(
+pub(super) fn changes_affecting_only_new_machines(
     old: &v1::Provisioning,
     new: &v1::Provisioning,
 ) -> Vec<&'static str> {
@@ -135,7 +135,7 @@ pub(super) fn unpriced_shape_warnings(
             "warning: shape {} has no price, so its machines are missing from the cost\n  fix: \
              yard pool set {pool} --price {}",
             shape.name,
-            quoted(&format!("{}=PRICE", shape.name))
+            shell_quote(&format!("{}=PRICE", shape.name))
         )
     };
     added_shapes
@@ -277,7 +277,7 @@ fn apply_shape_flags(
             (resource_list != "none").then(|| parse_resources(resource_list)).transpose()?;
         if shape_resources.is_some() && shape_name.is_none() && shapes.len() > 1 {
             let message = format!("--resources {text:?} names no shape, and the pool has several");
-            let example = quoted(&format!("{}:{text}", shapes[0].name));
+            let example = shell_quote(&format!("{}:{text}", shapes[0].name));
             return Err(Failure::usage(message, format!("write --resources {example}")));
         }
         select_shapes(&mut shapes, "--resources", shape_name)?

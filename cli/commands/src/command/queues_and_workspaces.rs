@@ -4,7 +4,7 @@ use super::quotas;
 use crate::args::{QueueArgs, QueueCommand, QuotaArgs, WorkspaceCommand};
 use crate::failure::Failure;
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use yard_common::spec::time::DurationMs;
 use yard_present::output::{Format, Listing};
 use yard_present::view;
@@ -13,7 +13,7 @@ use yard_proto::v1::limit_scope::What as QuotaScope;
 use yard_sdk::pages::Rows;
 
 /// Prints the only row of `listing` as an object. The table formats append `extra_text`.
-pub(super) fn show_with_quotas(
+pub(super) fn print_single_row(
     session: &Session,
     listing: Listing,
     extra_text: &str,
@@ -28,7 +28,7 @@ pub(super) fn show_with_quotas(
 pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u8, Failure> {
     match command {
         QueueCommand::Ls => {
-            let Rows { rows: queues, .. } = all_pages(|page| async move {
+            let Rows { rows: queues, .. } = fetch_all_pages(|page| async move {
                 let request = v1::ListQueuesRequest { page: Some(page) };
                 let response = session.client.queues(request).await?;
                 Ok((response.queues, response.page))
@@ -45,7 +45,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 + &per_user_line
                 + view::admin::capacity_line(&details)
                 + &view::scheduling::policy_lines(&details);
-            show_with_quotas(session, view::admin::queues(&[details]), &detail_lines)?;
+            print_single_row(session, view::admin::queues(&[details]), &detail_lines)?;
         }
         QueueCommand::Create(args) => {
             let request = v1::CreateQueueRequest {
@@ -143,7 +143,7 @@ pub(crate) async fn workspace(
 ) -> Result<u8, Failure> {
     match command {
         WorkspaceCommand::Ls => {
-            let Rows { rows: workspaces, .. } = all_pages(|page| async move {
+            let Rows { rows: workspaces, .. } = fetch_all_pages(|page| async move {
                 let request = v1::ListWorkspacesRequest { page: Some(page) };
                 let response = session.client.workspaces(request).await?;
                 Ok((response.workspaces, response.page))
@@ -156,7 +156,7 @@ pub(crate) async fn workspace(
             let details = get_workspace(session, &workspace).await?;
             let usage = details.held.as_ref();
             let quota_lines = view::quota::details(details.limit.as_ref(), usage);
-            show_with_quotas(session, view::admin::workspaces(&[details]), &quota_lines)?;
+            print_single_row(session, view::admin::workspaces(&[details]), &quota_lines)?;
         }
         WorkspaceCommand::Create { workspace } => {
             let name = workspace.clone();

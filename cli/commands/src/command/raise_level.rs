@@ -5,7 +5,7 @@ use crate::input::confirm;
 use crate::output::print_message;
 use crate::session::Session;
 use std::ops::RangeInclusive;
-use yard_present::view::cluster::highest_level;
+use yard_present::view::cluster::highest_common_level;
 use yard_present::view::old_agents;
 use yard_proto::v1;
 
@@ -23,7 +23,7 @@ pub(super) async fn raise_level(
         print_message(&format!("warning: {}\n    fix: {}", finding.problem, finding.fix));
     }
     let current_level = status.feature_level;
-    let highest_supported = highest_level(&status);
+    let highest_supported = highest_common_level(&status);
     let levels = levels_to_request(current_level, highest_supported, requested_level);
     let target_level = *levels.end();
     if !levels.is_empty() {

@@ -5,11 +5,11 @@ use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::Session;
 use yard_present::view::submission;
-use yard_sdk::retry::{self, Retried, Retry};
+use yard_sdk::retry::{self, RetryOptions, SubmittedRetry};
 
 /// Runs `yard retry`, and prints each job that it submits.
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Failure> {
-    let request = Retry {
+    let request = RetryOptions {
         job: args.job.clone(),
         failed: args.failed,
         after: args.after.clone(),
@@ -17,7 +17,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         trials: args.trials,
     };
     let mut print_result = Ok(());
-    let on_retried = |retried: Retried| {
+    let on_retried = |retried: SubmittedRetry| {
         print_message(&retried.summary);
         let original_job_id = retried.of;
         print_result = session.print_item(&submission::retried(&retried.response, original_job_id));

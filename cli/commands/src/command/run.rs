@@ -26,7 +26,7 @@ use yard_present::{text, view};
 use yard_proto::v1;
 use yard_proto::v1::event::What as EventKind;
 use yard_sdk::draft::PreparedJob;
-use yard_sdk::follow::{QUIET, SAVING, watch};
+use yard_sdk::follow::{SAVING_OUTPUTS_NOTE, WAIT_NOTE_DELAY, watch_job};
 use yard_sdk::inspect::warnings;
 use yard_sdk::submit::send;
 
@@ -112,9 +112,9 @@ struct JobFollower<'a> {
     /// The open log stream of the current attempt.
     logs: Option<Logs>,
     /// The last attempt whose placement was printed; 0 before the first.
-    placed_attempt: u32,
+    last_placed_attempt: u32,
     /// The last attempt whose logs were opened or skipped; 0 before the first.
-    logs_attempt: u32,
+    last_logs_attempt: u32,
     /// The ranks of that attempt whose logs are shown; empty means all ranks.
     shown_ranks: Vec<u32>,
     /// Whether the logs of those ranks were received to their end.
@@ -144,11 +144,11 @@ fn image_notes(chunk: &v1::LogChunk) -> Vec<String> {
         return Vec::new();
     }
     let lines = chunk.data.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"image: "));
-    lines.map(|line| text::harmless(&String::from_utf8_lossy(line))).collect()
+    lines.map(|line| text::sanitize(&String::from_utf8_lossy(line))).collect()
 }
 
 /// An input of the loop in [`JobFollower::follow`].
-enum RunEvent {
+enum FollowerInput {
     /// An item of the job's watch stream; `None` if the stream has ended.
     Watch(Option<WatchItem>),
     /// An item of the log stream; `None` if the stream has ended.
@@ -159,7 +159,7 @@ enum RunEvent {
 
 /// Whether a log stream was read to its end when it is closed.
 #[derive(Clone, Copy)]
-enum LogsEnd {
+enum LogCompleteness {
     Complete,
     Incomplete,
 }
@@ -186,12 +186,12 @@ impl<'a> JobFollower<'a> {
         Ok(JobFollower {
             session,
             job_id,
-            watch: watch(session, job_id, applied_index),
+            watch: watch_job(session, job_id, applied_index),
             last_phase: String::new(),
             is_array: false,
             logs: None,
-            placed_attempt: 0,
-            logs_attempt: 0,
+            last_placed_attempt: 0,
+            last_logs_attempt: 0,
             shown_ranks: Vec::new(),
             are_logs_complete: false,
             has_shown_image_notes: false,
@@ -214,23 +214,23 @@ impl<'a> JobFollower<'a> {
         // been printed by then.
         let mut finished_job = None;
         while finished_job.is_none() {
-            match self.next_event().await? {
-                RunEvent::Watch(Some(WatchItem::Event(event))) => {
+            match self.next_input().await? {
+                FollowerInput::Watch(Some(WatchItem::Event(event))) => {
                     finished_job = self.handle_event(&event).await?
                 }
-                RunEvent::Watch(Some(WatchItem::Progress(_))) => {}
+                FollowerInput::Watch(Some(WatchItem::Progress(_))) => {}
                 // Events were lost: fetch the job again, and watch from that index.
-                RunEvent::Watch(Some(WatchItem::Compacted { .. }) | None) => {
+                FollowerInput::Watch(Some(WatchItem::Compacted { .. }) | None) => {
                     let (job, applied_index) = self.refresh().await?;
-                    self.watch = watch(self.session, self.job_id, applied_index);
+                    self.watch = watch_job(self.session, self.job_id, applied_index);
                     finished_job = Some(job).filter(has_ended);
                 }
-                RunEvent::Log(Some(item)) => self.print_log_item(&item),
-                RunEvent::Log(None) => {
-                    self.close_logs(LogsEnd::Complete);
-                    self.saving_note_at = Some(Instant::now() + QUIET);
+                FollowerInput::Log(Some(item)) => self.print_log_item(&item),
+                FollowerInput::Log(None) => {
+                    self.close_logs(LogCompleteness::Complete);
+                    self.saving_note_at = Some(Instant::now() + WAIT_NOTE_DELAY);
                 }
-                RunEvent::Interrupt => self.handle_interrupt().await?,
+                FollowerInput::Interrupt => self.handle_interrupt().await?,
             }
         }
         let job = finished_job.unwrap_or_default();
@@ -251,7 +251,7 @@ impl<'a> JobFollower<'a> {
         }
         self.progress.result_line.iter().for_each(|line| self.printer.print_message(line));
         match exit_code(&job) {
-            0 if self.logs_attempt > 0
+            0 if self.last_logs_attempt > 0
                 && (self.printer.is_redirected_stdout_incomplete() || !self.are_logs_complete) =>
             {
                 Ok(self.report_incomplete_logs())
@@ -315,7 +315,7 @@ impl<'a> JobFollower<'a> {
     }
 
     /// Waits for the next input. Meanwhile, handles the timers and reconnects to a coordinator.
-    async fn next_event(&mut self) -> Result<RunEvent, StopReason> {
+    async fn next_input(&mut self) -> Result<FollowerInput, StopReason> {
         loop {
             let live_files_note_at = self.live_files_note_at;
             let step_report_at = self.step_report_at;
@@ -334,19 +334,19 @@ impl<'a> JobFollower<'a> {
             let connection_error = tokio::select! {
                 item = self.watch.next() => match item {
                     Err(error) if is_connection_error(&error) => error,
-                    item => return Ok(self.mark_connected(RunEvent::Watch(item?))),
+                    item => return Ok(self.note_connected(FollowerInput::Watch(item?))),
                 },
                 item = next_log_item => match item? {
-                    Ok(item) => return Ok(self.mark_connected(RunEvent::Log(item))),
+                    Ok(item) => return Ok(self.note_connected(FollowerInput::Log(item))),
                     Err(error) if is_connection_error(&error) => error,
                     Err(error) => {
                         // The job is not affected, and `yard logs` can be tried later.
                         self.printer.print_message(&format!("note: cannot show the logs: {error}"));
-                        self.close_logs(LogsEnd::Incomplete);
+                        self.close_logs(LogCompleteness::Incomplete);
                         continue;
                     }
                 },
-                _ = self.interrupts.recv() => return Ok(RunEvent::Interrupt),
+                _ = self.interrupts.recv() => return Ok(FollowerInput::Interrupt),
                 () = sleep_until_or_forever(live_files_note_at) => {
                     self.note_live_files();
                     continue;
@@ -361,7 +361,7 @@ impl<'a> JobFollower<'a> {
                 }
                 () = sleep_until_or_forever(saving_note_at) => {
                     self.saving_note_at = None;
-                    self.printer.print_message(&format!("note: {SAVING}"));
+                    self.printer.print_message(&format!("note: {SAVING_OUTPUTS_NOTE}"));
                     continue;
                 }
             };
@@ -373,8 +373,8 @@ impl<'a> JobFollower<'a> {
     /// Notes that a waiting job runs live files, so that edits before its start affect it.
     fn note_live_files(&mut self) {
         self.live_files_note_at = None;
-        if self.placed_attempt == 0
-            && self.logs_attempt == 0
+        if self.last_placed_attempt == 0
+            && self.last_logs_attempt == 0
             && !self.live_files_directory.is_empty()
         {
             let directory = &self.live_files_directory;
@@ -393,7 +393,8 @@ impl<'a> JobFollower<'a> {
         let progress =
             response.explanation.as_ref().and_then(|explanation| explanation.progress.as_ref());
         if let Some(preparing) = progress.and_then(|progress| progress.preparing.first()) {
-            let text = view::explain::step(preparing, response.now.unwrap_or_default());
+            let text =
+                view::explain::describe_slow_step(preparing, response.now.unwrap_or_default());
             self.printer.show_progress(&text, &preparing.step);
         }
         Ok(())
@@ -409,7 +410,7 @@ impl<'a> JobFollower<'a> {
                 Err(failure) if failure.exit_code == exit::UNREACHABLE => {
                     self.pause_before_reconnect(&failure.message).await?;
                 }
-                result => return Ok(self.mark_connected(result?)),
+                result => return Ok(self.note_connected(result?)),
             }
         }
     }
@@ -433,7 +434,7 @@ impl<'a> JobFollower<'a> {
     }
 
     /// Records that a coordinator has answered, notes the end of an outage, and returns `value`.
-    fn mark_connected<T>(&mut self, value: T) -> T {
+    fn note_connected<T>(&mut self, value: T) -> T {
         if std::mem::take(&mut self.is_disconnected) {
             self.printer.print_message("note: reconnected to a coordinator");
         }
@@ -484,14 +485,14 @@ impl<'a> JobFollower<'a> {
 
     /// Opens the logs of an attempt, unless those of this or a later attempt were opened before.
     async fn open_logs(&mut self, attempt: u32) -> Result<(), StopReason> {
-        if self.is_array || attempt <= self.logs_attempt {
+        if self.is_array || attempt <= self.last_logs_attempt {
             return Ok(());
         }
-        self.close_logs(LogsEnd::Incomplete);
-        self.logs_attempt = attempt;
+        self.close_logs(LogCompleteness::Incomplete);
+        self.last_logs_attempt = attempt;
         let job_id = self.job_id;
         // If the submit was retried, the watch may have started after the placement event.
-        if attempt > self.placed_attempt
+        if attempt > self.last_placed_attempt
             && let Some(last_attempt) = self.fetch_last_attempt(attempt).await?
         {
             let nodes: Vec<String> =
@@ -512,10 +513,10 @@ impl<'a> JobFollower<'a> {
         // A record with neither a placement time nor a start time proves nothing.
         let is_unstarted =
             |record: v1::Attempt| record.granted.is_some() && record.started.is_none();
-        if attempt > self.logs_attempt
+        if attempt > self.last_logs_attempt
             && self.fetch_last_attempt(attempt).await?.is_some_and(is_unstarted)
         {
-            self.logs_attempt = attempt;
+            self.last_logs_attempt = attempt;
         }
         Ok(())
     }
@@ -535,8 +536,8 @@ impl<'a> JobFollower<'a> {
 
     /// Prints the nodes of an attempt, once.
     fn print_placement(&mut self, attempt: u32, nodes: &[String]) {
-        if attempt > self.placed_attempt && !self.is_array {
-            self.placed_attempt = attempt;
+        if attempt > self.last_placed_attempt && !self.is_array {
+            self.last_placed_attempt = attempt;
             self.printer
                 .print_message(&format!("attempt {attempt} placed on {}", nodes.join(", ")));
         }
@@ -545,17 +546,18 @@ impl<'a> JobFollower<'a> {
     fn follow_ranks(&mut self, ranks: Vec<u32>) {
         let request = v1::LogsRequest {
             job_id: self.job_id,
-            attempt: self.logs_attempt,
+            attempt: self.last_logs_attempt,
             ranks,
             follow: true,
             ..v1::LogsRequest::default()
         };
-        self.logs = Some(self.session.client.logs(request).on_wait(crate::session::on_stream_wait));
+        self.logs =
+            Some(self.session.client.logs(request).on_wait(crate::session::note_stream_wait));
     }
 
-    fn close_logs(&mut self, completeness: LogsEnd) {
+    fn close_logs(&mut self, completeness: LogCompleteness) {
         self.logs = None;
-        self.are_logs_complete = matches!(completeness, LogsEnd::Complete);
+        self.are_logs_complete = matches!(completeness, LogCompleteness::Complete);
         self.printer.finish();
     }
 
@@ -599,7 +601,7 @@ impl<'a> JobFollower<'a> {
     /// the host, such as the working directory, which explain most failures.
     async fn print_image_notes(&mut self) {
         let job_id = self.job_id;
-        let attempt = self.logs_attempt;
+        let attempt = self.last_logs_attempt;
         let request = v1::LogsRequest { job_id, attempt, prepare: true, ..Default::default() };
         let mut logs = self.session.client.logs(request);
         while let Ok(Some(item)) = logs.next().await {
@@ -618,13 +620,13 @@ impl<'a> JobFollower<'a> {
             self.printer.ready().await?;
             match logs.next().await {
                 Ok(Some(item)) => self.print_log_item(&item),
-                Ok(None) => self.close_logs(LogsEnd::Complete),
+                Ok(None) => self.close_logs(LogCompleteness::Complete),
                 Err(error) if is_connection_error(&error) => {
                     self.pause_before_reconnect(&error).await?
                 }
                 Err(ClientError::Refused(refusal)) => {
                     self.printer.print_message(&format!("note: cannot show the logs: {refusal}"));
-                    self.close_logs(LogsEnd::Incomplete);
+                    self.close_logs(LogCompleteness::Incomplete);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -652,7 +654,7 @@ impl<'a> JobFollower<'a> {
         let request = v1::ExplainRequest { job_id: self.job_id, task_index: None };
         let mut response =
             self.retry_call(async |session| Ok(session.client.explain(request).await?)).await?;
-        yard_sdk::hints::add(self.session, &mut response).await;
+        yard_sdk::hints::add_failure_hint(self.session, &mut response).await;
         // Do not repeat the last lines of standard error if they were printed with the logs.
         let failure =
             response.explanation.as_mut().and_then(|explanation| explanation.failure.as_mut());
@@ -673,7 +675,7 @@ impl<'a> JobFollower<'a> {
     fn has_shown_logs_of(&self, failure: &v1::FailureReport) -> bool {
         let is_shown = |rank: u32| self.shown_ranks.is_empty() || self.shown_ranks.contains(&rank);
         self.are_logs_complete
-            && failure.attempt == self.logs_attempt
+            && failure.attempt == self.last_logs_attempt
             && is_shown(failure.rank.unwrap_or(0))
     }
 

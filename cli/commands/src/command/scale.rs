@@ -5,7 +5,7 @@ use super::provisioning;
 use crate::args::{MachineWaitArgs, ScaleArgs};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -17,7 +17,7 @@ use yard_proto::v1::{self, MachineState};
 /// The time between two requests while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for the autoscaler to choose the machines that it removes.
-const CHOICE_TIMEOUT: Duration = Duration::from_secs(3);
+const REMOVAL_CHOICE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a pool may be too large without removing a machine before `--wait` fails. The
 /// autoscaler pauses while a leader is elected.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,14 +55,14 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
     };
     print_message(&format!(
         "pool {name} is now {}; to autoscale again: yard pool set {name} --min {min} --max {max}",
-        managed_pool::size(&settings)
+        managed_pool::describe_size(&settings)
     ));
     report_removals(session, name, &settings, &candidates).await?;
     let should_wait = args.wait.wait;
     if should_wait {
-        return await_size(session, args, &pool).await;
+        return wait_for_size(session, args, &pool).await;
     }
-    if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
+    if let Some((problem, fix)) = managed_pool::no_provider_problem(&pool) {
         print_message(&format!("warning: {problem}\n  fix: {fix}"));
     }
     Ok(())
@@ -70,7 +70,7 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
 
 /// The number of machines that stay in the pool: they are neither draining nor being deleted.
 pub(super) fn count_staying_machines(pool: &v1::ManagedPool) -> u32 {
-    managed_pool::count(pool, |state| !vm::is_leaving(state))
+    managed_pool::count_machines(pool, |state| !vm::is_being_removed(state))
 }
 
 /// The machines whose jobs a new maximum can affect; empty if the pool is within that maximum.
@@ -83,9 +83,10 @@ pub(super) async fn removal_candidates(
     // The jobs of a draining machine are already being stopped, unless they were left to finish.
     let lets_jobs_finish =
         pool.settings.as_ref().is_some_and(|settings| settings.running() == v1::RunningJobs::Wait);
-    let is_candidate =
-        |state| !vm::is_leaving(state) || (lets_jobs_finish && state == MachineState::Draining);
-    if managed_pool::count(pool, is_candidate) <= max {
+    let is_candidate = |state| {
+        !vm::is_being_removed(state) || (lets_jobs_finish && state == MachineState::Draining)
+    };
+    if managed_pool::count_machines(pool, is_candidate) <= max {
         return Ok(Vec::new());
     }
     let include_deleted = false;
@@ -100,7 +101,7 @@ pub(super) async fn list_machines(
     pool: &str,
     include_deleted: bool,
 ) -> Result<yard_sdk::pages::Rows<v1::Machine>, Failure> {
-    all_pages(|page| async move {
+    fetch_all_pages(|page| async move {
         let request = v1::ListMachinesRequest {
             page: Some(page),
             pool: pool.into(),
@@ -124,12 +125,12 @@ pub(super) async fn report_removals(
     if machines_before.is_empty() {
         return Ok(());
     }
-    let deadline = Instant::now() + CHOICE_TIMEOUT;
+    let deadline = Instant::now() + REMOVAL_CHOICE_TIMEOUT;
     let include_deleted = false;
     let (machines_after, is_within_max) = loop {
         let machines = list_machines(&session.client, pool, include_deleted).await?.rows;
         let staying_count =
-            machines.iter().filter(|machine| !vm::is_leaving(machine.state())).count();
+            machines.iter().filter(|machine| !vm::is_being_removed(machine.state())).count();
         let is_within_max = staying_count <= settings.max as usize;
         if is_within_max || Instant::now() >= deadline {
             break (machines, is_within_max);
@@ -164,9 +165,9 @@ fn removed_by_resize<'a>(
         machines_after.iter().map(|machine| (&*machine.name, machine)).collect();
     let is_removed = |old: &&v1::Machine| match current_by_name.get(&*old.name) {
         Some(current) => {
-            vm::is_leaving(current.state()) && current.reason() == v1::MachineReason::Resized
+            vm::is_being_removed(current.state()) && current.reason() == v1::MachineReason::Resized
         }
-        None => !vm::is_leaving(old.state()),
+        None => !vm::is_being_removed(old.state()),
     };
     machines_before.iter().filter(is_removed).collect()
 }
@@ -189,11 +190,11 @@ pub(super) fn describe_effect_on_jobs(
              machines"
         }
     };
-    format!("{} {effect}", vm::jobs(job_ids))
+    format!("{} {effect}", vm::describe_jobs(job_ids))
 }
 
 /// Waits until the pool has exactly the requested machines, and all of them accept jobs.
-async fn await_size(
+async fn wait_for_size(
     session: &Session,
     args: &ScaleArgs,
     pool_before: &v1::ManagedPool,
@@ -209,12 +210,12 @@ async fn await_size(
             known_errors.iter().any(|known_error| is_same_error(known_error, error))
         };
         for error in pool.errors.iter().filter(|error| !is_known(error)) {
-            print_message(&format!("warning: {}", managed_pool::error(error)));
+            print_message(&format!("warning: {}", managed_pool::describe_error(error)));
         }
         known_errors.clone_from(&pool.errors);
         let is_ready = |state| matches!(state, MachineState::Idle | MachineState::Busy);
-        let machine_count = managed_pool::count(&pool, |_| true);
-        let ready_count = managed_pool::count(&pool, is_ready);
+        let machine_count = managed_pool::count_machines(&pool, |_| true);
+        let ready_count = managed_pool::count_machines(&pool, is_ready);
         if ready_count == count && machine_count == count {
             print_message(&format!("pool {name} has {}", text::count(count.into(), "machine")));
             return Ok(());
@@ -228,17 +229,18 @@ async fn await_size(
         if machine_count <= count || count_staying_machines(&pool) < machine_count {
             last_progress_at = Instant::now();
         } else if last_progress_at.elapsed() >= STUCK_TIMEOUT {
-            let kept_machine_problem = pool.stuck.iter().find_map(vm::kept);
+            let kept_machine_problem = pool.stuck.iter().find_map(vm::kept_machine_problem);
             return Err(to_failure(kept_machine_problem.unwrap_or_else(|| {
                 let problem = format!("pool {name} keeps {machine_count} of its machines");
                 (problem, "a file server's node is never removed; see `yard fileserver ls`".into())
             })));
         }
-        let note = managed_pool::no_provider(&pool).map(|(problem, _)| format!("; {problem}"));
+        let note =
+            managed_pool::no_provider_problem(&pool).map(|(problem, _)| format!("; {problem}"));
         let retried_error = pool.stuck.iter().find_map(|machine| machine.retrying.as_ref());
         let note =
             note.or_else(|| Some(format!("; retrying: {}", vm::provider_error(retried_error?))));
-        let summary = managed_pool::machines(&pool) + &note.unwrap_or_default();
+        let summary = managed_pool::describe_machines(&pool) + &note.unwrap_or_default();
         progress.print_and_sleep(format!("pool {name}: {summary}")).await?;
     }
 }
@@ -277,7 +279,7 @@ fn blocking_problem(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(S
     let rejection_problem = first_rejection.map(|error| {
         (format!("the provider rejects the pool's settings: {}", vm::provider_error(error)), fix)
     });
-    managed_pool::pause(name, pool).or(rejection_problem)
+    managed_pool::pause_problem(name, pool).or(rejection_problem)
 }
 
 /// Prints the status line of a wait whenever it changes, and enforces `--timeout`.

@@ -83,7 +83,7 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
         .name
         .clone()
         .unwrap_or_else(|| format!("{:.40}-{}", args.workspace, start.strftime("%m%d-%H%M")));
-    let start_wall_ms = local_time::wall_ms(&start);
+    let start_wall_ms = local_time::to_wall_ms(&start);
     let request = v1::CreateReservationRequest {
         name: name.clone(),
         workspace: args.workspace.clone(),
@@ -98,9 +98,9 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
     session.client.create_reservation(request).await?;
     let mut reservations = get_scheduling(session).await?.reservations;
     reservations.retain(|reservation| reservation.name == name);
-    let listing = view::reservations(&reservations, local_time::format);
+    let listing = view::reservations(&reservations, local_time::format_wall_ms);
     let extra_text = "";
-    super::queues_and_workspaces::show_with_quotas(session, listing, extra_text)?;
+    super::queues_and_workspaces::print_single_row(session, listing, extra_text)?;
     print_warnings(reservations.iter().flat_map(view::reservation_warnings));
     Ok(0)
 }
@@ -114,7 +114,7 @@ pub(super) async fn reservation(
         ReservationCommand::Ls => {
             let mut reservations = get_scheduling(session).await?.reservations;
             reservations.sort_by_key(|reservation| reservation.from_wall_ms);
-            session.print_list(&view::reservations(&reservations, local_time::format))?;
+            session.print_list(&view::reservations(&reservations, local_time::format_wall_ms))?;
             print_warnings(reservations.iter().flat_map(view::reservation_warnings));
         }
         ReservationCommand::Rm { name } => {

@@ -4,7 +4,7 @@ use super::references;
 use crate::args::SecretCommand;
 use crate::failure::Failure;
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use crate::terminal::EchoGuard;
 use crate::{input, secret_value};
 use std::io::{self, BufRead, IsTerminal};
@@ -23,7 +23,7 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
     let workspace = &session.workspace(workspace.as_deref()).await?;
     match command {
         SecretCommand::Ls { .. } => {
-            let Rows { rows: secrets, .. } = all_pages(|page| async move {
+            let Rows { rows: secrets, .. } = fetch_all_pages(|page| async move {
                 let workspace = workspace.clone();
                 let request = v1::ListSecretsRequest { page: Some(page), workspace };
                 let response = session.client.secrets(request).await?;

@@ -17,7 +17,8 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
             let response = session.client.services(v1::ListServicesRequest {}).await?;
             let now_wall_ms = response.now.map_or(0, |now| now.wall_ms);
             session.print_list(&view::service::listing(&response.services, now_wall_ms))?;
-            let warnings = response.services.iter().filter_map(view::service::unknown_machines);
+            let warnings =
+                response.services.iter().filter_map(view::service::unknown_machines_warning);
             warnings.for_each(|warning| print_message(&warning));
         }
         ServiceCommand::Add { token: args, kind } => {
@@ -82,9 +83,9 @@ async fn create_token(session: &Session, args: &ServiceTokenArgs) -> Result<(), 
         response.expires_wall_ms,
         &coordinators,
     ))?;
-    let expiry = text::moment(response.expires_wall_ms);
-    let coordinators = text::quoted(&coordinators);
-    let file = text::quoted(&file);
+    let expiry = text::timestamp(response.expires_wall_ms);
+    let coordinators = text::shell_quote(&coordinators);
+    let file = text::shell_quote(&file);
     print_message(&format!("The token can be used once, and expires at {expiry}.\n{instruction}"));
     print_message(&format!(
         "  yard {kind} --config {kind}.toml --server {coordinators} --token-file {file}"

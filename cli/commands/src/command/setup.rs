@@ -7,7 +7,7 @@ use crate::output::print_message;
 use crate::session::Session;
 use std::io::{self, Read, Write};
 use yard_common::limits::SETUP_BYTES_MAX;
-use yard_common::spec::interpreter::plain_text;
+use yard_common::spec::interpreter::normalize_script;
 use yard_proto::v1;
 
 /// Updates the setup of a pool, if any setup flag is given.
@@ -100,8 +100,8 @@ fn read_script(path: &std::path::Path) -> Result<String, Failure> {
     let mut bytes = Vec::new();
     // Read one byte past the limit, so that the coordinator rejects a script that is too large.
     reader.take(SETUP_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(to_failure)?;
-    let script = yard_sdk::input::text(&bytes, &path.display().to_string())?;
-    Ok(plain_text(&script).into_owned())
+    let script = yard_sdk::input::decode_text(&bytes, &path.display().to_string())?;
+    Ok(normalize_script(&script).into_owned())
 }
 
 /// Prints the log of the setup script on a node: that of its latest run, or of the previous one.

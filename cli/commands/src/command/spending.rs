@@ -19,7 +19,7 @@ const BUDGETS_FEATURE_LEVEL: u32 = 18;
 pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) = history::resolve_period(Some(args.since), args.until)?;
     if since_wall_ms > yard_sdk::now_wall_ms() {
-        let since = yard_present::text::moment(since_wall_ms);
+        let since = yard_present::text::timestamp(since_wall_ms);
         let message = format!("--since ({since}) is in the future");
         return Err(Failure::usage(message, "give an earlier --since"));
     }
@@ -58,7 +58,7 @@ pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result
             if response.budgets.is_empty() {
                 let status = session.client.status(v1::StatusRequest::default()).await;
                 let level = status.map(|status| status.feature_level).map_err(Failure::from);
-                print_warnings(&level_warning(level));
+                print_warnings(&feature_level_warning(level));
             }
         }
         BudgetCommand::Set(args) => set_budget(session, args).await?,
@@ -178,7 +178,7 @@ fn unknown_vms_warning(services: Result<v1::ListServicesResponse, Failure>) -> O
 }
 
 /// A warning if the cluster's feature level is too low for budgets, or may be.
-fn level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
+fn feature_level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
     match feature_level {
         Ok(BUDGETS_FEATURE_LEVEL..) => None,
         Ok(level) => Some(format!(
@@ -297,7 +297,7 @@ mod tests {
         for warning in [
             removed_budget_note(Err(failure())),
             unknown_vms_warning(Err(failure())),
-            level_warning(Err(failure())),
+            feature_level_warning(Err(failure())),
         ] {
             let text = warning.unwrap();
             assert!(text.contains("cannot check") && text.ends_with("no coordinator answers"));
@@ -309,9 +309,11 @@ mod tests {
     #[test]
     fn feature_level_without_budgets_causes_a_warning() {
         assert!(
-            level_warning(Ok(17)).unwrap().contains("level 18, and the cluster is at level 17")
+            feature_level_warning(Ok(17))
+                .unwrap()
+                .contains("level 18, and the cluster is at level 17")
         );
-        assert_eq!(level_warning(Ok(18)), None);
+        assert_eq!(feature_level_warning(Ok(18)), None);
     }
 
     #[test]

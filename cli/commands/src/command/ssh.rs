@@ -8,7 +8,7 @@ use crate::output::print_to_stdout;
 use crate::session::Session;
 use std::io::IsTerminal;
 use std::process::{Command, Stdio};
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 use yard_proto::v1;
 
 /// The shell script that starts `sshd` inside the job.
@@ -49,8 +49,8 @@ async fn print_ssh_config(session: &Session, global: &GlobalArgs) -> Result<u8, 
     let user = session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
     // Use the absolute path: an editor that runs `ssh` lacks the `PATH` of a virtual environment.
     let program = std::env::current_exe().map_err(|error| Failure::local(&error, ""))?;
-    let mut command = quoted(&program.to_string_lossy());
-    command.extend(global.context.iter().map(|name| format!(" --context {}", quoted(name))));
+    let mut command = shell_quote(&program.to_string_lossy());
+    command.extend(global.context.iter().map(|name| format!(" --context {}", shell_quote(name))));
     let mut lines = vec![
         "\nHost *.yard".into(),
         format!("ProxyCommand {} ssh --login %r '%n'", command.replace('%', "%%")),
@@ -60,7 +60,7 @@ async fn print_ssh_config(session: &Session, global: &GlobalArgs) -> Result<u8, 
         "LogLevel ERROR".into(),
     ];
     let is_login_safe_unquoted =
-        !user.unix_login.is_empty() && quoted(&user.unix_login) == user.unix_login;
+        !user.unix_login.is_empty() && shell_quote(&user.unix_login) == user.unix_login;
     lines.extend(is_login_safe_unquoted.then(|| format!("User {}", user.unix_login)));
     print_to_stdout(&(lines.join("\n  ") + "\n")).map(|()| 0)
 }

@@ -55,7 +55,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         print_message(&format!(
             "send this privately to {name}: the account that signs in with it becomes {name}, and \
              {roles_note}\nnote: it works once, until {}",
-            text::moment(response.expires_wall_ms)
+            text::timestamp(response.expires_wall_ms)
         ));
     } else {
         print_message(&format!(

@@ -26,7 +26,7 @@ const CLOUD_POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to keep waiting if the obstacle may be transient ([`Outlook::Doubtful`]): a leader
 /// election, a provider's reconnection or a cloud's failed response.
-const DOUBTFUL_TIMEOUT: Duration = Duration::from_secs(10);
+const TRANSIENT_OBSTACLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `yard pool stop`.
 pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, Failure> {
@@ -58,7 +58,7 @@ pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, 
             }
         }
     }
-    let (survey, exit_code) = await_empty(session, args).await?;
+    let (survey, exit_code) = wait_until_empty(session, args).await?;
     session.print_item(&survey.report(&previous_sizes))?;
     if exit_code == exit::TIMED_OUT {
         let message = format!("timed out after {}: {}", args.timeout, survey.summary());
@@ -82,7 +82,7 @@ async fn fetch_selected_pools(
     Ok((pools, machines))
 }
 
-fn settings_of(pool: &v1::Pool) -> Option<&v1::Provisioning> {
+fn provisioning_settings(pool: &v1::Pool) -> Option<&v1::Provisioning> {
     pool.managed.as_ref()?.settings.as_ref()
 }
 
@@ -92,12 +92,12 @@ fn print_planned_changes(
     pools: &[v1::Pool],
     machines: &[v1::Machine],
 ) -> bool {
-    let can_grow = pools.iter().filter_map(settings_of).any(|settings| settings.max > 0);
+    let can_grow = pools.iter().filter_map(provisioning_settings).any(|settings| settings.max > 0);
     if !can_grow && machines.iter().all(|machine| machine.state() == MachineState::Deleting) {
         return false;
     }
     for v1::Pool { name, managed, .. } in pools {
-        let counts = managed.as_ref().map(managed_pool::machines).unwrap_or_default();
+        let counts = managed.as_ref().map(managed_pool::describe_machines).unwrap_or_default();
         print_message(&format!("machines of pool {name}: {counts}"));
     }
     if args.force {
@@ -148,7 +148,7 @@ async fn scale_to_zero(
 ) -> Result<PreviousSize, Failure> {
     // The settings may have changed while the command waited for confirmation.
     let old_settings =
-        settings_of(&pools::get_pool(session, name).await?).cloned().unwrap_or_default();
+        provisioning_settings(&pools::get_pool(session, name).await?).cloned().unwrap_or_default();
     let running_jobs_action = provisioning::running_jobs_to_proto(args.running).into();
     let settings =
         v1::Provisioning { min: 0, max: 0, running: running_jobs_action, ..old_settings.clone() };
@@ -169,7 +169,10 @@ async fn scale_to_zero(
 
 /// Waits until no VM remains, progress stalls, or `--timeout` expires. Returns the last survey of
 /// the remaining VMs, and the exit code.
-async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey, u8), Failure> {
+async fn wait_until_empty(
+    session: &Session,
+    args: &StopPoolsArgs,
+) -> Result<(Survey, u8), Failure> {
     let started_at = Instant::now();
     let timeout = Duration::from_millis(args.timeout.ms());
     let mut last_progress_at = started_at;
@@ -186,7 +189,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
         // Query the clouds only at the timeout, or when the cluster has no deletion in progress.
         if is_timed_out || survey.outlook() != Some(Outlook::InProgress) {
             // With `--all`, the list of providers stays empty, which selects all of them.
-            let providers = pools.iter().filter_map(settings_of).filter(|_| !args.all);
+            let providers = pools.iter().filter_map(provisioning_settings).filter(|_| !args.all);
             let providers = providers.map(|settings| settings.provider.clone()).collect();
             let vm_lists = unknown_vms::list_vms(session, providers).await?;
             survey.add_listed(&vm_lists, |vm| is_selected(args, vm));
@@ -198,7 +201,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
             let vms = vm_lists.iter().flat_map(|list| &list.vms);
             for other_vm in vms.filter(|vm| vm.unknown && !is_selected(args, vm)) {
                 if reported_vms.insert(other_vm.name.clone()) {
-                    let name = text::harmless(&other_vm.name);
+                    let name = text::sanitize(&other_vm.name);
                     print_message(&format!(
                         "warning: unknown VM {name} of another pool still exists"
                     ));
@@ -212,7 +215,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
         match survey.outlook() {
             None => return Ok((survey, 0)),
             Some(Outlook::InProgress) => last_progress_at = Instant::now(),
-            Some(Outlook::Doubtful) if stall_duration < DOUBTFUL_TIMEOUT => {}
+            Some(Outlook::Doubtful) if stall_duration < TRANSIENT_OBSTACLE_TIMEOUT => {}
             Some(Outlook::Blocked) if stall_duration < BLOCKED_TIMEOUT => {}
             Some(Outlook::Doubtful | Outlook::Blocked) => return Ok((survey, exit::REFUSED)),
         }
@@ -249,8 +252,9 @@ fn is_named_after(vm: &v1::Vm, pool: &str) -> bool {
 async fn force_delete_machines(session: &Session, args: &StopPoolsArgs) -> Result<(), Failure> {
     let (pools, machines) = fetch_selected_pools(session, args).await?;
     // Skip pools that can still grow: they would replace the deleted machines.
-    let stopped_pools =
-        pools.iter().filter(|pool| settings_of(pool).is_some_and(|settings| settings.max == 0));
+    let stopped_pools = pools
+        .iter()
+        .filter(|pool| provisioning_settings(pool).is_some_and(|settings| settings.max == 0));
     let stopped_pools: BTreeSet<&str> = stopped_pools.map(|pool| &*pool.name).collect();
     for machine in machines {
         if machine.state() != MachineState::Deleting && stopped_pools.contains(&*machine.pool) {

@@ -160,7 +160,7 @@ pub(crate) async fn submit(
 
 /// On a terminal, prints what happens to the job's ranks on a partitioned node.
 fn print_isolation(response: &v1::SubmitResponse) {
-    let description = view::isolation::bound(response.isolation, response.cut_off_ms);
+    let description = view::isolation::describe_class(response.isolation, response.cut_off_ms);
     if let Some(description) = description.filter(|_| std::io::stderr().is_terminal()) {
         print_message(&format!("isolation: {description}"));
     }

@@ -58,7 +58,7 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
         point_count: 0,
     };
     for selector in &args.runs {
-        exporter.select(selector).await?;
+        exporter.add_selection(selector).await?;
     }
     exporter.export_new_points().await?;
     exporter.jobs.values().for_each(|(_, reader)| print_warnings(&reader.warnings));
@@ -95,7 +95,7 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
 
 impl<'a> MetricsExporter<'a> {
     /// Selects the experiment that `selector` names if there is one, and otherwise the job.
-    async fn select(&mut self, selector: &'a str) -> Result<(), Failure> {
+    async fn add_selection(&mut self, selector: &'a str) -> Result<(), Failure> {
         let Selector { job, tasks, is_best } = select::parse(selector)?;
         let is_plain_name = matches!(job, JobRef::Name(_)) && tasks.is_empty() && !is_best;
         if is_plain_name

@@ -143,7 +143,7 @@ pub(super) async fn delete(session: &Session, vm: &UnknownVm) -> Result<(), Fail
 }
 
 /// Waits until the provider confirms that an unknown VM is gone.
-pub(super) async fn await_deleted(
+pub(super) async fn wait_until_deleted(
     session: &Session,
     vm: &UnknownVm,
     progress: &mut WaitProgress,

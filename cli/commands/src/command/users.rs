@@ -2,10 +2,10 @@
 
 use super::{credentials, owned_jobs, quotas};
 use crate::args::{QuotaArgs, RoleName, UserArgs, UserCommand};
-use crate::command::queues_and_workspaces::show_with_quotas;
+use crate::command::queues_and_workspaces::print_single_row;
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::session::{Session, all_pages};
+use crate::session::{Session, fetch_all_pages};
 use yard_client::Client;
 use yard_present::view::access;
 use yard_present::{text, view};
@@ -57,7 +57,7 @@ pub(super) fn print_token(
 ) -> Result<(), Failure> {
     let token_text = token.unwrap_or_default().text;
     session.print_item(&view::admin::token(&token_text, expires_wall_ms))?;
-    let expiry = text::moment(expires_wall_ms);
+    let expiry = text::timestamp(expires_wall_ms);
     print_message(&format!(
         "note: the token can be used once, expires at {expiry}, and cannot be shown again"
     ));
@@ -66,7 +66,7 @@ pub(super) fn print_token(
 
 /// Lists all users, in the order of their ids.
 pub(super) async fn list_users(client: &Client) -> Result<Vec<v1::User>, Failure> {
-    let Rows { rows: users, .. } = all_pages(|page| async move {
+    let Rows { rows: users, .. } = fetch_all_pages(|page| async move {
         let response = client.users(v1::ListUsersRequest { page: Some(page) }).await?;
         Ok((response.users, response.page))
     })
@@ -100,7 +100,7 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
     let usage = user.held.as_ref();
     let quota_lines = view::quota::details(user.limit.as_ref(), usage);
     let details = view::sso::details(&user) + &quota_lines;
-    show_with_quotas(session, view::admin::users(std::slice::from_ref(&user)), &details)
+    print_single_row(session, view::admin::users(std::slice::from_ref(&user)), &details)
 }
 
 async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {
@@ -176,7 +176,7 @@ async fn set_access(
     session.client.set_user(request).await?;
     print_message(&access::roles_line(name, &grants));
     if args.role.is_some() {
-        for warning in access::warnings(name, &old_user.grants, &grants, &scopes) {
+        for warning in access::role_change_warnings(name, &old_user.grants, &grants, &scopes) {
             print_message(&format!("warning: {warning}"));
         }
         owned_jobs::hold_and_report(session, name, &grants).await?;

@@ -31,7 +31,7 @@ pub(crate) async fn wait_and_warn(
         return Ok(exit::TIMED_OUT);
     };
     let has_several_jobs = job_ids.len() > 1;
-    job_warnings::print(session, &finished_jobs, has_several_jobs).await;
+    job_warnings::print_for_jobs(session, &finished_jobs, has_several_jobs).await;
     Ok(combined_exit_code(finished_jobs.iter().map(exit_code), wait_for_any))
 }
 
@@ -55,7 +55,7 @@ async fn wait_for_jobs(
     wait_for_any: bool,
     timeout: Option<Duration>,
 ) -> Result<Option<Vec<v1::Job>>, Failure> {
-    let wait_future = yard_sdk::wait::until_ended(session, job_ids, wait_for_any);
+    let wait_future = yard_sdk::wait::until_finished(session, job_ids, wait_for_any);
     let result = match timeout {
         None => Some(wait_future.await),
         Some(timeout) => tokio::time::timeout(timeout, wait_future).await.ok(),

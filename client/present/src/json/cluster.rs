@@ -1,7 +1,7 @@
 //! The cluster, its coordinators, its services and its settings. The released keys call a
 //! coordinator a `member`.
 
-use super::all;
+use super::convert_all;
 use crate::text;
 use crate::view;
 use schemars::JsonSchema;
@@ -54,7 +54,7 @@ impl From<&v1::StatusResponse> for Cluster {
             incarnation: status.incarnation,
             leader: status.leader.as_ref().map(|leader| leader.member_id),
             term: status.leader.as_ref().map(|leader| leader.term),
-            members: all(&status.members),
+            members: convert_all(&status.members),
             applied_index: status.applied_index,
             committed_index: status.committed_index,
             feature_level: status.feature_level,
@@ -65,7 +65,7 @@ impl From<&v1::StatusResponse> for Cluster {
             jobs_live: counts.jobs_live,
             gpus: counts.gpus,
             gpus_free: counts.gpus_free,
-            alarms: all(&status.alarms),
+            alarms: convert_all(&status.alarms),
         }
     }
 }
@@ -289,7 +289,7 @@ impl From<&v1::Service> for Service {
             state,
             changed_wall_ms: service.changed_wall_ms,
             active: service.active.as_ref().map(ServiceInstance::from),
-            standby: all(&service.standby),
+            standby: convert_all(&service.standby),
             machines: service.machines,
             pools: service.pools.clone(),
             unknown_machines: service.unknown_machines.clone(),

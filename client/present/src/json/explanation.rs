@@ -3,7 +3,9 @@
 //! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
 //! and `unheard` for unreachable.
 
-use super::{Cause, Checkpoint, LateOutput, Mount, PreparingStep, Stamp, StuckProcesses, all};
+use super::{
+    Cause, Checkpoint, LateOutput, Mount, PreparingStep, Stamp, StuckProcesses, convert_all,
+};
 use crate::text;
 use crate::view;
 use schemars::JsonSchema;
@@ -173,10 +175,10 @@ impl From<&v1::ProgressReport> for ProgressReport {
             ready: progress.ready,
             shares: progress.shares,
             silent_ms: progress.silent_ms,
-            stuck: all(&progress.stuck),
-            late: all(&progress.late),
-            preparing: all(&progress.preparing),
-            mounts: all(&progress.mounts),
+            stuck: convert_all(&progress.stuck),
+            late: convert_all(&progress.late),
+            preparing: convert_all(&progress.preparing),
+            mounts: convert_all(&progress.mounts),
             unheard: progress.unheard.as_ref().map(UnreachableNodes::from),
             stall_cluster_ms: progress.stall_cluster_ms,
             stop_cause: progress.stop_cause.as_ref().map(Cause::from),
@@ -235,7 +237,7 @@ impl From<&v1::RankContrast> for RankContrast {
         };
         Self {
             kind,
-            ranks: all(&contrast.ranks),
+            ranks: convert_all(&contrast.ranks),
             lead_ms: contrast.lead_ms,
             ranks_known: contrast.ranks_known,
         }
@@ -285,7 +287,7 @@ impl From<&v1::StartEstimate> for StartEstimate {
             basis: text::start_basis(start.basis),
             nodes: start.nodes.clone(),
             alternative: start.alternative,
-            victims: all(&start.victims),
+            victims: convert_all(&start.victims),
             hidden_victims: start.hidden_victims,
             unlimited_job_ids: start.unlimited_job_ids.clone(),
         }

@@ -3,7 +3,7 @@
 //! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
 //! and `cut_off` for partitioned.
 
-use super::{Amounts, Cause, Stamp, all};
+use super::{Amounts, Cause, Stamp, convert_all};
 use crate::text;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -138,7 +138,7 @@ impl From<&v1::Job> for Job {
             silent_attempts: job.silent_attempts,
             silent_cluster_ms: job.silent_cluster_ms,
             checkpoint: job.checkpoint.as_ref().map(Checkpoint::from),
-            image_digests: all(&job.image_digests),
+            image_digests: convert_all(&job.image_digests),
         }
     }
 }
@@ -306,7 +306,7 @@ impl From<&v1::Attempt> for Attempt {
             started: attempt.started.as_ref().map(Stamp::from),
             ended: attempt.ended.as_ref().map(Stamp::from),
             network: attempt.network.clone(),
-            shares: all(&attempt.shares),
+            shares: convert_all(&attempt.shares),
             spares: attempt.spares.clone(),
         }
     }

@@ -1,6 +1,6 @@
 //! A job with its spec, timeline and outputs, and the files in those outputs.
 
-use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, all, none_if_empty};
+use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, convert_all, none_if_empty};
 use crate::view;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -61,9 +61,9 @@ impl JobDetails {
             spec: serde_json::from_str(&response.spec).unwrap_or_default(),
             code: response.code.as_ref().map(Code::from),
             outputs: JobOutput::from_job(&job, &response.spec, output_list),
-            undeclared_files: all(&output_list.undeclared),
+            undeclared_files: convert_all(&output_list.undeclared),
             timeline: view::timeline::json_entries(&job, attempts),
-            attempts: all(view::timeline::shown_attempts(attempts)),
+            attempts: convert_all(view::timeline::shown_attempts(attempts)),
             search: response.search.as_ref().map(SearchSummary::from),
             batch: BatchProgress::from_response(response),
             utilization: None,
@@ -171,7 +171,7 @@ impl JobOutput {
     ) -> Vec<Self> {
         let stores_outputs = JobSpec::from_json(spec_json)
             .is_ok_and(|spec| spec.outputs.0.values().any(Output::is_stored));
-        if stores_outputs && !job.is_array { all(&output_list.outputs) } else { Vec::new() }
+        if stores_outputs && !job.is_array { convert_all(&output_list.outputs) } else { Vec::new() }
     }
 }
 
@@ -187,7 +187,7 @@ pub struct UndeclaredFiles {
 
 impl From<&v1::JobOutput> for UndeclaredFiles {
     fn from(output: &v1::JobOutput) -> Self {
-        Self { output: output.into(), largest: all(&output.largest) }
+        Self { output: output.into(), largest: convert_all(&output.largest) }
     }
 }
 

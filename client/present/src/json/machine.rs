@@ -1,6 +1,6 @@
 //! The machines of managed pools, their costs, and budgets.
 
-use super::{all, none_if_empty};
+use super::{convert_all, none_if_empty};
 use crate::text;
 use crate::view;
 use schemars::JsonSchema;
@@ -103,7 +103,7 @@ impl From<&v1::GetMachineResponse> for MachineDetails {
     fn from(response: &v1::GetMachineResponse) -> Self {
         Self {
             machine: Machine::from(&response.machine.clone().unwrap_or_default()),
-            errors: all(&response.errors),
+            errors: convert_all(&response.errors),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The autoscaling settings and status of a pool that has a provider.
 
-use super::{Amounts, Budget, Machine, MachineError, MachineTime, ProviderError, all};
+use super::{Amounts, Budget, Machine, MachineError, MachineTime, ProviderError, convert_all};
 use crate::text;
 use crate::view;
 use schemars::JsonSchema;
@@ -70,7 +70,7 @@ impl From<&v1::ManagedPool> for ManagedPool {
         let settings = pool.settings.clone().unwrap_or_default();
         Self {
             provider: settings.provider.clone(),
-            shapes: all(settings.shapes.iter().zip(&pool.shapes)),
+            shapes: convert_all(settings.shapes.iter().zip(&pool.shapes)),
             zones: settings.zones.clone(),
             on_demand_fallback: settings.on_demand_fallback,
             capacity: text::capacity(settings.capacity),
@@ -84,17 +84,17 @@ impl From<&v1::ManagedPool> for ManagedPool {
             target: pool.target,
             machines: machine_counts(pool),
             instance: pool.instance.as_ref().map(ProviderInstance::from),
-            backoffs: all(&pool.backoffs),
+            backoffs: convert_all(&pool.backoffs),
             failures: pool.failures,
             paused_for_ms: pool.paused_for_ms,
-            errors: all(&pool.errors),
-            stuck: all(&pool.stuck),
+            errors: convert_all(&pool.errors),
+            stuck: convert_all(&pool.stuck),
             unknown_vms: pool.unknown_vms.clone(),
             time: pool.time.as_ref().map(MachineTime::from),
             hourly_micros: pool.hourly_micros,
             keep_at_most_ms: view::managed_pool::keep_limit_ms(&settings),
             waste: pool.into(),
-            budgets: all(&pool.budgets),
+            budgets: convert_all(&pool.budgets),
         }
     }
 }
@@ -278,8 +278,8 @@ impl From<&v1::ManagedPool> for PoolWaste {
             machines: waste.machines,
             cost_micros: waste.cost_micros,
             early_losses: waste.early_losses,
-            avoided: all(&waste.avoided),
-            failed_gangs: all(&pool.failed_gangs),
+            avoided: convert_all(&waste.avoided),
+            failed_gangs: convert_all(&pool.failed_gangs),
         }
     }
 }

@@ -111,7 +111,7 @@ impl From<&v1::SearchStatus> for SearchSummary {
     fn from(search: &v1::SearchStatus) -> Self {
         Self {
             metric: search.metric.clone(),
-            best: view::search::best(search).map(|trial| Trial::new(search, trial)),
+            best: view::search::best_trial(search).map(|trial| Trial::new(search, trial)),
             gpu_hours: search.gpu_hours,
         }
     }
@@ -144,7 +144,7 @@ impl Trial {
         Self {
             job: trial.job_id,
             task: trial.task,
-            state: view::search::state(trial),
+            state: view::search::state_name(trial),
             value: trial.value.map(MetricValue::from),
             step: trial.value.map(|_| trial.step),
             rungs_passed: trial.rungs_passed,

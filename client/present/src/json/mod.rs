@@ -59,7 +59,7 @@ pub(crate) fn add_fields(object: &mut Value, extra_fields: impl Serialize) {
 }
 
 /// Converts a list of protobuf messages to a list of the corresponding JSON type.
-pub fn all<M, T: From<M>>(messages: impl IntoIterator<Item = M>) -> Vec<T> {
+pub fn convert_all<M, T: From<M>>(messages: impl IntoIterator<Item = M>) -> Vec<T> {
     messages.into_iter().map(T::from).collect()
 }
 
@@ -67,6 +67,10 @@ pub fn all<M, T: From<M>>(messages: impl IntoIterator<Item = M>) -> Vec<T> {
 fn none_if_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_string())
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::convert_all as all;
 
 #[cfg(test)]
 mod tests;

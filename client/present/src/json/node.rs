@@ -3,7 +3,7 @@
 //! The released keys use `facts` for the inventory, `told` for reported, and `member` for a
 //! coordinator. `silent_ms` is the age of the last heartbeat.
 
-use super::{Amounts, Machine, NodeFacts, all};
+use super::{Amounts, Machine, NodeFacts, convert_all};
 use crate::text;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -83,7 +83,7 @@ impl From<&v1::Node> for Node {
             conditions: node.conditions.iter().copied().map(text::node_condition).collect(),
             amounts: node.amounts.as_ref().map(Amounts::from),
             used: node.used.as_ref().map(Amounts::from),
-            gpus: all(&node.gpus),
+            gpus: convert_all(&node.gpus),
             gpus_free: node.gpus_free,
             gpus_bad: node.gpus_bad,
             labels: node
@@ -98,8 +98,8 @@ impl From<&v1::Node> for Node {
             notice: node.notice.as_ref().map(NodeNotice::from),
             cordoned: node.cordoned,
             cordon_reason: node.cordon.as_ref().map(|cordon| cordon.reason.clone()),
-            health: all(&node.health),
-            held_back: all(&node.held_back),
+            health: convert_all(&node.health),
+            held_back: convert_all(&node.held_back),
             check_asked: node.check_asked,
             check_done: node.check_done,
             setup: node.setup.as_ref().map(NodeSetup::from),
@@ -108,7 +108,7 @@ impl From<&v1::Node> for Node {
             reserved_for_job_ids: node.reserved_for_job_ids.clone(),
             silent_ms: node.silent_ms,
             through_member: node.through_member_id,
-            capabilities: all(&node.capabilities),
+            capabilities: convert_all(&node.capabilities),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The released keys and type names use `facts` for the inventory, `told` for reported, and `late`
 //! for logs whose export is delayed.
 
-use super::all;
+use super::convert_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use yard_proto::v1;
@@ -60,19 +60,19 @@ impl From<&v1::NodeFacts> for NodeFacts {
             cgroups: inventory.cgroups.clone(),
             cpu_model: inventory.cpu_model.clone(),
             numa_cpus: inventory.numa_cpus.clone(),
-            networks: all(&inventory.networks),
-            disks: all(&inventory.disks),
+            networks: convert_all(&inventory.networks),
+            disks: convert_all(&inventory.disks),
             gpu_source: inventory.gpu_source.clone(),
             driver_version: inventory.driver_version.clone(),
             nvml_version: inventory.nvml_version.clone(),
             cuda_version: inventory.cuda_version.clone(),
-            gpus: all(&inventory.gpus),
-            stuck: all(&inventory.stuck),
-            late: all(&inventory.late),
-            preparing: all(&inventory.preparing),
+            gpus: convert_all(&inventory.gpus),
+            stuck: convert_all(&inventory.stuck),
+            late: convert_all(&inventory.late),
+            preparing: convert_all(&inventory.preparing),
             memory_reserved_bytes: inventory.memory_reserved_bytes,
-            mounts: all(&inventory.mounts),
-            served: all(&inventory.served),
+            mounts: convert_all(&inventory.mounts),
+            served: convert_all(&inventory.served),
         }
     }
 }
@@ -205,7 +205,7 @@ impl From<&v1::GpuFacts> for GpuFacts {
             pcie_width_max: gpu.pcie_width_max,
             pcie_generation: gpu.pcie_generation,
             pcie_generation_max: gpu.pcie_generation_max,
-            peers: all(&gpu.peers),
+            peers: convert_all(&gpu.peers),
             processes: gpu.processes,
             foreign_pids: gpu.foreign_pids.clone(),
         }
@@ -338,7 +338,7 @@ impl From<&v1::MountFacts> for Mount {
             free_bytes: mount.free_bytes,
             problem: mount.problem.clone(),
             since_wall_ms: mount.since_wall_ms,
-            uses: all(&mount.uses),
+            uses: convert_all(&mount.uses),
         }
     }
 }

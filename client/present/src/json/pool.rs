@@ -1,6 +1,6 @@
 //! Pools, with their images and setup scripts.
 
-use super::{Amounts, Finding, ManagedPool, all};
+use super::{Amounts, Finding, ManagedPool, convert_all};
 use crate::text;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -61,12 +61,12 @@ impl From<&v1::Pool> for Pool {
             fence_ms: settings.fence_ms,
             isolation: (settings.isolation != 0).then(|| text::isolation(settings.isolation)),
             needs: settings.needs.unwrap_or_default().paths,
-            mounts: all(&settings.mounts.unwrap_or_default().mounts),
+            mounts: convert_all(&settings.mounts.unwrap_or_default().mounts),
             allow_networks: networks.allow,
             deny_networks: networks.deny,
             image: settings.image.clone(),
             preload: settings.preload.unwrap_or_default().references,
-            image_status: all(&pool.image_status),
+            image_status: convert_all(&pool.image_status),
             nodes: pool.nodes,
             floor: pool.floor.as_ref().map(Amounts::from),
             floor_gpus: pool.floor_gpus,

@@ -3,7 +3,7 @@
 //! In the API, `HolderLimit` is a quota, and `Holding` (the field `held`) is the usage that counts
 //! toward it.
 
-use super::{Amounts, all, none_if_empty};
+use super::{Amounts, convert_all, none_if_empty};
 use crate::text;
 use crate::view;
 use schemars::JsonSchema;
@@ -234,7 +234,7 @@ impl From<&v1::User> for User {
             id: user.id,
             name: user.name.clone(),
             unix: user.unix_login.clone(),
-            grants: all(&user.grants),
+            grants: convert_all(&user.grants),
             disabled: user.disabled,
             sso,
             sso_subject: user.sso_subject.clone(),
@@ -271,7 +271,7 @@ pub struct Scheduler {
 
 impl From<&v1::GetSchedulingResponse> for Scheduler {
     fn from(response: &v1::GetSchedulingResponse) -> Self {
-        Self { half_life_ms: response.half_life_ms, topology: all(&response.topology) }
+        Self { half_life_ms: response.half_life_ms, topology: convert_all(&response.topology) }
     }
 }
 
@@ -355,8 +355,8 @@ impl From<&v1::Reservation> for Reservation {
             workspace: reservation.workspace.clone(),
             pool: reservation.pool.clone(),
             active: reservation.active,
-            from: text::moment(reservation.from_wall_ms),
-            until: text::moment(reservation.until_wall_ms),
+            from: text::timestamp(reservation.from_wall_ms),
+            until: text::timestamp(reservation.until_wall_ms),
             nodes_requested: reservation.nodes_requested,
             nodes: reservation.nodes.clone(),
             conflicting_job_ids: reservation.conflicting_job_ids.clone(),

@@ -94,6 +94,6 @@ fn hidden_setup_script_adds_no_keys() {
 
 #[test]
 fn metric_values_that_json_cannot_represent_are_strings() {
-    let values = all::<_, MetricValue>([1.0, f64::NAN, f64::NEG_INFINITY]);
+    let values = convert_all::<_, MetricValue>([1.0, f64::NAN, f64::NEG_INFINITY]);
     assert_eq!(to_value(values).to_string(), r#"[1.0,"NaN","-Infinity"]"#);
 }

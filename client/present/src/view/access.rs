@@ -31,9 +31,9 @@ pub fn default_workspace(grants: &[Grant]) -> Option<&str> {
 }
 
 /// The hint for a user who has no default workspace, and so must pass `--workspace`.
-pub fn choose_workspace(grants: &[Grant]) -> String {
+pub fn choose_workspace_hint(grants: &[Grant]) -> String {
     let names = grants.iter().map(|grant| &grant.workspace).filter(|name| !name.is_empty());
-    match listed(names) {
+    match abbreviated_list(names) {
         names if names.is_empty() => "ask an admin for a role in a workspace".into(),
         names => format!("pass --workspace with one of your workspaces: {names}"),
     }
@@ -52,7 +52,7 @@ pub fn roles_line(user: &str, grants: &[Grant]) -> String {
 /// Warnings about a role change that grants more, or removes less, than the admin may have meant.
 /// `changed_workspaces` are those whose role was set or removed; an empty name stands for the
 /// cluster-wide role.
-pub fn warnings(
+pub fn role_change_warnings(
     user: &str,
     old_grants: &[Grant],
     new_grants: &[Grant],
@@ -139,7 +139,7 @@ pub fn shared_account_warning(user: &User, all_users: &[User]) -> Option<String>
     let users_with_same_login =
         all_users.iter().filter(|other| other.unix_login == *login && !other.disabled);
     let conflicting_users = users_with_same_login.filter(submits_to_different_workspaces);
-    let names = listed(conflicting_users.map(|other| &other.name));
+    let names = abbreviated_list(conflicting_users.map(|other| &other.name));
     (!login.is_empty() && !names.is_empty()).then(|| {
         format!(
             "{name} shares the Unix account {login} with {names}, so their jobs can read each \
@@ -153,7 +153,7 @@ pub fn cluster_wide_note(workspace: &str, users: &[User]) -> Option<String> {
     let has_access = |user: &&User| {
         !user.disabled && !matches!(role_in(&user.grants, ""), Role::Unspecified | Role::Admin)
     };
-    let names = listed(users.iter().filter(has_access).map(|user| &user.name));
+    let names = abbreviated_list(users.iter().filter(has_access).map(|user| &user.name));
     (!names.is_empty()).then(|| {
         format!(
             "users with a cluster-wide role can also access {workspace}: {names}; to remove such a \
@@ -163,7 +163,7 @@ pub fn cluster_wide_note(workspace: &str, users: &[User]) -> Option<String> {
 }
 
 /// Joins the first few items with commas, and counts the rest: `a, b and 3 more`.
-pub fn listed(mut items: impl Iterator<Item = impl ToString>) -> String {
+pub fn abbreviated_list(mut items: impl Iterator<Item = impl ToString>) -> String {
     let listed_items: Vec<String> =
         items.by_ref().take(NAMES_MAX).map(|item| item.to_string()).collect();
     match items.count() {
@@ -175,6 +175,13 @@ pub fn listed(mut items: impl Iterator<Item = impl ToString>) -> String {
 fn role_name(role: Role) -> String {
     text::role(role.into()).to_lowercase()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    abbreviated_list as listed, choose_workspace_hint as choose_workspace,
+    role_change_warnings as warnings,
+};
 
 #[cfg(test)]
 mod tests {
@@ -221,7 +228,7 @@ mod tests {
             ("user user@speech", "user", "speech", &["still user in workspace speech"]),
             ("user", "user user@speech", "speech", &["all other workspaces"]),
         ] {
-            let lines = warnings(
+            let lines = role_change_warnings(
                 "cat",
                 &parse_grants(old_roles),
                 &parse_grants(new_roles),

@@ -133,7 +133,7 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
     };
     let mut rows: Vec<Row> = pools.iter().map(to_row).collect();
     if pools.iter().any(|pool| pool.managed.is_some()) {
-        columns.extend(managed_pool::TITLES.map(column));
+        columns.extend(managed_pool::COLUMN_TITLES.map(column));
         for (row, pool) in rows.iter_mut().zip(pools) {
             row.cells.extend(managed_pool::cells(pool.managed.as_ref()));
         }

@@ -38,7 +38,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
             if settings.stops_jobs { "requeue" } else { "wait" }.into(),
             format!("{}%", settings.warn_percent),
             webhook.into(),
-            text::moment(budget.period_end_wall_ms),
+            text::timestamp(budget.period_end_wall_ms),
         ];
         cells.extend(has_bar.then(|| bar(spent_micros, settings.limit_micros)));
         let tone = match budget.level() {
@@ -87,7 +87,9 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
                 raise_limit_command(&key)
             ),
         )),
-        BudgetLevel::Exhausted => findings.push(finding(exhausted(budget), raise_hint(&key))),
+        BudgetLevel::Exhausted => {
+            findings.push(finding(exhausted_message(budget), raise_hint(&key)))
+        }
     }
     let v1::MachineTime { unpriced_ms, total_ms, .. } = budget.spent.unwrap_or_default();
     // VMs often run briefly before their pool gets a price. That should not raise an alarm for the
@@ -118,12 +120,12 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
 }
 
 /// The message that a budget is exhausted, with the consequences.
-pub fn exhausted(budget: &v1::Budget) -> String {
+pub fn exhausted_message(budget: &v1::Budget) -> String {
     format!(
         "{} ({}) is exhausted, so no VM is ordered and no job starts on a paid VM until {}",
         name(&budget.key.clone().unwrap_or_default()),
         text::price(limit_micros(budget)),
-        text::moment(budget.period_end_wall_ms)
+        text::timestamp(budget.period_end_wall_ms)
     )
 }
 
@@ -133,7 +135,7 @@ pub fn raise_hint(key: &v1::BudgetKey) -> String {
 }
 
 /// The text of the event or webhook alert for a budget whose level has changed.
-pub fn change(change: &v1::BudgetChanged) -> String {
+pub fn describe_change(change: &v1::BudgetChanged) -> String {
     let state = match change.level() {
         BudgetLevel::Ok | BudgetLevel::Unspecified => "is below its warning threshold",
         BudgetLevel::Warning => "is above its warning threshold",
@@ -188,3 +190,7 @@ fn limit_micros(budget: &v1::Budget) -> u64 {
 fn spent_percent(spent_micros: u64, limit_micros: u64) -> u128 {
     (u128::from(spent_micros) * 100).checked_div(limit_micros.into()).unwrap_or(100)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{describe_change as change, exhausted_message as exhausted};

@@ -1,7 +1,7 @@
 //! Line charts for a terminal, drawn with Braille dots.
 
-use super::metrics::number;
-use crate::text::{self, harmless};
+use super::metrics::format_number;
+use crate::text::{self, sanitize};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use yard_proto::v1::{MetricPoint, MetricSeries};
@@ -112,14 +112,19 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
 
 /// The metric's name, followed by each task's last value and its first non-finite value, if any.
 fn title_line(name: &str, curves: &Curves) -> String {
-    let mut out = format!("\x1b[1m{}\x1b[0m", harmless(name));
+    let mut out = format!("\x1b[1m{}\x1b[0m", sanitize(name));
     for ((task, points), color) in curves.iter().zip(COLORS) {
         let Some(last_point) = points.last() else { continue };
         let legend = if curves.len() > 1 { format!("[{task}]") } else { "last".into() };
         let _ =
             write!(out, "  \x1b[{color}m{legend} {}\x1b[0m", format_value(name, last_point.value));
         if let Some(point) = points.iter().find(|point| !point.value.is_finite()) {
-            let _ = write!(out, " \x1b[31m({} at step {})\x1b[0m", number(point.value), point.step);
+            let _ = write!(
+                out,
+                " \x1b[31m({} at step {})\x1b[0m",
+                format_number(point.value),
+                point.step
+            );
         }
     }
     out.push('\n');
@@ -135,7 +140,7 @@ fn format_value(metric_name: &str, value: f64) -> String {
     if is_system_metric(metric_name) && metric_name.ends_with("_bytes") {
         text::bytes(value as u64)
     } else {
-        number(value)
+        format_number(value)
     }
 }
 

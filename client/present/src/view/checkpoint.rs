@@ -16,6 +16,6 @@ pub(crate) fn describe(
         if should_show_task { format!("task {}, ", checkpoint.task_index) } else { String::new() };
     let step = checkpoint.step;
     let attempt = checkpoint.attempt;
-    let uri = text::harmless(&checkpoint.uri);
+    let uri = text::sanitize(&checkpoint.uri);
     format!("step {step}, {age} ago ({task_prefix}attempt {attempt}): {uri}")
 }

@@ -1,6 +1,6 @@
 //! The status of the cluster and of its coordinators, which the API calls members.
 
-use super::{facts, replication};
+use super::{format_fields, replication};
 use crate::json::{self, to_value};
 use crate::output::{Column, Format, Item, Listing, Row, Tone, column};
 use crate::text;
@@ -25,7 +25,7 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
         None => "none: an election is in progress, or there is no quorum".into(),
     };
     let counts = status.counts.unwrap_or_default();
-    let mut out = facts(&[
+    let mut out = format_fields(&[
         ("cluster", id.clone()),
         ("leader", leader),
         ("log", format!("{} applied, {} committed", status.applied_index, status.committed_index)),
@@ -79,7 +79,7 @@ fn describe_incarnation(incarnation: u32) -> String {
     match incarnation {
         0 | 1 => String::new(),
         unix_seconds => {
-            format!("{unix_seconds}, restored {}", text::moment(u64::from(unix_seconds) * 1_000))
+            format!("{unix_seconds}, restored {}", text::timestamp(u64::from(unix_seconds) * 1_000))
         }
     }
 }
@@ -152,7 +152,7 @@ fn format_level_range(level_max: u32) -> String {
 /// The highest feature level that all coordinators support, ignoring those that did not respond or
 /// are being removed.
 #[must_use]
-pub fn highest_level(status: &v1::StatusResponse) -> u32 {
+pub fn highest_common_level(status: &v1::StatusResponse) -> u32 {
     let members = status.members.iter().filter(|member| !member.leaves);
     members.filter_map(|member| member.feature_level_max).min().unwrap_or(status.feature_level)
 }
@@ -179,7 +179,7 @@ fn feature_level_note(status: &v1::StatusResponse) -> Option<String> {
         return Some(format!(
             "all coordinators support feature level {}: enable it with `yard cluster \
              raise-level`; this cannot be undone",
-            highest_level(status)
+            highest_common_level(status)
         ));
     }
     let ids: Vec<String> = outdated_members.iter().map(|member| member.id.to_string()).collect();
@@ -225,6 +225,10 @@ fn notes(status: &v1::StatusResponse) -> Vec<String> {
 pub(crate) fn cluster_id_hex(status: &v1::StatusResponse) -> String {
     status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::highest_common_level as highest_level;
 
 #[cfg(test)]
 mod tests {

@@ -88,17 +88,17 @@ pub fn describe(constraint: &What, now_cluster_ms: u64) -> String {
             nodes.first().map_or("NODE", String::as_str),
             nodes.join(" ")
         ),
-        What::Avoided(avoided_nodes) => avoided(&avoided_nodes.nodes, None),
-        What::Lacking(lacking_nodes) => {
-            missing(lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)))
-        }
-        What::Repair(repair_status) => repair(repair_status, None, now_cluster_ms),
+        What::Avoided(avoided_nodes) => describe_avoided_nodes(&avoided_nodes.nodes, None),
+        What::Lacking(lacking_nodes) => describe_missing_paths(
+            lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)),
+        ),
+        What::Repair(repair_status) => describe_repair(repair_status, None, now_cluster_ms),
         What::Machines(pool_waits) => super::pool_wait::describe(pool_waits, now_cluster_ms),
     }
 }
 
 /// Describes a change that would let a task start immediately.
-pub fn change(change: &v1::change::What) -> String {
+pub fn describe_change(change: &v1::change::What) -> String {
     use v1::change::What as Change;
     match change {
         Change::Nodes(count) => format!("request {}", format_nodes(*count)),
@@ -138,7 +138,7 @@ pub enum CapabilityCause<'a> {
 }
 
 /// Describes nodes that lack a capability, with the fix.
-pub fn missing_capability(missing: &MissingCapability<'_>) -> String {
+pub fn describe_missing_capability(missing: &MissingCapability<'_>) -> String {
     let name = missing.name;
     let node_names = format_node_list(&missing.nodes);
     let (subject, possessive, verb) = match missing.nodes.len() {
@@ -161,7 +161,9 @@ pub fn missing_capability(missing: &MissingCapability<'_>) -> String {
 }
 
 /// Describes nodes that lack a path, from pairs of a node's name and its problem.
-pub fn missing(nodes: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> String {
+pub fn describe_missing_paths(
+    nodes: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
+) -> String {
     let node_problems: Vec<String> =
         nodes.map(|(node, problem)| format!("{}: {}", node.as_ref(), problem.as_ref())).collect();
     format!("some nodes lack what the job needs; {}", node_problems.join("; "))
@@ -169,7 +171,7 @@ pub fn missing(nodes: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) 
 
 /// Describes the nodes that a job avoids because it has failed on them. The job does not use
 /// `excluded_node` even if no other node is free.
-pub fn avoided(nodes: &[v1::AvoidedNode], excluded_node: Option<&str>) -> String {
+pub fn describe_avoided_nodes(nodes: &[v1::AvoidedNode], excluded_node: Option<&str>) -> String {
     let describe_failure = |entry: &v1::AvoidedNode| match entry.attempt {
         Some(attempt) => format!("{}, where attempt {attempt} failed", entry.node),
         None => format!("{}, where another task failed", entry.node),
@@ -185,7 +187,7 @@ pub fn avoided(nodes: &[v1::AvoidedNode], excluded_node: Option<&str>) -> String
 
 /// Describes a gang that waits for replacement nodes. `nodes_min` is the smallest size at which the
 /// gang may restart, if the caller knows it.
-pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_cluster_ms: u64) -> String {
+pub fn describe_repair(repair: &v1::Repair, nodes_min: Option<u32>, now_cluster_ms: u64) -> String {
     let cause = text::cause(&repair.cause.unwrap_or_default());
     let reserved_count = u32::try_from(repair.nodes.len()).unwrap_or(u32::MAX);
     let needed_nodes = format_nodes(repair.needed);
@@ -455,6 +457,14 @@ fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {
         v1::Unfit::Gpus => "with too few GPUs free",
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    describe_avoided_nodes as avoided, describe_change as change,
+    describe_missing_capability as missing_capability, describe_missing_paths as missing,
+    describe_repair as repair,
+};
 
 #[cfg(test)]
 mod tests;

@@ -58,8 +58,8 @@ pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
     let mut notes = vec![format!(
         "total: {} from {} to {}",
         text::cost(sum_rows(|row| machine_time(row).cost_micros)),
-        text::moment(report.since_wall_ms),
-        text::moment(report.until_wall_ms)
+        text::timestamp(report.since_wall_ms),
+        text::timestamp(report.until_wall_ms)
     )];
     let unpriced_ms = sum_rows(|row| machine_time(row).unpriced_ms);
     if unpriced_ms > 0 {
@@ -106,7 +106,7 @@ fn group_title(group: CostGroup) -> &'static str {
 /// The row's value for one grouping, such as its day or its pool; empty if it has none.
 fn group_label(group: CostGroup, row: &v1::CostRow) -> String {
     let date_prefix = |length: usize| {
-        let timestamp = row.period_wall_ms.map(text::moment).unwrap_or_default();
+        let timestamp = row.period_wall_ms.map(text::timestamp).unwrap_or_default();
         timestamp.chars().take(length).collect()
     };
     match group {

@@ -3,7 +3,7 @@
 use super::job;
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, column};
-use crate::text::{self, NONE, harmless};
+use crate::text::{self, NONE, sanitize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +15,7 @@ const CELL_CHARS_MAX: usize = 50;
 
 /// One side of a comparison: a job, or one of its tasks.
 #[derive(Clone, Debug, Default)]
-pub struct Side {
+pub struct ComparisonSide {
     /// The column title, such as `812` or `812[3]`.
     pub label: String,
     /// The job with its spec and code.
@@ -56,7 +56,7 @@ impl Difference {
 /// Compares all fields of the two sides. The caller compares the files of their code, with
 /// [`Difference::of_file`].
 #[must_use]
-pub fn compare(sides: &[Side; 2]) -> Vec<Difference> {
+pub fn compare(sides: &[ComparisonSide; 2]) -> Vec<Difference> {
     let [left, right] = sides;
     let mut differences = Vec::new();
     for (left_fields, right_fields) in field_sections(left).iter().zip(&field_sections(right)) {
@@ -86,7 +86,7 @@ type Fields = BTreeMap<String, String>;
 
 /// The fields of one side, in display order: spec, parameters, code and image, packages, result,
 /// and metrics.
-fn field_sections(side: &Side) -> [Fields; 6] {
+fn field_sections(side: &ComparisonSide) -> [Fields; 6] {
     let job = side.details.job.clone().unwrap_or_default();
     let mut spec_value = serde_json::from_str(&side.details.spec).unwrap_or_default();
     job::hide_confidential(&mut spec_value);
@@ -106,7 +106,7 @@ fn field_sections(side: &Side) -> [Fields; 6] {
 
     let mut code_and_image_fields = Fields::new();
     if let Some(code) = &side.details.code {
-        code_and_image_fields.insert("code".into(), job::code(code));
+        code_and_image_fields.insert("code".into(), job::describe_code(code));
     }
     if let Some(image) = job.image_digests.last() {
         code_and_image_fields.insert("image".into(), image.digest.clone());
@@ -177,7 +177,7 @@ fn unified_diff(name: &str, [left_text, right_text]: &[String; 2]) -> String {
 
 /// The listing of differences. A table omits long values, which [`patches`] prints instead.
 #[must_use]
-pub fn listing(sides: &[Side; 2], differences: &[Difference], is_table: bool) -> Listing {
+pub fn listing(sides: &[ComparisonSide; 2], differences: &[Difference], is_table: bool) -> Listing {
     let to_cell = |value: &Option<String>| match value {
         Some(value) if is_table && exceeds_cell(value) => "(see below)".into(),
         // In CSV, a leading apostrophe keeps a spreadsheet from evaluating the value as a formula.
@@ -200,7 +200,7 @@ pub fn listing(sides: &[Side; 2], differences: &[Difference], is_table: bool) ->
                 b: right_value.clone(),
                 patch: patch.clone(),
             }),
-            name: harmless(field),
+            name: sanitize(field),
             tones: Vec::new(),
         };
     let [left, right] = sides;
@@ -214,6 +214,10 @@ pub fn listing(sides: &[Side; 2], differences: &[Difference], is_table: bool) ->
 pub fn patches(differences: &[Difference]) -> String {
     differences
         .iter()
-        .filter_map(|difference| Some(format!("\n{}", harmless(difference.patch.as_ref()?))))
+        .filter_map(|difference| Some(format!("\n{}", sanitize(difference.patch.as_ref()?))))
         .collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::ComparisonSide as Side;

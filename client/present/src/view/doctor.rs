@@ -12,7 +12,7 @@ use yard_proto::v1;
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
 /// A certificate whose remaining lifetime is shorter than this (three days) is a finding.
-pub const EXPIRY_MS: u64 = 3 * 24 * 3_600 * 1_000;
+pub const EXPIRY_WARNING_MS: u64 = 3 * 24 * 3_600 * 1_000;
 
 /// The maximum number of findings or notes of one kind, so that the report stays readable.
 const FINDINGS_PER_KIND_MAX: usize = 16;
@@ -58,14 +58,14 @@ pub fn render(findings: &[Finding], format: Format) -> String {
 }
 
 /// A finding if the user's certificate has expired or is about to.
-pub fn expiry(expires_wall_ms: u64, now_wall_ms: u64) -> Option<Finding> {
+pub fn certificate_expiry_finding(expires_wall_ms: u64, now_wall_ms: u64) -> Option<Finding> {
     let fix = "log in again: an administrator creates a token with `yard user invite`";
     match expires_wall_ms.checked_sub(now_wall_ms) {
         None => Some(finding(
-            format!("your certificate expired at {}", text::moment(expires_wall_ms)),
+            format!("your certificate expired at {}", text::timestamp(expires_wall_ms)),
             fix,
         )),
-        Some(remaining_ms) if remaining_ms < EXPIRY_MS => {
+        Some(remaining_ms) if remaining_ms < EXPIRY_WARNING_MS => {
             let problem = format!("your certificate expires in {}", text::duration(remaining_ms));
             Some(finding(problem, "any command renews it; if renewal fails, log in again"))
         }
@@ -74,7 +74,7 @@ pub fn expiry(expires_wall_ms: u64, now_wall_ms: u64) -> Option<Finding> {
 }
 
 /// Findings for a missing leader, clock skew, and nodes that are absent or not up.
-pub fn of_cluster(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Finding> {
+pub fn cluster_findings(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     if status.leader.is_none() {
         let fix = "check that a majority of the coordinators are running and can reach each other";
@@ -136,7 +136,7 @@ const REJOIN_CLONE_COMMANDS: &str = "on the copy: systemctl stop yard-agent; \
                                systemctl start yard-agent";
 
 /// A finding for each cordoned node, with the reason and the command that returns it to service.
-pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
+pub fn cordon_findings(nodes: &[v1::Node]) -> Vec<Finding> {
     let findings = nodes.iter().filter(|node| node.cordoned).map(|node| {
         let reason = node.cordon.as_ref().map_or("", |cordon| cordon.reason.as_str());
         let problem = format!("node {} is cordoned and accepts no new jobs: {reason}", node.name);
@@ -154,7 +154,7 @@ pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
 }
 
 /// Findings for nodes that now have fewer resources than are allocated to their jobs.
-pub fn of_shortages(nodes: &[v1::Node]) -> Vec<Finding> {
+pub fn shortage_findings(nodes: &[v1::Node]) -> Vec<Finding> {
     let shortages =
         nodes.iter().filter_map(|node| Some((&node.name, super::node::shortage(node)?)));
     let to_finding = |(name, shortage): (&String, String)| {
@@ -168,7 +168,7 @@ pub fn of_shortages(nodes: &[v1::Node]) -> Vec<Finding> {
 }
 
 /// Findings for coordinators that are unreachable, or whose certificate expires soon.
-pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
+pub fn coordinator_findings(status: &v1::StatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     let now_wall_ms = status.now.as_ref().map_or(0, |now| now.wall_ms);
     for member in &status.members {
@@ -185,7 +185,7 @@ pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
         let remaining_ms = member
             .certificate_expires_wall_ms
             .map(|expires_wall_ms| expires_wall_ms.saturating_sub(now_wall_ms));
-        if remaining_ms.is_some_and(|remaining_ms| remaining_ms < EXPIRY_MS) {
+        if remaining_ms.is_some_and(|remaining_ms| remaining_ms < EXPIRY_WARNING_MS) {
             let problem = format!("the certificate of coordinator {id} expires soon");
             findings.push(finding(
                 problem,
@@ -197,7 +197,7 @@ pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
 }
 
 /// A finding if the coordinators that responded run different versions.
-pub fn of_versions(members: &[v1::Member]) -> Option<Finding> {
+pub fn version_mismatch_finding(members: &[v1::Member]) -> Option<Finding> {
     let mut names_by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for member in members.iter().filter(|member| !member.version.is_empty()) {
         names_by_version
@@ -221,7 +221,7 @@ pub fn of_versions(members: &[v1::Member]) -> Option<Finding> {
 }
 
 /// Converts a coordinator's alarm to a finding, whose fix is to read the error code's page.
-pub fn of_alarm(alarm: &v1::Alarm) -> Finding {
+pub fn finding_from_alarm(alarm: &v1::Alarm) -> Finding {
     let problem = match alarm.member_id {
         0 => alarm.message.clone(),
         member_id => format!("coordinator {member_id}: {}", alarm.message),
@@ -230,7 +230,7 @@ pub fn of_alarm(alarm: &v1::Alarm) -> Finding {
 }
 
 /// Findings for nodes that the leader can reach only through another coordinator.
-pub fn of_detours(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Finding> {
+pub fn relayed_node_findings(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Finding> {
     let leader_id = status.leader.as_ref().map_or(0, |leader| leader.member_id);
     let relayed_nodes = nodes.iter().filter_map(|node| Some((node, node.through_member_id?)));
     let to_finding = |(node, relay_id): (&v1::Node, u64)| {
@@ -248,7 +248,7 @@ pub fn of_detours(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Findin
 }
 
 /// Findings for the nodes' health conditions. Nodes with the same condition share one finding.
-pub fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
+pub fn health_findings(nodes: &[v1::Node]) -> Vec<Finding> {
     let mut names_by_condition: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
     for node in nodes {
         for condition in &node.health {
@@ -275,6 +275,16 @@ pub fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
     names_by_condition.into_iter().take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    EXPIRY_WARNING_MS as EXPIRY_MS, certificate_expiry_finding as expiry,
+    cluster_findings as of_cluster, coordinator_findings as of_members,
+    cordon_findings as of_cordons, finding_from_alarm as of_alarm, health_findings as of_health,
+    relayed_node_findings as of_detours, shortage_findings as of_shortages,
+    version_mismatch_finding as of_versions,
+};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -286,7 +296,7 @@ mod tests {
             v1::Node { through_member_id: Some(2), address: "a1".into(), ..direct_node.clone() };
         let leader = Some(v1::Leader { member_id: 3, ..v1::Leader::default() });
         let status = v1::StatusResponse { leader, ..v1::StatusResponse::default() };
-        let findings = of_detours(&[direct_node, relayed_node], &status);
+        let findings = relayed_node_findings(&[direct_node, relayed_node], &status);
         assert_eq!(findings.len(), 1);
         assert_eq!(
             findings[0].problem,
@@ -305,7 +315,7 @@ mod tests {
             cordon: Some(cordon),
             ..healthy_node.clone()
         };
-        let findings = of_cordons(&[healthy_node, cordoned_node.clone()]);
+        let findings = cordon_findings(&[healthy_node, cordoned_node.clone()]);
         let problem = "node n2 is cordoned and accepts no new jobs: attempts failed";
         assert_eq!(findings, [finding(problem, "once the node is healthy: yard node undrain n2")]);
         let clone_addresses = vec!["a".into(), "b".into()];
@@ -314,7 +324,7 @@ mod tests {
             machines: clone_addresses,
             ..v1::Cordon::default()
         };
-        let fix = &of_cordons(&[v1::Node { cordon: Some(cordon), ..cordoned_node }])[0].fix;
+        let fix = &cordon_findings(&[v1::Node { cordon: Some(cordon), ..cordoned_node }])[0].fix;
         assert!(fix.starts_with("on the copy") && fix.ends_with("yard node undrain n2"), "{fix}");
     }
 
@@ -338,8 +348,8 @@ mod tests {
         let member =
             |id, version: &str| v1::Member { id, version: version.into(), ..Default::default() };
         let members = [member(1, "0.11.0"), member(2, ""), member(3, "0.10.0")];
-        assert_eq!(of_versions(&members[..2]), None);
-        let problem = of_versions(&members).unwrap().problem;
+        assert_eq!(version_mismatch_finding(&members[..2]), None);
+        let problem = version_mismatch_finding(&members).unwrap().problem;
         assert!(problem.ends_with("0.10.0 on coordinator 3; 0.11.0 on coordinator 1"), "{problem}");
     }
 
@@ -347,7 +357,7 @@ mod tests {
     fn alarm_fix_points_to_the_error_code_page() {
         let code = "Y3009".to_string();
         let message = "entry 7 of the log breaks a rule".into();
-        let alarm_finding = of_alarm(&v1::Alarm { member_id: 2, code, message });
+        let alarm_finding = finding_from_alarm(&v1::Alarm { member_id: 2, code, message });
         assert_eq!(alarm_finding.problem, "coordinator 2: entry 7 of the log breaks a rule");
         assert_eq!(alarm_finding.fix, "yard explain Y3009");
     }
@@ -358,7 +368,7 @@ mod tests {
         let idle_node = v1::Node { name: "n1".into(), amounts: amounts(9), ..v1::Node::default() };
         let overcommitted_node =
             v1::Node { name: "n2".into(), used: amounts(1 << 30), ..idle_node.clone() };
-        let findings = of_shortages(&[idle_node, overcommitted_node]);
+        let findings = shortage_findings(&[idle_node, overcommitted_node]);
         assert!(findings[0].problem.starts_with("node n2 has 9B of the 1GiB disk"), "{findings:?}");
         assert!(
             findings.len() == 1 && findings[0].fix.ends_with("yard node show n2"),
@@ -369,10 +379,15 @@ mod tests {
     #[test]
     fn certificate_expiry_clock_skew_and_unreachable_coordinators_are_reported() {
         let now_wall_ms = 1_800_000_000_000;
-        assert_eq!(expiry(now_wall_ms + EXPIRY_MS, now_wall_ms), None);
-        assert!(expiry(now_wall_ms - 1, now_wall_ms).unwrap().problem.contains("expired"));
+        assert_eq!(certificate_expiry_finding(now_wall_ms + EXPIRY_WARNING_MS, now_wall_ms), None);
         assert!(
-            expiry(now_wall_ms + 3_600_000, now_wall_ms)
+            certificate_expiry_finding(now_wall_ms - 1, now_wall_ms)
+                .unwrap()
+                .problem
+                .contains("expired")
+        );
+        assert!(
+            certificate_expiry_finding(now_wall_ms + 3_600_000, now_wall_ms)
                 .unwrap()
                 .problem
                 .ends_with("expires in 1h")
@@ -383,17 +398,19 @@ mod tests {
             members: vec![member("a:1"), member("b:1")],
             ..v1::StatusResponse::default()
         };
-        let problems: Vec<String> =
-            of_cluster(&status, now_wall_ms).into_iter().map(|finding| finding.problem).collect();
+        let problems: Vec<String> = cluster_findings(&status, now_wall_ms)
+            .into_iter()
+            .map(|finding| finding.problem)
+            .collect();
         // The cluster has no leader, a skewed clock and no nodes.
         assert_eq!(problems.len(), 3, "{problems:?}");
         assert!(problems[1].ends_with("differ by 1m"), "{problems:?}");
-        assert_eq!(of_members(&status), []);
+        assert_eq!(coordinator_findings(&status), []);
         let mut degraded_status = status.clone();
         degraded_status.members[1].unreachable = "refused".into();
         degraded_status.members[0].certificate_expires_wall_ms =
-            Some(now_wall_ms + 60_000 + EXPIRY_MS - 1);
-        let findings = of_members(&degraded_status);
+            Some(now_wall_ms + 60_000 + EXPIRY_WARNING_MS - 1);
+        let findings = coordinator_findings(&degraded_status);
         assert!(findings[0].problem.starts_with("the certificate of coordinator"), "{findings:?}");
         assert!(findings[1].problem.ends_with("at b:1 is unreachable"), "{findings:?}");
     }
@@ -410,7 +427,7 @@ mod tests {
             ..v1::Node::default()
         };
         let old_driver_reason = "GPU 0 cannot be used with driver 390.48: install 450 or later";
-        let findings = of_health(&[
+        let findings = health_findings(&[
             node("a", old_driver_reason),
             node("b", old_driver_reason),
             v1::Node::default(),

@@ -22,7 +22,7 @@ enum ParserState {
 
 /// A filter that strips escape sequences from one byte stream. A sequence may span chunks.
 #[derive(Clone, Debug, Default)]
-pub struct Escapes {
+pub struct EscapeFilter {
     state: ParserState,
 }
 
@@ -33,7 +33,7 @@ const DELETE: u8 = 0x7f;
 /// U+0080 to U+009F.
 const C1_LEAD_BYTE: u8 = 0xc2;
 
-impl Escapes {
+impl EscapeFilter {
     /// Returns the next chunk of the stream without escape sequences and control characters.
     pub fn filter(&mut self, bytes: &[u8]) -> Vec<u8> {
         // Fast path: nearly all logs are plain text, and this scan is many times faster than the
@@ -118,14 +118,18 @@ fn parse_text_byte(byte: u8, output: &mut Vec<u8>) -> ParserState {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::EscapeFilter as Escapes;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Filters `text` as one chunk, and asserts that filtering byte by byte gives the same result.
     fn filter_text(text: &str) -> String {
-        let output = Escapes::default().filter(text.as_bytes());
-        let mut bytewise_filter = Escapes::default();
+        let output = EscapeFilter::default().filter(text.as_bytes());
+        let mut bytewise_filter = EscapeFilter::default();
         let bytewise_output =
             text.as_bytes().iter().flat_map(|byte| bytewise_filter.filter(&[*byte]));
         assert_eq!(bytewise_output.collect::<Vec<u8>>(), output, "{text:?}");

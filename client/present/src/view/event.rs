@@ -72,7 +72,7 @@ fn kind_and_description(event: &Event) -> (&'static str, String) {
                 ),
             )
         }
-        Some(What::Budget(change)) => ("budget", super::budget::change(change)),
+        Some(What::Budget(change)) => ("budget", super::budget::describe_change(change)),
         // A finished job was removed from the replicated state.
         Some(What::Forgotten(removal)) => ("forgotten", format!("job {}", removal.job_id)),
         None => ("unknown", "an event from a newer version".into()),
@@ -92,7 +92,7 @@ fn cause_suffix(cause: Option<&ExitCause>) -> String {
 /// Converts an event to a line of text and a JSON object.
 pub fn item(event: &Event) -> Item {
     let (kind, description) = kind_and_description(event);
-    let timestamp = event.at.as_ref().map_or(String::new(), |stamp| text::moment(stamp.wall_ms));
+    let timestamp = event.at.as_ref().map_or(String::new(), |stamp| text::timestamp(stamp.wall_ms));
     let displayed_description = text::with_signal_name(&description);
     let line = format!("{timestamp}  {:>8}  {kind:<9}  {displayed_description}\n", event.index);
     let value = to_value(json::Event {

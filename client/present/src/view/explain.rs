@@ -88,7 +88,7 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
     for remark in &explanation.remarks {
         blocks.push(match Remark::decode(remark) {
             Remark::Note(note) => sanitized_item(note),
-            Remark::Warning(warning) => Block::Warning(text::harmless(warning)),
+            Remark::Warning(warning) => Block::Warning(text::sanitize(warning)),
         });
     }
     blocks.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));
@@ -135,13 +135,13 @@ fn push_pending_reason(
 }
 
 fn sanitized_item(text: &str) -> Block {
-    Block::Item(text::harmless(text))
+    Block::Item(text::sanitize(text))
 }
 
 /// The coordinator's text for a change, or this client's wording if the coordinator sent none.
 pub(crate) fn change_text(change: &v1::Change) -> String {
     match (change.text.as_str(), &change.what) {
-        ("", Some(kind)) => constraint::change(kind),
+        ("", Some(kind)) => constraint::describe_change(kind),
         ("", None) => "a change unknown to this version".into(),
         (text, _) => text.into(),
     }
@@ -188,19 +188,19 @@ fn push_progress(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1
         blocks.push(Block::Detail(line));
     }
     for preparing_step in &progress.preparing {
-        blocks.push(Block::Detail(step(preparing_step, now)));
+        blocks.push(Block::Detail(describe_slow_step(preparing_step, now)));
     }
     blocks.extend(super::mounts::unavailable_details(&progress.mounts, now.wall_ms));
     push_stall_details(blocks, progress, now);
     for stuck_processes in &progress.stuck {
-        let description = text::harmless(&stuck_processes.text);
+        let description = text::sanitize(&stuck_processes.text);
         blocks.push(Block::Detail(format!(
             "killed on {} and does not end: {description}",
             stuck_processes.node
         )));
     }
     for delayed_export in &progress.late {
-        let description = text::harmless(&delayed_export.text);
+        let description = text::sanitize(&delayed_export.text);
         blocks.push(Block::Detail(format!(
             "output does not arrive from {}: {description}",
             delayed_export.node
@@ -223,14 +223,14 @@ fn push_size_and_spares(blocks: &mut Vec<Block>, job: &v1::Job, progress: &v1::P
 }
 
 /// Describes a slow prepare step: its node, its progress and its duration so far.
-pub fn step(preparing_step: &v1::PreparingStep, now: v1::Stamp) -> String {
-    let step_name = text::harmless(&preparing_step.step);
+pub fn describe_slow_step(preparing_step: &v1::PreparingStep, now: v1::Stamp) -> String {
+    let step_name = text::sanitize(&preparing_step.step);
     let node = &preparing_step.node;
     let elapsed = text::duration(now.wall_ms.saturating_sub(preparing_step.since_wall_ms));
     let progress_suffix = match preparing_step.total_bytes {
         0 => String::new(),
         total_bytes => {
-            format!(" {}", super::images::progress(preparing_step.done_bytes, total_bytes))
+            format!(" {}", super::images::progress_bar(preparing_step.done_bytes, total_bytes))
         }
     };
     format!("preparing on {node}: {step_name}{progress_suffix}, for {elapsed}")
@@ -241,7 +241,7 @@ pub fn step(preparing_step: &v1::PreparingStep, now: v1::Stamp) -> String {
 fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     if let Some(stall_duration_ms) = progress.silent_ms {
         let duration = text::duration(stall_duration_ms);
-        let stalled_at = text::moment(now.wall_ms.saturating_sub(stall_duration_ms));
+        let stalled_at = text::timestamp(now.wall_ms.saturating_sub(stall_duration_ms));
         blocks.push(Block::Detail(format!(
             "no rank wrote, computed or moved anything for {duration}, since {stalled_at}"
         )));
@@ -278,7 +278,7 @@ fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, no
 
 fn describe_stalled_rank(rank: &v1::SilentRank) -> String {
     let duration = text::duration(rank.silent_ms);
-    format!("rank {} on {} (stalled for {duration})", rank.rank, text::harmless(&rank.node))
+    format!("rank {} on {} (stalled for {duration})", rank.rank, text::sanitize(&rank.node))
 }
 
 fn push_failure(
@@ -309,7 +309,7 @@ fn push_failure(
     blocks.push(Block::Statement(line));
     blocks.push(Block::Detail(format!("whose fault: {}", text::whose_fault(&cause))));
     for fact in &failure.facts {
-        blocks.push(Block::Detail(text::harmless(fact)));
+        blocks.push(Block::Detail(text::sanitize(fact)));
     }
     if let Some(peak_bytes) = failure.memory_peak_bytes {
         let limit = failure.memory_limit_bytes.map(text::bytes);
@@ -325,7 +325,7 @@ fn push_failure(
         let log_name = if is_preparation { "the preparation log" } else { "its standard error" };
         blocks.push(Block::Detail(format!("the last lines of {log_name}:")));
         for line in last_lines {
-            blocks.push(Block::Log(text::harmless(line)));
+            blocks.push(Block::Log(text::sanitize(line)));
         }
     }
     match v1::NextStep::try_from(failure.next) {
@@ -345,14 +345,14 @@ fn push_failure(
     match failure.hint.as_str() {
         "" if has_never_started => {}
         "" => {
-            let task_name = text::quoted(task_name);
+            let task_name = text::shell_quote(task_name);
             let attempt = failure.attempt;
             blocks.push(Block::Detail(format!(
                 "try: yard logs {task_name} --stderr --attempt {attempt}"
             )));
         }
         hint => {
-            blocks.push(Block::Detail(format!("try: {}", text::harmless(hint))));
+            blocks.push(Block::Detail(format!("try: {}", text::sanitize(hint))));
         }
     }
 }
@@ -361,6 +361,10 @@ fn push_failure(
 pub fn value(response: &v1::ExplainResponse) -> Value {
     to_value(json::Explanation::from(response))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::describe_slow_step as step;
 
 #[cfg(test)]
 mod tests {
@@ -542,7 +546,7 @@ mod tests {
             push_stall_details(&mut out, &progress, sample_now());
             report::render(&out)
         };
-        let stalled_at = text::moment(sample_now().wall_ms - 90_000);
+        let stalled_at = text::timestamp(sample_now().wall_ms - 90_000);
         let rendered = render_stall(v1::RankContrastKind::FellSilentFirst);
         let expected_lines = [
             format!("  no rank wrote, computed or moved anything for 1m30s, since {stalled_at}\n"),

@@ -29,7 +29,7 @@ pub struct Failure {
     /// The name of the job's owner.
     pub owner: String,
     /// What happens to the task next.
-    pub next: Next,
+    pub next: NextAction,
     /// Whether the job runs in an image.
     pub has_image: bool,
     /// The version of the node's agent, if it is too old to support the `USER` of the job's image.
@@ -61,7 +61,7 @@ pub struct PoolImage {
 
 /// What happens to a task after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextAction {
     /// The task is not retried.
     Nothing,
     /// The task is retried.
@@ -210,13 +210,13 @@ impl Failure {
             );
         }
         match (self.cause, self.cause.fault()) {
-            _ if self.next == Next::Move => self.general_hint().into(),
+            _ if self.next == NextAction::Move => self.general_hint().into(),
             (ExitCause::Stalled, _) => {
                 format!("read the last log lines: {}; or raise stall.kill", self.logs_command(""))
             }
             (ExitCause::DependencyFailed, _) => match &self.dependency {
                 Some(Dependency::Visible { name, .. }) => {
-                    format!("yard why {}", text::quoted(name))
+                    format!("yard why {}", text::shell_quote(name))
                 }
                 Some(Dependency::Hidden) | None => String::new(),
             },
@@ -224,7 +224,7 @@ impl Failure {
                 format!("ask an operator to set a Unix login: yard user set {owner} --unix LOGIN")
             }
             (ExitCause::PrepareFailed(PrepareStep::ImageCredentials), _) => {
-                let next_step = if self.next == Next::Nothing {
+                let next_step = if self.next == NextAction::Nothing {
                     "then submit the job again"
                 } else {
                     "the job is retried until they work"
@@ -232,7 +232,7 @@ impl Failure {
                 format!("renew the credentials: yard secret set, or yard image login; {next_step}")
             }
             (ExitCause::PrepareFailed(PrepareStep::SecretKey), _) => {
-                let next_step = if self.next == Next::Nothing {
+                let next_step = if self.next == NextAction::Nothing {
                     "then submit the job again"
                 } else {
                     "the job is retried until then"
@@ -260,12 +260,12 @@ impl Failure {
 
     /// The advice that needs no job id or other variable part; empty if there is none.
     fn general_hint(&self) -> &'static str {
-        let is_retried = self.next != Next::Nothing;
+        let is_retried = self.next != NextAction::Nothing;
         let has_launcher = matches!(self.program, Some(Program::Launcher(_)));
         let has_too_many_failures =
             matches!(self.cancellation, Some(Cancellation::TooManyFailures { .. }));
         match (self.cause, self.cause.fault()) {
-            _ if self.next == Next::Move => {
+            _ if self.next == NextAction::Move => {
                 "nothing: the node lacks what the job needs, so the job moves to one that has it"
             }
             (ExitCause::OutOfMemory, _) => "ask for more memory: resources.memory",
@@ -312,7 +312,11 @@ impl Failure {
     /// The command that shows the attempt's logs. `flag` is empty, or starts with a space.
     fn logs_command(&self, flag: &str) -> String {
         let attempt_flag = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
-        format!("yard logs {}{flag}{}", text::quoted(&self.task), attempt_flag.unwrap_or_default())
+        format!(
+            "yard logs {}{flag}{}",
+            text::shell_quote(&self.task),
+            attempt_flag.unwrap_or_default()
+        )
     }
 }
 
@@ -328,6 +332,10 @@ fn crash_description(signal: i32) -> Option<&'static str> {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::NextAction as Next;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -338,7 +346,7 @@ mod tests {
             task: "8[6]".into(),
             earlier_attempt: Some(1),
             owner: "ada".into(),
-            next: Next::Retry,
+            next: NextAction::Retry,
             has_image: false,
             old_image_agent: None,
             pool_image: None,

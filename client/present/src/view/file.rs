@@ -15,7 +15,7 @@ pub fn listing(entries: &[v1::FileEntry]) -> Listing {
 }
 
 /// The listing of a job's top-level directories: `logs`, `scratch` and its outputs.
-pub fn roots(outputs: &[v1::FileEntry]) -> Listing {
+pub fn root_listing(outputs: &[v1::FileEntry]) -> Listing {
     let directory_row = |name: &str| {
         entry_row(&v1::FileEntry {
             name: name.into(),
@@ -34,7 +34,7 @@ fn entry_row(entry: &v1::FileEntry) -> Row {
     let size = if is_file { text::bytes(entry.size_bytes) } else { NONE.into() };
     let modified_wall_ms = entry.modified_wall_ms;
     let modified_at =
-        if modified_wall_ms == 0 { NONE.into() } else { text::moment(modified_wall_ms) };
+        if modified_wall_ms == 0 { NONE.into() } else { text::timestamp(modified_wall_ms) };
     Row {
         cells: vec![entry.name.clone(), kind_name(entry).into(), size, modified_at],
         value: to_value(json::File::from(entry)),
@@ -51,3 +51,7 @@ pub(crate) fn kind_name(entry: &v1::FileEntry) -> &'static str {
         v1::FileKind::Other | v1::FileKind::Unspecified => "other",
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::root_listing as roots;

@@ -1,6 +1,6 @@
 //! The listing and the description of file servers.
 
-use super::facts;
+use super::format_fields;
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use crate::text;
@@ -69,7 +69,7 @@ fn mounting_jobs_and_pools(server: &v1::FileServer) -> String {
         let _ = if out.is_empty() {
             write!(out, "{}", text::count(unlisted_count as u64, "job"))
         } else {
-            write!(out, " and {unlisted_count} others")
+            write!(out, " and {}", crate::text::count(unlisted_count as u64, "other"))
         };
     }
     for pool in &server.pools {
@@ -82,7 +82,7 @@ fn mounting_jobs_and_pools(server: &v1::FileServer) -> String {
 /// Describes one file server, with a line per property.
 pub fn describe(server: &v1::FileServer) -> String {
     let (state_name, _tone) = state_name_and_tone(server);
-    facts(&[
+    format_fields(&[
         ("name", server.name.clone()),
         ("workspace", server.workspace.clone()),
         ("node", server.node.clone()),
@@ -109,7 +109,7 @@ pub(super) fn served_directory_lines(served_directories: &[v1::ServedDirectory])
             }
             (problem, _) => format!(": {problem}"),
         };
-        text::harmless(&format!("serves  {}{status_suffix}", served_directory.directory)) + "\n"
+        text::sanitize(&format!("serves  {}{status_suffix}", served_directory.directory)) + "\n"
     };
     served_directories.iter().map(to_line).collect()
 }

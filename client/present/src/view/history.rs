@@ -18,7 +18,7 @@ pub fn audit(records: &[v1::AuditRecord]) -> Listing {
         let result = if error.is_empty() { "ok".into() } else { format!("rejected: {error}") };
         Row {
             cells: vec![
-                text::moment(*wall_ms),
+                text::timestamp(*wall_ms),
                 user.clone(),
                 action.clone(),
                 object.clone(),
@@ -26,7 +26,7 @@ pub fn audit(records: &[v1::AuditRecord]) -> Listing {
                 result,
             ],
             value: to_value(json::AuditRecord::from(record)),
-            name: text::harmless(object),
+            name: text::sanitize(object),
             tones: Vec::from_iter((!error.is_empty()).then_some((RESULT_COLUMN, Tone::Bad))),
         }
     };
@@ -36,7 +36,7 @@ pub fn audit(records: &[v1::AuditRecord]) -> Listing {
 
 /// The rows of a usage report, in descending order of GPU-hours and then of CPU-hours.
 #[must_use]
-pub fn largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
+pub fn sort_largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
     let mut rows = Vec::from_iter(rows);
     rows.sort_by(|left, right| {
         let left = left.amounts.unwrap_or_default();
@@ -51,7 +51,7 @@ pub fn largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
 #[must_use]
 pub fn usage(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
     const BAR_COLUMN_INDEX: usize = 7;
-    let sorted_rows = largest_first(rows);
+    let sorted_rows = sort_largest_first(rows);
     let largest_amounts = sorted_rows.first().and_then(|row| row.amounts).unwrap_or_default();
     // The bars compare GPU-hours, or CPU-hours if no row has used a GPU.
     let bar_hours = |amounts: v1::UsageAmounts| {
@@ -103,8 +103,8 @@ pub fn usage(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> 
 /// The lines below a usage report: its period, and a note if some of the usage has no price.
 #[must_use]
 pub fn usage_notes(report: &v1::UsageReportResponse) -> Vec<String> {
-    let since = text::moment(report.since_wall_ms);
-    let until = text::moment(report.until_wall_ms);
+    let since = text::timestamp(report.since_wall_ms);
+    let until = text::timestamp(report.until_wall_ms);
     let mut notes = vec![format!("from {since} to {until}")];
     // The factor 0.999 allows for rounding errors in the sums.
     let is_partly_priced = |amounts: v1::UsageAmounts| {
@@ -177,7 +177,7 @@ pub fn runs(runs: &[Run<'_>]) -> Listing {
             job.name.clone(),
             job.owner.clone(),
             state,
-            text::moment(submitted_at.wall_ms),
+            text::timestamp(submitted_at.wall_ms),
         ];
         cells.extend(
             parameter_names.iter().map(|name| parameters.get(*name).cloned().unwrap_or_default()),
@@ -188,3 +188,7 @@ pub fn runs(runs: &[Run<'_>]) -> Listing {
     columns.extend(parameter_names.iter().map(|name| column(name.to_string())));
     Listing { kind: "Run", columns, rows: runs.iter().map(to_row).collect() }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::sort_largest_first as largest_first;

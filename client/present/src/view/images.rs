@@ -10,7 +10,7 @@ use yard_proto::v1;
 const BAR_WIDTH: u64 = 20;
 
 /// The listing of cached images, from pairs of a node's name and an image.
-pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
+pub fn listing(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
     const SHORT_DIGEST_LEN: usize = 12;
     let to_row = |(node, image): &(String, v1::NodeImage)| {
         let idle_time = text::duration(now_wall_ms.saturating_sub(image.used_wall_ms));
@@ -18,7 +18,7 @@ pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
         Row {
             cells: vec![
                 node.clone(),
-                text::harmless(&image.reference),
+                text::sanitize(&image.reference),
                 image.digest.trim_start_matches("sha256:").chars().take(SHORT_DIGEST_LEN).collect(),
                 image.layers.to_string(),
                 text::bytes(image.size_bytes),
@@ -52,7 +52,7 @@ pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
 /// A warning for each image of a pool that some of its nodes cannot use.
 pub fn pool_warnings(pool: &v1::Pool) -> Vec<String> {
     let to_warning = |status: &v1::PoolImageStatus| {
-        text::harmless(&format!(
+        text::sanitize(&format!(
             "warning: the image {} of pool {} is unusable on {} of {}\n  {}: {}",
             status.reference,
             pool.name,
@@ -75,7 +75,7 @@ pub(super) fn describe_digests(digests: &[v1::ImageDigest]) -> String {
 }
 
 /// A progress bar with the transferred and the total size: `[#######-------------] 3.1 of 8.2GiB`.
-pub fn progress(done_bytes: u64, total_bytes: u64) -> String {
+pub fn progress_bar(done_bytes: u64, total_bytes: u64) -> String {
     let filled_width =
         (done_bytes.saturating_mul(BAR_WIDTH) / total_bytes.max(1)).min(BAR_WIDTH) as usize;
     let bar = "#".repeat(filled_width) + &"-".repeat(BAR_WIDTH as usize - filled_width);
@@ -84,3 +84,7 @@ pub fn progress(done_bytes: u64, total_bytes: u64) -> String {
     let unit = total_size.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     format!("[{bar}] {} of {total_size}", done_size.strip_suffix(unit).unwrap_or(&done_size))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{listing as list, progress_bar as progress};

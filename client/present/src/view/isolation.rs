@@ -11,7 +11,7 @@ use yard_proto::v1;
 /// Describes an isolation class with its time limit. `cut_off_ms` is how long ranks may keep
 /// running on a partitioned node. Returns `None` if it is 0, which means that the cluster did not
 /// report a limit.
-pub fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
+pub fn describe_class(class: i32, cut_off_ms: u64) -> Option<String> {
     let class_name = text::isolation(class).to_lowercase();
     let time_limit = text::duration(cut_off_ms);
     (cut_off_ms > 0).then(|| {
@@ -21,7 +21,7 @@ pub fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
 
 /// A line for each isolation setting that a pool has: the default class, the fence time and the
 /// network restrictions.
-pub fn of_pool(pool: &v1::Pool) -> String {
+pub fn pool_lines(pool: &v1::Pool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
     let class_name = (settings.isolation != 0).then(|| text::isolation(settings.isolation));
     let class_line = class_name
@@ -38,18 +38,18 @@ pub fn of_pool(pool: &v1::Pool) -> String {
 }
 
 /// The unreachable nodes of an attempt, as lines of `yard why`.
-pub fn unheard(unreachable_nodes: &v1::UnheardNodes) -> String {
+pub fn unreachable_node_lines(unreachable_nodes: &v1::UnheardNodes) -> String {
     report::render(&unreachable_node_blocks(unreachable_nodes))
 }
 
 pub(super) fn unreachable_node_blocks(unreachable_nodes: &v1::UnheardNodes) -> [Block; 3] {
     let names: Vec<String> =
-        unreachable_nodes.nodes.iter().map(|name| text::harmless(name)).collect();
+        unreachable_nodes.nodes.iter().map(|name| text::sanitize(name)).collect();
     let unlisted_count = (unreachable_nodes.count as usize).saturating_sub(names.len());
     let unlisted_suffix =
         if unlisted_count > 0 { format!(" and {unlisted_count} more") } else { String::new() };
     let name_list = names.join(", ");
-    let explanation = text::harmless(&unreachable_nodes.text);
+    let explanation = text::sanitize(&unreachable_nodes.text);
     let hint = format!(
         "if you are sure that they are powered off: yard node confirm-dead {}",
         names.join(" ")
@@ -62,6 +62,13 @@ pub(super) fn unreachable_node_blocks(unreachable_nodes: &v1::UnheardNodes) -> [
 }
 
 /// The unreachable nodes of an attempt, as JSON.
-pub fn unheard_value(unreachable_nodes: &v1::UnheardNodes) -> Value {
+pub fn unreachable_nodes_value(unreachable_nodes: &v1::UnheardNodes) -> Value {
     to_value(json::UnreachableNodes::from(unreachable_nodes))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    describe_class as bound, pool_lines as of_pool, unreachable_node_lines as unheard,
+    unreachable_nodes_value as unheard_value,
+};

@@ -2,7 +2,7 @@
 //!
 //! The API uses `silent` for stalled, `granted` for scheduled, and `shares` for assignments.
 
-use super::facts;
+use super::format_fields;
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use crate::text::{self, NONE};
@@ -50,17 +50,17 @@ pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
         job.id.to_string(),
         job.name.clone(),
         state.clone(),
-        why(job, Some(now)),
+        reason_cell(job, Some(now)),
         job.queue.clone(),
         job.priority.to_string(),
         format_size(job),
         if job.attempt == 0 { NONE.into() } else { job.attempt.to_string() },
         age(job, now),
-        left(job, now).unwrap_or_else(|| NONE.into()),
+        time_left(job, now).unwrap_or_else(|| NONE.into()),
         job.owner.clone(),
         job.workspace.clone(),
-        if job.is_array { counts(job) } else { NONE.into() },
-        on(job),
+        if job.is_array { describe_task_counts(job) } else { NONE.into() },
+        nodes_cell(job),
     ];
     let mut tones = vec![(STATE_COLUMN, state_tone(job.state))];
     if is_stalled(job) {
@@ -87,7 +87,7 @@ fn is_stalled(job: &v1::Job) -> bool {
 
 /// The `REASON/CAUSE` cell: the job's stall, its pending reason, or its exit cause. The duration of
 /// a stall is included only if `now` is given.
-pub fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
+pub fn reason_cell(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     if is_stalled(job) {
         let count_prefix = match job.silent_attempts {
             1 => String::new(),
@@ -101,7 +101,8 @@ pub fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
             .map_or(String::new(), |duration_ms| format!(" {}", text::duration(duration_ms)));
         return format!("{count_prefix}silent{duration_suffix}");
     }
-    if let Some(pool_wait_summary) = job.pool_wait.as_ref().and_then(super::pool_wait::brief) {
+    if let Some(pool_wait_summary) = job.pool_wait.as_ref().and_then(super::pool_wait::short_cause)
+    {
         return pool_wait_summary;
     }
     let is_pending = job.reason != v1::PendingReason::Unspecified as i32;
@@ -115,14 +116,15 @@ pub fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
 /// The job's state with its reason, such as `Queued (Resources)`, followed by an array's task
 /// counts.
 pub fn summary(job: &v1::Job) -> String {
-    let counts_suffix = if job.is_array { format!(": {}", counts(job)) } else { String::new() };
-    format!("{}{counts_suffix}", explained(job, None))
+    let counts_suffix =
+        if job.is_array { format!(": {}", describe_task_counts(job)) } else { String::new() };
+    format!("{}{counts_suffix}", state_with_reason(job, None))
 }
 
 /// The job's state, with its stall, pending reason or exit cause in parentheses.
-pub fn explained(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
+pub fn state_with_reason(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     let state = text::job_state(job.state);
-    match why(job, now).as_str() {
+    match reason_cell(job, now).as_str() {
         NONE => state,
         reason => format!("{state} ({})", text::with_signal_name(reason)),
     }
@@ -152,13 +154,13 @@ pub fn age(job: &v1::Job, now: &v1::Stamp) -> String {
 }
 
 /// The remaining time until the earliest deadline of the job's attempts, if it has one.
-pub fn left(job: &v1::Job, now: &v1::Stamp) -> Option<String> {
+pub fn time_left(job: &v1::Job, now: &v1::Stamp) -> Option<String> {
     let deadline_at_ms = job.deadline_cluster_ms?;
     Some(text::duration(deadline_at_ms.saturating_sub(now.cluster_ms)))
 }
 
 /// The number of tasks in each state: `3 queued, 2 running of 10`.
-pub fn counts(job: &v1::Job) -> String {
+pub fn describe_task_counts(job: &v1::Job) -> String {
     let Some(counts) = &job.counts else { return job.task_count.to_string() };
     let counts_by_state = [
         ("blocked", counts.blocked),
@@ -178,7 +180,7 @@ pub fn counts(job: &v1::Job) -> String {
 }
 
 /// The `ON` cell: the first few nodes that are allocated to the job, and the number of the others.
-pub fn on(job: &v1::Job) -> String {
+pub fn nodes_cell(job: &v1::Job) -> String {
     let unlisted_count = (job.nodes_held_count as usize).saturating_sub(job.nodes_held.len());
     if unlisted_count > 0 {
         format!("{} and {unlisted_count} more", job.nodes_held.join(","))
@@ -225,7 +227,7 @@ pub fn describe(
     now: &v1::Stamp,
 ) -> String {
     let format_stamp = |stamp: &Option<v1::Stamp>| {
-        stamp.as_ref().map_or(String::new(), |stamp| text::moment(stamp.wall_ms))
+        stamp.as_ref().map_or(String::new(), |stamp| text::timestamp(stamp.wall_ms))
     };
     let reason_or_yes = |reason: &Option<String>| match reason.as_deref() {
         Some("") => "yes".to_string(),
@@ -238,22 +240,26 @@ pub fn describe(
         .checkpoint
         .as_ref()
         .map(|checkpoint| super::checkpoint::describe(checkpoint, job.is_array, now));
-    let metrics_line = metrics.map(|metrics| super::metrics::brief(metrics, METRICS_SHOWN_MAX));
-    let mut out = facts(&[
+    let metrics_line =
+        metrics.map(|metrics| super::metrics::summarize_values(metrics, METRICS_SHOWN_MAX));
+    let mut out = format_fields(&[
         ("job", format!("{}  {}", job.id, job.name)),
-        ("state", explained(job, Some(now))),
+        ("state", state_with_reason(job, Some(now))),
         ("owner", format!("{} in {}", job.owner, job.workspace)),
         ("queue", format!("{}, priority {}", job.queue, job.priority)),
         ("pool", job.pool.clone()),
         ("experiment", job.experiment.clone()),
-        ("code", code.map_or(String::new(), self::code)),
+        ("code", code.map_or(String::new(), self::describe_code)),
         ("image", super::images::describe_digests(&job.image_digests)),
         ("size", format!("{} (nodes x GPUs)", format_size(job))),
-        ("tasks", if job.is_array { counts(job) } else { String::new() }),
+        ("tasks", if job.is_array { describe_task_counts(job) } else { String::new() }),
         ("attempt", if job.attempt == 0 { String::new() } else { job.attempt.to_string() }),
-        ("on", on(job).trim_matches('-').to_string()),
+        ("on", nodes_cell(job).trim_matches('-').to_string()),
         ("spares", describe_spares(job)),
-        ("isolation", super::isolation::bound(job.isolation, job.cut_off_ms).unwrap_or_default()),
+        (
+            "isolation",
+            super::isolation::describe_class(job.isolation, job.cut_off_ms).unwrap_or_default(),
+        ),
         ("progress", metrics.map(super::metrics::progress).unwrap_or_default()),
         ("metrics", metrics_line.unwrap_or_default()),
         ("checkpoint", checkpoint_line.unwrap_or_default()),
@@ -262,7 +268,7 @@ pub fn describe(
         ("cancelled", describe_cancellation(job)),
         ("submitted", format_stamp(&job.submitted)),
         ("granted", allocation_age.map_or(String::new(), |age| format!("{age} ago"))),
-        ("time left", left(job, now).unwrap_or_default()),
+        ("time left", time_left(job, now).unwrap_or_default()),
         ("ended", format_stamp(&job.ended)),
         (
             "archived",
@@ -274,7 +280,7 @@ pub fn describe(
         elide_parameter_rows(&mut spec, job.id);
         hide_confidential(&mut spec);
         out.push_str("\nspec (what differs from the defaults)\n");
-        for line in crate::output::yaml(&spec).lines() {
+        for line in crate::output::render_yaml(&spec).lines() {
             out.push_str(&format!("  {line}\n"));
         }
     }
@@ -288,7 +294,7 @@ fn abbreviate_revision(revision: &str) -> String {
 }
 
 /// Describes a job's uploaded code: its hash, file count, size and Git revision.
-pub fn code(code: &v1::CodeRef) -> String {
+pub fn describe_code(code: &v1::CodeRef) -> String {
     let files = text::count(u64::from(code.files), "file");
     let bytes = text::bytes(code.bytes);
     let revision = match code.revision.as_str() {
@@ -415,7 +421,7 @@ pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
         cells.extend(has_spares.then_some(spares));
         Row {
             cells,
-            value: self::attempt(attempt),
+            value: self::attempt_value(attempt),
             name: format!("{tasks}.{}", attempt.attempt),
             tones: Vec::new(),
         }
@@ -424,7 +430,7 @@ pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
 }
 
 /// An attempt as JSON.
-pub fn attempt(attempt: &v1::Attempt) -> Value {
+pub fn attempt_value(attempt: &v1::Attempt) -> Value {
     to_value(json::Attempt::from(attempt))
 }
 
@@ -578,3 +584,10 @@ pub(crate) mod tests {
         assert_eq!(text, "tasks,try,state,cause,since,ranks,on\n0,2,Running,-,1m,8,n1\n");
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    attempt_value as attempt, describe_code as code, describe_task_counts as counts,
+    nodes_cell as on, reason_cell as why, state_with_reason as explained, time_left as left,
+};

@@ -1,6 +1,6 @@
 //! The output of `yard set`, and that of `yard show` with a job's timeline, outputs and spec.
 
-use super::{job, lines_of, outputs, timeline};
+use super::{job, outputs, sanitized_lines, timeline};
 use crate::json::{self, to_value};
 use crate::output::Item;
 use yard_common::spec::JobSpec;
@@ -27,7 +27,7 @@ pub fn item(
     let has_earlier_attempts =
         latest_attempts.page.as_ref().is_some_and(|page| !page.next_key.is_empty());
     let drain_and_maintenance_notices = &response.leaving;
-    let mut sections = lines_of(drain_and_maintenance_notices);
+    let mut sections = sanitized_lines(drain_and_maintenance_notices);
     sections.push_str(&super::progress::describe(&response));
     sections.push_str(&timeline::render(&job, &latest_attempts.attempts, has_earlier_attempts));
     if !job.archived
@@ -42,7 +42,11 @@ pub fn item(
 }
 
 /// A job before and after `yard set`; `text` lists the differences.
-pub fn adjusted(job_id: u64, old_job: &v1::Job, new_job: &v1::Job, text: String) -> Item {
+pub fn adjusted_job_item(job_id: u64, old_job: &v1::Job, new_job: &v1::Job, text: String) -> Item {
     let value = to_value(json::AdjustedJob { before: old_job.into(), after: new_job.into() });
     Item::new("Adjusted", job_id.to_string(), value, text)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::adjusted_job_item as adjusted;

@@ -6,7 +6,11 @@ use yard_common::format_duration;
 use yard_proto::v1;
 
 /// A finding if the `longest_lease_ms` of a coordinator is below the lease of a pool.
-pub fn refused(pool: &str, lease_ms: u64, members: &[v1::Member]) -> Option<Finding> {
+pub fn excessive_lease_finding(
+    pool: &str,
+    lease_ms: u64,
+    members: &[v1::Member],
+) -> Option<Finding> {
     let (member_id, longest_ms) =
         lease_limits(members).min_by_key(|(_, longest_ms)| *longest_ms)?;
     if lease_ms <= longest_ms {
@@ -29,8 +33,9 @@ pub fn refused(pool: &str, lease_ms: u64, members: &[v1::Member]) -> Option<Find
 /// The findings of `yard doctor`: one per pool whose lease is too long. If there is no such pool,
 /// one if the coordinators' `longest_lease_ms` settings differ.
 pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
-    let check_pool =
-        |pool: &v1::Pool| refused(&pool.name, pool.settings.as_ref()?.lease_ms, members);
+    let check_pool = |pool: &v1::Pool| {
+        excessive_lease_finding(&pool.name, pool.settings.as_ref()?.lease_ms, members)
+    };
     let mut findings: Vec<Finding> = pools.iter().filter_map(check_pool).collect();
     let limits_ms = || lease_limits(members).map(|(_, longest_ms)| longest_ms);
     if findings.is_empty() && limits_ms().min() != limits_ms().max() {
@@ -48,6 +53,10 @@ pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
 fn lease_limits(members: &[v1::Member]) -> impl Iterator<Item = (u64, u64)> {
     members.iter().filter_map(|member| Some((member.id, member.longest_lease_ms?)))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::excessive_lease_finding as refused;
 
 #[cfg(test)]
 mod tests {

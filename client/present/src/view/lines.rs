@@ -4,7 +4,7 @@
 //! sequences are removed, and a progress bar, which rewrites its line with `\r`, is updated in
 //! place. Only the most recently updated bar is shown, below all complete lines.
 
-use super::escapes::Escapes;
+use super::escapes::EscapeFilter;
 use crate::text;
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub struct Style {
 
 /// Merges one stream of all ranks, either stdout or stderr. It buffers each rank's unfinished line.
 #[derive(Debug)]
-pub struct Lines {
+pub struct LineMerger {
     style: Style,
     ranks: BTreeMap<u32, RankBuffer>,
     /// The total size of the ranks' unfinished lines.
@@ -39,7 +39,7 @@ pub struct Lines {
 /// The bytes of one rank that have not been written as a line yet.
 #[derive(Debug, Default)]
 struct RankBuffer {
-    escapes: Escapes,
+    escape_filter: EscapeFilter,
     /// The bytes since the last line break.
     unfinished_line: Vec<u8>,
     /// The time and rank tag of the unfinished line.
@@ -48,10 +48,10 @@ struct RankBuffer {
     is_progress_bar: bool,
 }
 
-impl Lines {
+impl LineMerger {
     /// Creates a merger with empty buffers.
-    pub fn new(style: Style) -> Lines {
-        Lines { style, ranks: BTreeMap::new(), buffered_bytes: 0, progress_bar_rank: None }
+    pub fn new(style: Style) -> LineMerger {
+        LineMerger { style, ranks: BTreeMap::new(), buffered_bytes: 0, progress_bar_rank: None }
     }
 
     /// Consumes bytes that a rank wrote at `wall_ms`, and appends the lines that they complete to
@@ -59,7 +59,8 @@ impl Lines {
     pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         let mut buffer = self.ranks.remove(&rank).unwrap_or_default();
         self.buffered_bytes -= buffer.unfinished_line.len();
-        let filtered = if self.is_terminal() { buffer.escapes.filter(bytes) } else { Vec::new() };
+        let filtered =
+            if self.is_terminal() { buffer.escape_filter.filter(bytes) } else { Vec::new() };
         let bytes = if self.is_terminal() { &filtered } else { bytes };
         // All lines that begin in these bytes share this prefix.
         let prefix = self.line_prefix(rank, wall_ms);
@@ -153,7 +154,7 @@ impl Lines {
     fn line_prefix(&self, rank: u32, wall_ms: u64) -> Vec<u8> {
         let mut prefix = String::new();
         if self.style.times {
-            let time = if wall_ms > 0 { text::moment(wall_ms) } else { text::NONE.into() };
+            let time = if wall_ms > 0 { text::timestamp(wall_ms) } else { text::NONE.into() };
             prefix = format!("{time:20} ");
         }
         if self.style.tags {
@@ -187,6 +188,10 @@ fn drop_overwritten_text(line: &mut Vec<u8>) {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::LineMerger as Lines;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -196,7 +201,7 @@ mod tests {
 
     /// The bytes that `LineMerger` writes for these chunks, each of which is a rank and its text.
     fn merge_chunks(style: Style, chunks: &[(u32, &str)]) -> String {
-        let mut merger = Lines::new(style);
+        let mut merger = LineMerger::new(style);
         let mut out = Vec::new();
         for (rank, text) in chunks {
             merger.take(*rank, 0, text.as_bytes(), &mut out);
@@ -254,7 +259,7 @@ mod tests {
 
     #[test]
     fn progress_bar_updates_do_not_grow_the_buffer() {
-        let mut merger = Lines::new(TERMINAL);
+        let mut merger = LineMerger::new(TERMINAL);
         let mut out = Vec::new();
         for step in 0..100_000 {
             out.clear();
@@ -271,7 +276,7 @@ mod tests {
 
     #[test]
     fn terminal_shows_the_newest_progress_bar_below_complete_lines() {
-        let mut merger = Lines::new(TERMINAL);
+        let mut merger = LineMerger::new(TERMINAL);
         let mut out = Vec::new();
         for (rank, text, expected_screen) in [
             (0, "start\n", "[r0] start\n"),
@@ -299,7 +304,7 @@ mod tests {
 
     #[test]
     fn line_is_prefixed_with_the_time_of_its_first_byte() {
-        let mut merger = Lines::new(Style { times: true, ..TAGGED });
+        let mut merger = LineMerger::new(Style { times: true, ..TAGGED });
         let mut out = Vec::new();
         merger.take(3, 1_000, b"ab", &mut out);
         merger.take(3, 9_000, b"c\nd\n", &mut out);
@@ -311,7 +316,7 @@ mod tests {
 
     #[test]
     fn unfinished_lines_are_buffered_up_to_the_limit() {
-        let mut merger = Lines::new(TAGGED);
+        let mut merger = LineMerger::new(TAGGED);
         let mut out = Vec::new();
         let half_of_limit = vec![b'x'; BUFFERED_BYTES_MAX / 2];
         assert!(

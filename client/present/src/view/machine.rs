@@ -1,9 +1,9 @@
 //! A node's inventory (`NodeFacts`) as text and JSON: hardware details and problems that do not
 //! affect placement.
 
-use super::facts;
+use super::format_fields;
 use crate::json::{self, to_value};
-use crate::text::{self, harmless};
+use crate::text::{self, sanitize};
 use serde_json::Value;
 use yard_proto::v1;
 
@@ -16,17 +16,17 @@ pub fn value(inventory: &v1::NodeFacts) -> Value {
 }
 
 /// Killed processes that have not exited, as JSON.
-pub fn stuck_value(processes: &v1::StuckProcesses) -> Value {
+pub fn stuck_processes_value(processes: &v1::StuckProcesses) -> Value {
     to_value(json::StuckProcesses::from(processes))
 }
 
 /// A slow preparation step, as JSON.
-pub fn preparing_value(step: &v1::PreparingStep) -> Value {
+pub fn preparing_step_value(step: &v1::PreparingStep) -> Value {
     to_value(json::PreparingStep::from(step))
 }
 
 /// Logs whose export is delayed, as JSON.
-pub fn late_value(delayed_export: &v1::LateOutput) -> Value {
+pub fn delayed_export_value(delayed_export: &v1::LateOutput) -> Value {
     to_value(json::LateOutput::from(delayed_export))
 }
 
@@ -45,7 +45,7 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
         0 => String::new(),
         bytes => format!("{} of memory, for the system", text::bytes(bytes)),
     };
-    let mut out = facts(&[
+    let mut out = format_fields(&[
         ("kernel", inventory.kernel.clone()),
         ("keeps", reserved_memory),
         ("limits", inventory.cgroups.clone()),
@@ -65,30 +65,30 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
         } else {
             format!(", RDMA {}", network.rdma)
         };
-        out.push_str(&harmless(&format!("network  {}, {state}{speed}{rdma}", network.name)));
+        out.push_str(&sanitize(&format!("network  {}, {state}{speed}{rdma}", network.name)));
         out.push('\n');
     }
     for disk in &inventory.disks {
         let free = text::bytes(disk.free_bytes);
         let total = text::bytes(disk.bytes);
-        out.push_str(&harmless(&format!(
+        out.push_str(&sanitize(&format!(
             "disk  {}, {}, {free} of {total} free",
             disk.mounted_at, disk.kind
         )));
         out.push('\n');
     }
     let reported_wall_ms = inventory.told_wall_ms;
-    out.push_str(&super::mounts::lines(&inventory.mounts, reported_wall_ms));
+    out.push_str(&super::mounts::volume_lines(&inventory.mounts, reported_wall_ms));
     out.push_str(&super::file_servers::served_directory_lines(&inventory.served));
     for gpu in &inventory.gpus {
-        out.push_str(&harmless(&format!("now  {}", gpu_line(gpu))));
+        out.push_str(&sanitize(&format!("now  {}", gpu_line(gpu))));
         out.push('\n');
     }
     out.push_str(&topology_table(&inventory.gpus));
     for processes in &inventory.stuck {
         let line =
             format!("killed but has not exited: job {}, {}", processes.job_id, processes.text);
-        out.push_str(&harmless(&line));
+        out.push_str(&sanitize(&line));
         out.push('\n');
     }
     for delayed_export in &inventory.late {
@@ -96,7 +96,7 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
             "logs are not being delivered: job {}, {}",
             delayed_export.job_id, delayed_export.text
         );
-        out.push_str(&harmless(&line));
+        out.push_str(&sanitize(&line));
         out.push('\n');
     }
     out
@@ -118,7 +118,7 @@ fn topology_table(gpus: &[v1::GpuFacts]) -> String {
         }
         match from.peers.iter().find(|peer| peer.uuid == to.uuid) {
             Some(peer) if peer.links > 0 => format!("NV{}", peer.links),
-            Some(peer) if !peer.path.is_empty() => harmless(&peer.path),
+            Some(peer) if !peer.path.is_empty() => sanitize(&peer.path),
             Some(_) | None => "?".to_string(),
         }
     };
@@ -176,6 +176,13 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
     add_if(nvlinks > 0, format!("up to {nvlinks} direct links to another GPU"));
     format!("{}  {}", parts.join(", "), gpu.uuid)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    delayed_export_value as late_value, preparing_step_value as preparing_value,
+    stuck_processes_value as stuck_value,
+};
 
 #[cfg(test)]
 mod tests {

@@ -2,25 +2,25 @@
 
 use super::doctor::{Finding, finding};
 use super::vm::{self, one_line};
-use super::{budget, facts, pool_waste};
+use super::{budget, format_fields, pool_waste};
 use crate::text::{self, NONE};
 use yard_proto::v1;
 
 const HOUR_MS: u64 = 3_600_000;
 /// The number of recent errors, and of unknown VMs, that the text shows. JSON has all of them.
-const SHOWN_MAX: usize = 10;
+const ERRORS_AND_VMS_SHOWN_MAX: usize = 10;
 
 /// The titles of the columns that a list of pools gains if one of them is managed.
-pub(super) const TITLES: [&str; 4] = ["PROVIDER", "MIN", "MAX", "MACHINES"];
+pub(super) const COLUMN_TITLES: [&str; 4] = ["PROVIDER", "MIN", "MAX", "MACHINES"];
 
 /// The cells for [`COLUMN_TITLES`].
 pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     let Some((pool, settings)) = pool.and_then(|pool| Some((pool, pool.settings.as_ref()?))) else {
-        return TITLES.map(|_| NONE.into());
+        return COLUMN_TITLES.map(|_| NONE.into());
     };
     let problem = match (&pool.instance, pool.paused_for_ms) {
         (None, _) => "; provider not connected",
-        (Some(_), _) if exhausted_budgets(pool).next().is_some() => "; budget exhausted",
+        (Some(_), _) if exhausted_budget_findings(pool).next().is_some() => "; budget exhausted",
         (Some(_), _) if pool.waste.as_ref().is_some_and(|waste| waste.stopped) => "; stopped",
         (Some(_), Some(_)) => "; circuit breaker open",
         (Some(_), None) if pool.shapes.iter().any(|shape| shape.error.is_some()) => "; shape error",
@@ -29,16 +29,19 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     };
     let min = settings.min.to_string();
     let max = settings.max.to_string();
-    [settings.provider.clone(), min, max, machines(pool) + problem]
+    [settings.provider.clone(), min, max, describe_machines(pool) + problem]
 }
 
 /// The number of machines whose state satisfies `is_counted`.
-pub fn count(pool: &v1::ManagedPool, is_counted: impl Fn(v1::MachineState) -> bool) -> u32 {
+pub fn count_machines(
+    pool: &v1::ManagedPool,
+    is_counted: impl Fn(v1::MachineState) -> bool,
+) -> u32 {
     pool.machines.iter().filter(|group| is_counted(group.state())).map(|group| group.count).sum()
 }
 
 /// The machines by state: `1 booting, 2 busy`, or `none`.
-pub fn machines(pool: &v1::ManagedPool) -> String {
+pub fn describe_machines(pool: &v1::ManagedPool) -> String {
     let describe_group = |group: &v1::MachineCount| {
         format!("{} {}", group.count, text::machine_state(group.state).to_lowercase())
     };
@@ -47,7 +50,7 @@ pub fn machines(pool: &v1::ManagedPool) -> String {
 }
 
 /// Describes a pool's size settings: either a fixed size, or the autoscaling range.
-pub fn size(settings: &v1::Provisioning) -> String {
+pub fn describe_size(settings: &v1::Provisioning) -> String {
     let max_machines = text::count(settings.max.into(), "machine");
     if settings.min == settings.max {
         format!("fixed at {max_machines}")
@@ -61,7 +64,7 @@ pub fn size(settings: &v1::Provisioning) -> String {
 }
 
 /// A line for each shape, with its resources and price, or the provider's error.
-pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
+pub fn shape_lines(pool: &v1::ManagedPool) -> Vec<String> {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
     let shape_line = |(choice, status): (&v1::ShapeChoice, &v1::ShapeStatus)| {
         let resources_text = match (&status.measured, &choice.resources, &status.described) {
@@ -90,7 +93,7 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
 fn describe_measurement(status: &v1::ShapeStatus) -> String {
     match status.measured_wall_ms {
         Some(wall_ms) => {
-            format!("measured on {} at {}", status.measured_machine, text::moment(wall_ms))
+            format!("measured on {} at {}", status.measured_machine, text::timestamp(wall_ms))
         }
         None => "measured".into(),
     }
@@ -121,15 +124,15 @@ fn describe_resources(resources: &v1::ShapeResources) -> String {
 pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
     let instance = pool.instance.as_ref().map_or("not connected".into(), |instance| {
-        let since = text::moment(instance.since_wall_ms);
+        let since = text::timestamp(instance.since_wall_ms);
         format!(
             "driver {}, version {}, on {} since {since}",
             instance.driver, instance.version, instance.host
         )
     });
     let mut fields = vec![("provider", format!("{} ({instance})", settings.provider))];
-    fields.extend(shapes(pool).into_iter().map(|line| ("shape", line)));
-    let machine_count = count(pool, |_| true);
+    fields.extend(shape_lines(pool).into_iter().map(|line| ("shape", line)));
+    let machine_count = count_machines(pool, |_| true);
     let is_shrinking = machine_count > settings.max;
     let running_jobs_policy =
         is_shrinking.then(|| text::running_jobs(settings.running).to_lowercase());
@@ -142,17 +145,17 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
         ("VM image", settings.vm_image.clone()),
         ("accounts", accounts.unwrap_or_default().into()),
         ("boot timeout", text::duration(settings.boot_timeout_ms)),
-        ("size", size(settings)),
+        ("size", describe_size(settings)),
         ("keep at most", keep_limit_ms(settings).map(text::duration).unwrap_or_default()),
         ("target", pool.target.map(|target| target.to_string()).unwrap_or_default()),
-        ("machines", machines(pool)),
+        ("machines", describe_machines(pool)),
         ("running jobs", running_jobs_policy.unwrap_or_default()),
-        ("usage", usage(&machine_time)),
-        ("cost", cost(&machine_time, pool.hourly_micros)),
+        ("usage", describe_usage(&machine_time)),
+        ("cost", describe_cost(&machine_time, pool.hourly_micros)),
     ]);
     fields.extend(pool.budgets.iter().map(|pool_budget| ("budget", budget::summary(pool_budget))));
     fields.push(("avoiding", pool_waste::describe_avoided_offerings(pool)));
-    let mut out = facts(&fields);
+    let mut out = format_fields(&fields);
     for (problem, fix) in obstacles(name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");
     }
@@ -167,7 +170,7 @@ pub(crate) fn keep_limit_ms(settings: &v1::Provisioning) -> Option<u64> {
 }
 
 /// The total machine-hours, and the percentages that were busy, idle and booting.
-fn usage(time: &v1::MachineTime) -> String {
+fn describe_usage(time: &v1::MachineTime) -> String {
     if time.total_ms == 0 {
         return "0 machine-hours".into();
     }
@@ -189,7 +192,7 @@ pub(super) fn format_hours(duration_ms: u64) -> String {
 }
 
 /// The cost so far and the current rate; empty if no machine has had a price.
-fn cost(time: &v1::MachineTime, hourly_micros: u64) -> String {
+fn describe_cost(time: &v1::MachineTime, hourly_micros: u64) -> String {
     if time.total_ms == time.unpriced_ms && hourly_micros == 0 {
         return String::new();
     }
@@ -207,7 +210,7 @@ fn cost(time: &v1::MachineTime, hourly_micros: u64) -> String {
 }
 
 /// The problem and the fix if no instance of the pool's provider is connected.
-pub fn no_provider(pool: &v1::ManagedPool) -> Option<(String, String)> {
+pub fn no_provider_problem(pool: &v1::ManagedPool) -> Option<(String, String)> {
     let provider = &pool.settings.as_ref().filter(|_| pool.instance.is_none())?.provider;
     let problem =
         format!("no instance of provider {provider} is connected, so no VM is created or deleted");
@@ -216,20 +219,22 @@ pub fn no_provider(pool: &v1::ManagedPool) -> Option<(String, String)> {
 
 /// The problem and the fix if pool `name` currently orders no machines, because its circuit breaker
 /// is open or its budget is exhausted.
-pub fn pause(name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
+pub fn pause_problem(name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
     let is_stopped = pool.waste.as_ref().is_some_and(|waste| waste.stopped);
     let is_breaker_open = is_stopped || pool.paused_for_ms.is_some();
-    let breaker_finding = || pool_waste::circuit_breaker(name, pool).filter(|_| is_breaker_open);
-    let Finding { problem, fix } = exhausted_budgets(pool).next().or_else(breaker_finding)?;
+    let breaker_finding =
+        || pool_waste::circuit_breaker_finding(name, pool).filter(|_| is_breaker_open);
+    let Finding { problem, fix } =
+        exhausted_budget_findings(pool).next().or_else(breaker_finding)?;
     Some((problem, fix))
 }
 
-fn exhausted_budgets(pool: &v1::ManagedPool) -> impl Iterator<Item = Finding> {
+fn exhausted_budget_findings(pool: &v1::ManagedPool) -> impl Iterator<Item = Finding> {
     let exhausted_budgets =
         pool.budgets.iter().filter(|pool_budget| pool_budget.level() == v1::BudgetLevel::Exhausted);
     exhausted_budgets.map(|pool_budget| {
         finding(
-            budget::exhausted(pool_budget),
+            budget::exhausted_message(pool_budget),
             budget::raise_hint(&pool_budget.key.clone().unwrap_or_default()),
         )
     })
@@ -253,11 +258,11 @@ pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
         };
         (problem, format!("{remedy}; `yard pool set {name} --reset-backoff` retries now"))
     };
-    let findings = exhausted_budgets(pool)
+    let findings = exhausted_budget_findings(pool)
         .chain(pool_waste::findings(name, pool))
         .chain(pool_waste::image_faults(name, pool));
     let findings = findings.map(|Finding { problem, fix }| (problem, fix));
-    let pool_problems = no_provider(pool).into_iter().chain(findings);
+    let pool_problems = no_provider_problem(pool).into_iter().chain(findings);
     pool_problems.chain(pool.backoffs.iter().map(describe_backoff)).collect()
 }
 
@@ -265,8 +270,8 @@ fn unknown_vms_warning(provider: &str, names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
     }
-    let shown_names = one_line(&names[..names.len().min(SHOWN_MAX)].join(" "));
-    let ellipsis = if names.len() > SHOWN_MAX { " ..." } else { "" };
+    let shown_names = one_line(&names[..names.len().min(ERRORS_AND_VMS_SHOWN_MAX)].join(" "));
+    let ellipsis = if names.len() > ERRORS_AND_VMS_SHOWN_MAX { " ..." } else { "" };
     format!(
         "provider {provider} has {} with this cluster's tag, for example from before a restore: \
          {shown_names}{ellipsis}\n  fix: unknown VMs are not deleted automatically; copy what \
@@ -276,16 +281,20 @@ fn unknown_vms_warning(provider: &str, names: &[String]) -> String {
 }
 
 /// One failure of a machine, without its time.
-pub fn error(error: &v1::MachineError) -> String {
+pub fn describe_error(error: &v1::MachineError) -> String {
     let offering = vm::describe_offering(&error.shape, &error.zone);
-    format!("{} ({offering}): {}", error.machine, vm::reason(error.reason, error.error.as_ref()))
+    format!(
+        "{} ({offering}): {}",
+        error.machine,
+        vm::describe_reason(error.reason, error.error.as_ref())
+    )
 }
 
 fn recent_error_lines(errors: &[v1::MachineError]) -> String {
     if errors.is_empty() {
         return String::new();
     }
-    let recent_errors = &errors[errors.len().saturating_sub(SHOWN_MAX)..];
+    let recent_errors = &errors[errors.len().saturating_sub(ERRORS_AND_VMS_SHOWN_MAX)..];
     let lines = recent_errors.iter().map(|machine_error| {
         let repetitions = if machine_error.count > 1 {
             format!(" ({} times)", machine_error.count)
@@ -294,13 +303,21 @@ fn recent_error_lines(errors: &[v1::MachineError]) -> String {
         };
         format!(
             "  {}  {}{repetitions}\n",
-            text::moment(machine_error.wall_ms),
-            error(machine_error)
+            text::timestamp(machine_error.wall_ms),
+            describe_error(machine_error)
         )
     });
     let title = "recent errors (`yard machine show MACHINE` prints the boot log):\n";
     std::iter::once(title.to_string()).chain(lines).collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    count_machines as count, describe_error as error, describe_machines as machines,
+    describe_size as size, no_provider_problem as no_provider, pause_problem as pause,
+    shape_lines as shapes,
+};
 
 #[cfg(test)]
 mod tests;

@@ -19,7 +19,7 @@ const BRIEF_METRICS_SHOWN: usize = 3;
 
 /// Formats a value with about four significant digits.
 #[must_use]
-pub fn number(value: f64) -> String {
+pub fn format_number(value: f64) -> String {
     let trim_zeros = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_string();
     match value.abs() {
         0.0 | 1e3..1e9 => format!("{value:.0}"),
@@ -89,13 +89,13 @@ fn display_order(name: &str) -> (bool, bool) {
 /// The latest values of a task's `shown_max` most important metrics, such as `loss=0.31 acc=0.9`,
 /// and the number of the others.
 #[must_use]
-pub fn brief(task: &TaskMetrics, shown_max: usize) -> String {
+pub fn summarize_values(task: &TaskMetrics, shown_max: usize) -> String {
     let mut values: Vec<&MetricValue> = task.values.iter().collect();
     values.sort_by_key(|metric| display_order(&metric.name));
     let shown_values = values
         .iter()
         .take(shown_max)
-        .map(|metric| format!("{}={}", metric.name, number(metric.value)));
+        .map(|metric| format!("{}={}", metric.name, format_number(metric.value)));
     let omitted_note =
         (values.len() > shown_max).then(|| format!("({} more)", values.len() - shown_max));
     shown_values.chain(omitted_note).collect::<Vec<_>>().join(" ")
@@ -112,7 +112,7 @@ pub fn add_brief_columns(listing: &mut Listing, tasks: &[Option<&TaskMetrics>]) 
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let task = task.filter(|task| !task.values.is_empty());
         row.cells.extend(match task {
-            Some(task) => [progress(task), brief(task, BRIEF_METRICS_SHOWN)],
+            Some(task) => [progress(task), summarize_values(task, BRIEF_METRICS_SHOWN)],
             None => [NONE; 2].map(String::from),
         });
     }
@@ -120,7 +120,7 @@ pub fn add_brief_columns(listing: &mut Listing, tasks: &[Option<&TaskMetrics>]) 
 
 /// The distinct names of the tasks' metrics, with the loss and other quality metrics first.
 #[must_use]
-pub fn names<'a>(tasks: &[Option<&'a TaskMetrics>]) -> Vec<&'a str> {
+pub fn metric_names<'a>(tasks: &[Option<&'a TaskMetrics>]) -> Vec<&'a str> {
     let metrics = tasks.iter().flatten().flat_map(|task| &task.values);
     let distinct_names: BTreeSet<&str> = metrics.map(|metric| metric.name.as_str()).collect();
     let mut names = Vec::from_iter(distinct_names);
@@ -156,7 +156,7 @@ pub fn add_columns(
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let cell = |name: &&str| match format {
             Format::Csv => latest_value(*task, name).map(format_exact).unwrap_or_default(),
-            _ => latest_value(*task, name).map_or(NONE.into(), number),
+            _ => latest_value(*task, name).map_or(NONE.into(), format_number),
         };
         row.cells.splice(column_index..column_index, names.iter().map(cell));
         add_json(&mut row.value, *task);
@@ -195,10 +195,14 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
             1 => format!(" (in {job_id}[{task}])"),
             count => format!(" (in {job_id}[{task}] and {} more)", count - 1),
         };
-        format!("{field_prefix}{}{scope}", crate::text::harmless(warning))
+        format!("{field_prefix}{}{scope}", crate::text::sanitize(warning))
     };
     tasks_by_warning.into_iter().take(WARNINGS_SHOWN).map(warning_line).collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{format_number as number, metric_names as names, summarize_values as brief};
 
 #[cfg(test)]
 mod tests {
@@ -209,7 +213,7 @@ mod tests {
         let values =
             [0.0, 0.31, -2.345_67, 100.0, 999.99, 123_456.7, 5e-5, 1e12, f64::NEG_INFINITY];
         assert_eq!(
-            values.map(number).join(" "),
+            values.map(format_number).join(" "),
             "0 0.31 -2.346 100 1000 123457 5e-5 1e12 -Infinity"
         );
     }

@@ -88,14 +88,18 @@ fn bar(part: u64, whole: u64) -> String {
 
 /// Formats an object's fields as aligned `NAME   value` lines. Fields with an empty value are
 /// omitted.
-pub fn facts(fields: &[(&str, String)]) -> String {
+pub fn format_fields(fields: &[(&str, String)]) -> String {
     let shown_fields = fields.iter().filter(|(_, value)| !value.is_empty());
     let width = shown_fields.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let to_single_line = |text: &str| crate::text::harmless(text).replace('\n', " ");
+    let to_single_line = |text: &str| crate::text::sanitize(text).replace('\n', " ");
     shown_fields.map(|(name, text)| format!("{name:width$}  {}\n", to_single_line(text))).collect()
 }
 
 /// Joins messages from a server, one per line, without their control characters and line breaks.
-pub fn lines_of(lines: &[String]) -> String {
-    lines.iter().map(|line| crate::text::harmless(line).replace('\n', " ") + "\n").collect()
+pub fn sanitized_lines(lines: &[String]) -> String {
+    lines.iter().map(|line| crate::text::sanitize(line).replace('\n', " ") + "\n").collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{format_fields as facts, sanitized_lines as lines_of};

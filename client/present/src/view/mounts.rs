@@ -1,12 +1,12 @@
 //! The status of the volumes that are mounted on nodes, as text.
 
 use super::report::Block;
-use crate::text::{self, harmless};
+use crate::text::{self, sanitize};
 use std::fmt::Write;
 use yard_proto::v1;
 
 /// A line for each volume of a node. `now_wall_ms` is the time by the node's clock.
-pub(super) fn lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
+pub(super) fn volume_lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
     let mut out = String::new();
     for mount in mounts {
         let state = match mount.problem.as_str() {
@@ -25,7 +25,7 @@ pub(super) fn lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
             _ => format!(", {} jobs", job_ids.len()),
         };
         let line = format!("volume  {} {}{state}{jobs}", mount.kind, mount.source);
-        let _ = writeln!(out, "{}", harmless(&line));
+        let _ = writeln!(out, "{}", sanitize(&line));
     }
     out
 }
@@ -40,7 +40,7 @@ pub(super) fn unavailable_details(mounts: &[v1::MountFacts], now_wall_ms: u64) -
         let duration = problem_duration(mount, now_wall_ms);
         let v1::MountFacts { source, problem, node, .. } = mount;
         let line = format!("{paths}: {source} {problem} on {node}, for {duration}");
-        blocks.push(Block::Detail(harmless(&line)));
+        blocks.push(Block::Detail(sanitize(&line)));
     }
     blocks
 }
@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn unresponsive_mount_is_shown_with_the_duration_of_its_problem() {
-        let rendered = lines(&[mount("", &[8, 8, 9]), mount("does not answer", &[])], 50_000);
+        let rendered =
+            volume_lines(&[mount("", &[8, 8, 9]), mount("does not answer", &[])], 50_000);
         let expected = "volume  nfs nas:/sets, 1TiB of 4TiB free, 2 jobs\n\
                         volume  nfs nas:/sets does not answer, for 40s, not in use\n";
         assert_eq!(rendered, expected);

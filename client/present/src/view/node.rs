@@ -1,6 +1,6 @@
 //! Nodes as rows and text.
 
-use super::facts;
+use super::format_fields;
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
@@ -85,7 +85,7 @@ fn reason_cell(node: &v1::Node) -> String {
     match &node.drain {
         _ if has_only_notice => {
             let notice_name = node.notice.as_ref().map(|notice| notice.name.as_str());
-            format!("{names}: {}", text::harmless(notice_name.unwrap_or_default()))
+            format!("{names}: {}", text::sanitize(notice_name.unwrap_or_default()))
         }
         None if node.conditions.contains(&v1::NodeCondition::Unwell.into()) => {
             let blocks_node = |condition: &v1::HealthCondition| condition.bars() == v1::Bars::Node;
@@ -158,7 +158,7 @@ pub fn describe(node: &v1::Node) -> String {
     let jobs: Vec<String> = node.job_ids.iter().map(u64::to_string).collect();
     let mut remaining_capability_lines = capability_lines(node).into_iter();
     let first_capability_line = remaining_capability_lines.next().unwrap_or_default();
-    let mut out = facts(&[
+    let mut out = format_fields(&[
         ("node", format!("{} (id {})", node.name, node.id)),
         ("state", text::node_state(node.state)),
         ("reason", reason_cell(node).trim_matches('-').to_string()),
@@ -252,7 +252,7 @@ fn capability_lines(node: &v1::Node) -> Vec<String> {
 /// is not split.
 fn wrap(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
-    for word in text::harmless(text).split_whitespace() {
+    for word in text::sanitize(text).split_whitespace() {
         match lines.last_mut() {
             Some(line) if line.chars().count() + word.chars().count() < CAPABILITY_COLUMNS => {
                 line.push(' ');
@@ -300,20 +300,20 @@ fn health_lines(node: &v1::Node) -> String {
         };
         let until_reboot = if condition.until_boot { ", until the node reboots" } else { "" };
         let kind = text::condition_kind(condition.kind);
-        let reason = text::harmless(&condition.why);
+        let reason = text::sanitize(&condition.why);
         let since = match condition.since_wall_ms {
             0 => String::new(),
-            since_wall_ms => format!(" since {}", text::moment(since_wall_ms)),
+            since_wall_ms => format!(" since {}", text::timestamp(since_wall_ms)),
         };
         out.push_str(&format!("{kind}{since}: {reason}{effect}{until_reboot}{gpu_suffix}\n"));
     }
     for withheld_gpu in &node.held_back {
-        let reason = text::harmless(if withheld_gpu.reason.is_empty() {
+        let reason = text::sanitize(if withheld_gpu.reason.is_empty() {
             "no reason given"
         } else {
             &withheld_gpu.reason
         });
-        let since = text::moment(withheld_gpu.since_wall_ms);
+        let since = text::timestamp(withheld_gpu.since_wall_ms);
         out.push_str(&format!("held back since {since}: {reason}  {}\n", withheld_gpu.gpu));
     }
     out
@@ -330,7 +330,7 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
         bytes => format!("has  {} of cached inputs, packages and job code\n", text::bytes(bytes)),
     };
     let inventory_lines = inventory.map(super::machine::describe).unwrap_or_default();
-    let drain_and_notice_lines = super::lines_of(&response.leaving);
+    let drain_and_notice_lines = super::sanitized_lines(&response.leaving);
     let text =
         describe(&node) + &vm_lines + &drain_and_notice_lines + &inventory_lines + &cache_line;
     Item::new("Node", node.name, value, text)

@@ -3,7 +3,7 @@
 use super::doctor::{Finding, finding};
 use crate::text;
 use std::collections::BTreeMap;
-use yard_common::capability::{AGENT_FEATURES, version_numbers};
+use yard_common::capability::{KNOWN_CAPABILITIES, version_numbers};
 use yard_proto::v1;
 
 /// The most nodes that one finding lists by name.
@@ -25,7 +25,7 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         }
         let is_reported =
             |name: &str| node.capabilities.iter().any(|capability| capability.name == name);
-        let missing_features = AGENT_FEATURES.iter().filter(|feature| {
+        let missing_features = KNOWN_CAPABILITIES.iter().filter(|feature| {
             let first_release = major_minor(feature.since);
             agent_release < first_release
                 && first_release <= coordinator_release

@@ -4,7 +4,7 @@
 //! A row (`JobOutput`) describes one output on one node. A row without a name stands for a node
 //! whose outputs are unknown.
 
-use super::outputs::{location_line, no_copy_reason, until_date};
+use super::outputs::{location_line, no_copy_reason, until_date_suffix};
 use crate::json::{self, to_value};
 use crate::text;
 use crate::view::state::has_ended;
@@ -40,7 +40,7 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
                 return format!("warning: output {name}: {}", location_line(row, has_job_ended));
             }
             let node = &row.node;
-            let until = until_date(row.node_until_wall_ms);
+            let until = until_date_suffix(row.node_until_wall_ms);
             format!("note: output {name} is only on node {node}{until}: {}", no_copy_reason(row))
         }));
     }
@@ -51,7 +51,7 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
         let node = if row.node.is_empty() { "its nodes" } else { &row.node };
         lines.push(format!("note: cannot check the job's files on {node}: {}", row.problem));
     }
-    text::harmless(&lines.join("\n"))
+    text::sanitize(&lines.join("\n"))
 }
 
 /// The problems of one output. `rows` are those of this output, and `job_rows` those of all outputs
@@ -150,7 +150,7 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
         (false, _) => (format!("attempt {attempt}"), format!("{}:{name}", job.id)),
     };
     let expires_at =
-        text::moment(rows.iter().filter_map(|row| row.node_until_wall_ms).min().unwrap_or(0));
+        text::timestamp(rows.iter().filter_map(|row| row.node_until_wall_ms).min().unwrap_or(0));
     let notes = rows.iter().filter(|row| !row.note.is_empty()).take(LISTED_MAX);
     let notes: String = notes.map(|row| format!("\n  on {}: {}", row.node, row.note)).collect();
     if rows.iter().all(|row| row.files == 0) {
@@ -158,7 +158,7 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
             if notes.is_empty() { format!("; they expired at {expires_at}") } else { notes };
         return format!("{subject} wrote files that are not in an output{suffix}");
     }
-    let mut command = format!("yard files get {}", text::quoted(&download_source));
+    let mut command = format!("yard files get {}", text::shell_quote(&download_source));
     if job.attempt > 1 {
         command.push_str(&format!(" --attempt {attempt}"));
     }
@@ -233,7 +233,7 @@ fn summarize_files(rows: &[&v1::JobOutput]) -> (String, String) {
 
 /// The undeclared files as JSON.
 pub fn value(response: &v1::ListOutputsResponse) -> Value {
-    to_value(json::all::<_, json::UndeclaredFiles>(&response.undeclared))
+    to_value(json::convert_all::<_, json::UndeclaredFiles>(&response.undeclared))
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub fn render(
         text.push_str("\nundeclared files\n");
         text.extend(undeclared.lines().map(|line| format!("  {line}\n")));
     }
-    text::harmless(&text)
+    text::sanitize(&text)
 }
 
 /// The lines for an output that the cluster stores, as opposed to one at a path of the user's
@@ -106,7 +106,7 @@ fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> Str
         Some(expires_wall_ms) if job.attempt > 0 && expires_wall_ms <= now_wall_ms => {
             format!(
                 "deleted: it expired at {} (logs.keep is {retention})",
-                text::moment(expires_wall_ms)
+                text::timestamp(expires_wall_ms)
             )
         }
         Some(_) | None => "not found on any node or coordinator".into(),
@@ -142,8 +142,8 @@ pub(super) fn location_line(row: &v1::JobOutput, has_ended: bool) -> String {
     };
     let node = &row.node;
     let node_until_wall_ms = row.node_until_wall_ms;
-    let node_until = until_date(node_until_wall_ms);
-    let copies_until = until_date(row.copies_until_wall_ms);
+    let node_until = until_date_suffix(node_until_wall_ms);
+    let copies_until = until_date_suffix(row.copies_until_wall_ms);
     let location = match (node_until_wall_ms, row.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
         (Some(_), 0) => format!("only on {node}{node_until}: {}", no_copy_reason(row)),
@@ -168,8 +168,8 @@ pub(super) fn location_line(row: &v1::JobOutput, has_ended: bool) -> String {
 }
 
 /// The expiry date as a suffix, such as " until 2027-01-15"; empty without a time.
-pub(super) fn until_date(wall_ms: Option<u64>) -> String {
-    wall_ms.map_or(String::new(), |wall_ms| format!(" until {:.10}", text::moment(wall_ms)))
+pub(super) fn until_date_suffix(wall_ms: Option<u64>) -> String {
+    wall_ms.map_or(String::new(), |wall_ms| format!(" until {:.10}", text::timestamp(wall_ms)))
 }
 
 /// Why no coordinator has a copy of an output.

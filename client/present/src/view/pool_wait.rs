@@ -19,9 +19,9 @@ pub fn describe(waits: &v1::PoolWaits, now_cluster_ms: u64) -> String {
 }
 
 /// A short phrase for the list of jobs; `None` if it would add nothing to the job's pending reason.
-pub fn brief(wait: &v1::PoolWait) -> Option<String> {
+pub fn short_cause(wait: &v1::PoolWait) -> Option<String> {
     Some(match wait.kind() {
-        Kind::Machines => format!("waiting for {}", vm_count(wait.machines)),
+        Kind::Machines => format!("waiting for {}", format_vm_count(wait.machines)),
         Kind::Measuring => "waiting for the first VM".into(),
         Kind::AtMax => "pool at maximum".into(),
         Kind::Backoff => "provider error".into(),
@@ -67,7 +67,7 @@ pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
             let error = (!error.is_empty()).then(|| format!("; the provider retries: {error}"));
             format!(
                 "waiting for {} of pool {pool}{age_suffix}{}",
-                vm_count(*machines),
+                format_vm_count(*machines),
                 error.unwrap_or_default()
             )
         }
@@ -76,19 +76,19 @@ pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
              so more are ordered only once it has joined"
         ),
         Kind::AtMax if machines >= max => {
-            format!("pool {pool} is at its maximum of {}", vm_count(*max))
+            format!("pool {pool} is at its maximum of {}", format_vm_count(*max))
         }
         Kind::AtMax => format!(
             "pool {pool} has {machines} of at most {}, and the rest is too few for this job and \
              those ahead of it",
-            vm_count(*max)
+            format_vm_count(*max)
         ),
         Kind::TooLarge if *max == 0 => format!("pool {pool} is stopped: its maximum is 0 VMs"),
         Kind::TooLarge => {
             format!(
                 "the job needs {}, and pool {pool} has at most {}",
                 format_nodes(*machines),
-                vm_count(*max)
+                format_vm_count(*max)
             )
         }
         Kind::Backoff => {
@@ -102,7 +102,7 @@ pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
                 pool_waste::describe_failed_orders(&wait.failed_orders.clone().unwrap_or_default());
             format!("pool {pool} has had trouble getting all VMs for a job of this size: {orders}")
         }
-        Kind::OverBudget => budget::exhausted(&wait.budget.clone().unwrap_or_default()),
+        Kind::OverBudget => budget::exhausted_message(&wait.budget.clone().unwrap_or_default()),
         Kind::NoProvider => {
             format!("pool {pool} cannot get VMs: no instance of provider {provider} is connected")
         }
@@ -147,7 +147,7 @@ fn shape_misfit_cause(wait: &v1::PoolWait) -> String {
         compare_request_with_shape(&misfit)
     );
     if !misfit.advice.is_empty() {
-        cause += &format!(" ({})", text::harmless(&misfit.advice));
+        cause += &format!(" ({})", text::sanitize(&misfit.advice));
     }
     if !misfit.measured_machine.is_empty() {
         // The age is rounded down to whole seconds.
@@ -157,7 +157,7 @@ fn shape_misfit_cause(wait: &v1::PoolWait) -> String {
     cause
 }
 
-fn vm_count(count: u32) -> String {
+fn format_vm_count(count: u32) -> String {
     text::count(count.into(), "VM")
 }
 
@@ -235,6 +235,10 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
         _ => "its VMs do not match the job's constraints".into(),
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::short_cause as brief;
 
 #[cfg(test)]
 mod tests {

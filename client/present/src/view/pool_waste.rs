@@ -19,11 +19,11 @@ pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
     });
     let deletion_finding = (pool.undeleted > 0).then(|| {
         finding(
-            format!("the provider keeps failing to delete {}", vm_count(pool.undeleted)),
+            format!("the provider keeps failing to delete {}", format_vm_count(pool.undeleted)),
             format!("they may still cost money; `yard pool show {pool_name}` prints the errors"),
         )
     });
-    circuit_breaker(pool_name, pool)
+    circuit_breaker_finding(pool_name, pool)
         .into_iter()
         .chain(gang_findings)
         .chain(deletion_finding)
@@ -31,7 +31,7 @@ pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
 }
 
 /// The finding if the circuit breaker of pool `pool_name` is open or half-open.
-pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<Finding> {
+pub fn circuit_breaker_finding(pool_name: &str, pool: &v1::ManagedPool) -> Option<Finding> {
     let waste = pool.waste.clone().unwrap_or_default();
     if waste.cause() == BreakerCause::Unspecified && pool.paused_for_ms.is_none() {
         return None;
@@ -53,7 +53,7 @@ pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<Findin
 /// Why a circuit breaker has opened, and the cost of the waste. `consecutive_failures` is the
 /// number of machines that failed in a row.
 pub(super) fn breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) -> String {
-    let reason = vm::reason(waste.reason, waste.error.as_ref());
+    let reason = vm::describe_reason(waste.reason, waste.error.as_ref());
     let last_reason = if reason.is_empty() { reason } else { format!(" (last: {reason})") };
     let cause = match waste.cause() {
         BreakerCause::Failures | BreakerCause::Unspecified => {
@@ -73,7 +73,11 @@ pub(super) fn breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) ->
     match waste.machines {
         0 => cause,
         count => {
-            format!("{cause}; {} did no work{}", vm_count(count), cost_suffix(waste.cost_micros))
+            format!(
+                "{cause}; {} did no work{}",
+                format_vm_count(count),
+                cost_suffix(waste.cost_micros)
+            )
         }
     }
 }
@@ -82,7 +86,7 @@ pub(super) fn breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) ->
 pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
     let mut counts = Vec::new();
     if gang.failed_machines > 0 {
-        counts.push(format!("{} failed", vm_count(gang.failed_machines)));
+        counts.push(format!("{} failed", format_vm_count(gang.failed_machines)));
     }
     if gang.releases > 0 {
         let verb = if gang.releases == 1 { "was" } else { "were" };
@@ -94,7 +98,7 @@ pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
         Some(pause_ms) => format!("; next try in {}", text::duration(pause_ms)),
         None => String::new(),
     };
-    let reason = vm::reason(gang.reason, gang.error.as_ref());
+    let reason = vm::describe_reason(gang.reason, gang.error.as_ref());
     format!("{}{} (last: {reason}){next_try}", counts.join(" and "), cost_suffix(gang.cost_micros))
 }
 
@@ -156,6 +160,10 @@ fn cost_suffix(micros: u64) -> String {
     if micros == 0 { String::new() } else { format!(", at a cost of {}", text::cost(micros)) }
 }
 
-fn vm_count(count: u32) -> String {
+fn format_vm_count(count: u32) -> String {
     text::count(count.into(), "VM")
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::circuit_breaker_finding as circuit_breaker;

@@ -12,7 +12,7 @@ const NOTES_MAX: usize = 6;
 pub fn notes(prices: &[v1::VmPrice]) -> Vec<String> {
     let mut prices: Vec<&v1::VmPrice> = prices.iter().collect();
     if prices.len() <= NOTES_MAX {
-        return prices.into_iter().map(note).collect();
+        return prices.into_iter().map(price_note).collect();
     }
     prices.sort_by_key(|price| Reverse(price.price_micros.max(price.fallback_price_micros)));
     let omitted_shapes = text::count((prices.len() - NOTES_MAX) as u64, "more shape");
@@ -20,10 +20,10 @@ pub fn notes(prices: &[v1::VmPrice]) -> Vec<String> {
         "the job also fits {omitted_shapes} with a lower price or none; `yard pool show POOL` \
          has the prices"
     );
-    prices.into_iter().take(NOTES_MAX).map(note).chain([omitted_note]).collect()
+    prices.into_iter().take(NOTES_MAX).map(price_note).chain([omitted_note]).collect()
 }
 
-fn note(price: &v1::VmPrice) -> String {
+fn price_note(price: &v1::VmPrice) -> String {
     let vms = match price.vms_max {
         1 => "1 VM".into(),
         count => format!("up to {count} VMs"),

@@ -1,6 +1,6 @@
 //! The progress of a search or a batch scoring job, for `yard run`, `yard show` and `yard why`.
 
-use super::metrics::number;
+use super::metrics::format_number;
 use super::search;
 use crate::text;
 use yard_common::spec::JobSpec;
@@ -21,7 +21,7 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
     let percent = u64::from(done) * 100 / u64::from(items);
     let mut parts = vec![format!("{done} of {items} items ({percent}%)")];
     parts.extend((failed > 0).then(|| format!("{failed} failed")));
-    parts.extend((done > 0).then(|| format!("{} items/s", number(items_per_second))));
+    parts.extend((done > 0).then(|| format!("{} items/s", format_number(items_per_second))));
     parts.extend(
         remaining_ms(details).map(|time_left_ms| format!("{} left", text::duration(time_left_ms))),
     );
@@ -31,7 +31,7 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
 
 /// A line that names the best trial or the file of merged results; `None` if neither exists yet.
 #[must_use]
-pub fn result(details: &GetJobResponse) -> Option<String> {
+pub fn result_line(details: &GetJobResponse) -> Option<String> {
     let merged_batch = details.batch.filter(|batch| batch.merged);
     let results_line =
         merged_batch.map(|_| format!("results: {}", batch_output_path(details, "results.jsonl")));
@@ -76,7 +76,7 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
 
 /// The `search` or `batch` section of `yard show`; empty for other jobs.
 pub(super) fn describe(details: &GetJobResponse) -> String {
-    let mut lines = Vec::from_iter(summary(details).into_iter().chain(result(details)));
+    let mut lines = Vec::from_iter(summary(details).into_iter().chain(result_line(details)));
     let title = if let Some(status) = &details.search {
         lines.extend(search::leaderboard(status).lines().map(String::from));
         "search"
@@ -85,7 +85,7 @@ pub(super) fn describe(details: &GetJobResponse) -> String {
     } else {
         return String::new();
     };
-    text::harmless(&format!("{title}\n  {}\n", lines.join("\n  ")))
+    text::sanitize(&format!("{title}\n  {}\n", lines.join("\n  ")))
 }
 
 fn failure_limit_warning(details: &GetJobResponse) -> Option<String> {
@@ -110,3 +110,7 @@ fn batch_output_path(details: &GetJobResponse, name: &str) -> String {
     let Some(batch) = batch else { return name.into() };
     format!("{}/{name}", batch.output.as_str().trim_end_matches('/'))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::result_line as result;

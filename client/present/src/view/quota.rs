@@ -7,7 +7,7 @@ use crate::text::{self, NONE};
 use yard_proto::v1::{HolderLimit, Holding};
 
 /// The quota and the current use of one resource, formatted for people.
-struct Resource {
+struct ResourceQuota {
     /// The name in sentences.
     name: &'static str,
     /// The name in table cells, as in the flag that sets the quota.
@@ -16,7 +16,7 @@ struct Resource {
     quota: Option<String>,
 }
 
-fn resources(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> [Resource; 7] {
+fn resource_quotas(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> [ResourceQuota; 7] {
     let limit = limit.copied().unwrap_or_default();
     let usage = usage.copied().unwrap_or_default();
     let allowed = limit.amounts.unwrap_or_default();
@@ -25,7 +25,7 @@ fn resources(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> [Resource;
     let nonzero_quota = |amount: u64| (amount > 0).then_some(amount);
     let format_count: fn(u64) -> String = |count| count.to_string();
     let resource = |name, key, used, quota: Option<u64>, format_amount: fn(u64) -> String| {
-        Resource { name, key, used: format_amount(used), quota: quota.map(format_amount) }
+        ResourceQuota { name, key, used: format_amount(used), quota: quota.map(format_amount) }
     };
     [
         resource("unfinished jobs", "jobs", usage.jobs, limit.jobs, format_count),
@@ -47,29 +47,29 @@ fn resources(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> [Resource;
 /// The quotas that are set, as a line such as `quota: unfinished jobs 5, GPUs 8`; empty if none.
 pub fn line(label: &str, limit: Option<&HolderLimit>) -> String {
     let describe_quota =
-        |resource: Resource| Some(format!("{} {}", resource.name, resource.quota?));
+        |resource: ResourceQuota| Some(format!("{} {}", resource.name, resource.quota?));
     let quotas: Vec<String> =
-        resources(limit, None).into_iter().filter_map(describe_quota).collect();
+        resource_quotas(limit, None).into_iter().filter_map(describe_quota).collect();
     if quotas.is_empty() { String::new() } else { format!("{label}: {}\n", quotas.join(", ")) }
 }
 
 /// The lines of a `show` command: the quotas, and the current use of every resource.
 pub fn details(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
     let quotas = Some(line("quota", limit)).filter(|line| !line.is_empty());
-    let used =
-        resources(limit, usage).map(|resource| format!("{} {}", resource.name, resource.used));
+    let used = resource_quotas(limit, usage)
+        .map(|resource| format!("{} {}", resource.name, resource.used));
     format!("{}in use: {}\n", quotas.as_deref().unwrap_or("quota: none\n"), used.join(", "))
 }
 
 /// The quotas that are set, as a table cell such as `jobs=1/5,gpus=0/8`. Without `usage`, the cell
 /// omits the current use.
 pub fn cell(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
-    let describe_quota = |Resource { key, used, quota, .. }: Resource| match usage {
+    let describe_quota = |ResourceQuota { key, used, quota, .. }: ResourceQuota| match usage {
         Some(_) => Some(format!("{key}={used}/{}", quota?)),
         None => Some(format!("{key}={}", quota?)),
     };
     let quotas: Vec<String> =
-        resources(limit, usage).into_iter().filter_map(describe_quota).collect();
+        resource_quotas(limit, usage).into_iter().filter_map(describe_quota).collect();
     if quotas.is_empty() { NONE.into() } else { quotas.join(",") }
 }
 

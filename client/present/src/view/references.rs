@@ -1,6 +1,6 @@
 //! Warnings that a removed secret or volume is still used by volumes or jobs.
 
-use super::access::listed;
+use super::access::abbreviated_list;
 use yard_proto::v1;
 
 /// One warning for each kind of dependent: volumes, waiting jobs and running jobs. `removed_object`
@@ -12,7 +12,7 @@ pub fn warnings(
 ) -> Vec<String> {
     let volumes = (!references.volumes.is_empty()).then(|| {
         let noun = if references.volumes.len() == 1 { "volume" } else { "volumes" };
-        format!("{noun} {}", listed(references.volumes.iter()))
+        format!("{noun} {}", abbreviated_list(references.volumes.iter()))
     });
     let dependents_with_effects = [
         (volumes, "new mounts will fail"),

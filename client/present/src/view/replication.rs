@@ -1,7 +1,7 @@
 //! The replication of the data that coordinators store outside the Raft log.
 
 use super::doctor::{Finding, finding};
-use crate::text::{self, count, harmless};
+use crate::text::{self, count, sanitize};
 use yard_proto::v1;
 
 /// Lists the secrets and jobs that the affected items belong to, such as `secret a/b; jobs 4, 7`.
@@ -28,7 +28,7 @@ fn sample_list(noun: &str, total: u64, sampled_names: &[String]) -> Option<Strin
 }
 
 /// The progress of `yard cluster remove`.
-pub fn progress(member_id: u64, removal: &v1::DecommissionMemberResponse) -> String {
+pub fn removal_progress(member_id: u64, removal: &v1::DecommissionMemberResponse) -> String {
     match removal.copies_left {
         0 => format!("verifying the other copies of the data of coordinator {member_id}"),
         items => format!(
@@ -60,7 +60,7 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
             if let Some(affected) = affected.as_ref().filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
                 let owners = affected_text(affected);
-                findings.push(finding(harmless(&format!("{state}: {items} ({owners})")), fix));
+                findings.push(finding(sanitize(&format!("{state}: {items} ({owners})")), fix));
             }
         }
     }
@@ -68,11 +68,11 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
         let id = storage.member_id;
         findings.extend(storage.history_problems.iter().map(|problem| {
             let fix = "see \"The history database\" in docs/operating/usage.md";
-            finding(harmless(&format!("coordinator {id}: {problem}")), fix)
+            finding(sanitize(&format!("coordinator {id}: {problem}")), fix)
         }));
         findings.extend(replication_problems(storage).map(|problem| {
             let problem = format!("coordinator {id} cannot replicate data: {problem}");
-            finding(harmless(&problem), "check its disk and its log; it retries automatically")
+            finding(sanitize(&problem), "check its disk and its log; it retries automatically")
         }));
     }
     findings
@@ -80,7 +80,7 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
 
 /// A sentence that names the files which would be lost with a node; `None` if there are no such
 /// files.
-pub fn only_on_node(node: &str, status: &v1::ReplicationStatusResponse) -> Option<String> {
+pub fn sole_copy_warning(node: &str, status: &v1::ReplicationStatusResponse) -> Option<String> {
     let kinds = [("outputs", &status.uncopied), ("logs", &status.uncopied_logs)];
     let descriptions = kinds.into_iter().filter_map(|(kind, affected)| {
         let affected = affected.as_ref().filter(|affected| affected.jobs > 0)?;
@@ -152,7 +152,7 @@ pub(super) fn status_lines(
             lines.push(format!("note: the copies of coordinator {id} are not counted: {reason}"));
         }
     }
-    lines.iter().map(|line| harmless(line).replace('\n', " ") + "\n").collect()
+    lines.iter().map(|line| sanitize(line).replace('\n', " ") + "\n").collect()
 }
 
 /// A coordinator's problems, except those of its history database, which are reported separately.
@@ -181,6 +181,10 @@ pub(crate) fn data_blocking_vote<'a>(
     storage.lacks_required.as_ref().filter(|missing_data| is_learner && missing_data.items > 0)
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{removal_progress as progress, sole_copy_warning as only_on_node};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -201,16 +205,16 @@ mod tests {
     #[test]
     fn uncopied_files_are_reported_as_certain_only_if_the_node_confirms_them() {
         let mut status = v1::ReplicationStatusResponse::default();
-        assert_eq!(only_on_node("n1", &status), None);
+        assert_eq!(sole_copy_warning("n1", &status), None);
         status.uncopied = Some(affected_jobs(1, &[4]));
         assert!(status_lines(&status, &[]).contains("a copy of some outputs of job 4"));
         let unconfirmed_warning =
             "n1 cannot be queried, and may have the only copy of outputs of job 4";
-        assert_eq!(only_on_node("n1", &status).unwrap(), unconfirmed_warning);
+        assert_eq!(sole_copy_warning("n1", &status).unwrap(), unconfirmed_warning);
         status.uncopied_logs = Some(affected_jobs(2, &[4, 7]));
         status.is_confirmed_by_node = true;
         let confirmed_warning = "n1 has the only copy of outputs of job 4 and logs of jobs 4, 7";
-        assert_eq!(only_on_node("n1", &status).unwrap(), confirmed_warning);
+        assert_eq!(sole_copy_warning("n1", &status).unwrap(), confirmed_warning);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use yard_proto::v1;
 /// How long an attempt took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct AttemptDuration {
-    ms: u64,
+    duration_ms: u64,
     /// Whether `duration_ms` covers several tasks of a chain, and so is only an upper bound for
     /// each of them.
     is_upper_bound: bool,
@@ -28,7 +28,7 @@ pub fn listing(
     // People paste the `yard logs` command from a table into a shell, where unquoted brackets are a
     // glob pattern. Programs split the command at spaces, so the other formats have no quotes.
     let task_reference = |task: u32| match format {
-        Format::Table | Format::Wide => text::quoted(&format!("{job_id}[{task}]")),
+        Format::Table | Format::Wide => text::shell_quote(&format!("{job_id}[{task}]")),
         _ => format!("{job_id}[{task}]"),
     };
     let duration_by_attempt = durations(attempts);
@@ -81,7 +81,7 @@ fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), AttemptDuration> 
         let (Some(started), Some(ended)) = (&attempt.started, &attempt.ended) else { continue };
         let range = attempt.tasks.unwrap_or_default();
         let duration_ms = ended.cluster_ms.saturating_sub(started.cluster_ms);
-        let duration = AttemptDuration { ms: duration_ms, is_upper_bound: range.len > 1 };
+        let duration = AttemptDuration { duration_ms, is_upper_bound: range.len > 1 };
         for task in range.first..range.first.saturating_add(range.len) {
             durations.insert((task, attempt.attempt), duration);
         }
@@ -105,7 +105,7 @@ fn row(
     let state = text::task_state(run.state);
     let duration_cell = duration.map_or(NONE.into(), |duration| {
         let less_than = if duration.is_upper_bound { "<" } else { "" };
-        format!("{less_than}{}", text::span(duration.ms))
+        format!("{less_than}{}", text::precise_duration(duration.duration_ms))
     });
     // The `OUTPUT` column has the command that prints the logs, rather than their path on a node.
     let logs_command = match run.attempt {
@@ -128,7 +128,7 @@ fn row(
             state,
             cause: run.cause.as_ref().map(json::Cause::from),
             attempt: run.attempt,
-            duration_ms: duration.map(|duration| duration.ms),
+            duration_ms: duration.map(|duration| duration.duration_ms),
             duration_is_bound: duration.is_some_and(|duration| duration.is_upper_bound),
             parameters: parameters
                 .iter()
@@ -144,7 +144,7 @@ fn row(
 mod tests {
     use super::*;
 
-    fn run(first: u32, len: u32, state: v1::TaskState) -> v1::TaskRun {
+    fn task_run(first: u32, len: u32, state: v1::TaskState) -> v1::TaskRun {
         let tasks = Some(v1::TaskRange { first, len });
         v1::TaskRun { tasks, state: state.into(), attempt: 1, ..v1::TaskRun::default() }
     }
@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn each_task_has_a_row_with_parameters_and_duration() {
-        let runs = [run(0, 3, v1::TaskState::Succeeded), run(3, 1, v1::TaskState::Failed)];
+        let runs =
+            [task_run(0, 3, v1::TaskState::Succeeded), task_run(3, 1, v1::TaskState::Failed)];
         let attempts = [attempt(0, 2, 1, 40), attempt(2, 1, 2, 70_000), attempt(3, 1, 1, 70_000)];
         let spec = JobSpec::from_yaml("command: x\nsweep: { lr: [1, 2], Seed: 0..1 }\n").unwrap();
         let text = listing(7, &runs, &attempts, Some(&spec), Format::Csv).render(Format::Csv);
@@ -183,12 +184,13 @@ task,lr,seed,state,exit,try,duration,output
         let yaml = "command: x\narray: { each: [{a: 1, b: x}, {b: z, a: 2}] }\n";
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let results =
-            listing(7, &[run(0, 2, v1::TaskState::Queued)], &[], Some(&spec), Format::Csv);
+            listing(7, &[task_run(0, 2, v1::TaskState::Queued)], &[], Some(&spec), Format::Csv);
         let text = results.render(Format::Csv);
         assert!(text.contains("\n1,2,z,Queued,-,1,-,"), "{text}");
         let json = results.render(Format::Jsonl);
         assert!(json.contains(r#""parameters":{"a":"2","b":"z"}"#), "{json}");
-        let without_spec = listing(7, &[run(0, 1, v1::TaskState::Queued)], &[], None, Format::Csv);
+        let without_spec =
+            listing(7, &[task_run(0, 1, v1::TaskState::Queued)], &[], None, Format::Csv);
         assert!(without_spec.render(Format::Csv).starts_with("task,state,exit,"));
     }
 }

@@ -22,7 +22,11 @@ pub(crate) fn backfill_name(policy: &v1::QueuePolicy) -> &'static str {
 pub fn policy_lines(queue: &v1::Queue) -> String {
     let Some(policy) = &queue.policy else { return String::new() };
     let describe_delay = |delay_ms| {
-        if delay_ms == 0 { "never".into() } else { format!("after {}", text::span(delay_ms)) }
+        if delay_ms == 0 {
+            "never".into()
+        } else {
+            format!("after {}", text::precise_duration(delay_ms))
+        }
     };
     let on_off = |is_on| if is_on { "on" } else { "off" };
     let is_preemptible_by_default =
@@ -53,11 +57,12 @@ pub fn policy_lines(queue: &v1::Queue) -> String {
 /// The cluster-wide scheduler settings.
 #[must_use]
 pub fn settings(response: &v1::GetSchedulingResponse) -> Item {
-    let mut out = format!("fair-share half-life: {}\n", text::span(response.half_life_ms));
+    let mut out =
+        format!("fair-share half-life: {}\n", text::precise_duration(response.half_life_ms));
     for v1::TopologyLevel { label, domains, nodes } in &response.topology {
         let nodes = text::count((*nodes).into(), "node");
         let domains = text::count((*domains).into(), "domain");
-        out += &format!("topology level {}: {nodes} in {domains}\n", text::harmless(label));
+        out += &format!("topology level {}: {nodes} in {domains}\n", text::sanitize(label));
     }
     Item::new("Scheduler", "scheduler".into(), to_value(json::Scheduler::from(response)), out)
 }
@@ -126,7 +131,9 @@ pub fn reservations(
             or_none(&reservation.workspace),
             if reservation.active { "Active" } else { "Planned" }.into(),
             format_time(reservation.from_wall_ms),
-            text::span(reservation.until_wall_ms.saturating_sub(reservation.from_wall_ms)),
+            text::precise_duration(
+                reservation.until_wall_ms.saturating_sub(reservation.from_wall_ms),
+            ),
             reservation.pool.clone(),
             abbreviated_list(&reservation.nodes),
         ],

@@ -1,6 +1,6 @@
 //! The leaderboard of a hyperparameter search, and its warnings.
 
-use super::metrics::number;
+use super::metrics::format_number;
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
 use crate::text::{self, NONE};
@@ -11,12 +11,12 @@ use yard_proto::v1::{self, SearchStatus, Trial, TrialState};
 const LEADERBOARD_TRIALS: usize = 5;
 /// If at least this many trials have identical results, the program is suspected of ignoring its
 /// parameters.
-const SUSPICIOUS_TIES: usize = 3;
+const SUSPICIOUS_TIES_MIN: usize = 3;
 
 /// The name of a trial's state, such as `Running`.
 #[must_use]
-pub fn state(trial: &Trial) -> String {
-    text::word(
+pub fn state_name(trial: &Trial) -> String {
+    text::enum_value_name(
         TrialState::try_from(trial.state).ok().map(|trial_state| trial_state.as_str_name()),
         trial.state,
         "TRIAL_STATE_",
@@ -30,13 +30,13 @@ pub fn parameters<'a>(search: &'a SearchStatus, trial: &Trial) -> Vec<(&'a str, 
 
 /// The trial that `JOB:best` names.
 #[must_use]
-pub fn best(search: &SearchStatus) -> Option<&Trial> {
+pub fn best_trial(search: &SearchStatus) -> Option<&Trial> {
     search.trials.first().filter(|_| search.has_best)
 }
 
 /// Updates the value and step of each running trial from the task's latest metrics, if they are
 /// newer.
-pub fn update(search: &mut SearchStatus, latest_metrics: &[v1::TaskMetrics]) {
+pub fn update_running_trials(search: &mut SearchStatus, latest_metrics: &[v1::TaskMetrics]) {
     for trial in search.trials.iter_mut().filter(|trial| trial.state() == TrialState::Running) {
         let trial_metrics = latest_metrics.iter().filter(|metrics| metrics.task == trial.task);
         let mut values = trial_metrics.flat_map(|metrics| &metrics.values);
@@ -60,11 +60,11 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
             (Some(value), Format::Csv) => {
                 [super::metrics::format_exact(value), trial.step.to_string()]
             }
-            (Some(value), _) => [number(value), trial.step.to_string()],
+            (Some(value), _) => [format_number(value), trial.step.to_string()],
             (None, Format::Csv) => Default::default(),
             (None, _) => [NONE.into(), NONE.into()],
         };
-        let cells = [trial.job_id.to_string(), trial.task.to_string(), state(trial)];
+        let cells = [trial.job_id.to_string(), trial.task.to_string(), state_name(trial)];
         let cells = [&cells[..], &value_and_step, &trial.values].concat();
         Row {
             cells,
@@ -82,13 +82,13 @@ pub(super) fn trial_counts(job: &v1::Job, search: &SearchStatus) -> String {
     // The key begins with the state's number, so that the counts are in the order of the states.
     let mut counts: BTreeMap<_, u32> = BTreeMap::new();
     for trial in search.trials.iter().filter(|trial| trial.job_id == job.id) {
-        *counts.entry((trial.state, state(trial).to_lowercase())).or_default() += 1;
+        *counts.entry((trial.state, state_name(trial).to_lowercase())).or_default() += 1;
     }
     let counts: Vec<_> =
         counts.iter().map(|((_, state), count)| format!("{count} {state}")).collect();
     let counts = if counts.is_empty() { "0".into() } else { counts.join(", ") };
-    let gpu_hours =
-        (search.gpu_hours > 0.0).then(|| format!("; {} GPU-hours", number(search.gpu_hours)));
+    let gpu_hours = (search.gpu_hours > 0.0)
+        .then(|| format!("; {} GPU-hours", format_number(search.gpu_hours)));
     format!(
         "{counts} of {}{}",
         text::count(job.task_count.into(), "trial"),
@@ -99,11 +99,11 @@ pub(super) fn trial_counts(job: &v1::Job, search: &SearchStatus) -> String {
 /// The best trial in one line.
 #[must_use]
 pub fn best_line(search: &SearchStatus) -> Option<String> {
-    let trial = best(search)?;
+    let trial = best_trial(search)?;
     let values: Vec<_> =
         parameters(search, trial).iter().map(|(name, value)| format!("{name}={value}")).collect();
     let metric = &search.metric;
-    let value = number(trial.value?);
+    let value = format_number(trial.value?);
     Some(format!(
         "best: {}[{}] has {metric}={value} with {}",
         trial.job_id,
@@ -134,12 +134,12 @@ pub fn leaderboard(search: &SearchStatus) -> String {
 /// Explains that the search has stopped or paused a task's trial, or has not sampled its parameters
 /// yet; `None` if the search does not keep the task from running.
 #[must_use]
-pub fn decision(search: &SearchStatus, task: u32) -> Option<String> {
+pub fn explain_decision(search: &SearchStatus, task: u32) -> Option<String> {
     let Some(trial) = search.trials.iter().find(|trial| trial.task == task) else {
         return Some("the trial has no parameters: they are sampled when it can start".into());
     };
     let metric = &search.metric;
-    let value = number(trial.value?);
+    let value = format_number(trial.value?);
     let step = trial.step;
     let outcome = match trial.state() {
         TrialState::Stopped => "stopped early",
@@ -188,7 +188,7 @@ pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
     // Trials that were stopped early count too, but only values of the same step are comparable.
     let is_tied_or_incomparable =
         |pair: &[Trial]| pair[0].step != pair[1].step || pair[0].value == pair[1].value;
-    if values.len() >= SUSPICIOUS_TIES
+    if values.len() >= SUSPICIOUS_TIES_MIN
         && values.iter().all(|value| *value == values[0])
         && search.trials.windows(2).all(is_tied_or_incomparable)
     {
@@ -206,3 +206,10 @@ pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
     }
     warnings
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    best_trial as best, explain_decision as decision, state_name as state,
+    update_running_trials as update,
+};

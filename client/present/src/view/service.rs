@@ -28,8 +28,8 @@ pub fn listing(services: &[v1::Service], now_wall_ms: u64) -> Listing {
 }
 
 /// A warning about the VMs of a service that the cluster has no record of, if there are any.
-pub fn unknown_machines(service: &v1::Service) -> Option<String> {
-    let names = text::harmless(&service.unknown_machines.join(", "));
+pub fn unknown_machines_warning(service: &v1::Service) -> Option<String> {
+    let names = text::sanitize(&service.unknown_machines.join(", "));
     let name = &service.name;
     (!names.is_empty()).then(|| {
         format!("warning: service {name} found unknown VMs: {names}; see `yard explain Y3011`")
@@ -76,12 +76,16 @@ fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
 pub(crate) fn kind_name(service: &v1::Service) -> String {
     let kind = v1::ServiceKind::try_from(service.kind).ok();
     let name = kind.as_ref().map(v1::ServiceKind::as_str_name);
-    text::word(name, service.kind, "SERVICE_KIND_").to_lowercase()
+    text::enum_value_name(name, service.kind, "SERVICE_KIND_").to_lowercase()
 }
 
 pub(crate) fn state_and_tone(service: &v1::Service) -> (&'static str, Tone) {
     if service.active.is_some() { ("Active", Tone::Good) } else { ("Down", Tone::Bad) }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::unknown_machines_warning as unknown_machines;
 
 #[cfg(test)]
 mod tests {
@@ -106,8 +110,8 @@ mod tests {
             unknown_machines: vec!["gpu-1".into()],
             ..down_service.clone()
         };
-        assert_eq!(unknown_machines(&down_service), None);
-        assert!(unknown_machines(&active_service).unwrap().contains("unknown VMs: gpu-1;"));
+        assert_eq!(unknown_machines_warning(&down_service), None);
+        assert!(unknown_machines_warning(&active_service).unwrap().contains("unknown VMs: gpu-1;"));
         let csv = listing(&[down_service, active_service], 61_000).render(Format::Csv);
         let rows: Vec<_> = csv.lines().skip(1).collect();
         assert_eq!(

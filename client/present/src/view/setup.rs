@@ -1,8 +1,8 @@
 //! A pool's setup script, and the progress of its nodes in running it.
 
-use super::facts;
+use super::format_fields;
 use crate::json::{self, to_value};
-use crate::text::{self, NONE, harmless};
+use crate::text::{self, NONE, sanitize};
 use serde_json::Value;
 use yard_proto::v1;
 
@@ -35,12 +35,12 @@ pub fn describe(pool: &v1::Pool) -> String {
         fields.push(("time", format!("at most {}", text::duration(script.timeout_ms))));
         let variables =
             script.variables.iter().map(|variable| format!("{}={}", variable.name, variable.value));
-        fields.push(("env", harmless(&variables.collect::<Vec<_>>().join(" "))));
+        fields.push(("env", sanitize(&variables.collect::<Vec<_>>().join(" "))));
     }
-    let mut out = format!("\n{}", facts(&fields));
+    let mut out = format!("\n{}", format_fields(&fields));
     if let Some(script) = &setup.setup {
         for line in script.command.lines() {
-            out.push_str(&format!("    {}\n", harmless(line)));
+            out.push_str(&format!("    {}\n", sanitize(line)));
         }
     }
     out
@@ -54,7 +54,7 @@ pub fn node_value(node: &v1::Node) -> Value {
 /// The progress of a node's setup, for `yard node show`; empty if its pool has no setup.
 pub fn node_line(node: &v1::Node) -> String {
     let Some(setup) = &node.setup else { return String::new() };
-    let since = text::moment(setup.since_wall_ms);
+    let since = text::timestamp(setup.since_wall_ms);
     let reported_revision = setup.told_revision;
     if reported_revision != setup.revision {
         return format!("revision {} pending", setup.revision);

@@ -1,17 +1,17 @@
 //! Single sign-on: linked accounts, the single-use URLs that link an account to a user, and the
 //! users who need such a URL.
 
-use super::access::listed;
+use super::access::abbreviated_list;
 use super::doctor::{Finding, finding};
 use crate::json::{self, to_value};
 use crate::output::Item;
-use crate::text::harmless;
+use crate::text::sanitize;
 use yard_proto::v1::{LinkSsoResponse, Sso, User};
 
 /// Describes a user's `sso_subject`, which has the form `ISSUER SUBJECT`.
 pub fn account(sso_subject: &str) -> String {
     let (issuer, subject) = sso_subject.split_once(' ').unwrap_or(("", sso_subject));
-    format!("subject {} of {}", harmless(subject), harmless(issuer))
+    format!("subject {} of {}", sanitize(subject), sanitize(issuer))
 }
 
 /// The lines of `yard user show` about single sign-on.
@@ -66,7 +66,7 @@ pub fn findings(users: &[User]) -> Vec<Finding> {
     let finding_for = |role_source: Sso| {
         let is_affected =
             |user: &&User| user.sso_needs_link && !user.disabled && user.sso() == role_source;
-        let names = listed(users.iter().filter(is_affected).map(|user| &user.name));
+        let names = abbreviated_list(users.iter().filter(is_affected).map(|user| &user.name));
         (!names.is_empty()).then(|| {
             let problem = format!(
                 "single sign-on does not work for {names}: no account of the portal's issuer is \

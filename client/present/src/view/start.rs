@@ -11,8 +11,11 @@ const LISTED_MAX: usize = 8;
 
 /// The advice to lower a job's time limit to `limit_ms`, so that the job can be backfilled.
 #[must_use]
-pub fn shorter_limit(limit_ms: u64) -> String {
-    format!("set a time limit of {} or less, so that it is backfilled", text::span(limit_ms))
+pub fn shorter_limit_advice(limit_ms: u64) -> String {
+    format!(
+        "set a time limit of {} or less, so that it is backfilled",
+        text::precise_duration(limit_ms)
+    )
 }
 
 /// The first few items, and how many more there are.
@@ -88,3 +91,7 @@ pub fn plan(name: &str, explanation: v1::Explanation) -> Item {
         text.unwrap_or_else(|| super::explain::details(&response)),
     )
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::shorter_limit_advice as shorter_limit;

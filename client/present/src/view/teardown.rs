@@ -173,7 +173,7 @@ impl Survey {
             lines += &format!("{problem}\n  fix: {fix}\n");
         }
         let names: Vec<&str> = self.vms.iter().map(|vm| &*vm.name).collect();
-        Item::new("PoolStop", names.join("\n"), value, text::harmless(&lines))
+        Item::new("PoolStop", names.join("\n"), value, text::sanitize(&lines))
     }
 }
 
@@ -181,16 +181,17 @@ impl Survey {
 fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> RemainingVm {
     let v1::Machine { name, provider, .. } = machine;
     let state = machine.state();
-    let (status, outlook, reason) = if let Some((problem, fix)) = vm::kept(machine) {
+    let (status, outlook, reason) = if let Some((problem, fix)) = vm::kept_machine_problem(machine)
+    {
         ("Kept", Outlook::Blocked, finding(problem, fix))
     } else if state == MachineState::Draining {
         let activity = match machine.job_ids.as_slice() {
             [] => "is saving its outputs and logs".into(),
-            jobs => format!("is waiting for {}", vm::jobs(jobs)),
+            jobs => format!("is waiting for {}", vm::describe_jobs(jobs)),
         };
         let fix = "wait, or add --force to delete it with its jobs and data";
         ("Draining", Outlook::InProgress, finding(format!("machine {name} {activity}"), fix))
-    } else if !vm::is_leaving(state) {
+    } else if !vm::is_being_removed(state) {
         let problem = format!("machine {name} has not started to drain");
         let fix = "a file server's node never does: see `yard fileserver ls`, copy its data, and \
                    add --force";

@@ -123,14 +123,15 @@ fn describe_placement(attempt: &v1::Attempt) -> String {
 /// The timeline as text. `has_earlier_attempts` means that `attempts` is not the complete list.
 pub fn render(job: &v1::Job, attempts: &[v1::Attempt], has_earlier_attempts: bool) -> String {
     let events = timeline_events(job, attempts);
-    let format_offset =
-        |event: &TimelineEvent| format!("+{}", text::span(ms_since_submission(job, event)));
+    let format_offset = |event: &TimelineEvent| {
+        format!("+{}", text::precise_duration(ms_since_submission(job, event)))
+    };
     let width = events.iter().map(|event| format_offset(event).len()).max().unwrap_or(0);
     let mut out = String::from("\ntimeline\n");
     for event in &events {
         let offset = format_offset(event);
-        let date = text::moment(event.at.wall_ms);
-        out.push_str(&format!("  {offset:>width$}  {date}  {}\n", text::harmless(&event.text)));
+        let date = text::timestamp(event.at.wall_ms);
+        out.push_str(&format!("  {offset:>width$}  {date}  {}\n", text::sanitize(&event.text)));
     }
     if attempts.is_empty() && job.attempt > 0 {
         out.push_str("  no attempt history: the coordinator was started after the attempts\n");
@@ -147,7 +148,7 @@ pub fn value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
 
 /// The shown attempts as JSON, oldest first.
 pub fn attempts(attempts: &[v1::Attempt]) -> Value {
-    to_value(json::all::<_, json::Attempt>(shown_attempts(attempts)))
+    to_value(json::convert_all::<_, json::Attempt>(shown_attempts(attempts)))
 }
 
 /// The timeline's events as JSON entries.

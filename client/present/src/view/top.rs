@@ -161,7 +161,11 @@ impl UsageTotal {
             optional_bytes(self.net_bytes_per_s),
             optional_bytes(self.log_bytes_per_s),
             self.processes.to_string(),
-            if self.inactive_ms == 0 { NONE.into() } else { text::span(self.inactive_ms) },
+            if self.inactive_ms == 0 {
+                NONE.into()
+            } else {
+                text::precise_duration(self.inactive_ms)
+            },
         ];
         let mut tones = Vec::new();
         let is_near_memory_limit = self.memory_bytes.is_some_and(|bytes| {

@@ -6,8 +6,8 @@ use crate::text;
 use yard_proto::v1;
 
 /// Adds the comparison to a job's details, for the nodes of the attempt's first role.
-pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) {
-    let Some(utilization) = measure(attempt, series) else { return };
+pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) {
+    let Some(utilization) = compare_with_request(attempt, series) else { return };
     let amounts = attempt.shares.first().and_then(|assignment| assignment.amounts);
     let request_suffix = |requested: Option<String>| {
         requested.map_or_else(String::new, |amount| format!(" of {amount}"))
@@ -31,7 +31,10 @@ pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) 
 
 /// The comparison for the nodes of the attempt's first role, computed from the recorded system
 /// metrics in `series`; `None` if there are no such metrics.
-pub fn measure(attempt: &v1::Attempt, series: &[v1::MetricSeries]) -> Option<json::Utilization> {
+pub fn compare_with_request(
+    attempt: &v1::Attempt,
+    series: &[v1::MetricSeries],
+) -> Option<json::Utilization> {
     let first_assignment = attempt.shares.first()?;
     // A node's system metrics are recorded under the first rank of its assignment.
     let is_in_first_role = |rank| {
@@ -64,3 +67,7 @@ pub fn measure(attempt: &v1::Attempt, series: &[v1::MetricSeries]) -> Option<jso
         memory_bytes: peak_memory_bytes,
     })
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{add_to_job_details as add, compare_with_request as measure};

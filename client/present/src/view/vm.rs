@@ -1,9 +1,9 @@
 //! The machines of managed pools, as listings and descriptions.
 
-use super::facts;
+use super::format_fields;
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
-use crate::text::{self, NONE, harmless};
+use crate::text::{self, NONE, sanitize};
 use serde_json::Value;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
@@ -72,20 +72,20 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
 }
 
 /// Whether a machine is draining, or is being or has been deleted.
-pub fn is_leaving(state: MachineState) -> bool {
+pub fn is_being_removed(state: MachineState) -> bool {
     matches!(state, MachineState::Draining | MachineState::Deleting | MachineState::Deleted)
 }
 
 /// Whether a machine is *kept*: its removal was cancelled because it holds the only copy of data.
 pub fn is_kept(machine: &v1::Machine) -> bool {
-    machine.unsaved.is_some() && !is_leaving(machine.state())
+    machine.unsaved.is_some() && !is_being_removed(machine.state())
 }
 
 /// Why a machine is being removed, or why it was last rebooted; empty if neither applies.
 fn state_reason(machine: &v1::Machine) -> String {
-    let reason = reason(machine.reason, machine.error.as_ref());
+    let reason = describe_reason(machine.reason, machine.error.as_ref());
     match machine.state() {
-        state if is_leaving(state) || state == MachineState::Rebooting => reason,
+        state if is_being_removed(state) || state == MachineState::Rebooting => reason,
         _ if machine.reboots > 0 && !reason.is_empty() => format!("was rebooted: {reason}"),
         _ => String::new(),
     }
@@ -93,7 +93,7 @@ fn state_reason(machine: &v1::Machine) -> String {
 
 /// Describes the `MachineReason` with this number: why a machine is rebooted or removed. Empty if
 /// the reason is unspecified.
-pub fn reason(number: i32, error: Option<&v1::ProviderError>) -> String {
+pub fn describe_reason(number: i32, error: Option<&v1::ProviderError>) -> String {
     let Ok(machine_reason) = MachineReason::try_from(number) else {
         return text::machine_reason(number);
     };
@@ -131,7 +131,7 @@ pub fn provider_error(error: &v1::ProviderError) -> String {
 
 /// Removes control characters and line breaks from an untrusted text.
 pub(super) fn one_line(text: &str) -> String {
-    harmless(text.trim()).replace('\n', " ")
+    sanitize(text.trim()).replace('\n', " ")
 }
 
 /// `SHAPE in zone ZONE`, or the shape alone in the default zone.
@@ -140,7 +140,7 @@ pub(super) fn describe_offering(shape: &str, zone: &str) -> String {
 }
 
 /// `job 8`, `jobs 8 9`, or the number of jobs if there are many.
-pub fn jobs(ids: &[u64]) -> String {
+pub fn describe_jobs(ids: &[u64]) -> String {
     match ids {
         [job_id] => format!("job {job_id}"),
         _ if ids.len() <= JOBS_LISTED_MAX => {
@@ -151,7 +151,7 @@ pub fn jobs(ids: &[u64]) -> String {
 }
 
 /// The data of which a machine holds the only copy: `2GiB of outputs and logs of job 8`.
-pub fn unsaved(data: &v1::UnsavedData) -> String {
+pub fn describe_unsaved_data(data: &v1::UnsavedData) -> String {
     let jobs_suffix = match data.job_ids.as_slice() {
         [] => String::new(),
         [job_id] => format!(" of job {job_id}"),
@@ -166,13 +166,13 @@ pub fn unsaved(data: &v1::UnsavedData) -> String {
 }
 
 /// The problem and the fix for a machine that [`is_kept`]; `None` for any other machine.
-pub fn kept(machine: &v1::Machine) -> Option<(String, String)> {
+pub fn kept_machine_problem(machine: &v1::Machine) -> Option<(String, String)> {
     let data = machine.unsaved.as_ref().filter(|_| is_kept(machine))?;
     let name = &machine.name;
     let cause = one_line(&data.why);
     let problem = format!(
         "machine {name} is kept, because it has the only copy of {}: {cause}",
-        unsaved(data)
+        describe_unsaved_data(data)
     );
     let remedy = if data.bytes == 0 {
         "remove that cause"
@@ -191,7 +191,7 @@ pub fn kept(machine: &v1::Machine) -> Option<(String, String)> {
 /// failing.
 pub(super) fn problem_lines(machine: &v1::Machine) -> String {
     let unsaved_data_lines =
-        kept(machine).map(|(problem, fix)| format!("{problem}\n  fix: {fix}\n"));
+        kept_machine_problem(machine).map(|(problem, fix)| format!("{problem}\n  fix: {fix}\n"));
     let retry_line = machine.retrying.as_ref().map(|error| {
         let error = provider_error(error);
         format!("provider calls for machine {} fail and are retried: {error}\n", machine.name)
@@ -205,8 +205,8 @@ pub fn details(response: v1::GetMachineResponse) -> Item {
     let machine = response.machine.unwrap_or_default();
     let mut text = describe(&machine) + &problem_lines(&machine);
     for error in &response.errors {
-        let time = text::moment(error.wall_ms);
-        let cause = reason(error.reason, error.error.as_ref());
+        let time = text::timestamp(error.wall_ms);
+        let cause = describe_reason(error.reason, error.error.as_ref());
         let other_machine_suffix = if error.machine == machine.name {
             String::new()
         } else {
@@ -251,8 +251,8 @@ fn describe(machine: &v1::Machine) -> String {
     let ordered_wall_ms = Some(machine.ordered_wall_ms).filter(|wall_ms| *wall_ms > 0);
     let time_with_delay = |wall_ms: Option<u64>| {
         wall_ms.map_or(String::new(), |wall_ms| {
-            let delay = text::span(wall_ms.saturating_sub(machine.ordered_wall_ms));
-            format!("{} ({delay} after the request)", text::moment(wall_ms))
+            let delay = text::precise_duration(wall_ms.saturating_sub(machine.ordered_wall_ms));
+            format!("{} ({delay} after the request)", text::timestamp(wall_ms))
         })
     };
     let capacity = ordered_wall_ms.map(|_| text::capacity(machine.capacity).to_lowercase());
@@ -261,7 +261,7 @@ fn describe(machine: &v1::Machine) -> String {
     });
     let job_ids: Vec<String> = machine.job_ids.iter().map(u64::to_string).collect();
     let reboots = Some(machine.reboots).filter(|count| *count > 0);
-    facts(&[
+    format_fields(&[
         ("machine", machine.name.clone()),
         ("state", text::machine_state(machine.state)),
         ("reason", state_reason(machine)),
@@ -274,10 +274,10 @@ fn describe(machine: &v1::Machine) -> String {
             "ordered for",
             machine.gang_job_id.map(|job_id| format!("job {job_id}")).unwrap_or_default(),
         ),
-        ("requested", ordered_wall_ms.map(text::moment).unwrap_or_default()),
+        ("requested", ordered_wall_ms.map(text::timestamp).unwrap_or_default()),
         ("created", time_with_delay(machine.created_wall_ms)),
         ("ready", time_with_delay(machine.ready_wall_ms)),
-        ("deleted", machine.deleted_wall_ms.map(text::moment).unwrap_or_default()),
+        ("deleted", machine.deleted_wall_ms.map(text::timestamp).unwrap_or_default()),
         ("jobs", job_ids.join(" ")),
         ("idle for", machine.idle_ms.map(text::duration).unwrap_or_default()),
         ("reboots", reboots.map(|count| count.to_string()).unwrap_or_default()),
@@ -304,6 +304,13 @@ pub fn value(machine: &v1::Machine) -> Value {
 pub(crate) fn idle_ms(time: &v1::MachineTime) -> u64 {
     time.total_ms.saturating_sub(time.busy_ms).saturating_sub(time.boot_ms)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    describe_jobs as jobs, describe_reason as reason, describe_unsaved_data as unsaved,
+    is_being_removed as is_leaving, kept_machine_problem as kept,
+};
 
 #[cfg(test)]
 mod tests {

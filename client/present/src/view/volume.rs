@@ -24,7 +24,7 @@ pub fn details(volume: &v1::Volume) -> Item {
     let mut row = listing.rows.into_iter().next().unwrap_or_default();
     let abilities = abilities(&row.value);
     text.extend(abilities.as_ref().map(describe_abilities));
-    if let Some(mounted_by) = users(volume) {
+    if let Some(mounted_by) = mounting_jobs_and_pools(volume) {
         text += &format!("mounted by       {mounted_by}\n");
     }
     let abilities_json = abilities.map(|abilities| json::VolumeAbilities {
@@ -49,7 +49,8 @@ pub fn details(volume: &v1::Volume) -> Item {
 pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) -> Vec<String> {
     let note_for_volume = |volume: &v1::Volume| {
         let definition: Value = serde_json::from_str(&volume.definition).ok()?;
-        let mounted_by = users(volume).filter(|_| definition["secret"] == secret)?;
+        let mounted_by =
+            mounting_jobs_and_pools(volume).filter(|_| definition["secret"] == secret)?;
         let effect = match (definition["kind"].as_str()?, &definition["options"][bucket::CLIENT]) {
             ("s3", client) if client == "rclone" => "Running mounts switch within 30 seconds",
             ("s3", client) if client == "s3fs" => "Running mounts keep the old key",
@@ -79,7 +80,7 @@ pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) 
 }
 
 /// Lists the running jobs and the pools that mount a volume; `None` if it is not in use.
-pub fn users(volume: &v1::Volume) -> Option<String> {
+pub fn mounting_jobs_and_pools(volume: &v1::Volume) -> Option<String> {
     let ids = &volume.running_job_ids;
     let mut descriptions: Vec<String> = ids.iter().map(|id| format!("job {id}")).collect();
     let unlisted_jobs = u64::from(volume.running_jobs).saturating_sub(ids.len() as u64);
@@ -156,6 +157,10 @@ fn describe_abilities(abilities: &Abilities) -> String {
         yes_or(locks, "between jobs of one node"),
     )
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::mounting_jobs_and_pools as users;
 
 #[cfg(test)]
 mod tests {

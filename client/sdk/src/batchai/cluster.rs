@@ -3,7 +3,7 @@
 use super::source::Field;
 use super::{Import, quote_with_expansion, volumes};
 use yard_common::environment::BATCH_AI_MOUNT_ROOT;
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 
 /// The properties of a Batch AI cluster that the translation of a job depends on.
 #[derive(Default)]
@@ -22,7 +22,8 @@ pub(super) fn translate(
     import: &mut Import,
 ) -> Result<ClusterProperties, String> {
     let vm_size = cluster.get("vmSize").read_required()?;
-    let mut flags = vec![format!("--provider {} --shape {}", quoted(provider), quoted(&vm_size))];
+    let mut flags =
+        vec![format!("--provider {} --shape {}", shell_quote(provider), shell_quote(&vm_size))];
     let gpus_per_node = gpus_of_vm_size(&vm_size);
     if gpus_per_node.is_some_and(|count| count > 0) {
         import.add_note(
@@ -47,7 +48,7 @@ pub(super) fn translate(
                     .join(":")
             }
         };
-        flags.push(format!("--vm-image {}", quoted(&name)));
+        flags.push(format!("--vm-image {}", shell_quote(&name)));
         import.add_note(
             &image,
             "the image needs cloud-init, its own GPU driver, and Ubuntu 20.04 or the like",
@@ -59,7 +60,8 @@ pub(super) fn translate(
         .map(|mount| format!("{}:{BATCH_AI_MOUNT_ROOT}/{}", mount.volume, mount.path))
         .collect();
     flags.extend(
-        (!mount_specs.is_empty()).then(|| format!("--mount {}", quoted(&mount_specs.join(",")))),
+        (!mount_specs.is_empty())
+            .then(|| format!("--mount {}", shell_quote(&mount_specs.join(",")))),
     );
     flags.extend(setup_flag(&cluster.get("nodeSetup.setupTask"), import)?);
     import.add_command(format!("yard pool create {pool} {}", flags.join(" ")));
@@ -117,7 +119,8 @@ fn setup_flag(setup_task: &Field<'_>, import: &mut Import) -> Result<Option<Stri
     let mut script = String::new();
     for variable in setup_task.get("environmentVariables").items() {
         let value = quote_with_expansion(&variable.get("value").read_text().unwrap_or_default());
-        script += &format!("export {}={value}; ", quoted(&variable.get("name").read_required()?));
+        script +=
+            &format!("export {}={value}; ", shell_quote(&variable.get("name").read_required()?));
     }
     script += &command_line;
     if script.contains("AZ_BATCH") {
@@ -134,7 +137,7 @@ fn setup_flag(setup_task: &Field<'_>, import: &mut Import) -> Result<Option<Stri
         &setup_task.get("stdOutErrPathPrefix"),
         "not needed; `yard node logs` prints the setup log",
     );
-    Ok(Some(format!("--setup-command {}", quoted(&script))))
+    Ok(Some(format!("--setup-command {}", shell_quote(&script))))
 }
 
 /// The number of GPUs of a VM size that Batch AI supported; `None` if the size is not known.

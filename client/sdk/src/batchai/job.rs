@@ -10,7 +10,7 @@ use std::path::Path;
 use yard_common::environment::BATCH_AI_MOUNT_ROOT;
 use yard_common::spec::confidential::is_confidential;
 use yard_common::spec::time::DurationMs;
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 
 /// An output needs an absolute path, so its volume is also mounted below this directory.
 const OUTPUT_ROOT: &str = "/mnt/outputs";
@@ -271,7 +271,7 @@ fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, S
 }
 
 fn export_statement(name: &str, value: &str) -> String {
-    format!("export {}={}; ", quoted(name), quote_with_expansion(value))
+    format!("export {}={}; ", shell_quote(name), quote_with_expansion(value))
 }
 
 /// Converts a Docker size such as `16g` to a job file's `16GiB`. Docker's units are binary, however

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use source::{Field, Source};
 use yard_common::spec::JobSpec;
 use yard_present::json::to_value;
-use yard_present::output::{Item, yaml};
+use yard_present::output::{Item, render_yaml};
 use yard_present::text;
 
 /// The result of an import.
@@ -137,10 +137,10 @@ impl Import {
                 entries
                     .iter()
                     .flat_map(|entry| entry.lines())
-                    .map(|line| format!("#   {}\n", text::harmless(line))),
+                    .map(|line| format!("#   {}\n", text::sanitize(line))),
             );
         }
-        file.extend(self.fields.iter().map(|(key, value)| yaml(&json!({*key: value}))));
+        file.extend(self.fields.iter().map(|(key, value)| render_yaml(&json!({*key: value}))));
         file
     }
 
@@ -181,5 +181,5 @@ fn last_segment(path: &str) -> &str {
 fn quote_with_expansion(text: &str) -> String {
     let escaped =
         text.replace('\\', "\\\\").replace('"', "\\\"").replace('`', "\\`").replace("$(", "\\$(");
-    if text.contains('$') { format!("\"{escaped}\"") } else { text::quoted(text) }
+    if text.contains('$') { format!("\"{escaped}\"") } else { text::shell_quote(text) }
 }

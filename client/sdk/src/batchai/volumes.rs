@@ -2,7 +2,7 @@
 
 use super::source::Field;
 use super::{Import, last_segment, quote_with_expansion, valid_name};
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 
 /// Azure's CLI replaced this placeholder with the environment variable of the same name.
 const ACCOUNT_PLACEHOLDER: &str = "<AZURE_BATCHAI_STORAGE_ACCOUNT>";
@@ -131,7 +131,10 @@ fn translate_mount_command(
     match words.iter().find(|word| is_nfs && word.contains(":/")) {
         Some(export) => {
             let flag = read_only_flag(command_field, import);
-            import.add_command(format!("yard mount create {volume} nfs {}{flag}", quoted(export)));
+            import.add_command(format!(
+                "yard mount create {volume} nfs {}{flag}",
+                shell_quote(export)
+            ));
         }
         None => import.add_note(
             command_field,

@@ -103,11 +103,13 @@ fn has_secret(text: &str) -> bool {
     };
     text.contains("PRIVATE KEY-----")
         || words.any(is_token)
-        || lines.flat_map(|line| line.split(',')).any(|part| has_login(part) || sets_secret(part))
+        || lines
+            .flat_map(|line| line.split(','))
+            .any(|part| has_password(part) || sets_secret(part))
 }
 
 /// Whether a line has a URL with a password, or is a `.netrc` entry with one.
-fn has_login(line: &str) -> bool {
+fn has_password(line: &str) -> bool {
     let authority = line.split_once("://").and_then(|(_, rest)| rest.split('/').next());
     let user_and_password = authority.and_then(|authority| {
         let (user_info, _host) = authority.rsplit_once('@')?;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
-use yard_runtime::archive::{Kind, Manifest};
+use yard_runtime::archive::{EntryKind, Manifest};
 
 /// How long git may take to list the tracked files of one repository.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -143,7 +143,8 @@ impl RevisionQuery {
         let tracked = tracked?;
         let commit = commit.trim();
         let tracked: HashSet<&[u8]> = tracked.split(|byte| *byte == 0).collect();
-        let mut files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
+        let mut files =
+            manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);
         // The status query ignores untracked files, so check whether the upload has any.
         let has_untracked_files = files.any(|entry| !tracked.contains(&*entry.path));
         let differs_from_commit = !changes.is_empty() || omits_tracked || has_untracked_files;

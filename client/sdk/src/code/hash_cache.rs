@@ -10,10 +10,10 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 
 /// How long a file must have been unchanged for its hash to be cached.
-const UNCHANGED_MIN_S: i64 = 2;
+const FILE_AGE_MIN_S: i64 = 2;
 
 /// The metadata that reveals a change to a file: its size, inode, ctime and mtime.
 type Fingerprint = [i64; 6];
@@ -38,7 +38,7 @@ struct CacheEntry {
     #[n(1)]
     fingerprint: Fingerprint,
     #[n(2)]
-    content: Content,
+    content: ContentId,
 }
 
 /// The cached hashes of the files below one directory.
@@ -67,7 +67,7 @@ impl HashCache {
         let now_wall_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since_epoch| since_epoch.as_secs());
-        let cutoff_wall_s = i64::try_from(now_wall_s).unwrap_or(i64::MAX) - UNCHANGED_MIN_S;
+        let cutoff_wall_s = i64::try_from(now_wall_s).unwrap_or(i64::MAX) - FILE_AGE_MIN_S;
         HashCache { cache_path, loaded_entries, new_entries: Vec::new(), cutoff_wall_s }
     }
 
@@ -77,8 +77,8 @@ impl HashCache {
         &mut self,
         path: &[u8],
         metadata: &Metadata,
-        hash_file: impl FnOnce() -> std::io::Result<Content>,
-    ) -> std::io::Result<Content> {
+        hash_file: impl FnOnce() -> std::io::Result<ContentId>,
+    ) -> std::io::Result<ContentId> {
         let fingerprint = fingerprint(metadata);
         let cached = self.loaded_entries.get(path).filter(|entry| entry.fingerprint == fingerprint);
         let content = match cached {

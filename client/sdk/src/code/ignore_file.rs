@@ -150,14 +150,14 @@ impl IgnoreFile {
 fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
     let is_utf16 = bytes.contains(&0) || bytes.starts_with(b"\xff\xfe");
     let text = if is_utf16 {
-        input::text(bytes, name)?
+        input::decode_text(bytes, name)?
     } else {
         // Drop the comments before decoding, since git accepts them in any encoding.
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
         let separator = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
         let lines = bytes.split(|byte| *byte == separator);
         let lines = lines.map(|line| if line.starts_with(b"#") { &[][..] } else { line });
-        input::text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
+        input::decode_text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
     };
     // Detect mixed encodings: `>>` appends UTF-16 to any file in PowerShell, and UTF-8 in other
     // shells.

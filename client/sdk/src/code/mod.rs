@@ -19,7 +19,7 @@ pub use scan::{CodeBundle, GeneratedFiles, scan};
 pub use select::Excluded;
 
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, chain};
+use crate::error::{Error, ErrorKind, format_error_chain};
 use crate::notice::Notice;
 use std::collections::HashSet;
 use std::io::{self, Write};
@@ -87,7 +87,7 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
     let sender = upload.inputs();
     let bundle = Arc::clone(bundle);
     let write_archive = move || {
-        let should_send = |content: &archive::Content| missing_hashes.contains(&content.sha256);
+        let should_send = |content: &archive::ContentId| missing_hashes.contains(&content.sha256);
         let CodeBundle { root, manifest, generated, .. } = &*bundle;
         archive::write_contents_with_overrides(
             root,
@@ -105,7 +105,7 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
         // A file cannot be read, or no longer matches the manifest.
         Err(error) => {
             return Err(Error::invalid(
-                chain(&error),
+                format_error_chain(&error),
                 "submit again once the files have stopped changing",
             ));
         }

@@ -7,10 +7,10 @@ use serde::Serialize;
 use serde_json::Value;
 use yard_present::json::to_value;
 use yard_present::text;
-use yard_runtime::archive::{Entry, Kind};
+use yard_runtime::archive::{Entry, EntryKind};
 
 /// The most exclusions that the summary names.
-const SUMMARIZED_MAX: usize = 5;
+const SUMMARY_EXCLUSIONS_MAX: usize = 5;
 
 /// The JSON of the files that a job uploads.
 #[derive(Serialize, JsonSchema)]
@@ -50,8 +50,11 @@ impl CodeBundle {
             let is_nested = exclusion.path.trim_end_matches('/').contains('/');
             (!exclusion.tracked, is_hidden, is_nested)
         });
-        let descriptions: Vec<String> =
-            exclusions.iter().take(SUMMARIZED_MAX).map(|exclusion| exclusion.describe()).collect();
+        let descriptions: Vec<String> = exclusions
+            .iter()
+            .take(SUMMARY_EXCLUSIONS_MAX)
+            .map(|exclusion| exclusion.describe())
+            .collect();
         let suffix = match exclusions.len() - descriptions.len() {
             0 => String::new(),
             unlisted_count => format!(" and {unlisted_count} more; --dry-run lists them"),
@@ -68,19 +71,19 @@ impl CodeBundle {
         let noun = if count == 1 { "file" } else { "files" };
         let mut lines = vec![format!("uploaded from {root}: {count} {noun}, {bytes}")];
         lines.extend(self.uploaded_files().map(|entry| match &entry.kind {
-            Kind::File { content, .. } => {
+            EntryKind::File { content, .. } => {
                 format!("  {} ({})", display_path(entry), text::bytes(content.len))
             }
-            Kind::Link(target) => {
+            EntryKind::Link(target) => {
                 format!("  {} -> {}", display_path(entry), String::from_utf8_lossy(target))
             }
-            Kind::Directory => String::new(),
+            EntryKind::Directory => String::new(),
         }));
         lines.push(if self.excluded.is_empty() { "left out: nothing" } else { "left out:" }.into());
         lines.extend(self.excluded.iter().map(|exclusion| format!("  {}", exclusion.describe())));
         // A line break in a file name must not end the comment.
         let to_comment =
-            |line: &String| format!("# {}\n", text::harmless(line).replace('\n', "\\n"));
+            |line: &String| format!("# {}\n", text::sanitize(line).replace('\n', "\\n"));
         lines.iter().map(to_comment).collect()
     }
 
@@ -96,7 +99,7 @@ impl CodeBundle {
 
     /// The uploaded files and symlinks, without directories.
     fn uploaded_files(&self) -> impl Iterator<Item = &Entry> {
-        self.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory)
+        self.manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory)
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX};
 use yard_present::text;
 use yard_proto::v1::CodeRef;
-use yard_runtime::archive::{Content, Entry, Kind, Manifest, hash_file};
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, hash_file};
 use yard_runtime::digest::Sha256;
 
 /// How long to wait after the scan for git to report the revision.
@@ -64,7 +64,7 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     }
     check_limits(&root, &selection.selected)?;
     let entries = build_entries(&root, &selection.selected)?;
-    let link_target_warnings = link_warnings(&entries, &selection);
+    let link_target_warnings = symlink_warnings(&entries, &selection);
     let Selection { selected, excluded, mut warnings } = selection;
     warnings.extend(link_target_warnings.into_iter().chain(credentials::warning(&root, &selected)));
     let mut bundle = CodeBundle { excluded, warnings, ..build_bundle(root, entries, generated)? };
@@ -84,12 +84,12 @@ pub(crate) fn build_bundle(
     let new_entry = |path: &Path, kind| Entry { path: path.as_os_str().as_bytes().to_vec(), kind };
     let mut directories: Vec<&Path> = generated.keys().filter_map(|path| path.parent()).collect();
     directories.dedup();
-    entries.extend(directories.into_iter().map(|path| new_entry(path, Kind::Directory)));
+    entries.extend(directories.into_iter().map(|path| new_entry(path, EntryKind::Directory)));
     for (path, bytes) in generated {
         let mut hasher = Sha256::default();
         hasher.update(bytes);
-        let content = Content { sha256: hasher.finish(), len: bytes.len() as u64 };
-        entries.push(new_entry(path, Kind::File { content, executable: false }));
+        let content = ContentId { sha256: hasher.finish(), len: bytes.len() as u64 };
+        entries.push(new_entry(path, EntryKind::File { content, executable: false }));
     }
     let manifest = Manifest::new(entries).map_err(|error| Error::local(&error, ""))?;
     let manifest_bytes = manifest.to_bytes();
@@ -126,16 +126,16 @@ fn build_entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, 
         let path_bytes = path.as_os_str().as_bytes();
         let read_error = |error| unreadable_error(&absolute_path, &error);
         let kind = if metadata.is_dir() {
-            Kind::Directory
+            EntryKind::Directory
         } else if metadata.is_symlink() {
-            Kind::Link(
+            EntryKind::Link(
                 std::fs::read_link(&absolute_path).map_err(read_error)?.into_os_string().into_vec(),
             )
         } else {
             let content = cache
                 .get_or_hash(path_bytes, metadata, || hash_file(&absolute_path))
                 .map_err(read_error)?;
-            Kind::File { content, executable: metadata.permissions().mode() & 0o111 != 0 }
+            EntryKind::File { content, executable: metadata.permissions().mode() & 0o111 != 0 }
         };
         entries.push(Entry { path: path_bytes.to_vec(), kind });
     }
@@ -144,9 +144,9 @@ fn build_entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, 
 }
 
 /// Warnings about symlinks whose target is not uploaded.
-fn link_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
+fn symlink_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
     let warning_for = |(entry, SelectedEntry { path, .. }): (&Entry, &SelectedEntry)| {
-        let Kind::Link(link_text) = &entry.kind else { return None };
+        let EntryKind::Link(link_text) = &entry.kind else { return None };
         let link_text = Path::new(std::ffi::OsStr::from_bytes(link_text));
         let is_excluded = |target: PathBuf| {
             selection

@@ -57,7 +57,7 @@ fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
 /// A warning if `${YARD_...}` occurs in inline code that no local shell runs. Placeholders are not
 /// replaced in inline code, so only a shell would expand them, from its environment.
 fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
-    let code_arguments = interpreter::code(words);
+    let code_arguments = interpreter::find_inline_code(words);
     // `code.at` is the index of the argument, and `code.by` the interpreter that runs it.
     let mut code_with_placeholder =
         code_arguments.iter().filter(|code| words[code.at].contains("${YARD_"));

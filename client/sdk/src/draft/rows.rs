@@ -9,7 +9,7 @@ use crate::error::Error;
 use serde_json::{Map, Value};
 use std::num::NonZeroUsize;
 use std::path::Path;
-use yard_common::image::HOST;
+use yard_common::image::NO_IMAGE;
 use yard_common::spec::each::Row;
 use yard_common::spec::{Draft, JobSpec};
 
@@ -79,7 +79,8 @@ impl UncheckedJob {
         }
         self.draft.set_text("workdir", &self.submit_dir, SUBMIT_CONTEXT_ORIGIN);
         let image = self.draft.text("image").or(self.draft.text("image.ref"));
-        if image.is_some_and(|image| image != HOST) && !self.draft.has_path("image.use_workdir") {
+        if image.is_some_and(|image| image != NO_IMAGE) && !self.draft.has_path("image.use_workdir")
+        {
             self.draft.set("image.use_workdir", "true", SUBMIT_CONTEXT_ORIGIN);
         }
     }

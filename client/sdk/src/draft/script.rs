@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use yard_common::spec::Draft;
-use yard_common::spec::interpreter::plain_text;
+use yard_common::spec::interpreter::normalize_script;
 
 /// The supported interpreters, each with the option that takes a whole script as one argument.
 const INTERPRETERS: [(&str, &str); 12] = [
@@ -67,7 +67,7 @@ pub(super) fn set_script_as_command(
     bytes: &[u8],
 ) -> Result<(), Error> {
     let text = String::from_utf8_lossy(bytes);
-    let text = &*plain_text(&text);
+    let text = &*normalize_script(&text);
     let shebang = text.lines().next().and_then(|first_line| first_line.strip_prefix("#!"));
     let shebang = shebang.map_or_else(|| default_interpreter(name), str::to_string);
     // Drop `-` and `--`, which end the options: the `-c` or `-e` that is appended below would no

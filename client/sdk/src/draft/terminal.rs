@@ -3,11 +3,11 @@
 
 use super::UncheckedJob;
 use crate::error::Error;
-use yard_common::spec::interpreter::{self, Interpreter, plain_text};
+use yard_common::spec::interpreter::{self, Interpreter, normalize_script};
 use yard_common::spec::placeholder::{Piece, pieces};
 use yard_common::spec::run::{Command, Launch};
 use yard_common::spec::{Draft, JobSpec};
-use yard_present::text::quoted;
+use yard_present::text::shell_quote;
 
 /// Shell code that writes `$1` to the file named `$0` in the job's scratch directory, and stores
 /// that file's path in `$f`. A debugger needs a file to list the source.
@@ -65,7 +65,7 @@ fn exec_command(spec: &JobSpec) -> Result<Vec<String>, Error> {
             ]
         }
         Command::Shell(text) => {
-            let mut words = script_command(spec, &plain_text(text.as_str()));
+            let mut words = script_command(spec, &normalize_script(text.as_str()));
             words.extend(args.map(String::from));
             words
         }
@@ -75,15 +75,15 @@ fn exec_command(spec: &JobSpec) -> Result<Vec<String>, Error> {
 /// Quotes the words as a shell command line in which only placeholders are expanded. Inline code is
 /// quoted as a whole.
 fn quote_except_placeholders(words: &[&str]) -> String {
-    let code_arguments = interpreter::code(words);
+    let code_arguments = interpreter::find_inline_code(words);
     let quote_piece = |piece: Piece<'_>| match piece {
-        Piece::Text(text) => quoted(text),
+        Piece::Text(text) => shell_quote(text),
         Piece::Placeholder(name) => format!("\"${{{name}}}\""),
     };
     let quote_word = |(index, word): (usize, &&str)| {
         let is_code = code_arguments.iter().any(|code| code.at == index);
         if is_code || word.is_empty() {
-            quoted(word)
+            shell_quote(word)
         } else {
             pieces(word).map(quote_piece).collect::<String>()
         }
@@ -99,13 +99,14 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
     let interpreter_words = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
         Some(line) => Some(("", line.split_whitespace().map(String::from).collect())),
-        None => interpreter::with_file(&shell).map(|(program, words)| (program.extension(), words)),
+        None => interpreter::script_file_command(&shell)
+            .map(|(program, words)| (program.extension(), words)),
     };
     let Some((extension, interpreter_words)) = interpreter_words else {
         return shell.into_iter().chain([text]).map(String::from).collect();
     };
     let interpreter_words: Vec<String> =
-        interpreter_words.iter().map(|word| quoted(word)).collect();
+        interpreter_words.iter().map(|word| shell_quote(word)).collect();
     // Python finds modules next to a script file, but not in the working directory, so add that.
     let python_path_prefix =
         if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };

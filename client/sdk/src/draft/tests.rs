@@ -13,12 +13,12 @@ fn job_source(file: Option<&str>, words: &[&str]) -> JobSource {
 }
 
 /// The loader of the parameter file, for jobs that must not have one.
-fn reject_parameter_file(path: &Path) -> Result<Vec<u8>, Error> {
+fn panic_on_parameter_file(path: &Path) -> Result<Vec<u8>, Error> {
     panic!("unexpected read of {}", path.display())
 }
 
 fn try_prepare(source: &JobSource, content: Option<&[u8]>) -> Result<PreparedJob, Error> {
-    try_prepare_with_rows(source, content, reject_parameter_file)
+    try_prepare_with_rows(source, content, panic_on_parameter_file)
 }
 
 fn try_prepare_with_rows(
@@ -88,9 +88,12 @@ fn all_problems_are_reported_with_their_source_lines() {
 #[test]
 fn unsupported_features_are_reported_with_the_other_problems() {
     let text = "ndoes: 4\nimage: debian:13\ncommand: x\n";
-    let unchecked =
-        assemble(&job_source(Some("job.yaml"), &[]), Some(text.as_bytes()), reject_parameter_file)
-            .unwrap();
+    let unchecked = assemble(
+        &job_source(Some("job.yaml"), &[]),
+        Some(text.as_bytes()),
+        panic_on_parameter_file,
+    )
+    .unwrap();
     let with_all_features = unchecked.check(&Features::all()).unwrap_err();
     assert!(
         with_all_features.message.starts_with("1 problem in the job\n"),
@@ -250,7 +253,7 @@ fn relative_workdir_is_made_absolute_and_windows_paths_are_refused() {
     let prepare_with_workdir = |workdir: &str| {
         let mut source = job_source(None, &["a"]);
         source.fields.workdir = Some(workdir.into());
-        let unchecked = assemble(&source, None, reject_parameter_file).unwrap();
+        let unchecked = assemble(&source, None, panic_on_parameter_file).unwrap();
         unchecked
             .with_submit_context(SubmitContext::in_directory("/nowhere/ann"))
             .unwrap()
@@ -275,7 +278,7 @@ fn inherited_variables_are_sent_as_ordinary_env_entries() {
     context.virtual_envs = vec![("VIRTUAL_ENV", "/v".to_string())];
     let sent_env = |file: &str, text: &str| {
         let unchecked =
-            assemble(&job_source(Some(file), &[]), Some(text.as_bytes()), reject_parameter_file)
+            assemble(&job_source(Some(file), &[]), Some(text.as_bytes()), panic_on_parameter_file)
                 .unwrap();
         // Even a cluster without the `inherit_env` feature accepts the job.
         let prepared =
@@ -305,7 +308,7 @@ fn python_script_inside_the_code_runs_from_its_uploaded_path() {
         let mut source = job_source(Some(file), &["--lr", "1"]);
         source.fields.code = Some(".".into());
         let unchecked =
-            assemble(&source, Some(b"print(__file__)\n"), reject_parameter_file).unwrap();
+            assemble(&source, Some(b"print(__file__)\n"), panic_on_parameter_file).unwrap();
         let context = SubmitContext::in_directory("/nowhere/ann");
         spec_json(&unchecked.with_submit_context(context).unwrap().check(&Features::all()).unwrap())
     };
@@ -428,7 +431,7 @@ fn a_script_that_hides_a_failure_gets_a_warning_however_it_is_run() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("a.sh"), script).unwrap();
     let unchecked =
-        assemble(&job_source(None, &["bash", "a.sh"]), None, reject_parameter_file).unwrap();
+        assemble(&job_source(None, &["bash", "a.sh"]), None, panic_on_parameter_file).unwrap();
     let context = SubmitContext::in_directory(directory.path().to_str().unwrap());
     let prepared = unchecked.with_submit_context(context).unwrap().check(&Features::all()).unwrap();
     assert!(prepared.warnings[0].contains("in a.sh fails"), "{:?}", prepared.warnings);

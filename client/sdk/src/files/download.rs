@@ -10,7 +10,8 @@ use crate::select::resolve_one;
 use std::path::{Component, Path, PathBuf};
 use yard_present::text;
 use yard_runtime::download::{
-    DownloadOptions, Kind, Located, RemoteDirectory, Report, download, download_file,
+    DownloadOptions, DownloadReport, Located, RemoteDirectory, RemoteEntryKind, download,
+    download_file,
 };
 
 /// The totals of a download. [`Notice`]s report the same numbers for each directory.
@@ -70,7 +71,7 @@ pub async fn get(
     };
     let files = files.as_ref().map_err(Clone::clone)?;
     let located = files.locate().await?;
-    let target = destination(to, name, located.kind == Kind::Directory);
+    let target = destination(to, name, located.kind == RemoteEntryKind::Directory);
     download_path(cluster, files, &located, &target, layout).await
 }
 
@@ -136,7 +137,7 @@ async fn download_tasks(
         let task_download = async {
             let files = files.as_ref().map_err(Clone::clone)?;
             let located = files.locate().await?;
-            if located.kind == Kind::Directory {
+            if located.kind == RemoteEntryKind::Directory {
                 return download_path(cluster, files, &located, &target, layout).await;
             }
             let fix = format!("check that {} is writable", target.display());
@@ -178,7 +179,7 @@ async fn download_path(
     target: &Path,
     layout: Layout,
 ) -> Result<Summary, Error> {
-    if located.kind != Kind::Directory {
+    if located.kind != RemoteEntryKind::Directory {
         files.note_other_versions(located);
         let (bytes, resumed_bytes) =
             download_file(files, located, target, DownloadOptions::default()).await?;
@@ -206,7 +207,7 @@ async fn download_path(
         return Ok(notify_and_summarize(
             cluster,
             target,
-            Report { missing: located.missing.clone(), ..Report::default() },
+            DownloadReport { missing: located.missing.clone(), ..DownloadReport::default() },
         ));
     }
     if !layout.per_node || nodes_with_files.len() < 2 {
@@ -233,7 +234,7 @@ async fn download_path(
 }
 
 /// Sends the notice for a downloaded directory, and returns its summary.
-fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: Report) -> Summary {
+fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: DownloadReport) -> Summary {
     if report.files == 0 && report.missing.is_empty() {
         report.notes.push("no files were downloaded: the directory is empty".into());
     }

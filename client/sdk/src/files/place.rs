@@ -11,7 +11,7 @@ use crate::select::{SelectedJob, resolve_one};
 use crate::tasks;
 use yard_common::name::is_name;
 use yard_common::spec::JobSpec;
-use yard_common::spec::producer::job_and_path;
+use yard_common::spec::producer::split_job_and_path;
 use yard_common::spec::text::Ident;
 use yard_proto::v1;
 
@@ -62,7 +62,7 @@ impl Place {
         let (first, rest) = arguments
             .split_first()
             .ok_or_else(|| Error::invalid("missing job or volume path", fix))?;
-        let Some((prefix, path)) = job_and_path(first) else {
+        let Some((prefix, path)) = split_job_and_path(first) else {
             let (path, rest) = rest.split_first().map_or(("", rest), |(path, rest)| (path, rest));
             return Ok((Place::Job { job: first.clone(), path: path.into() }, rest));
         };
@@ -222,7 +222,7 @@ async fn selected_task_files<'a>(
     all_by_default: bool,
 ) -> Result<Vec<TaskFiles<'a>>, Error> {
     let job_id = selected_job.job;
-    let mut tasks = tasks::selected(cluster, selected_job).await?;
+    let mut tasks = tasks::selected_tasks(cluster, selected_job).await?;
     if selected_job.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
         let first_index = tasks[0].index;
         let last_index = tasks[tasks.len() - 1].index;

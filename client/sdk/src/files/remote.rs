@@ -1,18 +1,19 @@
 //! A directory of one task on all its nodes, or a volume, as the source of a download.
 
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, chain};
+use crate::error::{Error, ErrorKind, format_error_chain};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadError, Kind, ListingPage, Located, RemoteDirectory, RemoteError, join_relative, locate,
+    DownloadError, ListingPage, Located, RemoteDirectory, RemoteEntryKind, RemoteError,
+    join_relative, locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
-const OUTPUTS_IN_LOGS: [&str; 2] = ["outputs", ".outputs"];
+const OUTPUT_ENTRIES_IN_LOG_DIRECTORY: [&str; 2] = ["outputs", ".outputs"];
 
 /// The files of one task of a job.
 #[derive(Debug)]
@@ -84,10 +85,10 @@ impl<'a> RemoteFiles<'a> {
         // On a volume, the node follows symlinks itself, and the parent directory may not be
         // readable. So a path that cannot be found in a listing is assumed to be a file.
         let kind = if is_directory(self.cluster, &self.place(0, &self.path)).await? {
-            Kind::Directory
+            RemoteEntryKind::Directory
         } else {
             let listed_kind = locate(self, &self.path).await.map(|located| located.kind);
-            listed_kind.unwrap_or(Kind::File { len: 0, executable: None })
+            listed_kind.unwrap_or(RemoteEntryKind::File { len: 0, executable: None })
         };
         Ok(Located { path: self.path.clone(), kind, nodes: vec![0], missing: Vec::new() })
     }
@@ -106,14 +107,14 @@ impl<'a> RemoteFiles<'a> {
         if let [first_node, other_nodes @ ..] = node_names.as_slice()
             && !other_nodes.is_empty()
         {
-            let path = text::harmless(&file.path);
+            let path = text::sanitize(&file.path);
             let other_nodes = other_nodes.join(", ");
             self.cluster.note(format!(
                 "this is {path} of {first_node}; also on {other_nodes}: choose with --node"
             ));
         }
         for line in &file.missing {
-            self.cluster.note(format!("not searched: {}", text::harmless(line)));
+            self.cluster.note(format!("not searched: {}", text::sanitize(line)));
         }
     }
 }
@@ -141,7 +142,9 @@ impl RemoteDirectory for RemoteFiles<'_> {
         let mut response = self.cluster.client.list_files(request).await?;
         if self.root.root() == v1::FileRoot::Logs && path.is_empty() {
             // Hide the outputs here: users address them by their own names, not below `logs`.
-            response.entries.retain(|entry| !OUTPUTS_IN_LOGS.contains(&entry.name.as_str()));
+            response
+                .entries
+                .retain(|entry| !OUTPUT_ENTRIES_IN_LOG_DIRECTORY.contains(&entry.name.as_str()));
         }
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
         Ok(ListingPage {
@@ -165,13 +168,15 @@ impl RemoteDirectory for RemoteFiles<'_> {
     }
 }
 
-fn name_and_kind(entry: v1::FileEntry) -> (String, Kind) {
+fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {
     let kind = match entry.kind() {
-        _ if entry.not_utf8 => Kind::NotUtf8,
-        v1::FileKind::Directory => Kind::Directory,
-        v1::FileKind::File => Kind::File { len: entry.size_bytes, executable: entry.executable },
-        v1::FileKind::Link => Kind::Link(entry.link_target),
-        v1::FileKind::Other | v1::FileKind::Unspecified => Kind::Special,
+        _ if entry.not_utf8 => RemoteEntryKind::NotUtf8,
+        v1::FileKind::Directory => RemoteEntryKind::Directory,
+        v1::FileKind::File => {
+            RemoteEntryKind::File { len: entry.size_bytes, executable: entry.executable }
+        }
+        v1::FileKind::Link => RemoteEntryKind::Link(entry.link_target),
+        v1::FileKind::Other | v1::FileKind::Unspecified => RemoteEntryKind::Special,
     };
     (entry.name, kind)
 }
@@ -218,7 +223,8 @@ impl From<DownloadError<Error>> for Error {
                 Error::invalid(message, "download its subdirectories one by one")
             }
             DownloadError::Local(path, error) => {
-                let message = format!("cannot write {}: {}", path.display(), chain(&error));
+                let message =
+                    format!("cannot write {}: {}", path.display(), format_error_chain(&error));
                 Error::new(ErrorKind::Local, message, "")
             }
         }

@@ -4,18 +4,18 @@ use super::{Draft, flag_location};
 use crate::ErrorCode;
 use crate::spec::Features;
 use crate::spec::each::{Each, Row};
-use crate::spec::problem::{Issue, shown};
-use crate::spec::tree::{At, Key, Node, Style, Value, issue_to_problem};
-use crate::spec::walk::{SpecValue, Walk, long_form};
+use crate::spec::problem::{Issue, escaped_excerpt};
+use crate::spec::tree::{Key, Location, Node, Style, Value, issue_to_problem};
+use crate::spec::walk::{SpecValue, Walk, expand_short_form};
 
 impl Draft {
     /// Adds an output to those of the job file. `output` is `NAME`, `NAME=PATH`, or a path from
     /// which the name is derived.
     pub fn add_output(&mut self, output: &str, flag: &str) {
-        self.add_output_with_origin(output, flag_location(flag));
+        self.add_output_with_location(output, flag_location(flag));
     }
 
-    pub(super) fn add_output_with_origin(&mut self, output: &str, at: At) {
+    pub(super) fn add_output_with_location(&mut self, output: &str, at: Location) {
         let (name, path) = match output.split_once('=') {
             Some((name, path)) => (name.to_string(), Some(path)),
             None if output.contains(['/', '.']) => (output_name_from_path(output), Some(output)),
@@ -24,7 +24,7 @@ impl Draft {
         let node = match path {
             Some(path) => {
                 let trimmed_path = path.trim_start_matches("./").trim_end_matches('/');
-                long_form(
+                expand_short_form(
                     &quoted_scalar(if trimmed_path.is_empty() { path } else { trimmed_path }, &at),
                     "path",
                 )
@@ -38,13 +38,13 @@ impl Draft {
         if existing_output.is_some_and(|existing| {
             existing.at.origin == at.origin && existing.get("path").is_some()
         }) {
-            let message = format!("two outputs are named {}", shown(&name));
+            let message = format!("two outputs are named {}", escaped_excerpt(&name));
             let issue = Issue::new(ErrorCode::Conflict, message, "name them: NAME=PATH");
             return self.problems.push(issue_to_problem(
                 issue,
                 at,
                 "outputs".into(),
-                shown(output),
+                escaped_excerpt(output),
             ));
         }
         self.set_node(&format!("outputs.{name}"), node);
@@ -56,7 +56,7 @@ impl Draft {
         let outputs_entry =
             fields.iter_mut().find(|(key, node)| key.text == "outputs" && !node.is_null());
         let Some((_, node)) = outputs_entry else { return };
-        let to_entry = |name: &str, at: &At| {
+        let to_entry = |name: &str, at: &Location| {
             let key = Key { text: name.trim().into(), at: at.clone() };
             (key, Node { at: at.clone(), ..Node::empty_map() })
         };
@@ -81,10 +81,10 @@ impl Draft {
     /// Passes a secret's value to the job in an environment variable. `assignment` is
     /// `VARIABLE=SECRET`.
     pub fn add_secret(&mut self, assignment: &str, flag: &str) {
-        self.add_secret_with_origin(assignment, flag_location(flag));
+        self.add_secret_with_location(assignment, flag_location(flag));
     }
 
-    pub(super) fn add_secret_with_origin(&mut self, assignment: &str, at: At) {
+    pub(super) fn add_secret_with_location(&mut self, assignment: &str, at: Location) {
         let Some((variable, secret)) = assignment.split_once('=') else {
             let fix = "write --secret VARIABLE=SECRET, such as --secret HF_TOKEN=hub, after you \
                        have stored the value with `yard secret set hub`";
@@ -135,7 +135,7 @@ impl Draft {
     }
 }
 
-fn quoted_scalar(text: &str, at: &At) -> Node {
+fn quoted_scalar(text: &str, at: &Location) -> Node {
     Node { value: Value::Scalar(text.into(), Style::Quoted), at: at.clone() }
 }
 

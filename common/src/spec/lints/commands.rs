@@ -3,7 +3,7 @@
 use super::steps::{self, ReadScript};
 use super::variables::{self, LintWarning};
 use crate::spec::confidential::is_confidential;
-use crate::spec::interpreter::{self, plain_text};
+use crate::spec::interpreter::{self, normalize_script};
 use crate::spec::job::JobFields;
 use crate::spec::run::{Command, SecretAs};
 use crate::spec::text::Text;
@@ -18,7 +18,7 @@ const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", 
 
 /// Runs the lints of this module and of [`super::launchers`]. `root` is the tree from which `job`
 /// was read.
-pub(in crate::spec) fn check(
+pub(in crate::spec) fn lint_at_submission(
     job: &JobFields,
     root: &Node,
     read_script: ReadScript<'_>,
@@ -54,7 +54,7 @@ pub(in crate::spec) fn check(
         }
     }
     lint_secrets(job, root, walk);
-    super::launchers::check(job, root, read_script, walk);
+    super::launchers::lint_launcher_and_signal(job, root, read_script, walk);
 }
 
 fn lint_command(
@@ -67,7 +67,7 @@ fn lint_command(
     let (hidden_failure, other_warnings) = match command {
         Command::Shell(text) => {
             let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
-            let text = plain_text(text.as_str());
+            let text = normalize_script(text.as_str());
             let is_shell = !steps::effective_shell(&shell, &text).is_empty();
             let unset_variable_warning =
                 is_shell.then(|| variables::lint_script(job, &text)).flatten();
@@ -76,13 +76,13 @@ fn lint_command(
                 .filter_map(|word| variables::lint_literal_argument(word, replaces_placeholders))
                 .next();
             (
-                steps::find_in_shell_text(&shell, &text, read_script),
+                steps::find_hidden_failure_in_shell_text(&shell, &text, read_script),
                 [unset_variable_warning, literal_variable_warning, None],
             )
         }
         Command::Exec(words) => {
             let words: Vec<&str> = words.iter().map(Text::as_str).chain(args).collect();
-            let code_arguments = interpreter::code(&words);
+            let code_arguments = interpreter::find_inline_code(&words);
             let mut shell_code_arguments =
                 code_arguments.iter().filter(|code| steps::is_posix_shell(code.by.name()));
             let unset_variable_warning =
@@ -95,7 +95,7 @@ fn lint_command(
             });
             let assignment_warning = words.first().and_then(|word| lint_leading_assignment(word));
             (
-                steps::find_in_arguments(&words, read_script),
+                steps::find_hidden_failure_in_arguments(&words, read_script),
                 [unset_variable_warning, literal_variable_warning, assignment_warning],
             )
         }

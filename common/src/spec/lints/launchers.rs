@@ -8,7 +8,7 @@
 use super::shell;
 use super::steps::ReadScript;
 use super::variables::LintWarning;
-use crate::spec::interpreter::{Interpreter, plain_text};
+use crate::spec::interpreter::{Interpreter, normalize_script};
 use crate::spec::job::JobFields;
 use crate::spec::nested::{SETUP_COMMANDS, WRAPPER_COMMANDS, is_assignment};
 use crate::spec::policy::{Signal, SignalName};
@@ -68,7 +68,7 @@ const REMOTE_START_MARKERS: [&str; 8] =
 
 /// Warns about a multi-node command that does not use its launcher, and about `INT` as the
 /// checkpoint signal.
-pub(super) fn check(
+pub(super) fn lint_launcher_and_signal(
     job: &JobFields,
     root: &Node,
     read_script: ReadScript<'_>,
@@ -261,7 +261,9 @@ fn job_commands(job: &JobFields, read_script: ReadScript<'_>) -> Vec<Vec<String>
 /// Splits a shell text into the words of its simple commands. Redirections stay among the words. A
 /// text that cannot be tokenized counts as one command.
 fn simple_commands(text: &str) -> Vec<Vec<String>> {
-    let Some(tokens) = shell::tokenize(&plain_text(text)) else { return vec![vec![text.into()]] };
+    let Some(tokens) = shell::tokenize(&normalize_script(text)) else {
+        return vec![vec![text.into()]];
+    };
     let commands = tokens.split(|token| token.is_operator && !token.raw.contains(['<', '>']));
     let commands = commands.filter(|tokens| !tokens.is_empty());
     commands.map(|tokens| tokens.iter().map(|token| token.text.clone()).collect()).collect()

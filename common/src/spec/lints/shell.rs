@@ -47,7 +47,7 @@ pub(super) struct AndOrList {
 /// Statements that are joined by `|`.
 #[derive(Clone, Debug)]
 pub(super) struct Pipeline {
-    pub(super) commands: Vec<Statement>,
+    pub(super) statements: Vec<Statement>,
     /// Whether `||` precedes the pipeline.
     pub(super) is_fallback: bool,
 }
@@ -261,7 +261,7 @@ impl<'a> Parser<'a> {
         while self.consume(&["|", "|&"]) {
             statements.push(self.parse_statement()?);
         }
-        Some(Pipeline { commands: statements, is_fallback })
+        Some(Pipeline { statements, is_fallback })
     }
 
     fn parse_statement(&mut self) -> Option<Statement> {

@@ -6,8 +6,8 @@
 //! intends this behavior, and suppresses the warning.
 
 use super::shell::{self, AndOrList, CommandList, Pipeline, Statement, Token};
-use crate::spec::interpreter::{self, Interpreter, plain_text};
-use crate::spec::problem::shown;
+use crate::spec::interpreter::{self, Interpreter, normalize_script};
+use crate::spec::problem::escaped_excerpt;
 use std::collections::BTreeMap;
 
 /// Scripts and `bash -c` texts that are analyzed for one command.
@@ -84,7 +84,7 @@ impl HiddenFailure {
 }
 
 /// The first hidden failure in a command that is an argument list.
-pub(super) fn find_in_arguments(
+pub(super) fn find_hidden_failure_in_arguments(
     words: &[&str],
     read_script: ReadScript<'_>,
 ) -> Option<HiddenFailure> {
@@ -97,14 +97,14 @@ pub(super) fn find_in_arguments(
 
 /// The first hidden failure in a shell text. The text is run by `shell`, or by the program of its
 /// `#!` line.
-pub(super) fn find_in_shell_text(
+pub(super) fn find_hidden_failure_in_shell_text(
     shell: &[&str],
     text: &str,
     read_script: ReadScript<'_>,
 ) -> Option<HiddenFailure> {
     let mut search =
         FailureSearch { read_script, remaining_scripts: SCRIPTS_MAX, first_failure: None };
-    search.analyze_script(&effective_shell(shell, &plain_text(text)), text, None);
+    search.analyze_script(&effective_shell(shell, &normalize_script(text)), text, None);
     search.first_failure
 }
 
@@ -186,7 +186,7 @@ impl FailureSearch<'_> {
             return;
         }
         self.remaining_scripts -= 1;
-        let Some(list) = shell::parse(&plain_text(text)) else { return };
+        let Some(list) = shell::parse(&normalize_script(text)) else { return };
         let mut options = ShellOptions::default();
         options.apply(arguments.iter().map(String::as_str));
         // A script that reads `PIPESTATUS` handles failures in pipelines itself.
@@ -212,8 +212,9 @@ impl FailureSearch<'_> {
         let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
         let shell_words = texts.iter().skip_while(|word| !is_posix_shell(word));
         let shell: Vec<String> = shell_words.map(|word| (*word).to_string()).collect();
-        let code =
-            interpreter::code(&texts).into_iter().find(|code| is_posix_shell(code.by.name()));
+        let code = interpreter::find_inline_code(&texts)
+            .into_iter()
+            .find(|code| is_posix_shell(code.by.name()));
         if let Some(code) = code {
             return self.analyze_script(&shell, texts[code.at], file);
         }
@@ -228,11 +229,11 @@ impl FailureSearch<'_> {
         };
         let Some(text) = (self.read_script)(path) else { return };
         let shell = if shell.is_empty() {
-            effective_shell(&["/bin/bash", "-c"], &plain_text(&text))
+            effective_shell(&["/bin/bash", "-c"], &normalize_script(&text))
         } else {
             shell
         };
-        self.analyze_script(&shell, &text, Some(&shown(path)));
+        self.analyze_script(&shell, &text, Some(&escaped_excerpt(path)));
     }
 }
 
@@ -255,7 +256,7 @@ struct ShellState<'a, 'r> {
 }
 
 impl ShellState<'_, '_> {
-    fn report(&mut self, step: Step, cause: Cause) {
+    fn record_hidden_failure(&mut self, step: Step, cause: Cause) {
         let file = self.file.map(String::from);
         let supports_pipefail = self.supports_pipefail;
         self.search.first_failure.get_or_insert(HiddenFailure {
@@ -269,8 +270,8 @@ impl ShellState<'_, '_> {
     /// Handles a step whose exit status the next command overwrites.
     fn on_status_overwritten(&mut self, step: Step) {
         match step.errexit {
-            None => self.report(step, Cause::NextCommand),
-            Some(true) if step.is_before_and => self.report(step, Cause::AndList),
+            None => self.record_hidden_failure(step, Cause::NextCommand),
+            Some(true) if step.is_before_and => self.record_hidden_failure(step, Cause::AndList),
             Some(_) => {}
         }
     }
@@ -306,10 +307,10 @@ impl ShellState<'_, '_> {
 
     fn visit_pipeline(&mut self, pipeline: &Pipeline) -> Option<Step> {
         let mut steps: Vec<Option<Step>> =
-            pipeline.commands.iter().map(|command| self.visit_statement(command)).collect();
+            pipeline.statements.iter().map(|command| self.visit_statement(command)).collect();
         let last_step = steps.pop().flatten();
         match (steps.into_iter().flatten().next(), self.options.pipefail) {
-            (Some(step), None) => self.report(step, Cause::Pipe),
+            (Some(step), None) => self.record_hidden_failure(step, Cause::Pipe),
             (Some(step), Some(true)) => return Some(step),
             (Some(_), Some(false)) | (None, _) => {}
         }
@@ -360,7 +361,7 @@ impl ShellState<'_, '_> {
             }
             "wait" if arguments.is_empty() => {
                 let step = self.background_step.take().filter(|step| step.errexit != Some(false));
-                step.into_iter().for_each(|step| self.report(step, Cause::Wait));
+                step.into_iter().for_each(|step| self.record_hidden_failure(step, Cause::Wait));
                 return None;
             }
             _ => {}
@@ -388,7 +389,7 @@ impl ShellState<'_, '_> {
         self.search.analyze_called_script(words, self.file);
         let raw_words: Vec<&str> = words.iter().map(|word| word.raw.as_str()).collect();
         let errexit = self.options.errexit;
-        Some(Step { text: shown(&raw_words.join(" ")), errexit, is_before_and: false })
+        Some(Step { text: escaped_excerpt(&raw_words.join(" ")), errexit, is_before_and: false })
     }
 }
 
@@ -405,14 +406,15 @@ pub(super) fn strip_command_prefixes(words: &[Token]) -> &[Token] {
 
 /// The program of a pipeline's first command, if that is a simple command.
 fn first_program(pipeline: &Pipeline) -> Option<&str> {
-    let Some(Statement::Simple(words)) = pipeline.commands.first() else { return None };
+    let Some(Statement::Simple(words)) = pipeline.statements.first() else { return None };
     Some(&strip_command_prefixes(words).first()?.text)
 }
 
 /// Whether a command acts on the exit status of the previous command, or fails anyway.
 fn checks_status(and_or_list: &AndOrList) -> bool {
     let Some(pipeline) = and_or_list.pipelines.first() else { return false };
-    let Some(Statement::Simple(words) | Statement::Branches(words, _)) = pipeline.commands.first()
+    let Some(Statement::Simple(words) | Statement::Branches(words, _)) =
+        pipeline.statements.first()
     else {
         return false;
     };
@@ -436,7 +438,7 @@ mod tests {
             "./again.sh" => Some("./again.sh".to_string()),
             _ => None,
         };
-        find_in_shell_text(&["/bin/bash", "-c"], text, &read_script)
+        find_hidden_failure_in_shell_text(&["/bin/bash", "-c"], text, &read_script)
             .map(|failure| (failure.step, failure.cause))
     }
 

@@ -10,7 +10,7 @@ use crate::spec::nearest::nearest;
 use crate::spec::placeholder::{
     ENVIRONMENT_ONLY, INPUT_PREFIX, OUTPUT_PREFIX, PARAM_PREFIX, PLACEHOLDERS,
 };
-use crate::spec::problem::shown;
+use crate::spec::problem::escaped_excerpt;
 
 /// Variables that configure the `yard` program, and that a job may read or set for it.
 const CLIENT_VARIABLES: [&str; 6] = [
@@ -80,10 +80,11 @@ fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
         }) && !word.text.contains(char::is_whitespace)
     };
     let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
-    let is_exempt = is_harmless(&program.text) || !interpreter::code(&texts).is_empty();
+    let is_exempt = is_harmless(&program.text) || !interpreter::find_inline_code(&texts).is_empty();
     let word = arguments.iter().find(is_quoted_variable).filter(|_| !is_exempt)?;
-    let message = format!("the shell does not expand {} in single quotes", shown(&word.raw));
-    Some((message, format!("use double quotes: \"{}\"", shown(&word.text))))
+    let message =
+        format!("the shell does not expand {} in single quotes", escaped_excerpt(&word.raw));
+    Some((message, format!("use double quotes: \"{}\"", escaped_excerpt(&word.text))))
 }
 
 /// The names of the variables for the job's parameters, inputs and outputs.
@@ -110,8 +111,9 @@ fn lint_unset_variable(
     let name = reference.name;
     let built_in_names =
         || PLACEHOLDERS.iter().chain(ENVIRONMENT_ONLY).chain(&CLIENT_VARIABLES).copied();
-    let empty_variable_warning =
-        |reason: &str, fix: String| Some((format!("${} is empty: {reason}", shown(name)), fix));
+    let empty_variable_warning = |reason: &str, fix: String| {
+        Some((format!("${} is empty: {reason}", escaped_excerpt(name)), fix))
+    };
     if built_in_names().any(|known_name| known_name == name) {
         let needs_checkpoint =
             ["YARD_CHECKPOINT_", "YARD_RESUME_"].iter().any(|prefix| name.starts_with(prefix));
@@ -150,7 +152,9 @@ fn lint_unset_variable(
     let fix = match (suggestion, prefix_match) {
         (Some(suggestion), _) => format!("write ${suggestion}"),
         (None, _) if reference.is_guarded => return None,
-        (None, Some((id, _, &"output"))) => format!("add --outputs {}", shown(id).to_lowercase()),
+        (None, Some((id, _, &"output"))) => {
+            format!("add --outputs {}", escaped_excerpt(id).to_lowercase())
+        }
         (None, Some((_, _, &"input"))) => "add it to inputs".into(),
         (None, Some(_)) => "add it to sweep, or to the file of --each".into(),
         (None, None) => "use a variable that docs/reference/environment.md lists".into(),
@@ -171,7 +175,7 @@ pub(super) fn lint_literal_argument(
 ) -> Option<LintWarning> {
     let reference =
         find_references(word).find(|reference| !replaces_placeholders || !reference.has_braces)?;
-    let name = shown(reference.name);
+    let name = escaped_excerpt(reference.name);
     Some(if replaces_placeholders {
         (
             format!("${name} is passed literally: in an argument list, only ${{...}} is replaced"),
@@ -194,7 +198,9 @@ pub(super) fn lint_command_line_argument(word: &str) -> Option<LintWarning> {
     };
     let message = match word.strip_suffix('=') {
         _ if word.is_empty() => "an argument is empty".to_string(),
-        Some(name) if is_option(name) => format!("the argument {} has no value", shown(word)),
+        Some(name) if is_option(name) => {
+            format!("the argument {} has no value", escaped_excerpt(word))
+        }
         _ => return None,
     };
     let fix = "use single quotes and braces for a variable of the job: '${YARD_OUTPUT_MODEL}'";

@@ -20,7 +20,7 @@ pub enum CheckpointFormat {
     Pattern(StepPattern),
 }
 
-/// A checkpoint name of the form `PREFIX*SUFFIX` or `PREFIX*SUFFIX/MARKER`, where `*` stands for
+/// A checkpoint name of the form `PREFIX*KEY_FILE_SUFFIX` or `PREFIX*KEY_FILE_SUFFIX/MARKER`, where `*` stands for
 /// the training step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepPattern {

@@ -12,7 +12,7 @@ use super::problem::Issue;
 use super::scalar::Count;
 use super::text::{Text, Word};
 use super::tree::{Key, Node, Value};
-use super::walk::{Detail, MapView, Outline, SpecValue, Walk};
+use super::walk::{Detail, FieldOutline, MapView, SpecValue, Walk};
 use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
@@ -260,7 +260,7 @@ impl SpecValue for Search {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<Outline> {
+    fn outline() -> Vec<FieldOutline> {
         Search::fields()
     }
 

@@ -3,12 +3,12 @@
 use crate::ErrorCode;
 use crate::limits::SEARCH_PARAMS_MAX;
 use crate::spec::array::ParamValues;
-use crate::spec::each::check_names;
+use crate::spec::each::check_param_names;
 use crate::spec::json::Json;
 use crate::spec::problem::Issue;
 use crate::spec::text::{Ident, Text};
 use crate::spec::tree::{Node, Value};
-use crate::spec::walk::{Detail, Reading, Scalar, SpecValue, Walk};
+use crate::spec::walk::{Detail, ReadMode, Scalar, SpecValue, Walk};
 
 /// The fix that lists the valid forms of a parameter.
 pub(super) const PARAMETER_FORMS_FIX: &str =
@@ -145,7 +145,7 @@ impl SpecValue for Distribution {
             let ParamValues::List(values) = ParamValues::read(node, walk)? else { return None };
             return Some(Distribution::Choice(values));
         }
-        let text = walk.read_text(node, "a list or a range", Reading::Structured)?;
+        let text = walk.read_text(node, "a list or a range", ReadMode::Structured)?;
         walk.ok_or_reject(node, Distribution::parse_range(&text))
     }
 
@@ -205,7 +205,7 @@ impl SpecValue for Space {
                 Some(Parameter { name: key.text.clone(), variable, distribution })
             }));
         }
-        check_names(node, params.iter().map(|param| &param.variable), "lr: [0.1, 0.2]", walk);
+        check_param_names(node, params.iter().map(|param| &param.variable), "lr: [0.1, 0.2]", walk);
         params.sort_by(|left, right| left.name.cmp(&right.name));
         Some(Space(params))
     }

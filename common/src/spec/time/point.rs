@@ -2,7 +2,7 @@
 //! zone.
 
 use super::{DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
-use super::{parse_rfc3339, parse_units, read_rfc3339, too_long};
+use super::{parse_rfc3339, parse_units, rfc3339_to_wall_ms, too_long_issue};
 use crate::ErrorCode;
 use crate::spec::problem::Issue;
 use crate::spec::typography::normalize_typography;
@@ -78,7 +78,7 @@ impl Time {
     /// # Errors
     /// Returns a message with the problem and its fix, or one that lists the accepted forms.
     pub fn parse(text: &str, direction: Direction) -> Result<Time, String> {
-        Time::read(&normalize_typography(text), direction).map_err(|issue| {
+        Time::parse_normalized(&normalize_typography(text), direction).map_err(|issue| {
             if issue.code == ErrorCode::WrongType {
                 direction.accepted_forms().into()
             } else {
@@ -88,7 +88,7 @@ impl Time {
     }
 
     /// Like [`Time::parse`], for text whose typographic characters are already converted to ASCII.
-    pub(super) fn read(text: &str, direction: Direction) -> Result<Time, Issue> {
+    pub(super) fn parse_normalized(text: &str, direction: Direction) -> Result<Time, Issue> {
         if text == "now" {
             return Ok(Time::After(DurationMs(0)));
         }
@@ -96,25 +96,28 @@ impl Time {
         if let Some(delay) = rest.strip_prefix('+').or_else(|| rest.strip_prefix("in ")) {
             return DurationMs::parse(delay.trim_start()).map(Time::After);
         }
-        if let Some(time) = read_rfc3339(text).map(Time::At).or_else(|| read_civil(text)) {
+        if let Some(time) = rfc3339_to_wall_ms(text).map(Time::At).or_else(|| parse_civil(text)) {
             return Ok(time);
         }
         match direction {
-            Direction::Past => read_age_ms(text).map(Time::Ago),
-            Direction::Future => read_future(text),
+            Direction::Past => parse_age_ms(text).map(Time::Ago),
+            Direction::Future => parse_future_time(text),
         }
     }
 }
 
 /// Parses a timestamp without an offset, a date, or a month, by completing it to RFC 3339.
-fn read_civil(text: &str) -> Option<Time> {
+fn parse_civil(text: &str) -> Option<Time> {
     let suffixes = ["Z", "T00:00:00Z", "-01T00:00:00Z"];
-    suffixes.iter().find_map(|suffix| read_rfc3339(&format!("{text}{suffix}"))).map(Time::Civil)
+    suffixes
+        .iter()
+        .find_map(|suffix| rfc3339_to_wall_ms(&format!("{text}{suffix}")))
+        .map(Time::Civil)
 }
 
 /// Parses a duration before now. A single number with a unit may exceed the 400-day limit of
 /// [`DurationMs`].
-fn read_age_ms(text: &str) -> Result<u64, Issue> {
+fn parse_age_ms(text: &str) -> Result<u64, Issue> {
     let text = text.strip_suffix(" ago").unwrap_or(text).trim_end();
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
     if unit.trim_start().chars().all(|c| c.is_ascii_alphabetic())
@@ -133,13 +136,13 @@ fn read_age_ms(text: &str) -> Result<u64, Issue> {
 }
 
 /// Parses a delay without a sign, or a time of day.
-fn read_future(text: &str) -> Result<Time, Issue> {
+fn parse_future_time(text: &str) -> Result<Time, Issue> {
     if let Ok(delay_ms) = parse_units(text)
         && text != "0"
     {
-        return DurationMs::new(delay_ms).map(Time::After).ok_or_else(too_long);
+        return DurationMs::new(delay_ms).map(Time::After).ok_or_else(too_long_issue);
     }
-    match read_day_and_clock(&text.to_lowercase()) {
+    match parse_day_and_clock(&text.to_lowercase()) {
         Some(time) => Ok(time),
         None => parse_rfc3339(text).map(Time::At),
     }
@@ -147,15 +150,15 @@ fn read_future(text: &str) -> Result<Time, Issue> {
 
 /// Parses a time of day after an optional day: `mon 9:30`, `tomorrow 9:30` or `2027-01-31t9:30`.
 /// `text` must be in lower case.
-fn read_day_and_clock(text: &str) -> Option<Time> {
+fn parse_day_and_clock(text: &str) -> Option<Time> {
     let (day, clock) = text.rsplit_once([' ', 't']).unwrap_or(("", text));
-    let clock_ms = read_clock_ms(clock)?;
+    let clock_ms = parse_clock_ms(clock)?;
     let day = match day.trim() {
         "" => Day::Next,
         "today" => Day::Today,
         "tomorrow" => Day::Tomorrow,
         date if date.contains('-') => {
-            return Some(Time::Civil(read_rfc3339(&format!("{date}T00:00Z"))? + clock_ms));
+            return Some(Time::Civil(rfc3339_to_wall_ms(&format!("{date}T00:00Z"))? + clock_ms));
         }
         name if name.len() >= 3 => {
             Day::Weekday(WEEKDAYS.iter().position(|weekday| weekday.starts_with(name))?)
@@ -166,7 +169,7 @@ fn read_day_and_clock(text: &str) -> Option<Time> {
 }
 
 /// Parses `9:30` or `09:30:15` into milliseconds after 00:00.
-fn read_clock_ms(text: &str) -> Option<u64> {
+fn parse_clock_ms(text: &str) -> Option<u64> {
     let parse_component = |digits: &str| {
         let is_valid = digits.len() <= 2 && digits.bytes().all(|byte| byte.is_ascii_digit());
         digits.parse::<u64>().ok().filter(|_| is_valid)

@@ -30,53 +30,53 @@ impl Format {
     }
 }
 
-const fn format_of(description: &'static str, matches: fn(&str) -> bool) -> Format {
+const fn new_format(description: &'static str, matches: fn(&str) -> bool) -> Format {
     Format { description, matches }
 }
 
 pub(super) static BUCKET: Format =
-    format_of("BUCKET or BUCKET/DIRECTORY", |text| match text.split_once('/') {
+    new_format("BUCKET or BUCKET/DIRECTORY", |text| match text.split_once('/') {
         Some((bucket, directory)) => is_host_like_name(bucket) && is_relative_path(directory),
         None => is_host_like_name(text),
     });
 pub(super) static CACHE_TIME: Format =
-    format_of("whole seconds from 1s to 30d, such as 1h", |text| {
+    new_format("whole seconds from 1s to 30d, such as 1h", |text| {
         bucket::cache_time_s(text).is_some()
     });
-pub(super) static CEPH_PATH: Format = format_of("MONITOR:/DIRECTORY", |text| {
+pub(super) static CEPH_PATH: Format = new_format("MONITOR:/DIRECTORY", |text| {
     text.split_once(":/").is_some_and(|(monitor, path)| {
         is_host_with_optional_port(monitor) && is_empty_or_relative_path(path)
     })
 });
-pub(super) static AZURE_CONTAINER: Format = format_of("ACCOUNT/CONTAINER", is_account_and_name);
-pub(super) static COUNT_UP_TO_16: Format = format_of("1 to 16", is_count::<16>);
-pub(super) static DIRECTORY: Format =
-    format_of("an absolute path without ..", |text| AbsPath::parse(text).is_ok());
+pub(super) static AZURE_CONTAINER: Format = new_format("ACCOUNT/CONTAINER", is_account_and_name);
+pub(super) static COUNT_UP_TO_16: Format = new_format("1 to 16", is_count::<16>);
+pub(super) static ABSOLUTE_DIRECTORY: Format =
+    new_format("an absolute path without ..", |text| AbsPath::parse(text).is_ok());
 pub(super) static BOOLEAN: Format =
-    format_of("true or false", |text| ["true", "false"].contains(&text));
-pub(super) static FILE: Format =
-    format_of("an absolute path of letters, digits, ., - and _", |text| {
+    new_format("true or false", |text| ["true", "false"].contains(&text));
+pub(super) static SHELL_SAFE_FILE_PATH: Format =
+    new_format("an absolute path of letters, digits, ., - and _", |text| {
         text.strip_prefix('/').is_some_and(is_shell_safe_path)
     });
 pub(super) static GLUSTER_VOLUME: Format =
-    format_of("SERVER:/VOLUME or SERVER:/VOLUME/DIRECTORY", |text| {
+    new_format("SERVER:/VOLUME or SERVER:/VOLUME/DIRECTORY", |text| {
         text.split_once(":/")
             .is_some_and(|(host, volume)| is_host_like_name(host) && is_shell_safe_path(volume))
     });
-pub(super) static HOST: Format = format_of("a host name or an address", is_host_like_name);
+pub(super) static HOST: Format = new_format("a host name or an address", is_host_like_name);
 pub(super) static HOST_KEY: Format =
-    format_of("the two fields that `ssh-keyscan HOST` prints after the host name", |text| {
+    new_format("the two fields that `ssh-keyscan HOST` prints after the host name", |text| {
         text.split(' ').filter(|word| !word.is_empty()).count() == 2
             && has_only_alphanumerics_or(text, " +/=-.@")
     });
-pub(super) static SSH_PATH: Format = format_of("USER@HOST:/DIRECTORY", |text| {
+pub(super) static SSH_PATH: Format = new_format("USER@HOST:/DIRECTORY", |text| {
     let parts = text.split_once('@').and_then(|(user, rest)| Some((user, rest.split_once(':')?)));
     parts.is_some_and(|(user, (host, path))| {
-        is_user_name(user) && is_host_like_name(host) && AbsPath::parse(path).is_ok()
+        is_simple_name(user) && is_host_like_name(host) && AbsPath::parse(path).is_ok()
     })
 });
 pub(super) static LUSTRE_PATH: Format =
-    format_of("SERVER@tcp:/FILESYSTEM, of one or more servers", |text| {
+    new_format("SERVER@tcp:/FILESYSTEM, of one or more servers", |text| {
         text.split_once(":/").is_some_and(|(servers, path)| {
             servers.split(':').all(|server| {
                 let (host, network) = server.split_once('@').unwrap_or((server, "tcp"));
@@ -84,13 +84,14 @@ pub(super) static LUSTRE_PATH: Format =
             }) && is_relative_path(path)
         })
     });
-pub(super) static NAME: Format = format_of("a name of letters, digits, ., - and _", is_user_name);
+pub(super) static NAME: Format =
+    new_format("a name of letters, digits, ., - and _", is_simple_name);
 pub(super) static NFS_EXPORT: Format =
-    format_of("SERVER:/EXPORT", |text| NfsExport::parse(text).is_ok());
+    new_format("SERVER:/EXPORT", |text| NfsExport::parse(text).is_ok());
 pub(super) static NFS_VERSION: Format =
-    format_of("3, 4.0, 4.1 or 4.2", |text| NfsVersion::parse(text).is_ok());
+    new_format("3, 4.0, 4.1 or 4.2", |text| NfsVersion::parse(text).is_ok());
 pub(super) static NODE_PATH: Format =
-    format_of("NODE:/DIRECTORY, of letters, digits, ., - and _", |text| {
+    new_format("NODE:/DIRECTORY, of letters, digits, ., - and _", |text| {
         // The path is written into the file server's configuration file, and passed as an argument
         // on the other nodes.
         let is_valid_component = |component: &str| !["", "."].contains(&component);
@@ -101,29 +102,29 @@ pub(super) static NODE_PATH: Format =
         })
     });
 pub(super) static NO_SOURCE: Format =
-    format_of("no source: the volume is in memory", str::is_empty);
+    new_format("no source: the volume is in memory", str::is_empty);
 pub(super) static PART_SIZE: Format =
-    format_of("whole MiB from 5MiB to 5GiB", |text| bucket::part_size_mib(text).is_some());
-pub(super) static PORT: Format = format_of("1 to 65535", is_count::<65_535>);
-pub(super) static REGION: Format = format_of("a region such as eu-west-1", |text| {
+    new_format("whole MiB from 5MiB to 5GiB", |text| bucket::part_size_mib(text).is_some());
+pub(super) static PORT: Format = new_format("1 to 65535", is_count::<65_535>);
+pub(super) static REGION: Format = new_format("a region such as eu-west-1", |text| {
     !text.is_empty() && has_only_alphanumerics_or(text, "-")
 });
 pub(super) static S3_CLIENT: Format =
-    format_of("rclone or s3fs", |text| ["rclone", "s3fs"].contains(&text));
-pub(super) static AZURE_SHARE: Format = format_of("ACCOUNT/SHARE", is_account_and_name);
+    new_format("rclone or s3fs", |text| ["rclone", "s3fs"].contains(&text));
+pub(super) static AZURE_SHARE: Format = new_format("ACCOUNT/SHARE", is_account_and_name);
 pub(super) static SIZE: Format =
-    format_of("an amount such as 8GiB", |text| text.parse::<Bytes>().is_ok());
-pub(super) static SMB_SHARE: Format = format_of("//SERVER/SHARE", |text| {
+    new_format("an amount such as 8GiB", |text| text.parse::<Bytes>().is_ok());
+pub(super) static SMB_SHARE: Format = new_format("//SERVER/SHARE", |text| {
     let parts = text.strip_prefix("//").and_then(|rest| rest.split_once('/'));
     parts.is_some_and(|(host, share)| is_host_like_name(host) && is_relative_path(share))
 });
 pub(super) static SMB_VERSION: Format =
-    format_of("2.1, 3.0, 3.0.2 or 3.1.1", |text| ["2.1", "3.0", "3.0.2", "3.1.1"].contains(&text));
+    new_format("2.1, 3.0, 3.0.2 or 3.1.1", |text| ["2.1", "3.0", "3.0.2", "3.1.1"].contains(&text));
 pub(super) static CUSTOM_TEXT: Format =
-    format_of("a source that its program accepts, without ..", |text| {
+    new_format("a source that its program accepts, without ..", |text| {
         !text.is_empty() && !text.split('/').any(|part| part == "..")
     });
-pub(super) static URL: Format = format_of("https://HOST:PORT", |text| {
+pub(super) static URL: Format = new_format("https://HOST:PORT", |text| {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let is_valid = |rest: &str| {
         rest.starts_with(can_start_url_host) && has_only_alphanumerics_or(rest, ".:/-[]")
@@ -152,7 +153,7 @@ fn is_host_like_name(text: &str) -> bool {
 }
 
 /// Whether `text` is a valid name of a user or of a Ceph file system.
-fn is_user_name(text: &str) -> bool {
+fn is_simple_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
         && has_only_alphanumerics_or(text, ".-_")
 }

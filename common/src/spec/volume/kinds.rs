@@ -3,16 +3,16 @@
 //! its [`KindRules`] here, and a module in the agent that mounts it.
 
 use super::format::{
-    AZURE_CONTAINER, AZURE_SHARE, BOOLEAN, BUCKET, CACHE_TIME, CEPH_PATH, COUNT_UP_TO_16,
-    CUSTOM_TEXT, DIRECTORY, FILE, Format, GLUSTER_VOLUME, HOST, HOST_KEY, LUSTRE_PATH, NAME,
-    NFS_EXPORT, NFS_VERSION, NO_SOURCE, NODE_PATH, PART_SIZE, PORT, REGION, S3_CLIENT, SIZE,
-    SMB_SHARE, SMB_VERSION, SSH_PATH, URL,
+    ABSOLUTE_DIRECTORY, AZURE_CONTAINER, AZURE_SHARE, BOOLEAN, BUCKET, CACHE_TIME, CEPH_PATH,
+    COUNT_UP_TO_16, CUSTOM_TEXT, Format, GLUSTER_VOLUME, HOST, HOST_KEY, LUSTRE_PATH, NAME,
+    NFS_EXPORT, NFS_VERSION, NO_SOURCE, NODE_PATH, PART_SIZE, PORT, REGION, S3_CLIENT,
+    SHELL_SAFE_FILE_PATH, SIZE, SMB_SHARE, SMB_VERSION, SSH_PATH, URL,
 };
 use super::{VolumeKind, bucket};
 
 /// The properties of one volume kind.
 #[derive(Debug)]
-pub struct Rules {
+pub struct KindRules {
     /// The format of `source`.
     pub(super) source: &'static Format,
     /// The valid options with their formats, sorted by name.
@@ -65,7 +65,7 @@ const OBJECT_STORE: Abilities =
 impl VolumeKind {
     /// The properties of this kind.
     #[must_use]
-    pub const fn rules(self) -> &'static Rules {
+    pub const fn rules(self) -> &'static KindRules {
         match self {
             VolumeKind::AzureBlob => &AZURE_BLOB,
             VolumeKind::AzureFiles => &AZURE_FILES,
@@ -75,7 +75,7 @@ impl VolumeKind {
             VolumeKind::Gcs => &GCS,
             VolumeKind::Glusterfs => &GLUSTERFS,
             VolumeKind::Local => &LOCAL,
-            VolumeKind::Lustre => &LUSTRE_FS,
+            VolumeKind::Lustre => &LUSTRE,
             VolumeKind::Nfs => &NFS,
             VolumeKind::Node => &NODE,
             VolumeKind::S3 => &S3,
@@ -92,71 +92,71 @@ impl VolumeKind {
     }
 }
 
-static AZURE_BLOB: Rules = Rules {
+static AZURE_BLOB: KindRules = KindRules {
     source: &AZURE_CONTAINER,
     options: &[(bucket::CACHE_TIME, &CACHE_TIME), ("endpoint", &URL)],
     secret: SecretRequirement::Required("the account key or a SAS token"),
     abilities: Some(OBJECT_STORE),
 };
 
-static AZURE_FILES: Rules = Rules {
+static AZURE_FILES: KindRules = KindRules {
     source: &AZURE_SHARE,
     options: &[("host", &HOST), ("port", &PORT)],
     secret: SecretRequirement::Required("the account key"),
     abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
-static BEEGFS: Rules = Rules {
+static BEEGFS: KindRules = KindRules {
     source: &HOST,
-    options: &[("config", &FILE)],
+    options: &[("config", &SHELL_SAFE_FILE_PATH)],
     secret: SecretRequirement::Forbidden,
     // BeeGFS locks work across nodes only if the client's configuration enables that.
     abilities: Some(Abilities { locks: false, seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
-static CEPHFS: Rules = Rules {
+static CEPHFS: KindRules = KindRules {
     source: &CEPH_PATH,
     options: &[("fs", &NAME), ("user", &NAME)],
     secret: SecretRequirement::Optional,
     abilities: Some(SHARED_FILE_SYSTEM),
 };
 
-static CUSTOM: Rules = Rules {
+static CUSTOM: KindRules = KindRules {
     source: &CUSTOM_TEXT,
     options: &[],
     secret: SecretRequirement::Optional,
     abilities: None,
 };
 
-static GCS: Rules = Rules {
+static GCS: KindRules = KindRules {
     source: &BUCKET,
     options: &[(bucket::CACHE_TIME, &CACHE_TIME), ("endpoint", &URL)],
     secret: SecretRequirement::Optional,
     abilities: Some(OBJECT_STORE),
 };
 
-static GLUSTERFS: Rules = Rules {
+static GLUSTERFS: KindRules = KindRules {
     source: &GLUSTER_VOLUME,
     options: &[("backup", &HOST)],
     secret: SecretRequirement::Forbidden,
     abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
-static LOCAL: Rules = Rules {
-    source: &DIRECTORY,
+static LOCAL: KindRules = KindRules {
+    source: &ABSOLUTE_DIRECTORY,
     options: &[],
     secret: SecretRequirement::Forbidden,
     abilities: None,
 };
 
-static LUSTRE_FS: Rules = Rules {
+static LUSTRE: KindRules = KindRules {
     source: &LUSTRE_PATH,
     options: &[("flock", &BOOLEAN)],
     secret: SecretRequirement::Forbidden,
     abilities: Some(SHARED_FILE_SYSTEM),
 };
 
-static NFS: Rules = Rules {
+static NFS: KindRules = KindRules {
     source: &NFS_EXPORT,
     options: &[("nconnect", &COUNT_UP_TO_16), ("port", &PORT), ("version", &NFS_VERSION)],
     secret: SecretRequirement::Forbidden,
@@ -165,14 +165,14 @@ static NFS: Rules = Rules {
     abilities: Some(Abilities { seen_after_s: Some(60), ..SHARED_FILE_SYSTEM }),
 };
 
-static NODE: Rules = Rules {
+static NODE: KindRules = KindRules {
     source: &NODE_PATH,
     options: &[],
     secret: SecretRequirement::Forbidden,
     abilities: NFS.abilities,
 };
 
-static S3: Rules = Rules {
+static S3: KindRules = KindRules {
     source: &BUCKET,
     options: &[
         (bucket::CACHE_TIME, &CACHE_TIME),
@@ -185,23 +185,27 @@ static S3: Rules = Rules {
     abilities: Some(OBJECT_STORE),
 };
 
-static SMB: Rules = Rules {
+static SMB: KindRules = KindRules {
     source: &SMB_SHARE,
     options: &[("port", &PORT), ("seal", &BOOLEAN), ("version", &SMB_VERSION)],
     secret: SecretRequirement::Optional,
     abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
-static SSH: Rules = Rules {
+static SSH: KindRules = KindRules {
     source: &SSH_PATH,
     options: &[("host_key", &HOST_KEY), ("port", &PORT)],
     secret: SecretRequirement::Required("a private key"),
     abilities: Some(Abilities { locks: false, seen_after_s: Some(5), ..SHARED_FILE_SYSTEM }),
 };
 
-static TMPFS: Rules = Rules {
+static TMPFS: KindRules = KindRules {
     source: &NO_SOURCE,
     options: &[("size", &SIZE)],
     secret: SecretRequirement::Forbidden,
     abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM }),
 };
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::KindRules as Rules;

@@ -10,6 +10,10 @@
 pub mod bucket;
 mod format;
 pub mod kinds;
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::PROGRAM_OPTION as PROGRAM;
+
 #[cfg(test)]
 mod tests;
 
@@ -19,7 +23,7 @@ use super::json::Json;
 use super::problem::{Issue, Problems};
 use super::text::{Ident, Name};
 use super::tree::{Node, Origin, parse_yaml};
-use super::walk::{Detail, MapView, Reading, Scalar, SpecValue, Walk};
+use super::walk::{Detail, MapView, ReadMode, Scalar, SpecValue, Walk};
 use crate::limits::VOLUME_TEXT_BYTES_MAX;
 use crate::{Bytes, ErrorCode};
 use kinds::SecretRequirement;
@@ -76,7 +80,7 @@ impl VolumeText {
 
 impl Scalar for VolumeText {
     const EXPECTED: &'static str = "a string";
-    const READING: Reading = Reading::Structured;
+    const READ_MODE: ReadMode = ReadMode::Structured;
 
     fn parse(text: &str) -> Result<VolumeText, Issue> {
         let is_forbidden = |c: char| c.is_control() || matches!(c, ',' | '"' | '\'' | '\\');
@@ -195,7 +199,7 @@ impl Volume {
 
 /// The option of a custom volume that names its mount program, one of `volume_programs` in
 /// `agent.toml`.
-pub const PROGRAM: &str = "program";
+pub const PROGRAM_OPTION: &str = "program";
 
 fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let kind = volume.kind;
@@ -215,7 +219,9 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
             walk.within(&field, |walk| walk.report(map.at, value.0.clone(), issue));
         }
     }
-    if kind == VolumeKind::Custom && !volume.options.keys().any(|name| name.as_str() == PROGRAM) {
+    if kind == VolumeKind::Custom
+        && !volume.options.keys().any(|name| name.as_str() == PROGRAM_OPTION)
+    {
         let fix = "name one of volume_programs in agent.toml: program=NAME";
         let issue = Issue::new(ErrorCode::FieldMissing, "custom needs a program", fix);
         walk.within("options", |walk| walk.report(map.at, String::new(), issue));
@@ -254,7 +260,7 @@ impl VolumeKind {
             // The mount program defines the other options, and receives each as an environment
             // variable.
             return match name {
-                PROGRAM => Name::parse(value).map(drop),
+                PROGRAM_OPTION => Name::parse(value).map(drop),
                 _ => format::CUSTOM_TEXT.check(name, value),
             };
         }

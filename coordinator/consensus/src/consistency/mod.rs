@@ -194,10 +194,7 @@ impl ConsistencyChecker {
         } else {
             return;
         };
-        self.0
-            .dependencies
-            .fatal_error
-            .set(FatalError::RolledBack { from: observer, what: lost_data });
+        self.0.dependencies.fatal_error.set(FatalError::RolledBack { observer, lost_data });
     }
 
     /// Handles another member's comparison request. The caller has authenticated the sender.
@@ -331,7 +328,7 @@ impl ConsistencyChecker {
         let Some((our_hashes, their_hashes, member)) = first_difference else {
             return Verdict::Agreed;
         };
-        let differing_part = if our_hashes.level != their_hashes.level {
+        let differing_part = if our_hashes.feature_level != their_hashes.feature_level {
             "the feature level"
         } else if our_hashes.history_hash != their_hashes.history_hash {
             "replies and events"
@@ -412,8 +409,8 @@ impl ConsistencyChecker {
             ?verdict,
             "the states of coordinators differ"
         );
-        if verdict == Verdict::Odd {
-            fatal_error.set(FatalError::StateDiverged { index, what: description });
+        if verdict == Verdict::SelfDiverged {
+            fatal_error.set(FatalError::StateDiverged { index, difference: description });
         }
         verdict
     }
@@ -434,7 +431,7 @@ fn assign_group<T: PartialEq>(distinct_values: &mut Vec<T>, value: T) -> Compari
         distinct_values.push(value);
         distinct_values.len() - 1
     });
-    Comparison::Other(group as u64)
+    Comparison::Different(group as u64)
 }
 
 /// Runs comparison rounds until `stop` is cancelled.
@@ -457,7 +454,7 @@ pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
             let Dependencies { shared_state, fatal_error, .. } = &checker.0.dependencies;
             let index = *shared_state.watch_applied_index().borrow();
             let description = "the leader disagrees, and no third coordinator is reachable".into();
-            fatal_error.set(FatalError::StateDiverged { index, what: description });
+            fatal_error.set(FatalError::StateDiverged { index, difference: description });
         }
     }
 }

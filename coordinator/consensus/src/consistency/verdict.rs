@@ -14,7 +14,7 @@ pub(super) enum Comparison {
     /// The hashes are equal.
     Same,
     /// The hashes differ. Members with the same group number agree with each other.
-    Other(u64),
+    Different(u64),
 }
 
 /// The consequence of a comparison for this member.
@@ -23,12 +23,12 @@ pub(super) enum Verdict {
     /// No member differs.
     Agreed,
     /// Other members differ, and must stop. This member keeps running.
-    OthersAreOdd,
+    OthersDiverged,
     /// This member's group has lost a tie, but voters that did not respond could still change the
     /// result. If the verdict persists, this member stops.
     Undecided,
     /// This member is presumed wrong, and must stop.
-    Odd,
+    SelfDiverged,
 }
 
 /// Decides the verdict for `own_id`. `comparisons` has the other members that responded. Only
@@ -47,16 +47,16 @@ pub(super) fn judge(
     };
     let own_group_size = voter_count_in(Comparison::Same) + usize::from(voters.contains(&own_id));
     let differing_groups =
-        comparisons.values().filter(|group| matches!(group, Comparison::Other(_)));
+        comparisons.values().filter(|group| matches!(group, Comparison::Different(_)));
     let Some(largest_other_size) = differing_groups.map(|group| voter_count_in(*group)).max()
     else {
         return Verdict::Agreed;
     };
     if largest_other_size != own_group_size {
         return if largest_other_size > own_group_size {
-            Verdict::Odd
+            Verdict::SelfDiverged
         } else {
-            Verdict::OthersAreOdd
+            Verdict::OthersDiverged
         };
     }
     // A tie. The leader's group wins if it is one of the largest; otherwise, the tied group with
@@ -73,18 +73,18 @@ pub(super) fn judge(
     let is_in_own_group =
         |id: MemberId| id == own_id || comparisons.get(&id) == Some(&Comparison::Same);
     if tie_breaker.is_some_and(is_in_own_group) {
-        Verdict::OthersAreOdd
+        Verdict::OthersDiverged
     } else if comparisons.len() + 1 < voters.len() {
         Verdict::Undecided
     } else {
-        Verdict::Odd
+        Verdict::SelfDiverged
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Comparison::{Other, Same};
-    use super::Verdict::{Agreed, Odd, OthersAreOdd, Undecided};
+    use super::Comparison::{Different, Same};
+    use super::Verdict::{Agreed, OthersDiverged, SelfDiverged, Undecided};
     use super::*;
 
     fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
@@ -99,7 +99,7 @@ mod tests {
         let verdict_of = |(own_id, hash): (u64, &u64)| {
             let others = reachable_members().filter(|(id, _)| *id != own_id);
             let comparisons = others.map(|(id, other_hash)| {
-                (MemberId(id), if other_hash == hash { Same } else { Other(*other_hash) })
+                (MemberId(id), if other_hash == hash { Same } else { Different(*other_hash) })
             });
             judge(MemberId(own_id), Some(MemberId(leader)), &voters, &comparisons.collect())
         };
@@ -110,22 +110,32 @@ mod tests {
     fn minority_stops_even_if_it_includes_the_leader() {
         for leader in 1..=3 {
             assert_eq!(verdicts_for(&[7, 7, 7], leader), [Agreed; 3]);
-            assert_eq!(verdicts_for(&[7, 7, 8], leader), [OthersAreOdd, OthersAreOdd, Odd]);
-            assert_eq!(verdicts_for(&[8, 7, 7], leader), [Odd, OthersAreOdd, OthersAreOdd]);
+            assert_eq!(
+                verdicts_for(&[7, 7, 8], leader),
+                [OthersDiverged, OthersDiverged, SelfDiverged]
+            );
+            assert_eq!(
+                verdicts_for(&[8, 7, 7], leader),
+                [SelfDiverged, OthersDiverged, OthersDiverged]
+            );
         }
-        let verdicts_of_five = [OthersAreOdd, Odd, OthersAreOdd, Odd, OthersAreOdd];
+        let verdicts_of_five =
+            [OthersDiverged, SelfDiverged, OthersDiverged, SelfDiverged, OthersDiverged];
         assert_eq!(verdicts_for(&[7, 8, 7, 9, 7], 2), verdicts_of_five);
     }
 
     #[test]
     fn leader_breaks_ties_and_losers_wait_for_unreachable_voters() {
-        assert_eq!(verdicts_for(&[7, 8], 1), [OthersAreOdd, Odd]);
-        assert_eq!(verdicts_for(&[7, 8], 2), [Odd, OthersAreOdd]);
-        assert_eq!(verdicts_for(&[7, 8, 0], 2), [Undecided, OthersAreOdd]);
+        assert_eq!(verdicts_for(&[7, 8], 1), [OthersDiverged, SelfDiverged]);
+        assert_eq!(verdicts_for(&[7, 8], 2), [SelfDiverged, OthersDiverged]);
+        assert_eq!(verdicts_for(&[7, 8, 0], 2), [Undecided, OthersDiverged]);
         // The leader is the unreachable member.
-        assert_eq!(verdicts_for(&[7, 8, 0], 3), [OthersAreOdd, Undecided]);
-        assert_eq!(verdicts_for(&[7, 8, 9], 3), [Odd, Odd, OthersAreOdd]);
-        assert_eq!(verdicts_for(&[7, 7, 8, 8, 9], 5), [OthersAreOdd, OthersAreOdd, Odd, Odd, Odd]);
+        assert_eq!(verdicts_for(&[7, 8, 0], 3), [OthersDiverged, Undecided]);
+        assert_eq!(verdicts_for(&[7, 8, 9], 3), [SelfDiverged, SelfDiverged, OthersDiverged]);
+        assert_eq!(
+            verdicts_for(&[7, 7, 8, 8, 9], 5),
+            [OthersDiverged, OthersDiverged, SelfDiverged, SelfDiverged, SelfDiverged]
+        );
     }
 
     #[test]
@@ -138,7 +148,7 @@ mod tests {
                 let reachable_hashes = hashes.iter().filter(|hash| **hash > 0);
                 let survivors = reachable_hashes
                     .zip(&verdicts)
-                    .filter(|(_, verdict)| matches!(verdict, Agreed | OthersAreOdd));
+                    .filter(|(_, verdict)| matches!(verdict, Agreed | OthersDiverged));
                 let surviving_hashes: BTreeSet<u64> = survivors.map(|(hash, _)| *hash).collect();
                 let is_any_reachable = hashes.iter().any(|hash| *hash > 0);
                 assert_eq!(
@@ -152,9 +162,10 @@ mod tests {
 
     #[test]
     fn learners_do_not_count_toward_a_majority() {
-        let comparisons = BTreeMap::from([(MemberId(1), Same), (MemberId(9), Other(1))]);
-        assert_eq!(judge(MemberId(2), None, &member_ids(&[1, 2]), &comparisons), OthersAreOdd);
-        let comparisons = BTreeMap::from([(MemberId(1), Other(1)), (MemberId(2), Other(1))]);
-        assert_eq!(judge(MemberId(9), None, &member_ids(&[1, 2]), &comparisons), Odd);
+        let comparisons = BTreeMap::from([(MemberId(1), Same), (MemberId(9), Different(1))]);
+        assert_eq!(judge(MemberId(2), None, &member_ids(&[1, 2]), &comparisons), OthersDiverged);
+        let comparisons =
+            BTreeMap::from([(MemberId(1), Different(1)), (MemberId(2), Different(1))]);
+        assert_eq!(judge(MemberId(9), None, &member_ids(&[1, 2]), &comparisons), SelfDiverged);
     }
 }

@@ -15,7 +15,7 @@ pub(crate) struct StateHashes {
     pub(crate) index: LogIndex,
     /// The cluster's feature level.
     #[n(1)]
-    pub(crate) level: FeatureLevel,
+    pub(crate) feature_level: FeatureLevel,
     /// The hash over all replies and events.
     #[n(2)]
     pub(crate) history_hash: u64,
@@ -39,7 +39,7 @@ impl StateHashes {
         let history_hash = state.history_hash;
         let digest = state.digest.hash;
         let schema = state.schema().number;
-        StateHashes { index, level, history_hash, digest, schema }
+        StateHashes { index, feature_level: level, history_hash, digest, schema }
     }
 }
 

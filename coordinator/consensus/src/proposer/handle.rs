@@ -145,7 +145,7 @@ impl Handle {
         request_id: Option<RequestId>,
         command: &Command,
     ) -> Result<Result<Reply, Rejection>, ProposeError> {
-        if let Err(rejection) = self.check_level(command) {
+        if let Err(rejection) = self.check_feature_level(command) {
             return Ok(Err(rejection));
         }
         let is_new_work = preconditions(command).is_new_work;
@@ -180,7 +180,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the level is too low.
-    pub fn check_level(&self, command: &Command) -> Result<(), Rejection> {
+    pub fn check_feature_level(&self, command: &Command) -> Result<(), Rejection> {
         let required_level = (self.0.build.codec.required_level)(command);
         // Most commands need only the initial level, so the state does not have to be read.
         if required_level == feature::INITIAL {
@@ -298,7 +298,7 @@ impl Handle {
 
     /// Watches which member is the leader.
     #[must_use]
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+    pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership.clone()
     }
 
@@ -335,7 +335,7 @@ impl Handle {
                 "this coordinator is part of a cluster already".into(),
             ));
         }
-        let init_result = self.propose_once_leader(first_command).await?;
+        let init_result = self.propose_when_leader(first_command).await?;
         if init_result.is_err() {
             return Ok(init_result);
         }
@@ -344,7 +344,7 @@ impl Handle {
             let supported_by = BTreeSet::from([self.0.consensus.own_id()]);
             let raise = FeatureLevelRaise { level: FeatureLevel(level), version, supported_by };
             let raise_command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
-            if let Err(rejection) = self.propose_once_leader(&raise_command).await? {
+            if let Err(rejection) = self.propose_when_leader(&raise_command).await? {
                 return Ok(Err(rejection));
             }
         }
@@ -356,11 +356,11 @@ impl Handle {
     ///
     /// # Errors
     /// If this member stops or loses its leadership, or the proposal fails.
-    pub async fn propose_once_leader(
+    pub async fn propose_when_leader(
         &self,
         command: &Command,
     ) -> Result<Result<Reply, Rejection>, MembershipError> {
-        let mut leadership = self.leadership();
+        let mut leadership = self.watch_leadership();
         let becomes_leader =
             leadership.wait_for(|current| matches!(current, Leadership::Leader { .. }));
         becomes_leader.await.map_err(|_| MembershipError::Stopped)?;
@@ -434,10 +434,7 @@ impl Handle {
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
-    pub async fn change_membership(
-        &self,
-        voters: BTreeSet<MemberId>,
-    ) -> Result<(), MembershipError> {
+    pub async fn change_voters(&self, voters: BTreeSet<MemberId>) -> Result<(), MembershipError> {
         self.0.consensus.change_voters(voters).await
     }
 
@@ -517,7 +514,7 @@ impl Handle {
     }
 
     /// Stops this member with a fatal error.
-    pub fn fail(&self, error: FatalError) {
+    pub fn stop_with_error(&self, error: FatalError) {
         self.0.fatal_error.set(error);
     }
 

@@ -9,7 +9,7 @@ use super::handle::ProposeError;
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::BATCHES_IN_FLIGHT_MAX;
-use crate::raft::{Consensus, OperationError, Outcomes, Role, RoleWatcher, SharedState};
+use crate::raft::{CommandReplies, Consensus, OperationError, Role, RoleWatcher, SharedState};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -38,7 +38,7 @@ pub enum Leadership {
         /// Identifies this period of leadership. The leader's work must stop when the id changes.
         id: LeaderId,
         /// The index of the leader's first entry.
-        barrier: LogIndex,
+        barrier_index: LogIndex,
     },
     /// Another member is the leader, there is no leader, or this member was elected and has not
     /// applied its first entry yet.
@@ -65,7 +65,7 @@ impl Leadership {
 struct OwnLeadership {
     id: LeaderId,
     /// Whether the barrier is applied.
-    is_ready: bool,
+    is_barrier_applied: bool,
 }
 
 /// A proposed entry that was applied, or whose proposal failed.
@@ -74,7 +74,7 @@ struct FinishedEntry {
     size_bytes: u64,
     /// `None` for the barrier, which has no callers.
     waiters: Option<Waiters>,
-    outcome: Result<(LogIndex, Outcomes), OperationError>,
+    outcome: Result<(LogIndex, CommandReplies), OperationError>,
 }
 
 /// The components and channels of the proposer's Tokio task.
@@ -137,7 +137,7 @@ impl ProposerLoop {
             let can_dequeue = match &self.own_leadership {
                 None => true,
                 Some(leadership) => {
-                    leadership.is_ready && self.in_flight.len() < BATCHES_IN_FLIGHT_MAX
+                    leadership.is_barrier_applied && self.in_flight.len() < BATCHES_IN_FLIGHT_MAX
                 }
             };
             let should_check_quorum = self.own_leadership.is_some() || !self.in_flight.is_empty();
@@ -172,12 +172,12 @@ impl ProposerLoop {
 
     /// Updates the leadership from Raft's current role, and proposes the barrier after an election.
     async fn handle_role_change(&mut self) {
-        self.proposer.consensus.adjust_ticks();
+        self.proposer.consensus.update_raft_timer();
         match self.role_watcher.current() {
             Role::Leader(id)
                 if self.own_leadership.as_ref().is_some_and(|current| current.id == id) => {}
             Role::Leader(id) => {
-                self.own_leadership = Some(OwnLeadership { id, is_ready: false });
+                self.own_leadership = Some(OwnLeadership { id, is_barrier_applied: false });
                 self.failed_quorum_checks = 0;
                 self.publish_leadership(Leadership::Follower { leader: None });
                 self.propose_barrier(id, Duration::ZERO);
@@ -212,7 +212,7 @@ impl ProposerLoop {
             }
         }
         let awaits_barrier =
-            self.own_leadership.as_ref().is_some_and(|leadership| !leadership.is_ready);
+            self.own_leadership.as_ref().is_some_and(|leadership| !leadership.is_barrier_applied);
         if is_partitioned && !awaits_barrier {
             // Dropping the result channels gives their callers `ProposeError::Unknown`.
             self.in_flight.clear();
@@ -270,7 +270,7 @@ impl ProposerLoop {
         };
         let (bytes, waiters) = encode_batch(batch, leader, stamp);
         let size_bytes = bytes.len() as u64;
-        if !self.proposer.disk_space.log_can_take(self.in_flight_bytes + size_bytes) {
+        if !self.proposer.disk_space.log_has_space_for(self.in_flight_bytes + size_bytes) {
             return fail_waiters(waiters, ProposeError::DiskFull);
         }
         match self.proposer.consensus.propose(leader, bytes).await {
@@ -310,7 +310,7 @@ impl ProposerLoop {
     fn handle_barrier_outcome(
         &mut self,
         leader: LeaderId,
-        outcome: Result<(LogIndex, Outcomes), OperationError>,
+        outcome: Result<(LogIndex, CommandReplies), OperationError>,
     ) {
         let own_leadership =
             self.own_leadership.as_mut().filter(|leadership| leadership.id == leader);
@@ -321,13 +321,13 @@ impl ProposerLoop {
             // Success is judged by the state, not by the reply: this barrier is rejected if an
             // earlier attempt was committed after all.
             Ok((barrier_index, _)) if is_leader_in_state => {
-                leadership.is_ready = true;
+                leadership.is_barrier_applied = true;
                 tracing::info!(
                     %leader,
                     barrier = %barrier_index,
                     "this coordinator is now the leader"
                 );
-                self.publish_leadership(Leadership::Leader { id: leader, barrier: barrier_index });
+                self.publish_leadership(Leadership::Leader { id: leader, barrier_index });
             }
             Ok(_) | Err(OperationError::Stopped) => (),
             // A majority may not have responded yet. If this member was deposed instead, the role

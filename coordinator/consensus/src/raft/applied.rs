@@ -58,7 +58,7 @@ pub(super) struct LockedState {
     pub(super) last_applied: Option<Position>,
     pub(super) members: Members,
     /// The entry that defined `members`.
-    pub(super) members_at: Option<Position>,
+    pub(super) members_position: Option<Position>,
     /// The state hashes after each of the latest entries, oldest first.
     recent_hashes: VecDeque<StateHashes>,
     /// A consistency scan whose entry has not been applied yet.
@@ -82,7 +82,7 @@ impl LockedState {
         self.state = state;
         self.last_applied = Some(last_included);
         self.members = members;
-        self.members_at = members_position;
+        self.members_position = members_position;
         self.recent_hashes.clear();
         self.rollback.reset_to(&self.state);
         self.record_for_consistency_check();
@@ -117,7 +117,7 @@ impl LockedState {
 /// The applied state, shared between the state machine and its readers. Clones share one state.
 #[derive(Clone)]
 pub(crate) struct SharedState {
-    inner: Arc<Mutex<LockedState>>,
+    locked_state: Arc<Mutex<LockedState>>,
     /// The state after the last complete entry. Readers share it, and never wait for an apply.
     published: Arc<Mutex<(LogIndex, Arc<State>)>>,
     clock: Arc<Mutex<ClusterClock>>,
@@ -133,7 +133,7 @@ impl SharedState {
             state: State::default(),
             last_applied: None,
             members: Members::default(),
-            members_at: None,
+            members_position: None,
             recent_hashes: VecDeque::new(),
             pending_scan: None,
             ready_scan: None,
@@ -143,7 +143,7 @@ impl SharedState {
             batch: Vec::new(),
         };
         SharedState {
-            inner: Arc::new(Mutex::new(locked_state)),
+            locked_state: Arc::new(Mutex::new(locked_state)),
             published: Arc::new(Mutex::new((LogIndex(0), Arc::default()))),
             clock: Arc::default(),
             update_tx: broadcast::Sender::new(SUBSCRIBER_LAG_ENTRIES_MAX),
@@ -157,7 +157,7 @@ impl SharedState {
     pub(super) fn lock(&self) -> MutexGuard<'_, LockedState> {
         // A half-applied state is never visible: an entry that violates a rule is rolled back
         // before the lock is released.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locked_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The index of the last published entry, and the state at that index.

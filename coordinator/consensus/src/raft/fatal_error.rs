@@ -19,23 +19,23 @@ pub enum FatalError {
     /// The cluster is at a feature level that this program does not support.
     #[error(
         "the cluster is at feature level {level}, and this program supports levels up to \
-         {max}; {missing}"
+         {level_max}; {advice}"
     )]
-    TooOld {
+    ProgramTooOld {
         /// The cluster's level.
         level: FeatureLevel,
         /// The highest level that this program supports.
-        max: FeatureLevel,
+        level_max: FeatureLevel,
         /// The version to install.
-        missing: UpgradeAdvice,
+        advice: UpgradeAdvice,
     },
     /// A log entry cannot be decoded, because a newer version wrote it.
-    #[error("log entry {index} has a format that this program does not know; {missing}")]
+    #[error("log entry {index} has a format that this program does not know; {advice}")]
     UnknownEntry {
         /// The index of the entry.
         index: LogIndex,
         /// The version to install.
-        missing: UpgradeAdvice,
+        advice: UpgradeAdvice,
         /// The decoder's error.
         #[source]
         source: minicbor::decode::Error,
@@ -43,13 +43,13 @@ pub enum FatalError {
     /// A snapshot cannot be decoded.
     #[error(
         "the snapshot at entry {index} has a format that this program does not know; \
-         {missing}"
+         {advice}"
     )]
     UnknownSnapshot {
         /// The index of the snapshot's last entry.
         index: LogIndex,
         /// The version to install.
-        missing: UpgradeAdvice,
+        advice: UpgradeAdvice,
         /// The decoder's error.
         #[source]
         source: minicbor::decode::Error,
@@ -62,35 +62,35 @@ pub enum FatalError {
     },
     /// This member's state differs from that of the others, so its replies may be wrong.
     #[error(
-        "this coordinator differs from the others at log entry {index}: {what}. It stops to \
+        "this coordinator differs from the others at log entry {index}: {difference}. It stops to \
          avoid serving inconsistent state"
     )]
     StateDiverged {
         /// An entry that both members had applied.
         index: LogIndex,
         /// Which part of the state differs, and from which member.
-        what: String,
+        difference: String,
     },
     /// The data directory was replaced by an older copy of itself.
     #[error(
-        "the data directory was rolled back to an older copy: coordinator {from} has a \
-         record of {what}, which the directory lacks. Do not use it again: Raft is unsafe \
+        "the data directory was rolled back to an older copy: coordinator {observer} has a \
+         record of {lost_data}, which the directory lacks. Do not use it again: Raft is unsafe \
          with lost votes or entries"
     )]
     RolledBack {
         /// The member that has a record of the lost data.
-        from: MemberId,
+        observer: MemberId,
         /// The lost data: a vote or log entries.
-        what: &'static str,
+        lost_data: &'static str,
     },
     /// This member was removed from the cluster.
     #[error(
-        "this coordinator was removed from the cluster, according to coordinator {by}; its \
+        "this coordinator was removed from the cluster, according to coordinator {reporter}; its \
          data directory is out of date"
     )]
     Removed {
         /// The member that reported the removal.
-        by: MemberId,
+        reporter: MemberId,
     },
     /// Raft, or another Tokio task of the member, exited unexpectedly.
     #[error("Raft stopped: {0}")]
@@ -131,7 +131,7 @@ impl FatalError {
     #[must_use]
     pub fn needs_newer_version(&self) -> bool {
         match self {
-            FatalError::TooOld { .. }
+            FatalError::ProgramTooOld { .. }
             | FatalError::UnknownEntry { .. }
             | FatalError::UnknownSnapshot { .. } => true,
             FatalError::Storage(_)
@@ -152,7 +152,7 @@ impl FatalError {
             FatalError::RolledBack { .. } => Some(ErrorCode::FolderOutdated),
             FatalError::Removed { .. } => Some(ErrorCode::NotAMember),
             FatalError::StateDiverged { .. } => Some(ErrorCode::MembersDiffer),
-            FatalError::TooOld { .. }
+            FatalError::ProgramTooOld { .. }
             | FatalError::UnknownEntry { .. }
             | FatalError::UnknownSnapshot { .. } => Some(ErrorCode::VersionTooOld),
             FatalError::UnrecoverableEntry { .. }
@@ -168,7 +168,7 @@ impl FatalError {
         match self {
             FatalError::Storage(error) => error.is_data_directory_unusable(),
             FatalError::RolledBack { .. } | FatalError::Removed { .. } => true,
-            FatalError::TooOld { .. }
+            FatalError::ProgramTooOld { .. }
             | FatalError::UnknownEntry { .. }
             | FatalError::UnknownSnapshot { .. }
             | FatalError::UnrecoverableEntry { .. }

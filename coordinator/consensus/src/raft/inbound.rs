@@ -97,7 +97,7 @@ pub(super) async fn handle_rpc(
             let rpc: AppendRpc = decode_request(body)?;
             // Only entries need free space: heartbeats and votes are accepted on a full disk.
             if !rpc.entries.is_empty()
-                && !snapshot_receiver.disk_space.log_can_take(body.len() as u64)
+                && !snapshot_receiver.disk_space.log_has_space_for(body.len() as u64)
             {
                 return Err(InboundRpcError::DiskFull);
             }

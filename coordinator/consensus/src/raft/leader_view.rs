@@ -51,11 +51,11 @@ impl Consensus {
         };
         let caught_up = member_ids.iter().filter(is_caught_up).copied().map(MemberId).collect();
         let members = members_to_ours(metrics.membership_config.membership());
-        let is_changing = members.joint.is_some()
+        let is_changing = members.new_voters.is_some()
             || metrics.membership_config != metrics.committed_membership_config;
         // During a change the old voters still vote, even those that the change removes.
         let old_voters = members.voters.clone();
-        let voters = members.joint.unwrap_or(members.voters);
+        let voters = members.new_voters.unwrap_or(members.voters);
         let is_learner = |id: &MemberId| !voters.contains(id) && !old_voters.contains(id);
         let learners = members.peers.into_keys().filter(is_learner).collect();
         let membership = MembershipView {

@@ -41,7 +41,7 @@ pub use transport::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 pub(crate) use acks::{Ack, Acks};
 pub(crate) use applied::SharedState;
 pub(crate) use fatal_error::FatalErrorSlot;
-pub(crate) use types::Outcomes;
+pub(crate) use types::CommandReplies;
 
 use self::fsync_latency::FsyncLatency;
 use self::inbound::SnapshotReceiver;
@@ -140,7 +140,7 @@ pub(crate) struct PendingEntry {
 
 impl PendingEntry {
     /// Waits until the entry is applied. Returns its index, and the outcome of each command.
-    pub(crate) async fn outcome(self) -> Result<(LogIndex, Outcomes), OperationError> {
+    pub(crate) async fn outcome(self) -> Result<(LogIndex, CommandReplies), OperationError> {
         match self.result_rx.await {
             Ok(Ok(response)) => Ok((types::index_to_ours(response.log_id.index), response.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
@@ -258,7 +258,7 @@ impl Consensus {
     /// Pauses Raft's timer while this member is the leader and the only member, since it then has
     /// no heartbeats to send and no election to start. Resumes the timer otherwise. Call it after
     /// each change that [`RoleWatcher`] reports, which includes membership changes.
-    pub(crate) fn adjust_ticks(&self) {
+    pub(crate) fn update_raft_timer(&self) {
         let is_leader = matches!(self.watch_role().current(), Role::Leader(_));
         let is_sole_leader = is_leader && self.peers().into_keys().eq([self.own_id]);
         self.raft.runtime_config().tick(!is_sole_leader);

@@ -1,7 +1,7 @@
 //! Sends Raft requests to other members.
 
 use super::acks::Acks;
-use super::piggyback::piggyback;
+use super::piggyback::piggyback_commit_index;
 use super::transport::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 use super::types::{
     Config, entry_to_ours, position_to_ours, position_to_raft, vote_to_ours, vote_to_raft,
@@ -247,7 +247,7 @@ impl RaftNetworkV2<Config> for Link {
         let target = self.target;
         let lane = self.lane;
         let is_urgent = move || !matches!(lane, Lane::Log) || transport.is_awaiting_commits(target);
-        stream_append_sequential(self, piggyback(input, is_urgent).boxed(), option)
+        stream_append_sequential(self, piggyback_commit_index(input, is_urgent).boxed(), option)
     }
 
     async fn vote(

@@ -17,7 +17,7 @@ type Append = AppendEntriesRequest<Config>;
 /// Drops an append without entries if another append follows within the delay, unless `is_urgent`
 /// returns true. Nothing is lost: the next append starts at the same position, and has at least the
 /// same commit index.
-pub(super) fn piggyback(
+pub(super) fn piggyback_commit_index(
     appends: impl Stream<Item = Append> + Unpin,
     is_urgent: impl Fn() -> bool,
 ) -> impl Stream<Item = Append> {
@@ -74,7 +74,9 @@ mod tests {
         ];
         for (is_urgent, expected) in [(false, vec![1, 3, 4, 5]), (true, vec![1, 2, 3, 4, 5])] {
             let sent_appends =
-                piggyback(stream::iter(inputs).then(delayed_append).boxed(), || is_urgent);
+                piggyback_commit_index(stream::iter(inputs).then(delayed_append).boxed(), || {
+                    is_urgent
+                });
             let commit_indexes = sent_appends
                 .map(|request| position_to_ours(&request.leader_commit.unwrap()).index.0);
             assert_eq!(commit_indexes.collect::<Vec<_>>().await, expected);

@@ -4,7 +4,7 @@ use super::applied::{AppliedEntry, LockedState, SharedState};
 use super::compaction::CompactionPermit;
 use super::fatal_error::{FatalError, FatalErrorSlot, UpgradeAdvice};
 use super::types::{
-    Config, Outcomes, RaftEntry, entry_to_ours, position_to_raft, stored_membership_to_raft,
+    CommandReplies, Config, RaftEntry, entry_to_ours, position_to_raft, stored_membership_to_raft,
 };
 use crate::env::run_blocking;
 use crate::storage::{
@@ -60,7 +60,7 @@ fn record_fatal_error(slot: &FatalErrorSlot, error: FatalError) -> io::Error {
 
 /// The results of an entry: the replies for its proposers, and for subscribers each command with
 /// its envelope and its outcome.
-type EntryResults = (Outcomes, Vec<(Envelope, Command, Applied)>);
+type EntryResults = (CommandReplies, Vec<(Envelope, Command, Applied)>);
 
 /// Applies the commands of one entry. Without `should_record_outcomes`, only the replies are
 /// collected.
@@ -88,7 +88,7 @@ fn members_command(state: &State, position: Position, members: &Members) -> (Env
     let leader = position.leader;
     let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
     let voters = members.voters.clone();
-    let next_voters = members.joint.clone();
+    let next_voters = members.new_voters.clone();
     (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }))
 }
 
@@ -104,7 +104,7 @@ fn check_feature_level(build: &Build, state: &State) -> Result<(), FatalError> {
         running_version: build.version,
         required_version: state.level_version.to_string(),
     };
-    Err(FatalError::TooOld { level, max: level_max, missing: advice })
+    Err(FatalError::ProgramTooOld { level, level_max, advice })
 }
 
 /// Reads and decodes the state in a snapshot. Blocks.
@@ -115,11 +115,7 @@ pub(super) fn load_snapshot(snapshot: &Snapshot, build: &Build) -> Result<State,
             running_version: build.version,
             required_version: State::read_level_version(&bytes),
         };
-        FatalError::UnknownSnapshot {
-            index: snapshot.meta().last_included.index,
-            missing: advice,
-            source,
-        }
+        FatalError::UnknownSnapshot { index: snapshot.meta().last_included.index, advice, source }
     })?;
     check_feature_level(build, &state)?;
     Ok(state)
@@ -146,7 +142,7 @@ pub(super) fn commands_to_apply(
             running_version: build.version,
             required_version: state.level_version.to_string(),
         };
-        FatalError::UnknownEntry { index: entry.position.index, missing: advice, source }
+        FatalError::UnknownEntry { index: entry.position.index, advice, source }
     })?;
     if let Payload::Members(members) = &entry.payload {
         commands.push(members_command(state, entry.position, members));
@@ -194,7 +190,7 @@ impl StateMachine {
     }
 
     /// Applies one entry atomically: readers see none of its effects until all are applied.
-    pub(super) fn apply_entry(&self, entry: RaftEntry) -> Result<Outcomes, FatalError> {
+    pub(super) fn apply_entry(&self, entry: RaftEntry) -> Result<CommandReplies, FatalError> {
         let entry = entry_to_ours(entry);
         let position = entry.position;
         let index = entry.position.index;
@@ -205,7 +201,7 @@ impl StateMachine {
         let commands = commands_to_apply(&self.build, &locked_state.state, &entry, decoded)?;
         if let Payload::Members(members) = &entry.payload {
             locked_state.members = members.clone();
-            locked_state.members_at = Some(position);
+            locked_state.members_position = Some(position);
         }
         let state = &mut locked_state.state;
         let apply = AssertUnwindSafe(|| {
@@ -288,7 +284,8 @@ impl RaftStateMachine<Config> for StateMachine {
         &mut self,
     ) -> Result<(Option<LogIdOf<Config>>, StoredMembershipOf<Config>), io::Error> {
         let locked_state = self.shared_state.lock();
-        let members = stored_membership_to_raft(&locked_state.members, locked_state.members_at);
+        let members =
+            stored_membership_to_raft(&locked_state.members, locked_state.members_position);
         Ok((locked_state.last_applied.map(position_to_raft), members))
     }
 
@@ -320,7 +317,7 @@ impl RaftStateMachine<Config> for StateMachine {
         let meta = SnapshotMeta {
             last_included: locked_state.last_applied.unwrap_or(LOG_START),
             members: locked_state.members.clone(),
-            members_position: locked_state.members_at,
+            members_position: locked_state.members_position,
         };
         SnapshotBuilder {
             state: locked_state.state.clone(),

@@ -80,7 +80,7 @@ fn conversions_to_openraft_types_round_trip() {
     let member_ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
     let joint_members = Members {
         voters: member_ids(&[1, 2]),
-        joint: Some(member_ids(&[2, 3])),
+        new_voters: Some(member_ids(&[2, 3])),
         peers: [1, 2, 3, 4].map(|id| (MemberId(id), peer.clone())).into(),
     };
     let payloads = [
@@ -160,7 +160,7 @@ async fn rule_violation_rejects_only_the_offending_command() {
 }
 
 #[tokio::test]
-async fn a_batched_replay_delivers_every_entry_and_exact_states_afterwards() {
+async fn batched_replay_delivers_all_entries_and_omits_only_batched_states() {
     let (_lock, _, state_machine) = TestStoreBuilder.build().await.unwrap();
     let apply = |index| {
         let tick = (Actor::Leader, Command::Cluster(ClusterCommand::Tick));
@@ -172,7 +172,7 @@ async fn a_batched_replay_delivers_every_entry_and_exact_states_afterwards() {
     let (published_index, _) = state_machine.shared_state.state();
     assert_eq!(published_index, LogIndex(0));
     let (index, state, late_rx) = state_machine.shared_state.subscribe();
-    assert_eq!((index, state.applied), (LogIndex(2), LogIndex(2)));
+    assert_eq!((index, state.applied_index), (LogIndex(2), LogIndex(2)));
     (3..=6).for_each(apply);
 
     // Each entry's index, and the applied indexes of the states before and after it.
@@ -181,10 +181,9 @@ async fn a_batched_replay_delivers_every_entry_and_exact_states_afterwards() {
     for (mut update_rx, expected) in [(early_rx, &all_updates[..]), (late_rx, &all_updates[2..])] {
         let mut received = Vec::new();
         while let Ok(Update::Entry(entry)) = update_rx.try_recv() {
-            let states = entry
-                .states
-                .as_ref()
-                .map(|transition| (transition.before.applied.0, transition.after.applied.0));
+            let states = entry.states.as_ref().map(|transition| {
+                (transition.before.applied_index.0, transition.after.applied_index.0)
+            });
             received.push((entry.index.0, states));
         }
         assert_eq!(received, expected);

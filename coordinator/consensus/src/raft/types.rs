@@ -20,13 +20,13 @@ use yard_core::command::{Rejection, Reply};
 pub(crate) struct EncodedCommands(pub(crate) Bytes);
 
 /// The reply or rejection for each command of an entry, in order.
-pub(crate) type Outcomes = Vec<Result<Reply, Rejection>>;
+pub(crate) type CommandReplies = Vec<Result<Reply, Rejection>>;
 
 openraft::declare_raft_types!(
     /// openraft's type configuration.
     pub(crate) Config:
         D = EncodedCommands,
-        R = Outcomes,
+        R = CommandReplies,
         Node = Peer,
         AsyncRuntime = Runtime,
 );
@@ -93,7 +93,7 @@ pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> Members {
     let joint = voter_sets.next();
     assert!(voter_sets.next().is_none(), "a joint configuration has at most two voter sets");
     let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone())).collect();
-    Members { voters, joint, peers }
+    Members { voters, new_voters: joint, peers }
 }
 
 /// # Panics
@@ -104,7 +104,7 @@ pub(super) fn members_to_raft(members: &Members) -> Membership<u64, Peer> {
     let mut voter_sets = Vec::new();
     if !members.voters.is_empty() {
         voter_sets.push(to_raft_ids(&members.voters));
-        voter_sets.extend(members.joint.as_ref().map(to_raft_ids));
+        voter_sets.extend(members.new_voters.as_ref().map(to_raft_ids));
     }
     let peers: std::collections::BTreeMap<u64, Peer> =
         members.peers.iter().map(|(id, peer)| (id.0, peer.clone())).collect();
@@ -117,10 +117,10 @@ pub(super) fn is_valid_membership(members: &Members) -> bool {
     let have_addresses =
         |ids: &BTreeSet<MemberId>| ids.iter().all(|id| members.peers.contains_key(id));
     let is_joint_valid =
-        members.joint.as_ref().is_none_or(|ids| !ids.is_empty() && have_addresses(ids));
+        members.new_voters.as_ref().is_none_or(|ids| !ids.is_empty() && have_addresses(ids));
     have_addresses(&members.voters)
         && is_joint_valid
-        && (!members.voters.is_empty() || members.joint.is_none())
+        && (!members.voters.is_empty() || members.new_voters.is_none())
 }
 
 /// Converts a membership together with the position of the entry that defined it.

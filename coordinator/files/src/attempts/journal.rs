@@ -39,7 +39,7 @@ pub struct AttemptJournal {
 struct OpenFile {
     directory: Arc<dyn DirectoryHandle>,
     file: Arc<dyn File>,
-    len: u64,
+    len_bytes: u64,
     /// The length at which the file is rewritten.
     rewrite_at_len: u64,
 }
@@ -90,8 +90,12 @@ impl AttemptJournal {
         if valid_len == bytes.len() {
             // The size of the current records is not known here, so assume half of the file.
             let len = valid_len as u64;
-            self.open_file =
-                Some(OpenFile { directory, file, len, rewrite_at_len: rewrite_threshold(len / 2) });
+            self.open_file = Some(OpenFile {
+                directory,
+                file,
+                len_bytes: len,
+                rewrite_at_len: rewrite_threshold(len / 2),
+            });
         }
         Ok(records_by_id.into_iter().collect())
     }
@@ -107,7 +111,7 @@ impl AttemptJournal {
         all_records: impl FnOnce() -> Vec<AllocationEntry>,
     ) -> io::Result<()> {
         let result = match &mut self.open_file {
-            Some(open_file) if open_file.len < open_file.rewrite_at_len => {
+            Some(open_file) if open_file.len_bytes < open_file.rewrite_at_len => {
                 open_file.append(changed_records)
             }
             Some(_) | None => self.rewrite(&all_records()),
@@ -143,8 +147,12 @@ impl AttemptJournal {
         file.write_at(0, &bytes)?;
         directory.rename(TEMPORARY_FILE_NAME, FILE_NAME)?;
         let len = bytes.len() as u64;
-        self.open_file =
-            Some(OpenFile { directory, file, len, rewrite_at_len: rewrite_threshold(len) });
+        self.open_file = Some(OpenFile {
+            directory,
+            file,
+            len_bytes: len,
+            rewrite_at_len: rewrite_threshold(len),
+        });
         Ok(())
     }
 }
@@ -156,8 +164,8 @@ impl OpenFile {
         for entry in changed_records {
             bytes.extend_from_slice(&encode_record(entry)?);
         }
-        self.file.write_at(self.len, &bytes)?;
-        self.len += bytes.len() as u64;
+        self.file.write_at(self.len_bytes, &bytes)?;
+        self.len_bytes += bytes.len() as u64;
         Ok(())
     }
 }
@@ -304,7 +312,7 @@ mod tests {
         let entries: Vec<AllocationEntry> = (0..2_000).map(|id| test_entry(id, 8)).collect();
         for _ in 0..100 {
             journal.write_changes(&entries, || entries.clone()).unwrap();
-            let len = journal.open_file.as_ref().unwrap().len;
+            let len = journal.open_file.as_ref().unwrap().len_bytes;
             assert!(len < 2 * REWRITE_BYTES_MIN, "{len}");
         }
         assert_eq!(stored_records(&disk), entries);

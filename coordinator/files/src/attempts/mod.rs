@@ -48,7 +48,7 @@ struct HistoryTables {
     /// have left the state by then.
     names_awaiting_replay: BTreeMap<AllocationId, NodeNames>,
     /// The latest allocation with a node that had left the state before its name was recorded.
-    latest_missing_names: Option<AllocationId>,
+    latest_with_missing_names: Option<AllocationId>,
 }
 
 /// One page of a coordinator's attempt history.
@@ -113,7 +113,7 @@ impl AttemptHistory {
             match our_record {
                 Some(our_record) if our_record.job != their_record.job => {}
                 Some(our_record) => {
-                    let merged = our_record.clone().merge(their_record);
+                    let merged = our_record.clone().merge_into(their_record);
                     if merged != our_record {
                         tables.insert(id, merged);
                     }
@@ -170,21 +170,21 @@ impl AttemptHistory {
         let Some(record) = tables.records.get_mut(&id) else { return };
         record.node_names.record_from_state(state, &record.assignments);
         if !record.assignments.iter().all(|(node, _)| record.node_names.contains(*node)) {
-            tables.latest_missing_names = Some(id);
+            tables.latest_with_missing_names = Some(id);
             self.gap_count_tx.send_modify(|gap_count| *gap_count += 1);
         }
     }
 
     /// The latest allocation whose node names only other coordinators can have. This happens when a
     /// coordinator catches up on a log in which the nodes were removed.
-    pub fn latest_missing_names(&self) -> Option<AllocationId> {
-        self.lock().latest_missing_names
+    pub fn latest_with_missing_names(&self) -> Option<AllocationId> {
+        self.lock().latest_with_missing_names
     }
 
     /// Records that the other coordinators were queried after
     /// `AttemptHistory::latest_with_missing_names` returned `id`.
     pub fn mark_names_fetched(&self, id: AllocationId) {
-        self.lock().latest_missing_names.take_if(|latest| *latest == id);
+        self.lock().latest_with_missing_names.take_if(|latest| *latest == id);
     }
 
     /// Records the network of a multi-node allocation. Its nodes may change or be removed later.
@@ -231,7 +231,7 @@ impl AttemptHistory {
     }
 
     /// The record of an allocation.
-    pub fn record(&self, id: AllocationId) -> Option<AllocationRecord> {
+    pub fn get_record(&self, id: AllocationId) -> Option<AllocationRecord> {
         self.lock().records.get(&id).cloned()
     }
 
@@ -256,7 +256,7 @@ impl AttemptHistory {
 
     /// The latest allocation on which this attempt of a task ran. Attempt number 0 matches any
     /// attempt.
-    pub fn find(
+    pub fn find_attempt(
         &self,
         job: JobId,
         task: TaskIndex,
@@ -373,7 +373,7 @@ impl HistoryTables {
                 let failure = AssignmentFailure {
                     link: exit.link,
                     node: node_report.node,
-                    group: report.assignment.group,
+                    group_index: report.assignment.group,
                     local_rank: exit.rank,
                     cause: exit.cause,
                 };
@@ -561,7 +561,7 @@ mod tests {
             Reply::Reported(Sequence(1)),
             vec![ended_event],
         );
-        let (id, record) = history.find(JOB, 1, AttemptNumber(1)).unwrap();
+        let (id, record) = history.find_attempt(JOB, 1, AttemptNumber(1)).unwrap();
         assert_eq!((id, record.assignments.as_slice()), (AllocationId(1), &[(NODE, 0)][..]));
         assert_eq!(record.root_failure_of(1).unwrap().local_rank, Some(2));
         assert_eq!(record.end_of(1).unwrap().cause, ExitCause::Exited(3));
@@ -571,8 +571,12 @@ mod tests {
         assert_eq!(record.exit_cause_of((NODE, 1), end), None, "that assignment reported no exit");
         let success = AttemptEnd { cause: ExitCause::Exited(0), ..*end };
         assert_eq!(record.exit_cause_of((NODE, 1), &success), Some(ExitCause::Exited(0)));
-        assert_eq!(history.find(JOB, 1, AttemptNumber(2)), None);
-        assert_eq!(history.find(JobId(9), 1, AttemptNumber(0)), None, "the placement was refused");
+        assert_eq!(history.find_attempt(JOB, 1, AttemptNumber(2)), None);
+        assert_eq!(
+            history.find_attempt(JobId(9), 1, AttemptNumber(0)),
+            None,
+            "the placement was refused"
+        );
     }
 
     #[test]
@@ -605,7 +609,7 @@ mod tests {
             Reply::Reported(Sequence(1)),
             vec![ended_event],
         );
-        let (_, record) = history.find(JOB, 1, attempt).unwrap();
+        let (_, record) = history.find_attempt(JOB, 1, attempt).unwrap();
         let failure = record.root_failure_of(1).unwrap();
         assert_eq!((failure.node, failure.local_rank), (NodeId(8), None));
         let end = record.end_of(1).unwrap();
@@ -635,7 +639,7 @@ mod tests {
         report_start(8, 0, 2, 1);
         // A report for an attempt that was not granted.
         report_start(9, 2, 1, 2);
-        let (_, record) = history.find(JOB, 0, AttemptNumber(1)).unwrap();
+        let (_, record) = history.find_attempt(JOB, 0, AttemptNumber(1)).unwrap();
         let first_stamp = Some(Stamp { cluster_ms: 7, wall_ms: 8 });
         assert_eq!(
             [0, 1, 2, 3].map(|task| record.start_of(task)),
@@ -685,7 +689,7 @@ mod tests {
         let history = AttemptHistory::default();
         grant(&history, 1, 1);
         grant(&history, 2, 2);
-        let allocation_of = |attempt| history.find(JOB, 0, attempt).map(|(id, _)| id);
+        let allocation_of = |attempt| history.find_attempt(JOB, 0, attempt).map(|(id, _)| id);
         let any_attempt = AttemptNumber(0);
         assert_eq!(allocation_of(any_attempt), Some(AllocationId(2)));
         assert_eq!(allocation_of(AttemptNumber(1)), Some(AllocationId(1)));

@@ -121,7 +121,7 @@ pub struct AssignmentFailure {
     pub node: NodeId,
     /// The assignment's group index.
     #[n(2)]
-    pub group: u8,
+    pub group_index: u8,
     /// The local rank on that node that caused the failure, if there is one.
     #[n(3)]
     pub local_rank: Option<u32>,
@@ -138,7 +138,7 @@ impl AttemptEnd {
 
 impl AssignmentFailure {
     pub(super) fn is_same_assignment_and_attempt(&self, other: &AssignmentFailure) -> bool {
-        (self.link, self.node, self.group) == (other.link, other.node, other.group)
+        (self.link, self.node, self.group_index) == (other.link, other.node, other.group_index)
     }
 }
 
@@ -147,9 +147,9 @@ impl AllocationRecord {
     /// assignment does not have.
     pub fn global_rank_of(&self, state: &State, failure: &AssignmentFailure) -> Option<u32> {
         let groups = &state.jobs.get(self.job)?.compiled.shape.groups;
-        let ranks_per_node = groups.get(usize::from(failure.group))?.ranks_per_node;
+        let ranks_per_node = groups.get(usize::from(failure.group_index))?.ranks_per_node;
         let local_rank = failure.local_rank.filter(|local_rank| *local_rank < ranks_per_node)?;
-        self.first_rank(state, failure.node, failure.group)?.checked_add(local_rank)
+        self.first_rank(state, failure.node, failure.group_index)?.checked_add(local_rank)
     }
 
     /// The global rank of an assignment's first rank. `None` if the job has left the state.
@@ -211,7 +211,7 @@ impl AllocationRecord {
 
     /// Merges this record into another coordinator's record of the same allocation. Events that
     /// only this record has are the later ones, so they are appended.
-    pub(super) fn merge(self, mut their_record: AllocationRecord) -> AllocationRecord {
+    pub(super) fn merge_into(self, mut their_record: AllocationRecord) -> AllocationRecord {
         let AllocationRecord {
             links,
             starts,
@@ -255,7 +255,7 @@ impl AllocationRecord {
                 let failure = AssignmentFailure {
                     link: *link,
                     node,
-                    group: group_index,
+                    group_index,
                     local_rank: None,
                     cause: ExitCause::NodeLost,
                 };
@@ -279,7 +279,7 @@ impl AllocationRecord {
             let is_same_attempt = failure.link.tasks.contains(end.tasks.first);
             // The loss of a node does not show how its ranks exited.
             is_same_attempt
-                && (failure.node, failure.group) == assignment
+                && (failure.node, failure.group_index) == assignment
                 && failure.cause != ExitCause::NodeLost
         };
         let reported_cause =

@@ -13,11 +13,11 @@ use yard_proto::EVACUATED_LOGS;
 #[derive(Debug, Default)]
 pub struct Copies {
     /// The outputs and evacuated logs that have an intact copy.
-    pub outputs: BTreeSet<CopyLabel>,
+    pub intact: BTreeSet<CopyLabel>,
     /// The outputs and evacuated logs that have only damaged copies.
     pub damaged: BTreeSet<CopyLabel>,
     /// The attempts that have a log replica.
-    pub logs: BTreeSet<(JobId, TaskIndex, AttemptNumber)>,
+    pub attempts_with_log_replica: BTreeSet<(JobId, TaskIndex, AttemptNumber)>,
 }
 
 /// The scope of a search for uncopied data.
@@ -138,7 +138,8 @@ fn find_uncopied_among(
             let should_check_logs =
                 scope.includes_logs && (predates_restore || age_ms >= LOG_ARRIVAL_GRACE_MS);
             for task in end.tasks.indices() {
-                let lacks_logs = should_check_logs && !copies.logs.contains(&(job, task, attempt));
+                let lacks_logs = should_check_logs
+                    && !copies.attempts_with_log_replica.contains(&(job, task, attempt));
                 let output_names = retention.output_names.iter().map(String::as_str);
                 for name in output_names.chain(lacks_logs.then_some(EVACUATED_LOGS)) {
                     let label_on_node = |node: &NodeId| CopyLabel {
@@ -149,7 +150,7 @@ fn find_uncopied_among(
                         name: name.into(),
                     };
                     let mut labels: Vec<CopyLabel> = nodes.iter().map(label_on_node).collect();
-                    labels.retain(|label| !copies.outputs.contains(label));
+                    labels.retain(|label| !copies.intact.contains(label));
                     let is_partly_copied = labels.len() < nodes.len();
                     labels.retain(|label| scope.node.is_none_or(|node| node == label.node));
                     for label in labels {
@@ -245,7 +246,7 @@ mod tests {
             .map(|(task, exit_code)| candidate(task, exit_code, predates_restore));
         let intact_copies = [label(0, 0, "m"), label(0, 1, "m"), label(1, 0, "m")].into();
         let copies = Copies {
-            outputs: intact_copies,
+            intact: intact_copies,
             damaged: [label(4, 1, "m")].into(),
             ..Copies::default()
         };
@@ -261,13 +262,13 @@ mod tests {
     }
 
     #[test]
-    fn missing_logs_are_reported_after_their_arrival_time_or_a_restore() {
+    fn missing_logs_are_reported_after_the_grace_period_or_a_restore() {
         let candidates = [(0, false), (1, true), (2, true)]
             .map(|(task, predates_restore)| candidate(task, 0, predates_restore));
         let intact_copies = (0..3).map(|task| label(task, 1, "m")).collect();
         let copies = Copies {
-            outputs: intact_copies,
-            logs: [(JobId(7), 2, ATTEMPT)].into(),
+            intact: intact_copies,
+            attempts_with_log_replica: [(JobId(7), 2, ATTEMPT)].into(),
             ..Copies::default()
         };
         let log_row =

@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use yard_common::id::{JobId, PrincipalId};
-use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::archive::{ContentId, Manifest};
 use yard_runtime::digest::Hash;
 
 /// An index of the code, output copies and log replicas in a data directory.
@@ -132,10 +132,10 @@ impl ScannedDirectory {
             Some((&*self.code_bundle_paths[path_index], offset, len))
         };
         let Some((path, offset, len)) = locate(tree) else { return Ok(()) };
-        let file_list = read_file_list(path, offset, Content { sha256: tree, len })?;
+        let file_list = read_file_list(path, offset, ContentId { sha256: tree, len })?;
         let mut contents = Manifest::from_bytes(&file_list).map_err(io::Error::other)?.contents();
         contents.retain(|content| !receiver.has_code_file(owner, content));
-        contents.insert(0, Content { sha256: tree, len });
+        contents.insert(0, ContentId { sha256: tree, len });
         let non_empty_contents = contents.iter().filter(|content| content.len > 0);
         let ranges: Option<Vec<_>> =
             non_empty_contents.map(|content| locate(content.sha256)).collect();
@@ -154,7 +154,7 @@ impl ScannedDirectory {
             match ReadOnlyFile::open(&path).and_then(|file| BundleTable::read(&file)) {
                 Ok(Some(table)) => bundles.push((path, table)),
                 Ok(None) => self.unreadable.push(format!("{} is damaged", path.display())),
-                Err(error) => self.unreadable.push(cannot_read(&path, &error).to_string()),
+                Err(error) => self.unreadable.push(read_error_at(&path, &error).to_string()),
             }
         }
         bundles
@@ -174,7 +174,7 @@ impl ScannedDirectory {
         };
         list_files().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                self.unreadable.push(cannot_read(directory, &error).to_string());
+                self.unreadable.push(read_error_at(directory, &error).to_string());
             }
             Vec::new()
         })
@@ -188,7 +188,7 @@ async fn send_ranges(
 ) -> io::Result<()> {
     let mut batch = Vec::new();
     for (path, mut offset, len) in ranges {
-        let to_read_error = |error| cannot_read(path, &error);
+        let to_read_error = |error| read_error_at(path, &error);
         let file = fs::File::open(path).map_err(to_read_error)?;
         let end_offset = offset.saturating_add(len);
         while offset < end_offset && receiver.is_receiving() {
@@ -207,12 +207,12 @@ async fn send_ranges(
 }
 
 /// Reads the file list at `offset` of a bundle file, and verifies its hash.
-pub(super) fn read_file_list(path: &Path, offset: u64, content: Content) -> io::Result<Vec<u8>> {
+pub(super) fn read_file_list(path: &Path, offset: u64, content: ContentId) -> io::Result<Vec<u8>> {
     let len = usize::try_from(content.len).ok().filter(|len| *len <= EVACUATED_LIST_BYTES_MAX);
     let mut file_list = vec![0; len.ok_or_else(|| io::Error::other(DAMAGED))?];
     let read_result =
         fs::File::open(path).and_then(|file| file.read_exact_at(&mut file_list, offset));
-    read_result.map_err(|error| cannot_read(path, &error))?;
+    read_result.map_err(|error| read_error_at(path, &error))?;
     if Manifest::hash_of(&file_list) == content.sha256 {
         Ok(file_list)
     } else {
@@ -224,11 +224,11 @@ pub(super) fn read_file_list(path: &Path, offset: u64, content: Content) -> io::
 pub(super) fn read_replica_file(path: &Path) -> io::Result<Replica> {
     let read_result = ReadOnlyFile::open(path).and_then(|file| read_replica(&file));
     read_result
-        .map_err(|error| cannot_read(path, &error))?
+        .map_err(|error| read_error_at(path, &error))?
         .ok_or_else(|| io::Error::other("damaged"))
 }
 
-fn cannot_read(path: &Path, error: &io::Error) -> io::Error {
+fn read_error_at(path: &Path, error: &io::Error) -> io::Error {
     io::Error::other(format!("cannot read {}: {error}", path.display()))
 }
 

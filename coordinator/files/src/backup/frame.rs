@@ -17,7 +17,7 @@ pub const FORMAT_WITH_CODE: u8 = 2;
 /// The format with sealing keys, and possibly code.
 pub const FORMAT_WITH_KEYS: u8 = 3;
 /// The current format, which adds marks, a summary, output copies, logs and the history.
-pub const FORMAT: u8 = 4;
+pub const FORMAT_CURRENT: u8 = 4;
 
 /// A part's header: its kind (1 byte), the length of its body (4), and a CRC (4) over the previous
 /// part's CRC, the kind, the length and the body.
@@ -150,16 +150,16 @@ impl<'a> Writer<'a> {
     /// Writes one part, after any buffered bytes of the state.
     pub(super) fn write_part(&mut self, kind: PartKind, body: &[u8]) -> io::Result<()> {
         self.flush_state()?;
-        self.write_frame(kind, body)
+        self.write_part_without_flush(kind, body)
     }
 
     /// Writes the first part of an item, after a mark if the format has marks.
     pub(super) fn write_item(&mut self, kind: PartKind, value: &impl Encode<()>) -> io::Result<()> {
         self.flush_state()?;
-        if self.format >= FORMAT {
-            self.write_frame(PartKind::Mark, &self.offset.to_le_bytes())?;
+        if self.format >= FORMAT_CURRENT {
+            self.write_part_without_flush(PartKind::Mark, &self.offset.to_le_bytes())?;
         }
-        self.write_frame(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
+        self.write_part_without_flush(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
     }
 
     /// Writes the end marker.
@@ -167,15 +167,22 @@ impl<'a> Writer<'a> {
         self.flush_state()?;
         let end_marker =
             EndMarker { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
-        self.write_frame(PartKind::End, &minicbor::to_vec(end_marker).map_err(io::Error::other)?)
+        self.write_part_without_flush(
+            PartKind::End,
+            &minicbor::to_vec(end_marker).map_err(io::Error::other)?,
+        )
     }
 
     fn flush_state(&mut self) -> io::Result<()> {
         let chunk = std::mem::take(&mut self.state_buffer);
-        if chunk.is_empty() { Ok(()) } else { self.write_frame(PartKind::State, &chunk) }
+        if chunk.is_empty() {
+            Ok(())
+        } else {
+            self.write_part_without_flush(PartKind::State, &chunk)
+        }
     }
 
-    fn write_frame(&mut self, kind: PartKind, body: &[u8]) -> io::Result<()> {
+    fn write_part_without_flush(&mut self, kind: PartKind, body: &[u8]) -> io::Result<()> {
         let len = u32::try_from(body.len()).ok().filter(|_| body.len() <= kind.body_bytes_max());
         let too_long_error =
             || io::Error::other(format!("a part of {} bytes is too long", body.len()));
@@ -284,7 +291,7 @@ impl<R: Read> Reader<R> {
             return Err(OpenError::Truncated);
         }
         reader.format = reader.buffer[MAGIC.len()];
-        if !(FORMAT_PLAIN..=FORMAT).contains(&reader.format) {
+        if !(FORMAT_PLAIN..=FORMAT_CURRENT).contains(&reader.format) {
             return Err(OpenError::UnknownFormat(reader.format));
         }
         reader.consume(MAGIC.len() + 1);
@@ -330,7 +337,7 @@ impl<R: Read> Reader<R> {
             [self.buffer_position + HEADER_BYTES..self.buffer_position + part_len]
             .to_vec();
         let is_valid = chained_crc(self.previous_crc, kind_byte, body_len, &body) == crc;
-        if !is_valid && self.format >= FORMAT {
+        if !is_valid && self.format >= FORMAT_CURRENT {
             self.skip_to_next_mark()?;
             return Ok(ReadOutcome::Damaged(part_offset));
         }

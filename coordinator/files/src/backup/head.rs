@@ -1,6 +1,6 @@
 //! The head that describes a backup, the keys in a backup, and the errors of reading one.
 
-use super::frame::FORMAT;
+use super::frame::FORMAT_CURRENT;
 use minicbor::{Decode, Encode};
 use std::io;
 use std::path::PathBuf;
@@ -73,7 +73,7 @@ impl BackupHead {
             feature_level: state.feature_level,
             members,
             job_count,
-            unfinished_job_count: job_count.saturating_sub(state.ended.len() as u64),
+            unfinished_job_count: job_count.saturating_sub(state.finished_jobs.len() as u64),
             node_count: state.nodes.len() as u64,
             has_sealing_keys: false,
         }
@@ -88,7 +88,7 @@ pub(super) struct CaKeys {
     pub(super) trust_pem: String,
     /// The private keys, in PEM, in the order that `Authority::keys_pem` returns.
     #[n(1)]
-    #[cbor(encode_with = "hidden::encode", decode_with = "hidden::decode")]
+    #[cbor(encode_with = "zeroizing_strings::encode", decode_with = "zeroizing_strings::decode")]
     pub(super) keys_pem: Vec<Zeroizing<String>>,
 }
 
@@ -142,7 +142,7 @@ fn associated_data(cluster: ClusterId) -> Vec<u8> {
 }
 
 /// The CBOR encoding of strings that are zeroed on drop.
-mod hidden {
+mod zeroizing_strings {
     use minicbor::decode::{Decoder, Error as DecodeError};
     use minicbor::encode::{Encoder, Error as EncodeError, Write};
     use zeroize::Zeroizing;
@@ -178,12 +178,12 @@ pub enum BackupError {
     NotABackup,
     /// The backup has a newer format than this program supports.
     #[error(
-        "the backup has format {found}, and this version supports formats up to \
-         {FORMAT}; use a newer version"
+        "the backup has format {format}, and this version supports formats up to \
+         {FORMAT_CURRENT}; use a newer version"
     )]
     UnsupportedFormat {
         /// The backup's format.
-        found: u8,
+        format: u8,
     },
     /// A part of the backup is damaged.
     #[error("the backup is damaged: {part}")]
@@ -199,14 +199,14 @@ pub enum BackupError {
     },
     /// The backed-up cluster has a higher feature level than this program supports.
     #[error(
-        "the backup has feature level {found}, and this version supports levels up to \
-         {known}; use a newer version"
+        "the backup has feature level {level}, and this version supports levels up to \
+         {level_max}; use a newer version"
     )]
     UnsupportedLevel {
         /// The backup's level.
-        found: FeatureLevel,
+        level: FeatureLevel,
         /// The highest level that this program supports.
-        known: FeatureLevel,
+        level_max: FeatureLevel,
     },
     /// The CA certificates or their keys are invalid.
     #[error("the keys in the backup are invalid")]
@@ -230,7 +230,7 @@ impl BackupError {
     #[must_use]
     pub fn is_state_intact(&self) -> bool {
         matches!(self, BackupError::Damaged { part } | BackupError::Truncated { part }
-            if part == super::read::AFTER_STATE)
+            if part == super::read::AFTER_STATE_PART_NAME)
     }
 
     /// The error code, which names a page of the manual.

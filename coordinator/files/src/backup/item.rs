@@ -8,7 +8,7 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeSet, VecDeque};
 use yard_common::id::{JobId, PrincipalId};
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256};
 
 /// Identifies an item.
@@ -86,7 +86,7 @@ pub(super) struct BundleHeader {
     /// The hash and the length of the file list, and then of each file. A code bundle omits files
     /// that an earlier bundle of the same owner has.
     #[n(1)]
-    pub(super) contents: Vec<Content>,
+    pub(super) contents: Vec<ContentId>,
     /// Identifies an output copy. `None` for code.
     #[n(2)]
     pub(super) label: Option<CopyLabel>,
@@ -111,14 +111,14 @@ pub(super) struct LogPart {
 
 /// Verifies the hashes of contents (the data of one file each) whose bytes arrive in order.
 pub(super) struct ContentVerifier {
-    pending_contents: VecDeque<Content>,
+    pending_contents: VecDeque<ContentId>,
     /// How many bytes of the first pending content have arrived.
     received_bytes: u64,
     hasher: Sha256,
 }
 
 impl ContentVerifier {
-    pub(super) fn new(contents: &[Content]) -> ContentVerifier {
+    pub(super) fn new(contents: &[ContentId]) -> ContentVerifier {
         let pending_contents = contents.iter().filter(|content| content.len > 0).copied().collect();
         ContentVerifier { pending_contents, received_bytes: 0, hasher: Sha256::default() }
     }

@@ -1,6 +1,6 @@
 //! Reads a backup in one pass: first its head, keys and state, then its items.
 
-use super::frame::{FORMAT, OpenError, PartKind, ReadOutcome, Reader};
+use super::frame::{FORMAT_CURRENT, OpenError, PartKind, ReadOutcome, Reader};
 use super::head::{BackupError, BackupHead, CaKeys, SealedKeys};
 use super::receive::ItemReceiver;
 use super::report::{Report, SourceFindings};
@@ -111,7 +111,7 @@ pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, Bac
     let (preamble, item_reader) = ItemReader::open(file, path)?;
     let backup_level = preamble.head.feature_level;
     if backup_level > level_max {
-        return Err(BackupError::UnsupportedLevel { found: backup_level, known: level_max });
+        return Err(BackupError::UnsupportedLevel { level: backup_level, level_max });
     }
     let (authority, state) = preamble.decode(&item_reader.lookahead)?;
     let Preamble { head, sealed_keys, state_bytes, .. } = preamble;
@@ -175,7 +175,7 @@ impl<R: Read> ItemReader<R> {
             OpenError::Io(error) => to_read_error(error),
             OpenError::NotABackup => BackupError::NotABackup,
             OpenError::Truncated => BackupError::Truncated { part: "the first bytes".into() },
-            OpenError::UnknownFormat(format) => BackupError::UnsupportedFormat { found: format },
+            OpenError::UnknownFormat(format) => BackupError::UnsupportedFormat { format },
         })?;
         let mut next_part = || reader.next_part().map_err(to_read_error);
         let head = decode_part(next_part()?, PartKind::Head, "the head")?;
@@ -230,7 +230,7 @@ impl<R: Read> ItemReader<R> {
                     receiver.abandon_bundle();
                 }
                 ReadOutcome::End => {
-                    break reader.format() < FORMAT || receiver.outcomes.summary.is_some();
+                    break reader.format() < FORMAT_CURRENT || receiver.outcomes.summary.is_some();
                 }
                 ReadOutcome::Truncated => break false,
                 ReadOutcome::TrailingBytes if allows_truncated => break true,
@@ -251,14 +251,14 @@ impl<R: Read> ItemReader<R> {
         findings.is_truncated = !is_complete;
         match findings.first_damage_offset {
             _ if is_complete || allows_truncated => Ok(findings),
-            Some(_) => Err(BackupError::Damaged { part: AFTER_STATE.into() }),
-            None => Err(BackupError::Truncated { part: AFTER_STATE.into() }),
+            Some(_) => Err(BackupError::Damaged { part: AFTER_STATE_PART_NAME.into() }),
+            None => Err(BackupError::Truncated { part: AFTER_STATE_PART_NAME.into() }),
         }
     }
 }
 
 /// Describes, in errors, the parts after the state. A restore is possible without them.
-pub(super) const AFTER_STATE: &str = "the data that follows the state";
+pub(super) const AFTER_STATE_PART_NAME: &str = "the data that follows the state";
 
 impl SourceFindings {
     fn add_history_page(&mut self, entries: Vec<AllocationEntry>) {

@@ -9,7 +9,7 @@ use crate::log_replicas::{LogReplicas, Piece, Replica, StreamId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use yard_common::id::PrincipalId;
-use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::archive::{ContentId, Manifest};
 use yard_runtime::digest::Hash;
 
 /// The cause of a loss when a hash does not match.
@@ -127,7 +127,7 @@ impl ItemReceiver {
         self.evacuated_copies.contains(label)
     }
 
-    pub(super) fn has_code_file(&self, owner: PrincipalId, content: &Content) -> bool {
+    pub(super) fn has_code_file(&self, owner: PrincipalId, content: &ContentId) -> bool {
         self.code_files.contains(&(owner, content.sha256))
     }
 

@@ -1,6 +1,6 @@
 //! Compares the items of a backup or a restore with those that the state needs.
 
-use super::frame::{FORMAT, FORMAT_PLAIN, FORMAT_WITH_KEYS};
+use super::frame::{FORMAT_CURRENT, FORMAT_PLAIN, FORMAT_WITH_KEYS};
 use super::item::{ItemKey, Summary};
 use super::losses::{DataKind, Losses};
 use super::receive::ItemOutcomes;
@@ -49,7 +49,7 @@ pub struct SourceFindings {
 
 /// The jobs that use one code bundle.
 #[derive(Clone, Debug, Default)]
-pub struct CodeUsers {
+pub struct JobsUsingCode {
     /// These jobs cannot start without the code.
     pub unfinished: Vec<JobId>,
     /// These jobs need the code only for `yard retry`.
@@ -58,8 +58,8 @@ pub struct CodeUsers {
 
 /// The code bundles of all jobs, each with the jobs that use it. Bundles of unfinished jobs come
 /// first, and then those of the most recent finished jobs.
-pub fn code_bundles_by_priority(state: &State) -> Vec<(TreeId, CodeUsers)> {
-    let mut jobs_by_bundle: BTreeMap<TreeId, CodeUsers> = BTreeMap::new();
+pub fn code_bundles_by_priority(state: &State) -> Vec<(TreeId, JobsUsingCode)> {
+    let mut jobs_by_bundle: BTreeMap<TreeId, JobsUsingCode> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
         let Some(code) = job.compiled.code.as_ref() else { continue };
         let jobs = jobs_by_bundle.entry((job.owner, code.manifest_sha256)).or_default();
@@ -111,7 +111,7 @@ impl Report {
             omitted: summary.omitted.clone(),
             is_limited_by_version: summary.is_partly_listed,
         };
-        if let Some(format) = findings.format.filter(|format| *format < FORMAT)
+        if let Some(format) = findings.format.filter(|format| *format < FORMAT_CURRENT)
             && state.is_none_or(|state| state.jobs.iter().any(|(_, job)| has_run(job)))
         {
             let cause = format!(
@@ -185,7 +185,9 @@ impl Report {
             None => "not in the data directory",
         };
         let mut jobs_with_code = BTreeSet::new();
-        for ((owner, tree), CodeUsers { unfinished, finished }) in code_bundles_by_priority(state) {
+        for ((owner, tree), JobsUsingCode { unfinished, finished }) in
+            code_bundles_by_priority(state)
+        {
             let key = ItemKey::Code(owner, tree);
             let failure = outcomes.failed_items.get(&key).map(String::as_str);
             let is_unreported = |job: &JobId| !summary.missing.contains(DataKind::Code, *job);
@@ -224,7 +226,7 @@ impl Report {
         }
         let cause = match findings.format {
             _ if unrecorded_jobs.is_empty() => return,
-            Some(format) if format < FORMAT => {
+            Some(format) if format < FORMAT_CURRENT => {
                 format!("not part of backup format {format}, {consequence}")
             }
             Some(_) | None => format!("no longer on record, {consequence}"),

@@ -1,6 +1,6 @@
 //! Writes items into a backup, each from the first coordinator whose copy is intact.
 
-use super::frame::{FORMAT, PartKind, Writer};
+use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::item::{BundleHeader, ContentVerifier, ItemKey, LogPart, Summary};
 use crate::bundles::EvacuationPin;
 use crate::limits::{
@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 use std::collections::HashSet;
 use std::io;
 use yard_common::id::{JobId, MemberId, PrincipalId};
-use yard_runtime::archive::{Content, Manifest, manifest_byte_range};
+use yard_runtime::archive::{ContentId, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
 /// The replica of a running rank grows while it is read, so reading stops after this many bytes.
@@ -124,7 +124,7 @@ impl<'a> ItemWriter<'a> {
         for source in &item.sources {
             // Readers of the earlier formats cannot skip a partly written item, so the copy is
             // verified first, and no other coordinator is tried once writing has begun.
-            let is_legacy_format = writer.format() < FORMAT;
+            let is_legacy_format = writer.format() < FORMAT_CURRENT;
             if is_legacy_format && let Err(error) = self.copy_bundle(None, item, *source)? {
                 failures.push((*source, error));
                 continue;
@@ -162,11 +162,11 @@ impl<'a> ItemWriter<'a> {
         };
         let owner = item.owner;
         let is_code = matches!(item.key, ItemKey::Code(..));
-        let is_new = |content: &Content| {
+        let is_new = |content: &ContentId| {
             !is_code || !self.written_code_files.contains(&(owner, content.sha256))
         };
         let list_content =
-            Content { sha256: Manifest::hash_of(&file_list), len: file_list.len() as u64 };
+            ContentId { sha256: Manifest::hash_of(&file_list), len: file_list.len() as u64 };
         let contents: Vec<_> =
             [list_content].into_iter().chain(all_contents.iter().copied().filter(is_new)).collect();
         let label = if let ItemKey::Copy(label) = &item.key { Some(label.clone()) } else { None };
@@ -287,7 +287,7 @@ struct ArchiveReader<'a, 'b> {
 
 impl ArchiveReader<'_, '_> {
     /// Reads the encoded file list, and returns it with the hash and the length of each file.
-    fn read_file_list(&mut self) -> Result<(Vec<u8>, Vec<Content>), FetchError> {
+    fn read_file_list(&mut self) -> Result<(Vec<u8>, Vec<ContentId>), FetchError> {
         let mut prefix = Vec::new();
         let list_range = loop {
             match manifest_byte_range(&prefix, EVACUATED_LIST_BYTES_MAX)

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, PrincipalId};
-use yard_runtime::archive::{self, Content, Entry, Manifest};
+use yard_runtime::archive::{self, ContentId, Entry, Manifest};
 
 const OWNER: PrincipalId = PrincipalId(4);
 const COORDINATORS: [MemberId; 2] = [MemberId(1), MemberId(2)];
@@ -22,8 +22,11 @@ fn file_list_and_contents(names: &[&str]) -> (Vec<u8>, Vec<u8>) {
     let entry = |name: &&str| {
         let text = name.repeat(100);
         let content =
-            Content { sha256: Manifest::hash_of(text.as_bytes()), len: text.len() as u64 };
-        Entry { path: (*name).into(), kind: archive::Kind::File { content, executable: false } }
+            ContentId { sha256: Manifest::hash_of(text.as_bytes()), len: text.len() as u64 };
+        Entry {
+            path: (*name).into(),
+            kind: archive::EntryKind::File { content, executable: false },
+        }
     };
     let file_list = Manifest::new(names.iter().map(entry).collect()).unwrap().to_bytes();
     (file_list, names.iter().flat_map(|name| name.repeat(100).into_bytes()).collect())
@@ -53,7 +56,7 @@ fn log_stream(job: u64) -> StreamId {
     StreamId { job: JobId(job), task: 0, attempt: AttemptNumber(1), rank: 0, is_stderr: false }
 }
 
-fn pin() -> EvacuationPin {
+fn evacuation_pin() -> EvacuationPin {
     EvacuationPin { expires_wall_ms: u64::MAX, version: [1; 32], listing: Vec::new() }
 }
 
@@ -109,13 +112,13 @@ impl FakeCluster {
             let jobs = vec![JobId(job)];
             let sources = COORDINATORS.into();
             let key = key.clone();
-            let pin = (job == 2).then(pin);
+            let pin = (job == 2).then(evacuation_pin);
             let is_required = job < 3;
             let item = PlannedItem { key, owner: OWNER, pin, jobs, sources, is_required };
             item_writer.write_item(&mut writer, &item).unwrap();
         }
         let summary = item_writer.summary;
-        if format == FORMAT {
+        if format == FORMAT_CURRENT {
             writer.write_item(PartKind::Summary, &summary).unwrap();
         }
         writer.finish().unwrap();
@@ -141,7 +144,7 @@ async fn read_backup(bytes: &[u8], mut receiver: ItemReceiver) -> (ItemOutcomes,
     }
 }
 
-fn stores(directory: &Path) -> Stores {
+fn open_stores(directory: &Path) -> Stores {
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
     let limits = bundles::OUTPUT_LIMITS.with_evacuated_bytes_max(u64::MAX);
     Stores {
@@ -169,9 +172,9 @@ fn count_occurrences(bytes: &[u8], text: &str) -> usize {
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_replaced_by_that_of_another_coordinator() {
+async fn damaged_copy_is_read_from_another_coordinator() {
     let mut cluster = FakeCluster::new();
-    let (bytes, _) = cluster.save(FORMAT, ITEM_COUNT);
+    let (bytes, _) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
     assert_eq!(
         count_occurrences(&bytes, &"shared".repeat(100)),
         1,
@@ -180,13 +183,13 @@ async fn a_damaged_copy_is_replaced_by_that_of_another_coordinator() {
     cluster.damage(0, COORDINATORS[0]);
     cluster.damage(2, COORDINATORS[0]);
     cluster.streams.remove(&(cluster.keys[1].clone(), COORDINATORS[0]));
-    for (format, item_count) in [(FORMAT, ITEM_COUNT), (FORMAT_WITH_CODE, 2)] {
+    for (format, item_count) in [(FORMAT_CURRENT, ITEM_COUNT), (FORMAT_WITH_CODE, 2)] {
         let (bytes, summary) = cluster.save(format, item_count);
         assert!(summary.missing.is_empty() && summary.omitted.is_empty(), "{summary:?}");
         let (outcomes, is_damaged) = read_backup(&bytes, ItemReceiver::default()).await;
         assert_eq!(outcomes.intact_items, cluster.keys[..item_count].iter().cloned().collect());
         assert!(outcomes.failed_items.is_empty() && !is_damaged, "{outcomes:?}");
-        if format < FORMAT {
+        if format < FORMAT_CURRENT {
             assert_eq!(count_occurrences(&bytes, &"shared".repeat(100)), 1);
             let mut reader = Reader::open(&bytes[..]).unwrap();
             let part_kinds = std::iter::from_fn(|| match reader.next_part().unwrap() {
@@ -207,7 +210,7 @@ async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
     let mut cluster = FakeCluster::new();
     COORDINATORS.into_iter().for_each(|coordinator| cluster.damage(0, coordinator));
     cluster.streams.retain(|(key, _), _| matches!(key, ItemKey::Code(..)));
-    let (bytes, summary) = cluster.save(FORMAT, ITEM_COUNT);
+    let (bytes, summary) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
     let expected_missing = [
         "code of job 0: damaged on coordinator 1, damaged on coordinator 2",
         "output copies of job 2: no reachable coordinator has an intact copy",
@@ -239,7 +242,7 @@ async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
 #[tokio::test]
 async fn damaged_byte_loses_only_one_item_and_those_that_share_its_files() {
     let cluster = FakeCluster::new();
-    let (bytes, summary) = cluster.save(FORMAT, ITEM_COUNT);
+    let (bytes, summary) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
     let mut lost_item_sets = BTreeSet::new();
     for offset in (MAGIC.len() + 1..bytes.len()).step_by(3) {
         let mut damaged_bytes = bytes.clone();
@@ -264,11 +267,12 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     let cluster = FakeCluster::new();
     let old_dir = root.path().join("old");
     let new_dir = root.path().join("new");
-    let (backup, _) = cluster.save(FORMAT, ITEM_COUNT);
-    let (outcomes, _) = read_backup(&backup, ItemReceiver::with_stores(stores(&old_dir))).await;
+    let (backup, _) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
+    let (outcomes, _) =
+        read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
     assert_eq!(outcomes.intact_items.len(), ITEM_COUNT, "{outcomes:?}");
     let tail = Piece { stream: log_stream(3), offset: 10 << 20, data: "end\n".into() };
-    assert_eq!(stores(&old_dir).logs.store_without_owners(vec![tail]).await, [true]);
+    assert_eq!(open_stores(&old_dir).logs.store_without_owners(vec![tail]).await, [true]);
     let bundle_path = old_dir.join("packs/code-1.pack");
     let mut bytes = std::fs::read(&bundle_path).unwrap();
     let offset = bytes.windows(8).position(|window| window == b"aaaaaaaa").unwrap();
@@ -282,7 +286,7 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
         (OWNER, Manifest::hash_of(&file_list))
     });
     let directory = scan(&old_dir);
-    let mut receiver = ItemReceiver::with_stores(stores(&new_dir));
+    let mut receiver = ItemReceiver::with_stores(open_stores(&new_dir));
     directory.send_code(&mut receiver, &trees).await;
     directory.send_copies(&mut receiver, |_| true).await;
     let ItemOutcomes { intact_items, failed_items, unidentified_losses, .. } = receiver.outcomes;
@@ -290,10 +294,10 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     assert_eq!(failed_items.into_keys().collect::<Vec<_>>(), cluster.keys[..1]);
     assert_eq!(unidentified_losses.len(), 1);
     assert!(unidentified_losses[0].ends_with("output-9.pack is damaged"));
-    assert!(stores(&new_dir).code.touch_and_read_list(trees[1]).await.unwrap().is_some());
-    let copy = stores(&new_dir).outputs.describe_copy(label(2, "model")).await.unwrap();
+    assert!(open_stores(&new_dir).code.touch_and_read_list(trees[1]).await.unwrap().is_some());
+    let copy = open_stores(&new_dir).outputs.describe_copy(label(2, "model")).await.unwrap();
     let (_, stored_pin, _) = copy.unwrap();
-    assert_eq!(stored_pin, Some(pin()));
+    assert_eq!(stored_pin, Some(evacuation_pin()));
     assert_eq!(std::fs::read(&bundle_path).unwrap(), bytes, "the source is only read");
 
     let target = root.path().join("files");
@@ -309,15 +313,17 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
 }
 
 #[tokio::test]
-async fn a_complete_log_is_still_complete_after_a_restore_from_a_file_or_a_directory() {
+async fn log_end_survives_a_restore_from_a_file_or_a_directory() {
     let root = tempfile::tempdir().unwrap();
     let old_dir = root.path().join("old");
     let new_dir = root.path().join("new");
-    let (backup, _) = FakeCluster::new().save(FORMAT, ITEM_COUNT);
-    read_backup(&backup, ItemReceiver::with_stores(stores(&old_dir))).await;
-    assert_eq!(stores(&old_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
-    scan(&old_dir).send_copies(&mut ItemReceiver::with_stores(stores(&new_dir)), |_| true).await;
-    assert_eq!(stores(&new_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
+    let (backup, _) = FakeCluster::new().save(FORMAT_CURRENT, ITEM_COUNT);
+    read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
+    assert_eq!(open_stores(&old_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
+    scan(&old_dir)
+        .send_copies(&mut ItemReceiver::with_stores(open_stores(&new_dir)), |_| true)
+        .await;
+    assert_eq!(open_stores(&new_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
 }
 
 #[test]
@@ -330,9 +336,9 @@ fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
             &ItemOutcomes { summary: Some(summary), ..ItemOutcomes::default() },
         )
     };
-    assert!(report_for(FORMAT, Summary::default()).is_complete());
+    assert!(report_for(FORMAT_CURRENT, Summary::default()).is_complete());
     let partly_listed =
-        report_for(FORMAT, Summary { is_partly_listed: true, ..Summary::default() });
+        report_for(FORMAT_CURRENT, Summary { is_partly_listed: true, ..Summary::default() });
     let older_format = report_for(FORMAT_WITH_CODE, Summary::default());
     for report in [&partly_listed, &older_format] {
         assert!(report.is_intact() && !report.is_complete());

@@ -1,7 +1,7 @@
 //! Writes a backup as a stream of parts.
 
 use super::database::{self, DatabasePage, DatabasePages};
-use super::frame::{FORMAT, PartKind, Writer};
+use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::head::{BackupHead, CaKeys, SealedKeys};
 use super::item::Summary;
 use super::losses::{DataKind, Losses};
@@ -114,7 +114,7 @@ impl Backup<'_> {
                 return Ok(Err(item_writer.summary.missing));
             }
         }
-        if plan.format >= FORMAT {
+        if plan.format >= FORMAT_CURRENT {
             writer.write_item(PartKind::Summary, &item_writer.summary)?;
         }
         writer.finish().map(Ok)

@@ -6,7 +6,7 @@ use crate::env::File;
 use std::io;
 use std::ops::Bound;
 use yard_common::id::PrincipalId;
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 
 impl BundleStore {
     /// Lists the output copies that are known to be damaged, and have not been replaced.
@@ -27,7 +27,7 @@ pub(crate) struct BundleTable {
     pub(crate) label: Option<CopyLabel>,
     pub(crate) pin: Option<EvacuationPin>,
     /// The hash and length of each stored file, with its offset in the bundle.
-    pub(crate) content_offsets: Vec<(Content, u64)>,
+    pub(crate) content_offsets: Vec<(ContentId, u64)>,
 }
 
 impl BundleTable {
@@ -36,7 +36,7 @@ impl BundleTable {
         let Some((table, _)) = format::read_table_and_last_use(file)? else { return Ok(None) };
         let content_offsets = table
             .content_ranges()
-            .map(|(sha256, range)| (Content { sha256, len: range.len }, range.offset))
+            .map(|(sha256, range)| (ContentId { sha256, len: range.len }, range.offset))
             .collect();
         Ok(Some(BundleTable {
             owner: table.owner,

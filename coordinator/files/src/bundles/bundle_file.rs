@@ -11,7 +11,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256, hex};
 
 /// The `errno` for a sector that the disk cannot read.
@@ -55,7 +55,7 @@ pub(super) struct BundleFile {
 struct VerificationCache {
     /// The file's modification time, as it was when this cache was created.
     modified_at_ns: i128,
-    created_at_ms: u64,
+    created_wall_ms: u64,
     /// The file offset of each verified content.
     offsets: BTreeSet<u64>,
 }
@@ -98,13 +98,13 @@ impl BundleFile {
         let bytes = read_exact(&*self.open()?, range)?;
         let mut hasher = Sha256::default();
         hasher.update(&bytes);
-        if hasher.finish() == hash { Ok(bytes) } else { Err(hash_mismatch(&hash)) }
+        if hasher.finish() == hash { Ok(bytes) } else { Err(hash_mismatch_fault(&hash)) }
     }
 
     /// Verifies the table of contents and the given contents.
     pub(super) fn verify(&self, contents: &[(Hash, ByteRange)]) -> Result<(), ReadFault> {
         let file = self.open()?;
-        format::read_table_bytes(&*file)?.ok_or_else(damaged_table)?;
+        format::read_table_bytes(&*file)?.ok_or_else(damaged_table_fault)?;
         if !self.has_checksums {
             return contents.iter().try_for_each(|(hash, range)| check_hash(&*file, *hash, *range));
         }
@@ -136,11 +136,11 @@ impl BundleFile {
         // once.
         let mut cache = lock(&self.verification_cache);
         if cache.modified_at_ns != modified_at_ns
-            || cache.created_at_ms.abs_diff(now_wall_ms) >= VERIFICATION_TTL_MS
+            || cache.created_wall_ms.abs_diff(now_wall_ms) >= VERIFICATION_TTL_MS
         {
             *cache = VerificationCache {
                 modified_at_ns,
-                created_at_ms: now_wall_ms,
+                created_wall_ms: now_wall_ms,
                 offsets: BTreeSet::new(),
             };
         }
@@ -188,7 +188,8 @@ impl BundleFile {
     ) -> Result<(), ReadFault> {
         let mut guard = lock(&self.unhashed_contents);
         if guard.is_none() {
-            let (table, _) = format::read_table_and_last_use(file)?.ok_or_else(damaged_table)?;
+            let (table, _) =
+                format::read_table_and_last_use(file)?.ok_or_else(damaged_table_fault)?;
             let should_hash = |content_range: &ByteRange| {
                 (1..=HASHED_ON_READ_BYTES_MAX).contains(&content_range.len)
             };
@@ -215,7 +216,7 @@ impl BundleFile {
 pub(super) struct Scan {
     bundle: Arc<BundleFile>,
     file: Arc<dyn File>,
-    contents: Vec<Content>,
+    contents: Vec<ContentId>,
     verifier: Verifier,
     next_offset: u64,
 }
@@ -224,7 +225,8 @@ impl Scan {
     /// Verifies the table of contents, and starts a scan of the data.
     pub(super) fn begin(bundle: Arc<BundleFile>) -> Result<Scan, ReadFault> {
         let file = bundle.open()?;
-        let (table, _) = format::read_table_and_last_use(&*file)?.ok_or_else(damaged_table)?;
+        let (table, _) =
+            format::read_table_and_last_use(&*file)?.ok_or_else(damaged_table_fault)?;
         let verifier = Verifier::default();
         Ok(Scan { bundle, file, contents: table.contents, verifier, next_offset: DATA_OFFSET })
     }
@@ -242,9 +244,9 @@ impl Scan {
         };
         self.next_offset += range.len;
         let to_fault = |error| match error {
-            BundleError::Damaged(hash) => hash_mismatch(&hash),
+            BundleError::Damaged(hash) => hash_mismatch_fault(&hash),
             BundleError::Disk(_) | BundleError::Full(_) | BundleError::LengthMismatch => {
-                damaged_table()
+                damaged_table_fault()
             }
         };
         self.verifier.update(&self.contents, &data).map_err(to_fault)?;
@@ -262,7 +264,7 @@ pub(super) fn check_hash(file: &dyn File, hash: Hash, range: ByteRange) -> Resul
     for piece in split_range(range) {
         hasher.update(&read_exact(file, piece)?);
     }
-    if hasher.finish() == hash { Ok(()) } else { Err(hash_mismatch(&hash)) }
+    if hasher.finish() == hash { Ok(()) } else { Err(hash_mismatch_fault(&hash)) }
 }
 
 /// Splits a range into pieces that fit into memory.
@@ -288,10 +290,10 @@ fn block_indexes(range: ByteRange) -> std::ops::Range<u64> {
     start / BLOCK_BYTES..(start + range.len).div_ceil(BLOCK_BYTES)
 }
 
-fn hash_mismatch(hash: &Hash) -> ReadFault {
+fn hash_mismatch_fault(hash: &Hash) -> ReadFault {
     ReadFault::Damaged(format!("a file does not match its SHA-256 {}", hex(hash)))
 }
 
-fn damaged_table() -> ReadFault {
+fn damaged_table_fault() -> ReadFault {
     ReadFault::Damaged("the table of contents is damaged".into())
 }

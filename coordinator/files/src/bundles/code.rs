@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use yard_common::id::PrincipalId;
-use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::archive::{ContentId, Manifest};
 use yard_runtime::digest::Hash;
 
 /// How many times a read is tried. After damaged data is discarded, another bundle may still have
@@ -37,7 +37,7 @@ impl BundleStore {
     pub async fn verify_and_find_missing(
         &self,
         owner: PrincipalId,
-        contents: Vec<Content>,
+        contents: Vec<ContentId>,
     ) -> Result<Vec<u32>, BundleError> {
         self.on_blocking_thread(move |store| {
             store.with_index(|index, _| index.touch(owner, &contents, store.env.wall_ms()))?;
@@ -52,7 +52,7 @@ impl BundleStore {
     pub async fn find_missing(
         &self,
         owner: PrincipalId,
-        contents: Vec<Content>,
+        contents: Vec<ContentId>,
     ) -> Result<Vec<u32>, BundleError> {
         self.on_blocking_thread(move |store| {
             Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?)
@@ -107,7 +107,7 @@ impl BundleStore {
         self.on_blocking_thread(move |store| {
             let (owner, list_hash) = tree;
             let Some((list, mut contents)) = store.read_tree_list(tree)? else { return Ok(false) };
-            contents.push(Content { sha256: list_hash, len: list.len() as u64 });
+            contents.push(ContentId { sha256: list_hash, len: list.len() as u64 });
             store.verify_contents(owner, &contents, mode)?;
             Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?.is_empty())
         })
@@ -140,7 +140,7 @@ impl BundleStore {
     pub async fn open_contents(
         &self,
         owner: PrincipalId,
-        contents: Vec<Content>,
+        contents: Vec<ContentId>,
     ) -> Result<Option<ContentReader>, BundleError> {
         self.on_blocking_thread(move |store| Ok(store.open_reader(owner, Vec::new(), &contents)?))
             .await
@@ -151,14 +151,17 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         prefix: Vec<u8>,
-        contents: &[Content],
+        contents: &[ContentId],
     ) -> io::Result<Option<ContentReader>> {
         let layout = self.with_index(|index, _| build_layout(index, owner, prefix, contents))?;
         Ok(layout.map(|layout| ContentReader { store: self.clone(), layout }))
     }
 
     /// Reads the file list of a tree, and returns it with the contents that it names. Blocks.
-    pub(super) fn read_tree_list(&self, tree: TreeId) -> io::Result<Option<(Bytes, Vec<Content>)>> {
+    pub(super) fn read_tree_list(
+        &self,
+        tree: TreeId,
+    ) -> io::Result<Option<(Bytes, Vec<ContentId>)>> {
         let (owner, list_hash) = tree;
         for _ in 0..READ_TRIES_MAX {
             let location = self.with_index(|index, _| {
@@ -181,7 +184,7 @@ impl BundleStore {
     pub(super) fn touch_tree(&self, tree: TreeId) -> io::Result<Option<Bytes>> {
         let (owner, list_hash) = tree;
         let Some((list, mut contents)) = self.read_tree_list(tree)? else { return Ok(None) };
-        contents.push(Content { sha256: list_hash, len: list.len() as u64 });
+        contents.push(ContentId { sha256: list_hash, len: list.len() as u64 });
         self.with_index(|index, _| {
             index.touch(owner, &contents, self.env.wall_ms());
             missing_indexes(index, owner, &contents).is_empty().then_some(list)
@@ -231,7 +234,7 @@ impl BundleStore {
     fn verify_contents(
         &self,
         owner: PrincipalId,
-        contents: &[Content],
+        contents: &[ContentId],
         mode: VerifyMode,
     ) -> io::Result<()> {
         for _ in 0..READ_TRIES_MAX {
@@ -267,14 +270,14 @@ impl BundleStore {
 }
 
 /// The indexes in `contents` of the contents that no bundle of the owner has.
-fn missing_indexes(index: &Index, owner: PrincipalId, contents: &[Content]) -> Vec<u32> {
+fn missing_indexes(index: &Index, owner: PrincipalId, contents: &[ContentId]) -> Vec<u32> {
     let missing_contents =
         (0..).zip(contents).filter(|(_, content)| index.find_content(owner, content).is_none());
     missing_contents.map(|(content_index, _)| content_index).collect()
 }
 
 /// The numbers of the bundles from which a tree is read. Returns `None` if the tree is incomplete.
-fn bundles_of_tree(index: &Index, tree: TreeId, contents: &[Content]) -> Option<BTreeSet<u64>> {
+fn bundles_of_tree(index: &Index, tree: TreeId, contents: &[ContentId]) -> Option<BTreeSet<u64>> {
     let (owner, list_hash) = tree;
     let content_locations = contents.iter().map(|content| index.find_content(owner, content));
     let locations = content_locations.chain([index.find_by_hash(owner, list_hash)]);
@@ -285,7 +288,7 @@ fn build_layout(
     index: &Index,
     owner: PrincipalId,
     prefix: Vec<u8>,
-    contents: &[Content],
+    contents: &[ContentId],
 ) -> Option<Arc<Layout>> {
     let mut layout = Layout::new(prefix);
     for content in contents.iter().filter(|content| content.len > 0) {

@@ -17,7 +17,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
 use yard_proto::internal::{OutputCopy, OutputSizes};
-use yard_runtime::archive::{Content, Kind, Manifest};
+use yard_runtime::archive::{ContentId, EntryKind, Manifest};
 use yard_runtime::digest::Hash;
 
 /// The number of copies that a scan lists or removes before it releases the index lock.
@@ -271,7 +271,8 @@ impl BundleStore {
             for (file, list, stored_copy) in intact_copies {
                 let Some(list_bytes) = store.read_copy_list(&file, list)? else { continue };
                 let Ok(manifest) = Manifest::from_bytes(&list_bytes) else { continue };
-                let files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
+                let files =
+                    manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);
                 copies.push(OutputCopy {
                     name: stored_copy.label.name,
                     size_bytes: manifest.bytes(),
@@ -305,7 +306,7 @@ impl BundleStore {
 
     /// Removes the copies of the jobs for which `should_remove` returns true. Releases the lock
     /// between batches, so that other calls can proceed.
-    pub async fn remove_forgotten(
+    pub async fn remove_copies_of_jobs(
         &self,
         should_remove: impl Fn(JobId) -> bool + Send + 'static,
     ) -> Result<(), BundleError> {
@@ -333,7 +334,7 @@ impl BundleStore {
         .await
     }
 
-    fn read_copy_list(&self, bundle: &BundleFile, list: Content) -> io::Result<Option<Bytes>> {
+    fn read_copy_list(&self, bundle: &BundleFile, list: ContentId) -> io::Result<Option<Bytes>> {
         self.discard_if_damaged(
             bundle,
             bundle.read_list(list.sha256, ByteRange { offset: DATA_OFFSET, len: list.len }),

@@ -6,7 +6,7 @@ use super::format::{DATA_OFFSET, Metadata, Table};
 use super::index::{Bundle, CopyInfo};
 use crate::env::DirectoryHandle;
 use std::io;
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 
 /// The file name extension of damage records.
 pub(super) const EXTENSION: &str = "damaged";
@@ -21,7 +21,7 @@ pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
     let table = Table {
         owner: bundle.owner,
         // The placeholder's hash is never checked.
-        contents: vec![copy.list, Content { sha256: [0; 32], len: files_len }],
+        contents: vec![copy.list, ContentId { sha256: [0; 32], len: files_len }],
         label: Some(copy.label.clone()),
         pin: copy.pin.clone(),
     };

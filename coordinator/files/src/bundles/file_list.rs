@@ -5,7 +5,7 @@ use crate::limits::CACHED_TREES_MAX;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
-use yard_runtime::archive::{Kind, Manifest};
+use yard_runtime::archive::{EntryKind, Manifest};
 use yard_runtime::digest::Hash;
 
 /// The files of a tree, and their offsets in the stream that concatenates them.
@@ -36,7 +36,7 @@ impl FileList {
         let entries = self.manifest.entries();
         let entry_index =
             entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
-        let Kind::File { content, .. } = entries[entry_index].kind else { return None };
+        let EntryKind::File { content, .. } = entries[entry_index].kind else { return None };
         let start = *self.offsets.get(&content.sha256)?;
         Some(start..start + content.len)
     }

@@ -22,7 +22,7 @@ use minicbor::{Decode, Encode};
 use std::io;
 use std::sync::Arc;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256};
 
 /// The first and last bytes of every bundle. The last digits are the format version.
@@ -53,7 +53,7 @@ pub(super) struct Table {
     pub(super) owner: PrincipalId,
     /// The hash and length of each content, in storage order. An upload's file list comes first.
     #[n(1)]
-    pub(super) contents: Vec<Content>,
+    pub(super) contents: Vec<ContentId>,
     /// Identifies the output that the bundle is a copy of. `None` for job code.
     #[n(2)]
     pub(super) label: Option<CopyLabel>,
@@ -236,7 +236,7 @@ impl Verifier {
     /// Hashes the next bytes of the stream.
     pub(super) fn update(
         &mut self,
-        contents: &[Content],
+        contents: &[ContentId],
         mut data: &[u8],
     ) -> Result<(), BundleError> {
         while !data.is_empty() {
@@ -253,13 +253,13 @@ impl Verifier {
     }
 
     /// Fails unless all contents were complete and intact.
-    pub(super) fn finish(&mut self, contents: &[Content]) -> Result<(), BundleError> {
+    pub(super) fn finish(&mut self, contents: &[ContentId]) -> Result<(), BundleError> {
         self.check_completed(contents)?;
         if self.content_index < contents.len() { Err(BundleError::LengthMismatch) } else { Ok(()) }
     }
 
     /// Checks the hash of each content that is complete, and advances past it.
-    fn check_completed(&mut self, contents: &[Content]) -> Result<(), BundleError> {
+    fn check_completed(&mut self, contents: &[ContentId]) -> Result<(), BundleError> {
         while let Some(content) = contents.get(self.content_index)
             && content.len == self.hashed_bytes
         {

@@ -17,7 +17,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use yard_common::id::{NodeId, PrincipalId};
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 use yard_runtime::digest::Hash;
 
 /// The minimum interval at which a bundle's time of last use is written to its file.
@@ -30,7 +30,7 @@ pub(super) struct Bundle {
     /// The time of the latest use of any of its contents.
     pub(super) used_at_ms: u64,
     /// The time of last use that is recorded in the file.
-    persisted_use_at_ms: u64,
+    persisted_used_at_ms: u64,
     pub(super) file: Arc<BundleFile>,
     /// The content hashes of a code bundle. Empty for an output copy, whose contents are neither
     /// shared nor indexed.
@@ -43,7 +43,7 @@ pub(super) struct Bundle {
 pub(super) struct CopyInfo {
     pub(super) label: CopyLabel,
     /// The hash and length of the file list, which is the first content in the bundle.
-    pub(super) list: Content,
+    pub(super) list: ContentId,
     pub(super) pin: Option<EvacuationPin>,
     /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
     /// but its intact files can be read until it is replaced.
@@ -87,7 +87,7 @@ pub(super) struct Index {
     pub(super) reservations: BTreeMap<u64, Reservation>,
     pub(super) accounts: BTreeMap<PrincipalId, Account>,
     /// The contents of code bundles, by (owner, content hash, bundle number).
-    entries: BTreeMap<(PrincipalId, Hash, u64), ContentEntry>,
+    content_entries_by_key: BTreeMap<(PrincipalId, Hash, u64), ContentEntry>,
     /// The bundle number of each output copy.
     pub(super) copies_by_label: BTreeMap<CopyLabel, u64>,
     /// The evacuated copies, as (time of expiry, bundle number).
@@ -97,7 +97,7 @@ pub(super) struct Index {
     /// The layouts of recently read trees, each with the bundles that it refers to. They are cached
     /// because a download requests each piece separately.
     layouts: VecDeque<(TreeId, BTreeSet<u64>, Arc<Layout>)>,
-    next_number: u64,
+    next_bundle_number: u64,
     /// The files of removed bundles, which are deleted once the lock is released.
     pub(super) trash: Vec<String>,
     /// The files of copies that are too damaged to be identified, each with its time of expiry.
@@ -107,7 +107,7 @@ pub(super) struct Index {
     /// The code trees of unfinished jobs.
     pub(super) needed_trees: BTreeSet<TreeId>,
     /// When all of `needed_trees` were last marked as used; 0 if they never were.
-    pub(super) refreshed_at_ms: u64,
+    pub(super) needed_trees_touched_at_ms: u64,
     /// The nodes that still serve their outputs. A copy from any other node may be the last one.
     pub(super) serving_nodes: BTreeSet<NodeId>,
 }
@@ -133,17 +133,17 @@ impl Index {
             bundles: BTreeMap::new(),
             reservations: BTreeMap::new(),
             accounts: BTreeMap::new(),
-            entries: BTreeMap::new(),
+            content_entries_by_key: BTreeMap::new(),
             copies_by_label: BTreeMap::new(),
             expiry_queue: BTreeSet::new(),
             complete_trees: BTreeMap::new(),
             layouts: VecDeque::new(),
-            next_number: 1,
+            next_bundle_number: 1,
             trash: Vec::new(),
             unidentified_copies: BTreeMap::new(),
             opened_at_ms: 0,
             needed_trees: BTreeSet::new(),
-            refreshed_at_ms: 0,
+            needed_trees_touched_at_ms: 0,
             serving_nodes: BTreeSet::new(),
         }
     }
@@ -175,7 +175,7 @@ impl Index {
                 continue;
             };
             let Ok(number) = number.parse::<u64>() else { continue };
-            self.next_number = self.next_number.max(number.saturating_add(1));
+            self.next_bundle_number = self.next_bundle_number.max(number.saturating_add(1));
             if extension == "new" {
                 tracing::info!(name, "removing an incomplete upload");
                 self.trash.push(name);
@@ -235,7 +235,7 @@ impl Index {
         table: Table,
         used_at_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
-        let required_usage = Usage::of_table(&table);
+        let required_usage = Usage::from_table(&table);
         match table.pin {
             Some(_) => self.check_evacuated_fits(
                 directory,
@@ -257,9 +257,9 @@ impl Index {
     ) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
         let is_evacuated = table.pin.is_some();
-        let usage = Usage::of_table(&table);
-        let number = self.next_number;
-        self.next_number += 1;
+        let usage = Usage::from_table(&table);
+        let number = self.next_bundle_number;
+        self.next_bundle_number += 1;
         let [_, name] = self.file_names(number);
         let writer = directory.create(&name).and_then(|file| Writer::new(file, table, used_at_ms));
         let writer = writer.inspect_err(|_| self.trash.push(name))?;
@@ -294,7 +294,7 @@ impl Index {
     fn insert(&mut self, directory: &Arc<dyn DirectoryHandle>, number: u64, metadata: Metadata) {
         let Metadata { table, used_at_ms, has_checksums, is_marked_damaged } = metadata;
         let owner = table.owner;
-        let usage = Usage::of_table(&table);
+        let usage = Usage::from_table(&table);
         let used_at_ms = used_at_ms.unwrap_or(self.opened_at_ms);
         let [name, _] = self.file_names(number);
         let file = BundleFile::new(
@@ -305,7 +305,8 @@ impl Index {
         );
         let mut hashes = Vec::new();
         for (hash, range) in table.content_ranges().filter(|_| table.label.is_none()) {
-            self.entries.insert((owner, hash, number), ContentEntry { range, used_at_ms });
+            self.content_entries_by_key
+                .insert((owner, hash, number), ContentEntry { range, used_at_ms });
             hashes.push(hash);
         }
         let label_and_list = table.label.zip(table.contents.first().copied());
@@ -321,7 +322,7 @@ impl Index {
             owner,
             usage,
             used_at_ms,
-            persisted_use_at_ms: used_at_ms,
+            persisted_used_at_ms: used_at_ms,
             file,
             hashes,
             copy,
@@ -382,7 +383,7 @@ impl Index {
             self.copies_by_label.remove(&copy.label);
         }
         for hash in &bundle.hashes {
-            self.entries.remove(&(bundle.owner, *hash, number));
+            self.content_entries_by_key.remove(&(bundle.owner, *hash, number));
             self.complete_trees.remove(&(bundle.owner, *hash));
         }
         self.layouts.retain(|(_, bundle_numbers, _)| !bundle_numbers.contains(&number));
@@ -415,7 +416,7 @@ impl Index {
         owner: PrincipalId,
         hash: Hash,
     ) -> impl Iterator<Item = (u64, ContentEntry)> {
-        let entries = self.entries.range((owner, hash, 0)..=(owner, hash, u64::MAX));
+        let entries = self.content_entries_by_key.range((owner, hash, 0)..=(owner, hash, u64::MAX));
         entries.map(|((_, _, number), entry)| (*number, *entry))
     }
 
@@ -433,17 +434,18 @@ impl Index {
     pub(super) fn find_content(
         &self,
         owner: PrincipalId,
-        content: &Content,
+        content: &ContentId,
     ) -> Option<(&Arc<BundleFile>, ByteRange)> {
         self.find_by_hash(owner, content.sha256).filter(|(_, range)| range.len == content.len)
     }
 
     /// Marks contents as used.
-    pub(super) fn touch(&mut self, owner: PrincipalId, contents: &[Content], now_wall_ms: u64) {
+    pub(super) fn touch(&mut self, owner: PrincipalId, contents: &[ContentId], now_wall_ms: u64) {
         let mut used_bundles = BTreeSet::new();
-        for Content { sha256, .. } in contents {
-            let mut entries =
-                self.entries.range_mut((owner, *sha256, 0)..=(owner, *sha256, u64::MAX));
+        for ContentId { sha256, .. } in contents {
+            let mut entries = self
+                .content_entries_by_key
+                .range_mut((owner, *sha256, 0)..=(owner, *sha256, u64::MAX));
             if let Some(((_, _, number), entry)) = entries.next() {
                 entry.used_at_ms = entry.used_at_ms.max(now_wall_ms);
                 used_bundles.insert(*number);
@@ -456,8 +458,8 @@ impl Index {
             eviction_order.remove(&(bundle.used_at_ms / granularity_ms, Reverse(number)));
             bundle.used_at_ms = bundle.used_at_ms.max(now_wall_ms);
             eviction_order.insert((bundle.used_at_ms / granularity_ms, Reverse(number)));
-            if bundle.used_at_ms - bundle.persisted_use_at_ms >= USE_PERSIST_INTERVAL_MS {
-                bundle.persisted_use_at_ms = bundle.used_at_ms;
+            if bundle.used_at_ms - bundle.persisted_used_at_ms >= USE_PERSIST_INTERVAL_MS {
+                bundle.persisted_used_at_ms = bundle.used_at_ms;
                 // Ignore errors: the only effect is that the bundle expires earlier after a
                 // restart.
                 let _ =

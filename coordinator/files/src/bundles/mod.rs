@@ -36,7 +36,7 @@ mod upload;
 use crate::env::{DirectoryHandle, Env, run_blocking};
 use crate::limits::{
     BUNDLE_EVICTION_GRACE_MS, BUNDLED_FILES_MAX, BUNDLED_FILES_PER_OWNER_MAX, BUNDLES_BYTES_MAX,
-    BUNDLES_FREE_BYTES_MIN, BUNDLES_MAX, BUNDLES_OWNER_BYTES_MAX, BUNDLES_PER_OWNER_MAX,
+    BUNDLES_FREE_BYTES_MIN, BUNDLES_MAX, BUNDLES_PER_OWNER_BYTES_MAX, BUNDLES_PER_OWNER_MAX,
     CODE_READERS_MAX, EVACUATED_WRITERS_MAX,
 };
 pub(crate) use backup::BundleTable;
@@ -100,7 +100,7 @@ pub const CODE_LIMITS: StoreLimits = StoreLimits {
     per_owner_max: Usage {
         bundles: BUNDLES_PER_OWNER_MAX,
         contents: BUNDLED_FILES_PER_OWNER_MAX,
-        bytes: BUNDLES_OWNER_BYTES_MAX,
+        bytes: BUNDLES_PER_OWNER_BYTES_MAX,
     },
     eviction_grace_ms: BUNDLE_EVICTION_GRACE_MS,
     use_granularity_ms: BUNDLE_EVICTION_GRACE_MS,

@@ -17,7 +17,7 @@ pub struct ContentReader {
 
 /// Maps a stream to storage: a prefix in memory, followed by ranges of bundles.
 pub(super) struct Layout {
-    head: Bytes,
+    prefix: Bytes,
     parts: Vec<Part>,
     len: u64,
 }
@@ -32,7 +32,7 @@ struct Part {
 
 impl Layout {
     pub(super) fn new(prefix: Vec<u8>) -> Layout {
-        Layout { len: prefix.len() as u64, head: prefix.into(), parts: Vec::new() }
+        Layout { len: prefix.len() as u64, prefix: prefix.into(), parts: Vec::new() }
     }
 
     /// Appends a range of a bundle to the stream.
@@ -99,7 +99,7 @@ impl ContentReader {
         if offset >= self.len() {
             return Some(Bytes::new());
         }
-        let prefix = &self.layout.head;
+        let prefix = &self.layout.prefix;
         let start = usize::try_from(offset).ok().filter(|start| *start < prefix.len())?;
         Some(prefix.slice(start..prefix.len().min(start + LOG_READ_BYTES_MAX)))
     }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use yard_common::id::PrincipalId;
-use yard_runtime::archive::Content;
+use yard_runtime::archive::ContentId;
 use yard_runtime::digest::Hash;
 
 /// How many rounds of compaction one upload may cause. One round may not suffice, because
@@ -43,8 +43,9 @@ impl BundleStore {
     fn refresh_needed_trees(&self, needed_trees: BTreeSet<TreeId>) -> io::Result<()> {
         let now_wall_ms = self.env.wall_ms();
         let (is_full_refresh_due, trees_to_touch) = self.with_index(|index, _| {
-            let is_full_refresh_due = index.refreshed_at_ms == 0
-                || index.refreshed_at_ms.abs_diff(now_wall_ms) >= USE_PERSIST_INTERVAL_MS;
+            let is_full_refresh_due = index.needed_trees_touched_at_ms == 0
+                || index.needed_trees_touched_at_ms.abs_diff(now_wall_ms)
+                    >= USE_PERSIST_INTERVAL_MS;
             let trees_to_touch = needed_trees
                 .iter()
                 .filter(|tree| is_full_refresh_due || !index.needed_trees.contains(tree));
@@ -56,7 +57,7 @@ impl BundleStore {
         self.with_index(|index, _| {
             index.needed_trees = needed_trees;
             if is_full_refresh_due {
-                index.refreshed_at_ms = now_wall_ms;
+                index.needed_trees_touched_at_ms = now_wall_ms;
             }
         })
     }
@@ -94,7 +95,7 @@ impl BundleStore {
     /// Evicts and compacts bundles until a new one fits, and begins to write it. Blocks.
     pub(super) fn evict_and_create(&self, table: Table) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
-        let required_usage = Usage::of_table(&table);
+        let required_usage = Usage::from_table(&table);
         let mut pending_table = Some(table);
         for _ in 0..COMPACTIONS_MAX {
             let now_wall_ms = self.env.wall_ms();
@@ -131,7 +132,7 @@ impl BundleStore {
         let mut batches: BTreeMap<PrincipalId, (Usage, Vec<RewriteSource>)> = BTreeMap::new();
         for number in bundle_numbers {
             let owner_and_source =
-                self.with_index(|index, _| rewrite_source(index, *number, cutoff_wall_ms))?;
+                self.with_index(|index, _| prepare_rewrite(index, *number, cutoff_wall_ms))?;
             let Some((owner, source)) = owner_and_source else { continue };
             let bytes = source.live_contents.iter().map(|(_, range)| range.len).sum();
             let source_usage = Usage { bundles: 0, contents: source.live_contents.len(), bytes };
@@ -163,8 +164,8 @@ impl BundleStore {
             damaged_count += drop_damaged(source)?;
         }
         let live_contents = sources.iter().flat_map(|source| &source.live_contents);
-        let contents: Vec<Content> = live_contents
-            .map(|(sha256, range)| Content { sha256: *sha256, len: range.len })
+        let contents: Vec<ContentId> = live_contents
+            .map(|(sha256, range)| ContentId { sha256: *sha256, len: range.len })
             .collect();
         if !contents.is_empty() {
             let used_at_ms =
@@ -226,7 +227,7 @@ impl BundleStore {
             return self.mark_copy_damaged(file, cause);
         }
         // With a cutoff time of 0, all contents count as in use.
-        let owner_and_source = self.with_index(|index, _| rewrite_source(index, number, 0))?;
+        let owner_and_source = self.with_index(|index, _| prepare_rewrite(index, number, 0))?;
         let Some((owner, source)) = owner_and_source else { return Ok(false) };
         tracing::error!(name, cause, "discarding a damaged code bundle");
         // Keep the intact contents, which may be all that other jobs need.
@@ -279,7 +280,7 @@ impl BundleStore {
 
 /// Prepares the rewrite of a bundle, and returns it with the bundle's owner. Returns `None` if the
 /// bundle was removed.
-fn rewrite_source(
+fn prepare_rewrite(
     index: &Index,
     number: u64,
     cutoff_wall_ms: u64,

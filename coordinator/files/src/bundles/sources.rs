@@ -64,7 +64,7 @@ struct DownloadTree {
     /// In the order of their requests.
     readers: Vec<Reader>,
     /// The number of nodes that currently read from this coordinator.
-    direct_count: usize,
+    direct_reader_count: usize,
     /// When a direct download last ended, by the boot clock.
     direct_ended_at_ms: u64,
 }
@@ -94,7 +94,7 @@ impl DownloadTree {
             // Serve the node directly: any other source might itself be reading from this node.
             can_read_from_peers = false;
         }
-        let is_coordinator_busy = self.direct_count >= CODE_DIRECT_READERS_MAX;
+        let is_coordinator_busy = self.direct_reader_count >= CODE_DIRECT_READERS_MAX;
         let is_usable_source = |reader: &&mut Reader| {
             let can_serve = reader.peer_address.is_some() && reader.pool == pool;
             can_serve && reader.child_count < CODE_READERS_PER_NODE_MAX
@@ -110,7 +110,7 @@ impl DownloadTree {
                 (Some(source.node), source.peer_address.clone())
             }
             None => {
-                self.direct_count += 1;
+                self.direct_reader_count += 1;
                 (None, None)
             }
         };
@@ -131,7 +131,7 @@ impl DownloadTree {
     /// the oldest redirected one that is still open. Thus a slow node does not keep other nodes
     /// waiting.
     fn try_take_over(&mut self, call_id: u64, now_ms: u64) -> bool {
-        if self.direct_count >= CODE_DIRECT_READERS_MAX
+        if self.direct_reader_count >= CODE_DIRECT_READERS_MAX
             || now_ms < self.direct_ended_at_ms + TAKEOVER_DELAY_MS
         {
             return false;
@@ -144,7 +144,7 @@ impl DownloadTree {
             return false;
         };
         let source_node = reader.source_node.take();
-        self.direct_count += 1;
+        self.direct_reader_count += 1;
         if let Some(source) = source_node.and_then(|node| self.reader_mut(node)) {
             source.child_count = source.child_count.saturating_sub(1);
         }
@@ -165,7 +165,7 @@ impl DownloadTree {
         reader.ended_at_ms = Some(now_ms);
         match reader.source_node {
             None => {
-                self.direct_count -= 1;
+                self.direct_reader_count -= 1;
                 self.direct_ended_at_ms = now_ms;
             }
             Some(source_node) => {
@@ -338,7 +338,7 @@ mod tests {
         assert_eq!(fixture.request_all(0..4), [None, None, Some(0), Some(0)]);
         assert_eq!(fixture.request(2, SERVES_ONLY, 5), None);
         // Node 2 now reads directly, in addition to nodes 0 and 1.
-        assert_eq!(fixture.tree.direct_count, 3);
+        assert_eq!(fixture.tree.direct_reader_count, 3);
         assert_eq!(
             fixture.request_all(4..7),
             [Some(1), Some(1), Some(3)],
@@ -401,7 +401,7 @@ mod tests {
         for call_id in [3, 1, 4] {
             fixture.tree.end_call(call_id, 9);
         }
-        assert_eq!(fixture.tree.direct_count, 0);
+        assert_eq!(fixture.tree.direct_reader_count, 0);
         assert!(fixture.tree.readers.iter().all(|reader| reader.child_count == 0));
     }
 }

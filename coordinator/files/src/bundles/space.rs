@@ -88,7 +88,7 @@ pub(super) struct EvictionPlan {
 #[derive(Clone, Copy)]
 pub(super) struct SpaceRequest {
     pub(super) owner: PrincipalId,
-    pub(super) required: Usage,
+    pub(super) required_usage: Usage,
     /// The free space of the disk.
     pub(super) free_bytes: u64,
     /// The disk space that must stay free.
@@ -99,7 +99,7 @@ pub(super) struct SpaceRequest {
 type EvictionCandidate = (u64, Usage);
 
 impl Usage {
-    pub(super) fn of_table(table: &Table) -> Usage {
+    pub(super) fn from_table(table: &Table) -> Usage {
         Usage { bundles: 1, contents: table.contents.len(), bytes: table.charged_bytes() }
     }
 
@@ -168,7 +168,7 @@ impl Index {
     ) -> io::Result<SpaceRequest> {
         let free_bytes = self.free_bytes(directory)?;
         let free_bytes_min = self.limits.free_bytes_min;
-        Ok(SpaceRequest { owner, required: required_usage, free_bytes, free_bytes_min })
+        Ok(SpaceRequest { owner, required_usage, free_bytes, free_bytes_min })
     }
 
     /// Checks that a bundle fits without eviction.
@@ -239,7 +239,11 @@ impl Index {
             .saturating_sub(self.limits.eviction_grace_ms)
             .max(self.opened_at_ms)
             .min(now_wall_ms);
-        if self.limits.is_code { cutoff_wall_ms.min(self.refreshed_at_ms) } else { cutoff_wall_ms }
+        if self.limits.is_code {
+            cutoff_wall_ms.min(self.needed_trees_touched_at_ms)
+        } else {
+            cutoff_wall_ms
+        }
     }
 
     /// Chooses bundles to evict until the request fits. Fails, so that nothing is evicted, if the
@@ -289,7 +293,7 @@ impl Index {
     fn usage_after(&self, request: &SpaceRequest) -> BTreeMap<PrincipalId, Usage> {
         let current_usages = self.accounts.iter().map(|(owner, account)| (*owner, account.usage));
         let mut usage_by_owner: BTreeMap<PrincipalId, Usage> = current_usages.collect();
-        *usage_by_owner.entry(request.owner).or_default() += request.required;
+        *usage_by_owner.entry(request.owner).or_default() += request.required_usage;
         usage_by_owner
     }
 
@@ -379,7 +383,7 @@ fn find_shortage(
         return Some(Shortage::Total { limit, is_code });
     }
     let is_disk_short =
-        request.free_bytes < request.free_bytes_min.saturating_add(request.required.bytes);
+        request.free_bytes < request.free_bytes_min.saturating_add(request.required_usage.bytes);
     is_disk_short.then_some(Shortage::Disk(request.free_bytes_min))
 }
 

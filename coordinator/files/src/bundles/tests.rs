@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
-use yard_runtime::archive::{Content, Entry, Kind, Manifest, StreamReader};
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, StreamReader};
 use yard_runtime::digest::Sha256;
 
 const ANN: PrincipalId = PrincipalId(1);
@@ -25,11 +25,11 @@ fn open_code_store(disk: &MemoryDisk) -> BundleStore {
 }
 
 /// The hash and length of the test file with this name.
-fn content_of(name: &str) -> Content {
+fn content_of(name: &str) -> ContentId {
     let text = file_text(name);
     let mut hasher = Sha256::default();
     hasher.update(text.as_bytes());
-    Content { sha256: hasher.finish(), len: text.len() as u64 }
+    ContentId { sha256: hasher.finish(), len: text.len() as u64 }
 }
 
 /// Each test file contains its own name, except that the file `empty` is empty.
@@ -41,7 +41,7 @@ fn file_text(name: &str) -> &str {
 fn manifest_of(names: &[&str]) -> Manifest {
     let entry = |name: &&str| Entry {
         path: name.as_bytes().to_vec(),
-        kind: Kind::File { content: content_of(name), executable: false },
+        kind: EntryKind::File { content: content_of(name), executable: false },
     };
     Manifest::new(names.iter().map(entry).collect()).unwrap()
 }
@@ -59,9 +59,9 @@ async fn upload_files(
     let manifest = manifest_of(names);
     let contents = manifest.contents();
     let missing_indexes = store.verify_and_find_missing(owner, contents.clone()).await?;
-    let missing_contents: Vec<Content> =
+    let missing_contents: Vec<ContentId> =
         missing_indexes.iter().map(|index| contents[*index as usize]).collect();
-    let text_of = |missing_content: &Content| {
+    let text_of = |missing_content: &ContentId| {
         let name = names.iter().find(|name| content_of(name) == *missing_content).unwrap();
         file_text(name).to_string()
     };
@@ -92,7 +92,7 @@ async fn read_tree_stream(store: &BundleStore, tree: TreeId) -> Option<Vec<u8>> 
 }
 
 /// Marks the tree of these files as used, and returns whether it is complete.
-async fn has_files(store: &BundleStore, owner: PrincipalId, names: &[&str]) -> bool {
+async fn touch_and_is_complete(store: &BundleStore, owner: PrincipalId, names: &[&str]) -> bool {
     store.touch_and_read_list(tree_id(owner, names)).await.unwrap().is_some()
 }
 
@@ -117,7 +117,7 @@ async fn second_upload_sends_only_new_files() {
             assert_eq!(stream.manifest_hash(), list_hash);
             assert_eq!(stream.verify_remaining().unwrap(), manifest_of(names));
         }
-        assert!(!has_files(&store, ANN, &["a"]).await);
+        assert!(!touch_and_is_complete(&store, ANN, &["a"]).await);
     }
 }
 
@@ -125,7 +125,10 @@ async fn second_upload_sends_only_new_files() {
 async fn files_of_one_user_are_invisible_to_another() {
     let store = open_code_store(&MemoryDisk::default());
     upload_files(&store, ANN, &["a"]).await.unwrap();
-    assert!(has_files(&store, ANN, &["a"]).await && !has_files(&store, BEN, &["a"]).await);
+    assert!(
+        touch_and_is_complete(&store, ANN, &["a"]).await
+            && !touch_and_is_complete(&store, BEN, &["a"]).await
+    );
     assert_eq!(store.verify_and_find_missing(BEN, vec![content_of("a")]).await.unwrap(), [0]);
     assert!(store.open_contents(BEN, vec![content_of("a")]).await.unwrap().is_none());
 }
@@ -162,9 +165,10 @@ async fn acknowledged_upload_survives_a_crash_at_any_step() {
         let upload_result = upload_files(&open_code_store(&disk), ANN, &["a", "b"]).await;
         disk.crash(Crash::LoseUnflushed);
         let store_after_crash = open_code_store(&disk);
-        assert!(has_files(&store_after_crash, ANN, &["a"]).await, "step {step}");
+        assert!(touch_and_is_complete(&store_after_crash, ANN, &["a"]).await, "step {step}");
         assert!(
-            upload_result.is_err() || has_files(&store_after_crash, ANN, &["a", "b"]).await,
+            upload_result.is_err()
+                || touch_and_is_complete(&store_after_crash, ANN, &["a", "b"]).await,
             "step {step}"
         );
         assert_eq!(
@@ -196,12 +200,21 @@ async fn unused_code_is_evicted_unless_a_job_needs_it() {
     store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
     upload_files(&store, ANN, &["d"]).await.unwrap();
     // Of bundles last used in the same hour, the newer is evicted: it may depend on the older.
-    assert!(has_files(&store, ANN, &["a"]).await && !has_files(&store, ANN, &["c"]).await);
+    assert!(
+        touch_and_is_complete(&store, ANN, &["a"]).await
+            && !touch_and_is_complete(&store, ANN, &["c"]).await
+    );
     // The older bundle and the new upload both remain.
-    assert!(has_files(&store, ANN, &["b"]).await && has_files(&store, ANN, &["d"]).await);
+    assert!(
+        touch_and_is_complete(&store, ANN, &["b"]).await
+            && touch_and_is_complete(&store, ANN, &["d"]).await
+    );
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
     store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
-    assert!(has_files(&store, ANN, &["a"]).await && !has_files(&store, ANN, &["b"]).await);
+    assert!(
+        touch_and_is_complete(&store, ANN, &["a"]).await
+            && !touch_and_is_complete(&store, ANN, &["b"]).await
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,7 +228,7 @@ async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
     let error = upload_files(&store, ANN, &["b"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Owner { .. })), "{error}");
     upload_files(&store, BEN, &["b"]).await.unwrap();
-    change_limits(&store, |limits| limits.per_owner_max.bytes = BUNDLES_OWNER_BYTES_MAX);
+    change_limits(&store, |limits| limits.per_owner_max.bytes = BUNDLES_PER_OWNER_BYTES_MAX);
     disk.set_capacity(Some(BUNDLES_FREE_BYTES_MIN));
     let error = upload_files(&store, BEN, &["c"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
@@ -226,7 +239,7 @@ async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
     bytes[table_byte_index] ^= 1;
     disk.write(&file_name, &bytes);
     assert!(
-        !has_files(&open_code_store(&disk), ANN, &["a"]).await,
+        !touch_and_is_complete(&open_code_store(&disk), ANN, &["a"]).await,
         "a bundle with a damaged table is discarded"
     );
 }
@@ -308,7 +321,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS)).await;
     store_copy(&store, 2, "b", Some(u64::MAX)).await.unwrap();
     assert_eq!(jobs_with_copies(&store).await, [2]);
-    store.remove_forgotten(|job| job == JobId(2)).await.unwrap();
+    store.remove_copies_of_jobs(|job| job == JobId(2)).await.unwrap();
     let probe =
         store.probe_evacuated(ANN, (label(5), content_of("e").sha256), 500, EvacuationShare::All);
     assert!(!probe.await.unwrap(), "the space is free again");
@@ -345,7 +358,7 @@ async fn advance_clock(duration_ms: u64) {
 fn manifest_of_texts(texts: &[&str]) -> Manifest {
     let entry = |(index, text): (usize, &&str)| Entry {
         path: format!("{index:04}").into_bytes(),
-        kind: Kind::File { content: content_of(text), executable: false },
+        kind: EntryKind::File { content: content_of(text), executable: false },
     };
     Manifest::new(texts.iter().enumerate().map(entry).collect()).unwrap()
 }

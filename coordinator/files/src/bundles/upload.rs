@@ -7,7 +7,7 @@ use super::{BundleError, BundleStore, CopyLabel, EvacuationPin};
 use crate::env::run_blocking;
 use bytes::Bytes;
 use yard_common::id::PrincipalId;
-use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::archive::{ContentId, Manifest};
 
 /// An upload that is being written. If it is dropped before it is finished, nothing remains.
 pub struct Upload {
@@ -38,7 +38,7 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         list: Bytes,
-        contents: Vec<Content>,
+        contents: Vec<ContentId>,
         label: Option<CopyLabel>,
     ) -> Result<Upload, BundleError> {
         let table = Table { owner, contents, label, pin: None };
@@ -50,7 +50,7 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         list: Bytes,
-        contents: Vec<Content>,
+        contents: Vec<ContentId>,
         (label, pin): (CopyLabel, EvacuationPin),
         share: EvacuationShare,
     ) -> Result<Upload, BundleError> {
@@ -64,7 +64,7 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         list: Bytes,
-        contents: Vec<Content>,
+        contents: Vec<ContentId>,
         label: Option<CopyLabel>,
         pin: Option<EvacuationPin>,
         used_at_ms: u64,
@@ -84,7 +84,7 @@ impl BundleStore {
         // even if the caller is cancelled.
         let create_upload = move |store: &BundleStore| {
             let list_content =
-                Content { sha256: Manifest::hash_of(&list_bytes), len: list_bytes.len() as u64 };
+                ContentId { sha256: Manifest::hash_of(&list_bytes), len: list_bytes.len() as u64 };
             table.contents.insert(0, list_content);
             let is_evacuated = table.pin.is_some();
             let (number, writer) = store.reserve_space(table, admission)?;
@@ -119,7 +119,7 @@ impl BundleStore {
                 index.check_evacuated_fits(
                     &**directory,
                     table.owner,
-                    Usage::of_table(&table),
+                    Usage::from_table(&table),
                     share,
                 )?;
                 index.create(&**directory, table, now_wall_ms)

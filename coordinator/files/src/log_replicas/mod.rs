@@ -156,7 +156,7 @@ type Owner = Option<PrincipalId>;
 struct OwnerUsage {
     bytes: u64,
     /// Each stream with the time of its last write, oldest first.
-    by_age: BTreeSet<(u64, StreamId)>,
+    streams_by_age: BTreeSet<(u64, StreamId)>,
 }
 
 impl LogReplicas {
@@ -339,7 +339,10 @@ impl LogReplicas {
     }
 
     /// Removes the replicas of the jobs for which `should_remove` returns true.
-    pub async fn remove_forgotten(&self, should_remove: impl Fn(JobId) -> bool + Send + 'static) {
+    pub async fn remove_replicas_of_jobs(
+        &self,
+        should_remove: impl Fn(JobId) -> bool + Send + 'static,
+    ) {
         let pending_removal = self.with_index(move |index, directory| {
             let streams = index.streams.keys().filter(|stream| should_remove(stream.job));
             let streams: Vec<StreamId> = streams.copied().collect();
@@ -389,7 +392,7 @@ impl ReplicaIndex {
     /// Looks up the owners that are not known yet.
     fn assign_owners(&mut self, owner_of: &impl Fn(JobId) -> Option<PrincipalId>) {
         let unassigned_streams =
-            self.usage_by_owner.get(&None).into_iter().flat_map(|usage| &usage.by_age);
+            self.usage_by_owner.get(&None).into_iter().flat_map(|usage| &usage.streams_by_age);
         for stream in unassigned_streams.map(|(_, stream)| *stream).collect::<Vec<StreamId>>() {
             let Some((extent, _)) = self.streams.get(&stream).copied() else { continue };
             self.insert_entry(
@@ -405,7 +408,7 @@ impl ReplicaIndex {
         self.total_bytes += extent.disk_bytes();
         let usage = self.usage_by_owner.entry(owner).or_default();
         usage.bytes += extent.disk_bytes();
-        usage.by_age.insert((extent.written_wall_ms, stream));
+        usage.streams_by_age.insert((extent.written_wall_ms, stream));
         self.streams.insert(stream, (extent, owner));
     }
 
@@ -414,7 +417,7 @@ impl ReplicaIndex {
             self.total_bytes -= extent.disk_bytes();
             let usage = self.usage_by_owner.entry(owner).or_default();
             usage.bytes -= extent.disk_bytes();
-            usage.by_age.remove(&(extent.written_wall_ms, stream));
+            usage.streams_by_age.remove(&(extent.written_wall_ms, stream));
         }
     }
 
@@ -458,7 +461,7 @@ impl ReplicaIndex {
         usage_metric: fn(&OwnerUsage) -> u64,
     ) -> bool {
         let largest_usage = self.usage_by_owner.values().max_by_key(|usage| usage_metric(usage));
-        let oldest_entry = largest_usage.and_then(|usage| usage.by_age.first().copied());
+        let oldest_entry = largest_usage.and_then(|usage| usage.streams_by_age.first().copied());
         let Some((_, stream)) = oldest_entry else { return false };
         self.remove_replica(directory, stream);
         true
@@ -496,12 +499,12 @@ impl ReplicaIndex {
         let expired_entries = self
             .usage_by_owner
             .values()
-            .flat_map(|usage| usage.by_age.iter().take_while(is_expired));
+            .flat_map(|usage| usage.streams_by_age.iter().take_while(is_expired));
         let expired_streams: Vec<StreamId> = expired_entries.map(|(_, stream)| *stream).collect();
         expired_streams.into_iter().for_each(|stream| self.remove_replica(directory, stream));
         while self.total_bytes > bytes_max && self.evict_one(directory, |usage| usage.bytes) {}
         while self.streams.len() > streams_max
-            && self.evict_one(directory, |usage| usage.by_age.len() as u64)
+            && self.evict_one(directory, |usage| usage.streams_by_age.len() as u64)
         {}
     }
 }

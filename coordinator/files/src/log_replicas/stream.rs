@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_checksums_is_read_and_continued() {
+    fn file_without_checksums_can_be_read_and_appended_to() {
         let file = empty_file();
         write_range(Extent { is_legacy_format: true, ..Extent::default() }, &*file, 0, 10);
         file.write_at(EXTENT_RECORD_BYTES as u64, &[0; 4]).unwrap();

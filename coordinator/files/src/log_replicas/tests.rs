@@ -92,16 +92,16 @@ async fn replica_expires_after_the_retention_period() {
 }
 
 #[tokio::test]
-async fn replicas_of_forgotten_jobs_are_removed() {
+async fn only_the_replicas_of_selected_jobs_are_removed() {
     let replicas = open_replicas(&test_env(&MemoryDisk::default()));
     replicas.store_without_owners(vec![piece(5, 0, "abc"), piece(6, 0, "abc")]).await;
-    replicas.remove_forgotten(|job| job == JobId(5)).await;
+    replicas.remove_replicas_of_jobs(|job| job == JobId(5)).await;
     assert_eq!(read_text(&replicas, 5, 0).await, None);
     assert!(read_text(&replicas, 6, 0).await.is_some());
 }
 
 #[tokio::test]
-async fn a_nearly_full_disk_gets_no_replicas_and_evicts_only_if_that_helps() {
+async fn nearly_full_disk_refuses_replicas_and_evicts_only_if_that_frees_enough() {
     let disk = MemoryDisk::default();
     let replicas = open_replicas(&test_env(&disk));
     replicas.store_without_owners(vec![piece(5, 0, "abc")]).await;
@@ -117,7 +117,7 @@ async fn a_nearly_full_disk_gets_no_replicas_and_evicts_only_if_that_helps() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_user_with_the_most_replicas_is_evicted_first_even_after_a_restart() {
+async fn user_with_the_most_replicas_is_evicted_first_even_after_a_restart() {
     let env = test_env(&MemoryDisk::default());
     open_replicas(&env).store_without_owners(vec![piece(1, 0, "of the first user")]).await;
     let replicas = open_replicas(&env);
@@ -133,7 +133,7 @@ async fn the_user_with_the_most_replicas_is_evicted_first_even_after_a_restart()
 }
 
 #[tokio::test]
-async fn a_replica_is_complete_only_at_the_final_size_of_its_stream() {
+async fn replica_is_complete_only_at_the_final_size_of_its_stream() {
     let env = test_env(&MemoryDisk::default());
     let replicas = open_replicas(&env);
     let stream = stream_id(8, 0);

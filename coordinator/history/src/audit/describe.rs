@@ -72,7 +72,7 @@ fn reason_detail(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!("reason: {reason}") }
 }
 
-fn in_workspace(state: &State, workspace: WorkspaceId) -> String {
+fn workspace_detail(state: &State, workspace: WorkspaceId) -> String {
     format!("in {}", state.name_of(Object::Workspace(workspace)))
 }
 
@@ -130,7 +130,7 @@ fn roles_detail(state: &State, grants: &[Grant], unix_login: Option<&str>) -> St
         };
         grant
             .workspace
-            .map_or(role_name.into(), |id| format!("{role_name} {}", in_workspace(state, id)))
+            .map_or(role_name.into(), |id| format!("{role_name} {}", workspace_detail(state, id)))
     };
     let login_suffix =
         unix_login.map(|login| format!("; Unix account: {login}")).unwrap_or_default();
@@ -175,7 +175,7 @@ fn describe_portal_command(
         PortalCommand::SetSso(user, role_source) => {
             Some(new_record("set", &state.name_of(Object::User(*user)), sso_detail(*role_source)))
         }
-        PortalCommand::SetWebhooks(_) | PortalCommand::Acknowledge(..) => None,
+        PortalCommand::SetWebhooks(_) | PortalCommand::AcknowledgeNotification(..) => None,
     }
 }
 
@@ -225,10 +225,10 @@ fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecor
             new_record("revoke", &format!("certificate {serial}"), &reason_detail(reason))
         }
         AccessCommand::PutSecret { workspace, name, .. } => {
-            new_record("set", &format!("secret {name}"), &in_workspace(state, *workspace))
+            new_record("set", &format!("secret {name}"), &workspace_detail(state, *workspace))
         }
         AccessCommand::DropSecret { workspace, name } => {
-            new_record("remove", &format!("secret {name}"), &in_workspace(state, *workspace))
+            new_record("remove", &format!("secret {name}"), &workspace_detail(state, *workspace))
         }
         AccessCommand::JoinMember { token, address, .. } => {
             new_record("join", &format!("coordinator {address}"), &format!("token {token}"))
@@ -263,7 +263,7 @@ fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecor
         },
         ConfigCommand::SetSetting(name, _) => new_record("set", &format!("setting {name}"), ""),
         ConfigCommand::AddVolume { workspace, name, .. } => {
-            new_record("create", &format!("volume {name}"), &in_workspace(state, *workspace))
+            new_record("create", &format!("volume {name}"), &workspace_detail(state, *workspace))
         }
         ConfigCommand::SetVolume(id, _) => object_record("set", Object::Volume(*id)),
         ConfigCommand::RemoveVolume(id) => object_record("remove", Object::Volume(*id)),
@@ -365,7 +365,7 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
                 None => new_record("remove-budget", &object, &format!("per {period}")),
             }
         }
-        ProvisionCommand::DeleteUnknown(id, name) => {
+        ProvisionCommand::DeleteUnknownVm(id, name) => {
             let detail = format!("unknown VM of {}", state.name_of(Object::Service(*id)));
             new_record("remove", &format!("machine {name}"), &detail)
         }
@@ -386,7 +386,7 @@ fn describe_sharing_command(state: &State, command: &SharingCommand) -> Option<A
         SharingCommand::Reserve(reservation) => {
             let detail = format!(
                 "{}; nodes: {}",
-                in_workspace(state, reservation.workspace),
+                workspace_detail(state, reservation.workspace),
                 reservation.node_count
             );
             new_record("create", &format!("reservation {}", reservation.name), &detail)

@@ -93,7 +93,7 @@ impl Writer<'_> {
         let (mut latest_points, recording_id) = match self.find_recording(batch)? {
             Some((latest_points, _)) if latest_points.covers(&incoming_recording) => return Ok(()),
             Some(existing_recording) => existing_recording,
-            None if self.are_evicted_metrics(JobId(batch.job_id), record.cluster_ms)? => {
+            None if self.were_metrics_evicted(JobId(batch.job_id), record.cluster_ms)? => {
                 return Ok(());
             }
             None if !self.admit_recording(batch)? => return Ok(()),

@@ -107,7 +107,7 @@ impl Health {
              {}, before {}), until another coordinator supplies them",
             first_gap.entries.after + 1,
             last_gap.entries.through,
-            text::moment(last_gap.last_entry_at.wall_ms)
+            text::timestamp(last_gap.last_entry_at.wall_ms)
         ))
     }
 

@@ -10,14 +10,14 @@ use tokio::time::{Instant, sleep};
 
 const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
 /// How often the size limit is checked. Also the delay before a failed expiry is retried.
-const CHECK_PERIOD: Duration = Duration::from_secs(5);
+const SIZE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 /// A full database evicts with every write, so evictions are summed and logged once per period.
 const EVICTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each step of a scrub.
 const SCRUB_STEP_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a whole scrub is this duration times the number of its steps, so a larger
 /// database is scrubbed less often.
-const SCRUB_PAUSE_PER_STEP: Duration = Duration::from_secs(30);
+const SCRUB_RESTART_DELAY_PER_STEP: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(history: &History) {
     tokio::join!(expire_records(history), enforce_size_limit(history), scrub(history));
@@ -57,7 +57,7 @@ async fn expire_records(history: &History) {
                     sleep(EXPIRY_PERIOD).await;
                 }
             }
-            Err(_) => sleep(CHECK_PERIOD).await,
+            Err(_) => sleep(SIZE_CHECK_PERIOD).await,
         }
     }
 }
@@ -86,7 +86,7 @@ async fn enforce_size_limit(history: &History) {
             }
         }
         if !(needs_eviction && has_written) {
-            sleep(CHECK_PERIOD).await;
+            sleep(SIZE_CHECK_PERIOD).await;
         }
     }
 }
@@ -101,6 +101,6 @@ async fn scrub(history: &History) {
             step_count += 1;
             sleep(SCRUB_STEP_PAUSE).await;
         }
-        sleep(SCRUB_PAUSE_PER_STEP * step_count).await;
+        sleep(SCRUB_RESTART_DELAY_PER_STEP * step_count).await;
     }
 }

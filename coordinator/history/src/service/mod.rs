@@ -24,8 +24,8 @@ pub use host::{Host, PeerResponse};
 pub use sync::pull;
 
 use crate::limits::{
-    HISTORY_BYTES_MAX, HISTORY_DAYS, HISTORY_EVICT_BELOW_FREE_BYTES, HISTORY_FLOOR_BYTES,
-    HISTORY_LOW_DISK_BYTES, USER_METRIC_BYTES_MAX,
+    HISTORY_BYTES_MAX, HISTORY_EVICT_BELOW_FREE_BYTES, HISTORY_FLOOR_BYTES, HISTORY_LOW_DISK_BYTES,
+    HISTORY_RETENTION_DAYS, USER_METRIC_BYTES_MAX,
 };
 use crate::{Database, HistoryError, Quotas, Reader, Writer};
 use health::Concern;
@@ -54,7 +54,7 @@ pub struct HistoryOptions {
 impl Default for HistoryOptions {
     fn default() -> HistoryOptions {
         HistoryOptions {
-            days: HISTORY_DAYS,
+            days: HISTORY_RETENTION_DAYS,
             bytes_max: HISTORY_BYTES_MAX,
             user_metric_bytes: USER_METRIC_BYTES_MAX,
         }

@@ -12,7 +12,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use yard_common::id::MemberId;
 use yard_proto::internal::{HistoryCursor, HistoryPage, LogRange};
 
-const PERIOD: Duration = Duration::from_secs(5);
+const SYNC_PERIOD: Duration = Duration::from_secs(5);
 /// A coordinator that is this many pages behind warns that its query results are incomplete.
 const BACKLOG_WARNING_PAGES: usize = 64;
 
@@ -21,7 +21,7 @@ pub(super) async fn run(host: &dyn Host) {
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
     let mut pulls = FuturesUnordered::new();
     let mut sources_in_progress = BTreeSet::new();
-    let mut ticks = interval(PERIOD);
+    let mut ticks = interval(SYNC_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut previous_damaged_count = 0;
     loop {

@@ -5,7 +5,7 @@ use crate::jobs::AbsenceReason;
 use yard_common::id::{Incarnation, LogIndex};
 
 /// Scrubs the whole database, and returns the number of records that are still damaged.
-fn count_damaged(database: &Database) -> usize {
+fn scrub_and_count_damaged(database: &Database) -> usize {
     assert_eq!(database.read(|db| db.scrub(0)).unwrap(), None);
     // Building a repair request stops tracking the records that were repaired.
     database.read(|db| db.repair_request()).unwrap();
@@ -51,9 +51,9 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
 
     // This peer has none of the four damaged records.
     repair(&local, &database_with(2, &records[4..]));
-    assert_eq!(count_damaged(&local), 4);
+    assert_eq!(scrub_and_count_damaged(&local), 4);
     repair(&local, &database_with(3, &records));
-    assert_eq!(count_damaged(&local), 0);
+    assert_eq!(scrub_and_count_damaged(&local), 0);
     assert_eq!(audit_numbers(&local, 9), [3, 2, 1]);
     assert!(read_job().is_some());
     assert_eq!(gpu_hours(&local, &[]), [2.0]);
@@ -68,7 +68,7 @@ fn compaction_keeps_a_damaged_batch_for_repair() {
     let local = database_with(1, &records[..2]);
     execute_sql(&local, "UPDATE records SET body = x'00' WHERE seq = 1");
     local.write(|db| db.put(&records)).unwrap();
-    assert_eq!(count_damaged(&local), 1);
+    assert_eq!(scrub_and_count_damaged(&local), 1);
     repair(&local, &database_with(2, &records));
     assert_eq!(metric_steps(&local), Vec::from_iter(0..1_000));
 }
@@ -98,9 +98,9 @@ fn damage_with_a_valid_checksum_is_found_by_the_scrub() {
          UPDATE records SET version = 8 WHERE seq = 5",
     );
     assert_eq!(audit_numbers(&local, 9), [3]);
-    assert_eq!(count_damaged(&local), 4);
+    assert_eq!(scrub_and_count_damaged(&local), 4);
     local.write(|db| db.reindex()).unwrap();
-    assert_eq!(count_damaged(&local), 1);
+    assert_eq!(scrub_and_count_damaged(&local), 1);
     repair(&local, &database_with(2, &records));
     assert_eq!(audit_numbers(&local, 9), [4, 3, 2, 1]);
     assert_eq!(gpu_hours(&local, &[]), [2.0]);

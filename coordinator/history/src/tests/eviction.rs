@@ -38,7 +38,7 @@ fn evict_two_jobs(database: &Database) {
 }
 
 #[test]
-fn the_largest_user_loses_the_oldest_finished_jobs_first() {
+fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
     let jobs = [2, 3, 5, 7, 9].map(large_job);
     let metrics = [1, 2, 3, 7].map(|job| owned_metric_batches(job, 1, 1)).concat();
     let full_db = database_with(1, &[&jobs[..], &metrics].concat());
@@ -54,7 +54,7 @@ fn the_largest_user_loses_the_oldest_finished_jobs_first() {
     assert_eq!(absence_reason(Scopes(Some(["other".into()].into()))), None);
     let has_evicted_jobs = |owner| {
         full_db
-            .read(|db| db.last_evicted_job_end(&ALL_SCOPES, owner, 0..u64::MAX))
+            .read(|db| db.last_evicted_job_end_wall_ms(&ALL_SCOPES, owner, 0..u64::MAX))
             .unwrap()
             .is_some()
     };
@@ -62,7 +62,7 @@ fn the_largest_user_loses_the_oldest_finished_jobs_first() {
 }
 
 #[test]
-fn audit_and_usage_exceed_the_limit_and_leave_a_share_for_jobs() {
+fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_share() {
     let mut records: Vec<HistoryRecord> = (0..5_000).map(audit_record).collect();
     records.extend([usage_record("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
     let full_db = database_with(1, &records);

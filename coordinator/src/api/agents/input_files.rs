@@ -12,7 +12,7 @@ use crate::sessions::ResponseStream;
 use tonic::Code;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::spec::JobSpec;
-use yard_common::spec::producer::output_and_path;
+use yard_common::spec::producer::split_output_and_path;
 use yard_convert::TaskIndices;
 use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
@@ -106,7 +106,7 @@ impl Api {
         let input = spec.inputs.iter().find(|(name, _)| name.as_str() == request.input);
         let producer_output = input.and_then(|(_, input)| {
             let producer = input.job.as_ref()?;
-            let (output, _) = output_and_path(input.path.as_str());
+            let (output, _) = split_output_and_path(input.path.as_str());
             if !producer.is_best {
                 return Some((producer.id()?, producer.task, output));
             }

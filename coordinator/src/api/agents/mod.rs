@@ -47,7 +47,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::RenewRequest>,
     ) -> Result<Response<internal::RenewResponse>, Status> {
-        let caller = ApiCaller::of(&request);
+        let caller = ApiCaller::from_request(&request);
         Ok(Response::new(self.renew_lease(&caller, &request.into_inner())?))
     }
 
@@ -55,7 +55,7 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::RenewRequest>>,
     ) -> Result<Response<Self::RenewStreamStream>, Status> {
-        let caller = ApiCaller::of(&request);
+        let caller = ApiCaller::from_request(&request);
         let api = self.clone();
         let renewals = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
         Ok(Response::new(Box::pin(renewals.map(move |renewal| {
@@ -69,7 +69,7 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::AgentMessage>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
-        let caller = ApiCaller::of(&request);
+        let caller = ApiCaller::from_request(&request);
         let node = caller.node()?;
         let peer = caller.peer()?;
         Ok(Response::new(serve_control_stream(Arc::clone(self), node, peer, request.into_inner())))
@@ -79,7 +79,7 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::AgentData>>,
     ) -> Result<Response<Self::DataStream>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(serve_data_stream(self, node, request.into_inner()).await?))
     }
 
@@ -87,7 +87,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::RenewAgentCertificateRequest>,
     ) -> Result<Response<internal::AgentCertificate>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.renew_agent_certificate(node, &request.into_inner().csr_der)?))
     }
 
@@ -95,7 +95,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::SecretsRequest>,
     ) -> Result<Response<internal::SecretsResponse>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.secrets_for_assignment(node, &request.into_inner()).await?))
     }
 
@@ -103,7 +103,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::PinImageRequest>,
     ) -> Result<Response<internal::PinImageResponse>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.pin_attempt_image(node, &request.into_inner()).await?))
     }
 
@@ -111,7 +111,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::RegistryLoginRequest>,
     ) -> Result<Response<internal::RegistryLoginResponse>, Status> {
-        ApiCaller::of(&request).node()?;
+        ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.read_registry_login(&request.into_inner()).await?))
     }
 
@@ -119,7 +119,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::CopyLogsRequest>,
     ) -> Result<Response<internal::CopyLogsResponse>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.receive_log_replicas(node, request.into_inner()).await?))
     }
 
@@ -127,7 +127,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::PutMetricsRequest>,
     ) -> Result<Response<internal::PutMetricsResponse>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.receive_metrics(node, request.into_inner()).await?))
     }
 
@@ -135,7 +135,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::FetchTreeRequest>,
     ) -> Result<Response<Self::FetchTreeStream>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.fetch_job_code(node, request.into_inner()).await?))
     }
 
@@ -143,7 +143,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::InputPlace>,
     ) -> Result<Response<internal::InputSources>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.input_sources(node, &request.into_inner())?))
     }
 
@@ -151,7 +151,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::ListInputRequest>,
     ) -> Result<Response<v1::ListFilesResponse>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.list_input_files(node, request.into_inner()).await?))
     }
 
@@ -159,7 +159,7 @@ impl AgentService for Api {
         &self,
         request: Request<internal::ReadInputRequest>,
     ) -> Result<Response<Self::ReadInputStream>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.read_input_file(node, request.into_inner()).await?))
     }
 
@@ -167,7 +167,7 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::PutOutputRequest>>,
     ) -> Result<Response<internal::PutOutputResponse>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.receive_output(node, request.into_inner()).await?))
     }
 
@@ -175,7 +175,7 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::RelayPiece>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         let target =
             match request.metadata().get(RELAY_TO).map(|value| value.to_str().map(str::parse)) {
                 None => None,
@@ -202,7 +202,7 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::RelayPiece>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
-        let node = ApiCaller::of(&request).node()?;
+        let node = ApiCaller::from_request(&request).node()?;
         let invalid_metadata = || {
             Refusal::plain(
                 Code::InvalidArgument,

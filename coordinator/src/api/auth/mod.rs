@@ -50,7 +50,7 @@ pub(crate) struct ApiCaller {
 
 impl ApiCaller {
     /// The caller of a request.
-    pub(crate) fn of<T>(request: &Request<T>) -> ApiCaller {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> ApiCaller {
         let caller = request.extensions().get::<ApiCaller>().cloned();
         caller.unwrap_or(ApiCaller { peer: None, required_permission: Permission::Authenticated })
     }
@@ -175,7 +175,7 @@ where
             }
         };
         // Calls that need no certificate have tight limits on their size and duration.
-        let time_limit = (required == Permission::Token)
+        let time_limit = (required == Permission::Anonymous)
             .then(|| Duration::from_millis(UNAUTHENTICATED_CALL_TIMEOUT_MS));
         if time_limit.is_some() {
             request = request.map(|body| Body::new(SizeLimitedBody::new(body)));
@@ -213,7 +213,7 @@ where
             let status = Status::from_header_map(response.headers());
             // If the headers have no status, the call has started successfully, though it may fail
             // later.
-            member.metrics.count_call(status.map_or(Code::Ok, |status| status.code()));
+            member.counters.count_call(status.map_or(Code::Ok, |status| status.code()));
             add_membership_headers(&member, &mut response);
             Ok(response)
         };
@@ -303,7 +303,7 @@ async fn acquire_user_permit(
 
 fn refusal_response(member: &Member, refusal: Refusal) -> http::Response<Body> {
     let status = Status::from(refusal);
-    member.metrics.count_call(status.code());
+    member.counters.count_call(status.code());
     let mut response = status.into_http();
     add_membership_headers(member, &mut response);
     response
@@ -353,7 +353,7 @@ fn check_permission(
     required: Permission,
     peer: Option<&Peer>,
 ) -> Result<(), Refusal> {
-    if required == Permission::Token {
+    if required == Permission::Anonymous {
         return Ok(());
     }
     let Some(peer) = peer else {
@@ -369,7 +369,7 @@ fn check_permission(
         return if is_allowed { Ok(()) } else { Err(denied()) };
     }
     let is_allowed = match (required, peer.principal) {
-        (Permission::Token | Permission::Authenticated, _) => true,
+        (Permission::Anonymous | Permission::Authenticated, _) => true,
         (Permission::Agent, Principal::Node(_)) | (Permission::Member, Principal::Member(_)) => {
             true
         }
@@ -396,7 +396,9 @@ fn describe_permission(required: Permission) -> String {
         Role::Admin => "a user with the role Admin",
     };
     match required {
-        Permission::Token | Permission::Authenticated => "authenticated with a certificate".into(),
+        Permission::Anonymous | Permission::Authenticated => {
+            "authenticated with a certificate".into()
+        }
         Permission::User => "a user".into(),
         Permission::Service => "a service".into(),
         Permission::UserOrService => "a user or a service".into(),

@@ -10,7 +10,7 @@ use yard_core::command::Role;
 pub(crate) enum Permission {
     /// Any caller, even without a certificate. Where the RPC needs a login or join token, its
     /// handler checks that token.
-    Token,
+    Anonymous,
     /// Any user, regardless of role.
     User,
     /// A user with this role, or a higher one, in at least one workspace.
@@ -33,14 +33,14 @@ pub(crate) enum Permission {
 }
 
 use Permission::{
-    Agent, AgentOrCluster, AnyWorkspace, Authenticated, Cluster, Member, Service, Token, User,
+    Agent, AgentOrCluster, Anonymous, AnyWorkspace, Authenticated, Cluster, Member, Service, User,
     UserOrService,
 };
 use Role::{Admin, Operator, Viewer};
 
 /// The permission of each RPC, sorted by path for binary search.
 pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
-    ("/grpc.health.v1.Health/Check", Token),
+    ("/grpc.health.v1.Health/Check", Anonymous),
     ("/grpc.health.v1.Health/List", Authenticated),
     ("/grpc.health.v1.Health/Watch", Authenticated),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Authenticated),
@@ -49,7 +49,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.AgentService/Data", Agent),
     ("/yard.internal.v1.AgentService/DescribeInput", Agent),
     ("/yard.internal.v1.AgentService/FetchTree", Agent),
-    ("/yard.internal.v1.AgentService/Join", Token),
+    ("/yard.internal.v1.AgentService/Join", Anonymous),
     ("/yard.internal.v1.AgentService/ListInput", Agent),
     ("/yard.internal.v1.AgentService/PinImage", Agent),
     ("/yard.internal.v1.AgentService/PutMetrics", Agent),
@@ -74,7 +74,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.MemberService/ForwardStream", Member),
     ("/yard.internal.v1.MemberService/HoldTree", Member),
     ("/yard.internal.v1.MemberService/Inventory", Member),
-    ("/yard.internal.v1.MemberService/Join", Token),
+    ("/yard.internal.v1.MemberService/Join", Anonymous),
     ("/yard.internal.v1.MemberService/PreVote", Member),
     ("/yard.internal.v1.MemberService/PutPack", Member),
     ("/yard.internal.v1.MemberService/ReadHistory", Member),
@@ -207,7 +207,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.UserService/Get", User),
     ("/yard.v1.UserService/LinkSso", Cluster(Admin)),
     ("/yard.v1.UserService/List", Cluster(Operator)),
-    ("/yard.v1.UserService/Login", Token),
+    ("/yard.v1.UserService/Login", Anonymous),
     ("/yard.v1.UserService/RenewCertificate", UserOrService),
     ("/yard.v1.UserService/Revoke", Cluster(Admin)),
     ("/yard.v1.UserService/Set", Cluster(Admin)),
@@ -289,7 +289,7 @@ mod tests {
     fn user_permissions_are_on_public_rpcs_and_the_others_on_internal_ones() {
         for rpc in yard_proto::rpcs() {
             let is_consistent = match required_permission(&rpc.path).unwrap() {
-                Permission::Token => true,
+                Permission::Anonymous => true,
                 Permission::User
                 | Permission::UserOrService
                 | Permission::AnyWorkspace(_)

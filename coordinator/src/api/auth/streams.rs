@@ -98,7 +98,7 @@ impl Api {
     fn check_session_allowed(&self, caller: &ApiCaller, job: JobId) -> Result<(), Refusal> {
         caller.reauthorize(self)?;
         let (_, state) = self.raft.state();
-        self.view_of(state, caller.user()?).authorise_session(job).map(drop)
+        self.view_of(state, caller.user()?).authorize_session(job).map(drop)
     }
 
     fn with_periodic_check<T: Send + 'static>(

@@ -57,10 +57,10 @@ impl Drop for CallPermit {
 pub(crate) struct SizeLimitedBody {
     inner: Body,
     /// How many more bytes the body may have.
-    allowance_bytes: usize,
+    body_remaining_bytes: usize,
     header: [u8; HEADER_BYTES],
     /// How many bytes of the current gRPC header have arrived.
-    header_len: usize,
+    header_received_bytes: usize,
     /// How many bytes of the current message have not arrived yet.
     message_remaining_bytes: usize,
 }
@@ -70,9 +70,9 @@ impl SizeLimitedBody {
         let body_remaining_bytes = UNAUTHENTICATED_BYTES_MAX;
         SizeLimitedBody {
             inner,
-            allowance_bytes: body_remaining_bytes,
+            body_remaining_bytes,
             header: [0; HEADER_BYTES],
-            header_len: 0,
+            header_received_bytes: 0,
             message_remaining_bytes: 0,
         }
     }
@@ -80,8 +80,8 @@ impl SizeLimitedBody {
     /// Counts newly arrived bytes against the limit, and checks the declared length of each
     /// message, before the gRPC decoder buffers them.
     fn count_and_check(&mut self, mut data: &[u8]) -> Result<(), Status> {
-        self.allowance_bytes =
-            self.allowance_bytes.checked_sub(data.len()).ok_or_else(size_limit_error)?;
+        self.body_remaining_bytes =
+            self.body_remaining_bytes.checked_sub(data.len()).ok_or_else(size_limit_error)?;
         while data.has_remaining() {
             if self.message_remaining_bytes > 0 {
                 let message_bytes = self.message_remaining_bytes.min(data.len());
@@ -89,15 +89,15 @@ impl SizeLimitedBody {
                 self.message_remaining_bytes -= message_bytes;
                 continue;
             }
-            self.header[self.header_len] = data.get_u8();
-            self.header_len += 1;
-            if self.header_len == HEADER_BYTES {
+            self.header[self.header_received_bytes] = data.get_u8();
+            self.header_received_bytes += 1;
+            if self.header_received_bytes == HEADER_BYTES {
                 let [_compression_flag, len_bytes @ ..] = self.header;
                 let len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
                 if len > UNAUTHENTICATED_BYTES_MAX {
                     return Err(size_limit_error());
                 }
-                self.header_len = 0;
+                self.header_received_bytes = 0;
                 self.message_remaining_bytes = len;
             }
         }

@@ -7,7 +7,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::backup::{self, Backup, BackupHead, Losses, Scope, SealedKeys};
+use crate::backup::{self, Backup, BackupHead, BackupScope, Losses, SealedKeys};
 use crate::env::run_blocking;
 use crate::limits::{BACKUP_CHUNKS_MAX, BACKUP_ERROR_BYTES_MAX, BACKUPS_MAX, SNAPSHOT_CHUNK_BYTES};
 use crate::secrets;
@@ -36,7 +36,7 @@ struct PreparedBackup {
     head: BackupHead,
     sealed_keys: Option<SealedKeys>,
     state: Arc<State>,
-    scope: Scope,
+    scope: BackupScope,
     /// Limits concurrent backups. Held until the blocking thread exits, which can be long after the
     /// client has disconnected.
     permit: OwnedSemaphorePermit,
@@ -53,7 +53,11 @@ impl Api {
         tracing::warn!(
             "saving a backup without outputs, logs and attempt history: upgrade the client"
         );
-        let scope = Scope { is_legacy: true, includes_code: request.with_code, ..Scope::default() };
+        let scope = BackupScope {
+            is_legacy: true,
+            includes_code: request.with_code,
+            ..BackupScope::default()
+        };
         let pieces = self.stream_backup(caller, scope, request.seal_keys_with, request.seal_recipe);
         let to_legacy_piece = |piece: v1::BackupPiece| v1::SnapshotPiece { data: piece.data };
         Ok(Box::pin(pieces.await?.map(move |piece| piece.map(to_legacy_piece))))
@@ -66,11 +70,11 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SaveBackupRequest,
     ) -> Result<ResponseStream<v1::BackupPiece>, Refusal> {
-        let scope = Scope {
+        let scope = BackupScope {
             includes_code: !request.omit_code,
             includes_copies: !request.omit_copies,
             allows_incomplete: request.allow_incomplete,
-            ..Scope::default()
+            ..BackupScope::default()
         };
         self.stream_backup(caller, scope, request.seal_keys_with, request.seal_recipe).await
     }
@@ -82,7 +86,7 @@ impl Api {
     async fn stream_backup(
         &self,
         caller: &ApiCaller,
-        mut scope: Scope,
+        mut scope: BackupScope,
         wrapping_key: Option<v1::Secret>,
         kdf_params: String,
     ) -> Result<ResponseStream<v1::BackupPiece>, Refusal> {

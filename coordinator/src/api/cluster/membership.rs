@@ -83,7 +83,7 @@ impl Api {
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         let (missing_data, problems, listing_error) = loop {
             let promoted_in_time =
-                timeout(PROMOTION_CHECK_INTERVAL, self.wait_for_membership(is_voter)).await;
+                timeout(PROMOTION_CHECK_INTERVAL, self.wait_for_applied_state(is_voter)).await;
             if promoted_in_time.unwrap_or(false) {
                 return Ok(self.current_members_response());
             }
@@ -145,7 +145,7 @@ impl Api {
         // After a restore, coordinator ids start at the incarnation number.
         let first_id =
             if state.incarnation > FIRST_INCARNATION { u64::from(state.incarnation.0) } else { 1 };
-        (first_id..=state.member_last).contains(&id.0) && !self.is_known_member(id, &state)
+        (first_id..=state.last_member_id).contains(&id.0) && !self.is_known_member(id, &state)
     }
 
     /// Checks that the cluster keeps a quorum without coordinator `id`. If `id` is this
@@ -196,7 +196,7 @@ impl Api {
 
     /// Waits until a committed removal has taken effect.
     pub(super) async fn wait_until_removed(&self, id: MemberId) -> Result<(), Refusal> {
-        if self.wait_for_membership(|state| !self.is_known_member(id, state)).await {
+        if self.wait_for_applied_state(|state| !self.is_known_member(id, state)).await {
             return Ok(());
         }
         Err(Refusal::unavailable(format!("the removal of coordinator {id} is still in progress")))
@@ -282,7 +282,7 @@ impl Api {
                 error => Refusal::unavailable(error.to_string()),
             })?;
         }
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.raft.watch_leadership();
         let is_target_leader = |current: &Leadership| match current {
             Leadership::Leader { id, .. } => id.member == target,
             Leadership::Follower { leader } => *leader == Some(target),
@@ -292,7 +292,7 @@ impl Api {
             |state: &State| state.leader.is_some_and(|leader| leader.member == target);
         let transfer_done = async {
             leadership.wait_for(is_target_leader).await.is_ok()
-                && self.wait_for_membership(has_applied_first_entry).await
+                && self.wait_for_applied_state(has_applied_first_entry).await
         };
         match timeout(LEADER_TRANSFER_TIMEOUT, transfer_done).await {
             Ok(true) => Ok(target),
@@ -313,7 +313,7 @@ impl Api {
     }
 
     /// Waits until the state meets `condition`. Returns `false` on a timeout.
-    async fn wait_for_membership(&self, condition: impl Fn(&State) -> bool) -> bool {
+    async fn wait_for_applied_state(&self, condition: impl Fn(&State) -> bool) -> bool {
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         loop {
             let (_, state) = self.raft.state();

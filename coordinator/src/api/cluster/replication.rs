@@ -4,7 +4,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::replication::{self, DrainStatus, Outcome, ReplicationError, affected_jobs};
+use crate::replication::{self, DrainOutcome, DrainStatus, ReplicationError, affected_jobs};
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::MemberId;
@@ -68,7 +68,7 @@ impl Api {
                 DrainStatus::Done(outcome) if !outcome.losses.is_empty() && !request.force => {
                     return Err(data_loss_error(id, &outcome));
                 }
-                DrainStatus::Done(Outcome { losses, warnings }) => {
+                DrainStatus::Done(DrainOutcome { losses, warnings }) => {
                     // The drain took time, and a voter may have failed meanwhile: check the quorum
                     // again.
                     self.prepare_removal(id).await?;
@@ -104,7 +104,7 @@ fn hide_secret_names(status: &mut v1::ReplicationStatusResponse) {
 }
 
 /// The error for a removal that would lose the last copies of some data.
-fn data_loss_error(id: MemberId, outcome: &Outcome) -> Refusal {
+fn data_loss_error(id: MemberId, outcome: &DrainOutcome) -> Refusal {
     let mut message = format!("cannot remove coordinator {id}, because this would lose:");
     for loss in &outcome.losses {
         message.push_str(&format!("\n  - {loss}"));

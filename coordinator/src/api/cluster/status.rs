@@ -31,7 +31,7 @@ impl Api {
         let quorum_alarm = if request.brief { None } else { self.quorum_alarm(&statuses).await };
         let (index, state) = self.raft.state();
         let (members_index, peers) = self.raft.membership();
-        let leader = match *self.raft.leadership().borrow() {
+        let leader = match *self.raft.watch_leadership().borrow() {
             Leadership::Leader { id, .. } => Some((id.term, id.member)),
             // The term of another leader is known once its first entry is applied.
             Leadership::Follower { leader } => leader.map(|leader| {
@@ -220,7 +220,7 @@ fn cluster_counts(state: &State) -> v1::ClusterCounts {
     let mut counts = v1::ClusterCounts {
         nodes: u32::try_from(state.nodes.len()).unwrap_or(u32::MAX),
         jobs: state.jobs.len() as u64,
-        jobs_live: (state.jobs.len() as u64).saturating_sub(state.ended.len() as u64),
+        jobs_live: (state.jobs.len() as u64).saturating_sub(state.finished_jobs.len() as u64),
         allocations: state.allocations.len() as u64,
         managed_pools: state.managed_pools.len() as u32,
         ..v1::ClusterCounts::default()

@@ -30,7 +30,7 @@ use yard_core::state::State;
 use yard_proto::internal::{self, TreePiece, TreeSource, put_pack_request};
 use yard_proto::v1::code_service_server::CodeService;
 use yard_proto::v1::{self, upload_request, upload_response};
-use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::archive::{ContentId, Manifest};
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
@@ -50,7 +50,7 @@ impl CodeService for Api {
         &self,
         request: Request<Streaming<v1::UploadRequest>>,
     ) -> Result<Response<Self::UploadStream>, Status> {
-        let user = ApiCaller::of(&request).user()?;
+        let user = ApiCaller::from_request(&request).user()?;
         Ok(Response::new(self.receive_upload(user, request.into_inner())))
     }
 }
@@ -67,18 +67,18 @@ enum UploadState {
 struct UploadManifest {
     encoded: Bytes,
     manifest: Manifest,
-    contents: Vec<Content>,
+    contents: Vec<ContentId>,
     /// Indexes into `contents`.
     missing_positions: Vec<u32>,
 }
 
 impl UploadManifest {
-    fn missing_contents(&self) -> Vec<Content> {
+    fn missing_contents(&self) -> Vec<ContentId> {
         contents_at(&self.contents, &self.missing_positions)
     }
 }
 
-fn contents_at(contents: &[Content], positions: &[u32]) -> Vec<Content> {
+fn contents_at(contents: &[ContentId], positions: &[u32]) -> Vec<ContentId> {
     positions.iter().filter_map(|position| contents.get(*position as usize).copied()).collect()
 }
 
@@ -316,10 +316,10 @@ impl Api {
         let mut registration =
             self.code_bundles.sources.begin_download(&self.env, tree_hash, requester);
         if let Some(source) = registration.source.take() {
-            self.metrics.count_code_read("node");
+            self.counters.count_code_read("node");
             return Ok(self.redirect_to_node(source, registration));
         }
-        self.metrics.count_code_read("coordinator");
+        self.counters.count_code_read("coordinator");
         let transfer = CodeTransfer {
             env: Arc::clone(&self.env),
             reader_slots: self.code_bundles.read_permits(),

@@ -40,7 +40,7 @@ impl Api {
         let new_pool_config = request
             .create
             .as_ref()
-            .map(|pool_settings| self.validated_pool_change(&view, Some(pool_settings)));
+            .map(|pool_settings| self.validated_pool_config(&view, Some(pool_settings)));
         let mut new_settings = yard_convert::provisioning_from_proto(provider, settings)?;
         // An older client does not send this limit, and must not reset it.
         if settings.keep_limit.is_none() {
@@ -72,8 +72,9 @@ impl Api {
         let state = &view.state;
         let pool = view.state.managed_pools.get(&id)?;
         let machines = state.machines_of(id).map(|(_, machine)| machine);
-        let stuck_machines = machines
-            .filter(|machine| machine.unsaved.is_some() || machine.last_retried_error.is_some());
+        let stuck_machines = machines.filter(|machine| {
+            machine.unsaved_data.is_some() || machine.last_retried_error.is_some()
+        });
         let stuck_machines = stuck_machines
             .take(STUCK_MACHINES_MAX)
             .map(|machine| view.machine_message(machine))

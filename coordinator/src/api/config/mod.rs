@@ -189,7 +189,7 @@ impl Api {
 
     /// Converts and checks a pool's settings. Refuses a lease that is longer than the coordinators
     /// grant, since the pool's nodes could never renew it.
-    fn validated_pool_change(
+    fn validated_pool_config(
         &self,
         view: &View,
         settings: Option<&v1::PoolSettings>,
@@ -216,7 +216,7 @@ impl Api {
         request: v1::CreatePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        let config = self.validated_pool_change(&view, request.settings.as_ref())?;
+        let config = self.validated_pool_config(&view, request.settings.as_ref())?;
         let command = Command::Config(ConfigCommand::AddPool(request.pool, config));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
@@ -231,7 +231,7 @@ impl Api {
         let settings = request.settings.as_ref();
         let settings = settings
             .ok_or_else(|| Refusal::invalid("settings", "required; send the complete settings"))?;
-        let config = self.validated_pool_change(&view, Some(settings))?;
+        let config = self.validated_pool_config(&view, Some(settings))?;
         let command = Command::Config(ConfigCommand::SetPool(id, config));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
@@ -306,7 +306,7 @@ impl Api {
         // The page key is a position in the order of quota scopes, as of the page's log index.
         let after_position = page::after_number::<usize>(request.page.as_ref())?;
         let first_position = after_position.map_or(0, |position| position.saturating_add(1));
-        let limits = view.state.holdings.quotas().enumerate().skip(first_position);
+        let limits = view.state.quota_table.quotas().enumerate().skip(first_position);
         let rows = limits.map(|(position, (scope, quota))| {
             let scope = Some(yard_convert::quota_scope_to_proto(&view.state, *scope));
             (position, v1::Limit { scope, limit: Some(quota.to_proto()) })

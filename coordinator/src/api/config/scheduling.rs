@@ -4,7 +4,7 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
-use crate::limits::{LABEL_BYTES_MAX, SHARE_USERS_MAX};
+use crate::limits::{FAIR_SHARE_USERS_MAX, LABEL_BYTES_MAX};
 use std::collections::BTreeSet;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::PoolId;
@@ -81,7 +81,8 @@ impl Api {
         let account_keys = sharing.accounts.iter().map(|(key, _)| *key);
         let mut user_keys = account_keys
             .filter(|(workspace, user)| user.is_some() && view.can_see_workspace(*workspace));
-        let mut keys: BTreeSet<AccountKey> = user_keys.by_ref().take(SHARE_USERS_MAX).collect();
+        let mut keys: BTreeSet<AccountKey> =
+            user_keys.by_ref().take(FAIR_SHARE_USERS_MAX).collect();
         keys.extend(workspace_keys.filter(|(workspace, _)| view.can_see_workspace(*workspace)));
         Ok(v1::GetSchedulingResponse {
             half_life_ms: sharing.settings.half_life_ms,
@@ -169,7 +170,7 @@ impl Api {
         let earliest_start_wall_ms = self.env.wall_ms().saturating_sub(RESERVATION_START_SLACK_MS);
         // A start of 0 means now.
         if (1..earliest_start_wall_ms).contains(&request.from_wall_ms) {
-            let start = text::moment(request.from_wall_ms);
+            let start = text::timestamp(request.from_wall_ms);
             return Err(Refusal::invalid(
                 "from",
                 &format!("{start} has passed; choose a later time"),

@@ -96,7 +96,7 @@ impl Api {
         let query = self.history.read(move |db| {
             let JobSearch { scopes, request, .. } = &search;
             let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
-            let last_evicted_wall_ms = db.last_evicted_job_end(
+            let last_evicted_wall_ms = db.last_evicted_job_end_wall_ms(
                 scopes,
                 &request.owner,
                 request.ended_since_wall_ms..until_wall_ms,
@@ -184,7 +184,7 @@ impl View {
             job: details.job.map(|job| v1::Job { archived: true, ..job }),
             spec: if is_owner { details.spec } else { hide_confidential(&details.spec) },
             applied_index: self.applied_index(),
-            now: self.now(),
+            now: self.now_proto(),
             ..details
         }
     }

@@ -17,7 +17,7 @@ use yard_coordinator_history::jobs::{Scopes, workspace_name, workspace_scope};
 use yard_coordinator_history::limits::USAGE_REPORT_ROWS_MAX;
 use yard_coordinator_history::{DAY_MS, HistoryError, usage};
 use yard_core::command::{Actor, Role};
-use yard_present::text::moment;
+use yard_present::text::timestamp;
 use yard_proto::convert::page;
 use yard_proto::v1;
 use yard_proto::v1::history_service_server::HistoryService;
@@ -42,7 +42,7 @@ fn eviction_warning(last_ended_wall_ms: u64) -> String {
     format!(
         "jobs that finished by {} may be missing: they were evicted, because the history database \
          was full; an operator can raise history_mib",
-        moment(last_ended_wall_ms)
+        timestamp(last_ended_wall_ms)
     )
 }
 
@@ -89,7 +89,7 @@ impl Api {
         let includes_expired_period =
             is_cluster_older_than_retention && (1..retained_since_wall_ms).contains(&since_wall_ms);
         let expiry_warning = includes_expired_period.then(|| {
-            let date = moment(retained_since_wall_ms);
+            let date = timestamp(retained_since_wall_ms);
             format!(
                 "records from before {date} have expired, because history_days is {retention_days}"
             )
@@ -197,7 +197,7 @@ impl Api {
                 }
             }
             let any_owner = "";
-            Ok((summaries, db.last_evicted_job_end(&scopes, any_owner, 0..u64::MAX)?))
+            Ok((summaries, db.last_evicted_job_end_wall_ms(&scopes, any_owner, 0..u64::MAX)?))
         });
         let to_summary = |((name, scope), counts): ((String, String), _)| v1::ExperimentSummary {
             name,

@@ -138,7 +138,7 @@ impl Api {
         let state = self.fresh_state(LogIndex(0)).await?;
         let key = SecretName::of_registry(&request.host);
         let login = match state.secrets.get(&key) {
-            Some(secret) => Some(secrets::open(self, &key, secret).await?),
+            Some(secret) => Some(secrets::unseal(self, &key, secret).await?),
             None => None,
         };
         let login = login.map(|login| v1::SecretValue { data: login.to_vec().into() });

@@ -30,7 +30,7 @@ impl Api {
     ) -> Result<v1::CheckpointResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let (id, _) = view.job(request.job_id)?;
-        let job = view.authorise_session(id)?;
+        let job = view.authorize_session(id)?;
         let tasks = task_positions(job, request.tasks.as_ref())?;
         let first_task = tasks.unwrap_or(job.tasks.range()).first;
         self.audit_session(caller, id, first_task, Interaction::Checkpoint).await?;

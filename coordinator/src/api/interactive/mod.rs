@@ -54,7 +54,7 @@ impl InteractiveService for Api {
         &self,
         request: Request<Streaming<v1::ExecInput>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        let caller = ApiCaller::of(&request);
+        let caller = ApiCaller::from_request(&request);
         Ok(Response::new(self.start_exec(&caller, request.into_inner()).await?))
     }
 
@@ -62,7 +62,7 @@ impl InteractiveService for Api {
         &self,
         request: Request<Streaming<v1::ForwardInput>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        let caller = ApiCaller::of(&request);
+        let caller = ApiCaller::from_request(&request);
         Ok(Response::new(self.start_forward(&caller, request.into_inner()).await?))
     }
 
@@ -70,7 +70,7 @@ impl InteractiveService for Api {
         &self,
         request: Request<v1::CheckpointRequest>,
     ) -> Result<Response<v1::CheckpointResponse>, Status> {
-        let caller = ApiCaller::of(&request);
+        let caller = ApiCaller::from_request(&request);
         Ok(Response::new(self.request_checkpoint(&caller, request.into_inner()).await?))
     }
 }
@@ -81,7 +81,7 @@ impl Api {
         caller: &ApiCaller,
         mut inputs: Streaming<v1::ExecInput>,
     ) -> Result<ResponseStream<v1::ExecOutput>, Refusal> {
-        let first_input = first_message(&mut inputs).await?.what;
+        let first_input = receive_first_message(&mut inputs).await?.what;
         let Some(v1::exec_input::What::Start(start)) = first_input else {
             return Err(Refusal::invalid("start", "must be the first message"));
         };
@@ -116,7 +116,7 @@ impl Api {
         caller: &ApiCaller,
         mut inputs: Streaming<v1::ForwardInput>,
     ) -> Result<ResponseStream<v1::ForwardOutput>, Refusal> {
-        let first_input = first_message(&mut inputs).await?.what;
+        let first_input = receive_first_message(&mut inputs).await?.what;
         let Some(v1::forward_input::What::Start(start)) = first_input else {
             return Err(Refusal::invalid("start", "must be the first message"));
         };
@@ -178,7 +178,7 @@ impl Api {
             place.ok_or_else(|| Refusal::invalid("start.place", "the field is required"))?;
         let view = self.view(caller, None).await?;
         let (id, _) = view.job(place.job_id)?;
-        let job = view.authorise_session(id)?;
+        let job = view.authorize_session(id)?;
         let task = task_position(job, place.task, place.task_index)?;
         let location = self.locate_attempt(&view, id, job, task, AttemptNumber(place.attempt))?;
         let contains_rank = |first_rank: u32, rank_count: u32| {
@@ -219,7 +219,7 @@ impl Api {
 
 impl View {
     /// Returns the job, if the user may open a session in it.
-    pub(crate) fn authorise_session(&self, id: JobId) -> Result<&Job, Refusal> {
+    pub(crate) fn authorize_session(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
         if self.owns_job_or_has_role(job, Role::Admin) {
             return Ok(job);
@@ -231,7 +231,7 @@ impl View {
 }
 
 /// Receives the first message of a client's stream, with a timeout.
-pub(crate) async fn first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
+pub(crate) async fn receive_first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
     let timed_out = |_| {
         Refusal::plain(
             Code::DeadlineExceeded,

@@ -41,7 +41,7 @@ impl Api {
             Some((allocation, (assignment.node, assignment.group_index)))
         });
         let find_ended_assignment = || {
-            let (allocation, record) = self.attempts.find(id, task, status.attempt)?;
+            let (allocation, record) = self.attempts.find_attempt(id, task, status.attempt)?;
             Some((allocation, *record.assignments.first()?))
         };
         let mut remarks = Vec::new();
@@ -105,7 +105,7 @@ fn no_checkpoint_note(
 
 /// Warnings about checkpoints and outputs that attempts or tasks would overwrite or not find, and
 /// about arguments that may not reach the training program.
-pub(crate) fn warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
+pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     let checkpoint_warnings = spec.checkpoint.iter().flat_map(|checkpoint| {
         let command = command_text(spec);
         [
@@ -320,7 +320,7 @@ mod tests {
     fn suggested_fixes(yaml: &str, level: FeatureLevel) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
         let compiled = compile(&spec, &CompileContext::EMPTY).restricted_to_level(level);
-        warnings(&spec, &compiled).into_iter().map(|warning| warning.fix).collect()
+        submission_warnings(&spec, &compiled).into_iter().map(|warning| warning.fix).collect()
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Api {
             job: Some(message),
             spec: visible_spec(&view, job),
             applied_index: view.applied_index(),
-            now: view.now(),
+            now: view.now_proto(),
             code: job.compiled.code.as_deref().map(code_ref_to_proto),
             leaving: drains::describe_for_allocations(&view, allocations_of(job)),
             search: yard_convert::search_status(&view.state, job, view.now_ms()),

@@ -37,9 +37,11 @@ impl<'a> PendingReasons<'a> {
             return;
         }
         let state = self.state;
-        if job.compiled.other_shapes.is_empty() && self.check_unsatisfiable_cached(job) {
+        if job.compiled.other_shapes.is_empty() && self.lookup_or_check_unsatisfiable(job) {
             message.set_reason(PendingReason::Unsatisfiable.into());
-        } else if !state.managed_pools.is_empty() && state.pending.len() <= LIST_FORECAST_JOBS_MAX {
+        } else if !state.managed_pools.is_empty()
+            && state.pending_jobs.len() <= LIST_FORECAST_JOBS_MAX
+        {
             let cached_forecast = self.forecast.get_or_insert_with(|| forecast(state, self.now_ms));
             let waits = cached_forecast.waits(state, id);
             let waits = waits.into_iter().filter(|wait| !wait.cause.is_permanent()).take(1);
@@ -52,7 +54,7 @@ impl<'a> PendingReasons<'a> {
 
     /// Whether neither a node nor a managed pool could ever run the job. Once the cache is full,
     /// returns false for a new shape without checking it.
-    fn check_unsatisfiable_cached(&mut self, job: &Job) -> bool {
+    fn lookup_or_check_unsatisfiable(&mut self, job: &Job) -> bool {
         let key = (job.request_shape, job.queue);
         if let Some(cached) = self.unsatisfiable_cache.get(&key) {
             return *cached;

@@ -33,7 +33,7 @@ impl View {
     /// A machine's message, without the jobs that the user may not see. Operators also see the jobs
     /// that were lost in a restore, because the machine may have the only copy of their results.
     pub(crate) fn machine_message(&self, machine: &Machine) -> v1::Machine {
-        let now = self.now().unwrap_or_default();
+        let now = self.now_proto().unwrap_or_default();
         let is_visible_lost_job =
             |job| !self.state.jobs.contains(job) && self.has_cluster_role(Role::Operator);
         let is_visible = |job| self.can_see_job(job) || is_visible_lost_job(job);
@@ -121,7 +121,7 @@ impl Api {
             (Err(refusal), None) => return Err(refusal),
         };
         let applied_index = view.applied_index();
-        let now = view.now();
+        let now = view.now_proto();
         Ok(v1::GetMachineResponse { machine: Some(machine), errors, applied_index, now })
     }
 

@@ -113,7 +113,7 @@ pub(super) fn delete_unknown_command(
         let message = format!("provider {provider} cannot delete unknown VMs: {problem}");
         return Err(Refusal::plain(Code::FailedPrecondition, message));
     }
-    Ok(Some(ProvisionCommand::DeleteUnknown(id, name.into())))
+    Ok(Some(ProvisionCommand::DeleteUnknownVm(id, name.into())))
 }
 
 /// The provider that reported the unknown VM `name`. If several share an account, prefers a

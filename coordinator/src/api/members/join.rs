@@ -87,7 +87,7 @@ impl Api {
         Ok(internal::JoinMemberResponse {
             member_id: member.0,
             cluster_id: convert::cluster_id_bytes(self.cluster),
-            certificate: Some(self.member_certificate(issued_certificate)?),
+            certificate: Some(self.member_certificate_response(issued_certificate)?),
             members: Some(self.member_addresses()),
             authority_key_pem: keys.collect(),
             incarnation: state.incarnation.0,
@@ -121,10 +121,10 @@ impl Api {
         let host_names = crate::data_dir::host_of(&address.address).into_iter().collect::<Vec<_>>();
         let issued_certificate =
             self.issue_certificate(csr, Principal::Member(member), &host_names)?;
-        self.member_certificate(issued_certificate)
+        self.member_certificate_response(issued_certificate)
     }
 
-    fn member_certificate(
+    fn member_certificate_response(
         &self,
         issued_certificate: IssuedCertificate,
     ) -> Result<internal::MemberCertificate, Refusal> {

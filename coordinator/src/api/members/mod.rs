@@ -76,7 +76,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::ReadIndexRequest>,
     ) -> Result<Response<internal::ReadIndexResponse>, Status> {
-        self.peers.record_forwarded_request(ApiCaller::of(&request).member()?);
+        self.peers.record_forwarded_request(ApiCaller::from_request(&request).member()?);
         let answer = match self.raft.read_barrier().await {
             Ok(index) => read_index_response::Answer::Index(index.0),
             Err(ReadError::NotLeader { hint }) => {
@@ -93,7 +93,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::ForwardRequest>,
     ) -> Result<Response<internal::ForwardResponse>, Status> {
-        self.peers.record_forwarded_request(ApiCaller::of(&request).member()?);
+        self.peers.record_forwarded_request(ApiCaller::from_request(&request).member()?);
         Ok(Response::new(self.propose_forwarded(&request.into_inner()).await?))
     }
 
@@ -109,7 +109,7 @@ impl MemberService for Api {
         request: Request<internal::SweepRequest>,
     ) -> Result<Response<internal::SweepResponse>, Status> {
         let sweep = LeaseSweep::from_payload(&request.get_ref().payload).map_err(Refusal::from)?;
-        if ApiCaller::of(&request).member()? != sweep.leader.member {
+        if ApiCaller::from_request(&request).member()? != sweep.leader.member {
             return Err(Status::permission_denied(
                 "cannot sweep leases on behalf of another coordinator",
             ));
@@ -143,7 +143,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::RenewMemberCertificateRequest>,
     ) -> Result<Response<internal::MemberCertificate>, Status> {
-        let member = ApiCaller::of(&request).member()?;
+        let member = ApiCaller::from_request(&request).member()?;
         Ok(Response::new(self.renew_member_certificate(member, &request.into_inner().csr_der)?))
     }
 
@@ -250,7 +250,7 @@ impl Api {
         request: Request<Streaming<Q>>,
         method: fn(&Api, Request<Q>) -> Reply<'_, A>,
     ) -> Response<ResponseStream<A>> {
-        let caller = ApiCaller::of(&request);
+        let caller = ApiCaller::from_request(&request);
         let api = self.clone();
         let requests = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
         Response::new(Box::pin(requests.then(move |request| {

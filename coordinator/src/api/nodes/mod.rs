@@ -24,7 +24,7 @@ use yard_runtime::identity::TokenKind;
 /// The longest maintenance window for a node that is shutting down, if the feature level is too low
 /// for `ShuttingDown`. By the end of the window, the node has stopped its jobs itself, or is about
 /// to do so.
-const SHUTDOWN_MAINTENANCE_MS_MAX: u64 = 10_000;
+const SHUTDOWN_MAINTENANCE_DURATION_MS_MAX: u64 = 10_000;
 
 serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
     list: v1::ListNodesRequest => v1::ListNodesResponse = list_nodes;
@@ -116,7 +116,7 @@ impl Api {
             view.redact_inventory(inventory);
         }
         let applied_index = view.applied_index();
-        let now = view.now();
+        let now = view.now_proto();
         let cached_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
         let drain_descriptions = drains::describe_for_nodes(view, [id]);
         let machine = view.state.nodes.get(id).and_then(|node| view.state.machine_of(node));
@@ -238,7 +238,7 @@ impl Api {
                     // After this window, the node can be marked `Lost`, which ends its attempts.
                     NodeCommand::Maintenance {
                         node,
-                        duration_ms: duration_ms.min(SHUTDOWN_MAINTENANCE_MS_MAX),
+                        duration_ms: duration_ms.min(SHUTDOWN_MAINTENANCE_DURATION_MS_MAX),
                     }
                 }
             }

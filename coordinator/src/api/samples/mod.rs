@@ -23,9 +23,9 @@ use yard_proto::v1::sample_service_server::SampleService;
 /// How long a node may take to return its samples.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A shorter timeout, for the per-rank samples that only supplement an explanation.
-const SUPPLEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+const RANK_SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of concurrent requests to nodes.
-const CONCURRENT_QUERIES: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 serve!(SampleService [] {
     latest: v1::LatestSamplesRequest => v1::LatestSamplesResponse = latest_samples;
@@ -75,7 +75,7 @@ impl Api {
                 let query = SamplesWant { assignments, ranks: false };
                 (node, self.fetch_samples(node, query, SAMPLE_TIMEOUT).await)
             });
-        let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_QUERIES).collect().await;
+        let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut samples = Vec::new();
         let mut missing_nodes = Vec::new();
         for (node, answer) in answers {
@@ -109,10 +109,10 @@ impl Api {
                 let query = SamplesWant { assignments, ranks: true };
                 (
                     node_name(node),
-                    self.fetch_samples(node, query, SUPPLEMENT_TIMEOUT).await.unwrap_or_default(),
+                    self.fetch_samples(node, query, RANK_SAMPLE_TIMEOUT).await.unwrap_or_default(),
                 )
             });
-        let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_QUERIES).collect().await;
+        let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut ranks = Vec::new();
         for (node, samples) in answers {
             for RankSample { rank, silent_ms } in
@@ -168,7 +168,7 @@ pub(crate) async fn gpu_utilization(
     let answers = stream::iter(assignments_by_node).map(|(node, assignments)| {
         api.fetch_samples(node, SamplesWant { assignments, ranks: false }, SAMPLE_TIMEOUT)
     });
-    let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_QUERIES).collect().await;
+    let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
     let mut percents_by_allocation: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     for sample in answers.into_iter().flatten().flatten() {
         if let Some((assignment_id, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {

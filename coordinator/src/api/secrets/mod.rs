@@ -181,7 +181,7 @@ impl Api {
             }
             let secret =
                 state.secrets.get(&key).ok_or_else(|| missing_secret_error(&state, &key))?;
-            let value = secrets::open(self, &key, secret).await.map_err(|error| match error {
+            let value = secrets::unseal(self, &key, secret).await.map_err(|error| match error {
                 // The `DataLoss` code lets the agent distinguish a lost sealing key from a removed
                 // secret.
                 SecretError::NoKey => {
@@ -212,7 +212,7 @@ impl Api {
         for name in job_secret_names(state, job.workspace, &spec) {
             let key = SecretName { workspace: job.workspace, name: name.into() };
             let Some(secret) = state.secrets.get(&key) else { continue };
-            let Ok(value) = secrets::open(self, &key, secret).await else {
+            let Ok(value) = secrets::unseal(self, &key, secret).await else {
                 return WITHHELD_EXCERPT_TEXT.into();
             };
             values.push(value);

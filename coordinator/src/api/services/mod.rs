@@ -83,7 +83,7 @@ impl Api {
             .map(|(id, service)| self.service_row(&view.state, *id, service))
             .collect();
         services.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(v1::ListServicesResponse { services, now: view.now() })
+        Ok(v1::ListServicesResponse { services, now: view.now_proto() })
     }
 
     async fn remove_service(
@@ -133,7 +133,7 @@ impl Api {
             kind: kind.into(),
             active: service.active_instance.as_ref().map(instance_row),
             changed_wall_ms: service.changed_wall_ms,
-            standby: self.instances.standby(id).iter().map(instance_row).collect(),
+            standby: self.instances.standby_instances(id).iter().map(instance_row).collect(),
             pools: pool_names_of_provider(state, id),
             machines: live_machines(state, id).count() as u32,
             unknown_machines: service.unknown_vms.iter().map(ToString::to_string).collect(),

@@ -29,7 +29,7 @@ pub(super) fn parse_hello(
     hello: &[u8],
 ) -> Result<(ServiceInstance, Vec<String>), CloseReason> {
     let PortalHello { host, version, url, issuer, workspaces } =
-        PortalHello::decode(hello).map_err(decode_refusal)?;
+        PortalHello::decode(hello).map_err(undecodable_message_refusal)?;
     // `ServiceInstance` and its validation are shared with providers. For a portal, `driver` holds
     // the OIDC issuer, and `account` the portal's URL.
     let instance = ServiceInstance {
@@ -113,7 +113,7 @@ pub(super) async fn commit_report(
     service: PrincipalId,
     report: &[u8],
 ) -> Result<(), CloseReason> {
-    let command = match PortalReport::decode(report).map_err(decode_refusal)?.what {
+    let command = match PortalReport::decode(report).map_err(undecodable_message_refusal)?.what {
         Some(ReportKind::Webhooks(list)) => {
             let webhooks = list
                 .webhooks
@@ -131,7 +131,7 @@ pub(super) async fn commit_report(
                     log_index: LogIndex(index),
                     subscription_index: position,
                 };
-                Command::Portal(PortalCommand::Acknowledge(id, failure))
+                Command::Portal(PortalCommand::AcknowledgeNotification(id, failure))
             }
         },
         // A kind of report that a later version has added.
@@ -199,7 +199,7 @@ pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64)
         .collect()
 }
 
-fn decode_refusal(error: prost::DecodeError) -> CloseReason {
+fn undecodable_message_refusal(error: prost::DecodeError) -> CloseReason {
     CloseReason::Refuse(format!(
         "this service is a portal, but the instance is not `yard portal`: {error}"
     ))

@@ -135,7 +135,7 @@ impl Session {
             ServiceKind::Provider => (provider::decode_hello(&hello.payload)?, Vec::new()),
             ServiceKind::Portal => portal::parse_hello(&state, &hello.payload)?,
         };
-        provider::check_account(&state, service, &instance)?;
+        provider::check_cloud_account(&state, service, &instance)?;
         let Attachment { serial, activated, closed: close_rx, queries } =
             api.instances.attach(service, instance)?;
         let members = api.member_addresses();

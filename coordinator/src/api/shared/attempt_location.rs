@@ -95,10 +95,10 @@ impl Api {
                 (allocation_id, assignments.collect(), NodeNames::default())
             }
             None => {
-                let (allocation_id, record) = self
-                    .attempts
-                    .find(id, task, attempt_number)
-                    .ok_or_else(|| not_in_history(id, task, attempt_number, status.attempt))?;
+                let (allocation_id, record) =
+                    self.attempts.find_attempt(id, task, attempt_number).ok_or_else(|| {
+                        unknown_attempt_error(id, task, attempt_number, status.attempt)
+                    })?;
                 (allocation_id, record.assignments, record.node_names)
             }
         };
@@ -116,7 +116,7 @@ impl Api {
 }
 
 /// The error for an attempt that this coordinator has no record of.
-fn not_in_history(
+fn unknown_attempt_error(
     id: JobId,
     task: TaskIndex,
     requested: AttemptNumber,

@@ -60,7 +60,7 @@ impl Api {
         let pin = retention_pin(&head, self.env.wall_ms())?;
         if head.is_probe {
             let probe = self
-                .outputs
+                .output_copies
                 .probe_evacuated(owner, (label, pin.version), head.size_bytes, user_quota)
                 .await;
             return Ok(PutOutputResponse {
@@ -78,7 +78,7 @@ impl Api {
             let problem = format!("it has more than {EVACUATED_FILES_MAX} files");
             return Err(Refusal::invalid("list", &problem));
         }
-        let upload_start = self.outputs.begin_evacuated(
+        let upload_start = self.output_copies.begin_evacuated(
             owner,
             list_bytes,
             manifest.contents(),

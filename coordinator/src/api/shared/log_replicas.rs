@@ -12,7 +12,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, TaskIndex};
 use yard_common::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_PIECES_MAX,
+    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICA_TAIL_BYTES,
 };
 use yard_common::state::NodeState;
@@ -37,7 +37,7 @@ impl Api {
     ) -> Result<internal::CopyLogsResponse, Refusal> {
         let replicas = request.copies;
         let total_bytes = replicas.iter().map(|replica| replica.data.len()).sum::<usize>();
-        if replicas.len() > LOG_REPLICA_PIECES_MAX
+        if replicas.len() > LOG_REPLICA_CHUNKS_MAX
             || total_bytes > LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX
         {
             let problem = format!(
@@ -141,7 +141,7 @@ pub(crate) fn ranks_on_node(
                 .map(|assignment| (assignment.node, assignment.group_index));
             (allocation_id, assignments.collect())
         }
-        None => match member.attempts.find(id, task, attempt) {
+        None => match member.attempts.find_attempt(id, task, attempt) {
             Some((allocation_id, record)) if attempt.0 > 0 => (allocation_id, record.assignments),
             Some(_) | None => return BTreeSet::new(),
         },
@@ -195,12 +195,15 @@ pub(crate) fn last_lines_offset(text: &[u8], lines: u32) -> usize {
 pub(crate) struct ReplicaReader {
     attempt_key: (JobId, TaskIndex, AttemptNumber),
     /// Coordinators that did not answer; they are not queried again.
-    unreachable: BTreeSet<MemberId>,
+    unreachable_coordinators: BTreeSet<MemberId>,
 }
 
 impl ReplicaReader {
     pub(crate) fn new(job: JobId, task: TaskIndex, attempt: AttemptNumber) -> ReplicaReader {
-        ReplicaReader { attempt_key: (job, task, attempt), unreachable: BTreeSet::new() }
+        ReplicaReader {
+            attempt_key: (job, task, attempt),
+            unreachable_coordinators: BTreeSet::new(),
+        }
     }
 
     /// Returns the offset and the data of the first chunk at or after `offset`. The data is empty
@@ -276,11 +279,15 @@ impl ReplicaReader {
         if id == member.id {
             return read_local_replica(member, &request).await;
         }
-        let peer = member.raft.peers().remove(&id).filter(|_| !self.unreachable.contains(&id));
+        let peer = member
+            .raft
+            .peers()
+            .remove(&id)
+            .filter(|_| !self.unreachable_coordinators.contains(&id));
         let Some(peer) = peer else { return ReadLogCopyResponse::default() };
         member.peers.read_log_replica(id, &peer.address, request).await.unwrap_or_else(|error| {
             tracing::debug!(%id, %error, "cannot read log replicas from a coordinator");
-            self.unreachable.insert(id);
+            self.unreachable_coordinators.insert(id);
             ReadLogCopyResponse::default()
         })
     }

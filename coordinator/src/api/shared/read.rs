@@ -129,13 +129,13 @@ impl View {
 
     /// The index of the last log entry that the state reflects.
     pub(crate) fn applied_index(&self) -> u64 {
-        self.state.applied.0
+        self.state.applied_index.0
     }
 
     /// The pagination metadata of a response. `next_key` is the key of the page's last row, if more
     /// rows follow.
     pub(crate) fn page_info(&self, next_key: Option<String>) -> v1::PageInfo {
-        v1::PageInfo { now: self.now(), ..yard_convert::page_info(&self.state, next_key) }
+        v1::PageInfo { now: self.now_proto(), ..yard_convert::page_info(&self.state, next_key) }
     }
 
     /// The cluster's time and the wall time.
@@ -149,7 +149,7 @@ impl View {
     }
 
     /// The cluster's time and the wall time, as a protobuf message.
-    pub(crate) fn now(&self) -> Option<v1::Stamp> {
+    pub(crate) fn now_proto(&self) -> Option<v1::Stamp> {
         Some(self.now.to_proto())
     }
 }

@@ -77,7 +77,7 @@ impl View {
 
     /// The export names of the file servers in the user's workspaces.
     fn visible_exports(&self) -> BTreeSet<Box<str>> {
-        let mounts = self.state.mounts.iter().map(|(_, mount)| mount);
+        let mounts = self.state.volumes.iter().map(|(_, mount)| mount);
         mounts
             .filter(|mount| {
                 self.can_see_workspace(mount.workspace) && is_served_by_node(&mount.definition)

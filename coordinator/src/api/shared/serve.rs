@@ -35,7 +35,7 @@ macro_rules! serve {
                         request: tonic::Request<$request>,
                     ) -> $crate::api::shared::serve::Reply<'_, $response> {
                         Box::pin(async move {
-                            let caller = $crate::api::auth::ApiCaller::of(&request);
+                            let caller = $crate::api::auth::ApiCaller::from_request(&request);
                             let response = api.$function(&caller, request.into_inner()).await?;
                             Ok(tonic::Response::new(response))
                         })

@@ -31,7 +31,7 @@ use yard_proto::internal::{
     ReadOutputResponse, put_output_request::What,
 };
 use yard_proto::v1::{self, FileEntry, FileKind};
-use yard_runtime::archive::{Kind, Manifest, manifest_byte_range};
+use yard_runtime::archive::{EntryKind, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
 /// A path in a directory tree that coordinators store: an output, evacuated logs or a code bundle.
@@ -134,9 +134,9 @@ impl Api {
         let (_, state) = self.raft.state();
         let (list_bytes, initial_data) = read_file_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
         let contents = self.parse_manifest(list_bytes.clone()).await?.contents();
-        self.outputs.set_serving_nodes(crate::replication::serving_nodes(&state)).await?;
+        self.output_copies.set_serving_nodes(crate::replication::serving_nodes(&state)).await?;
         let mut upload =
-            self.outputs.begin_upload(owner, list_bytes, contents, Some(label)).await?;
+            self.output_copies.begin_upload(owner, list_bytes, contents, Some(label)).await?;
         upload.write(initial_data).await?;
         while let Some(data) = next_data(&mut messages).await? {
             upload.write(data).await?;
@@ -165,7 +165,7 @@ impl Api {
     pub(crate) async fn read_local_copy(&self, request: &ReadOutputRequest) -> ReadOutputResponse {
         if let Ok(page_cursor) = minicbor::decode(&request.evacuated_after) {
             // Empty data is not a valid page, so the caller notices a failure.
-            let page = self.outputs.list_evacuated(page_cursor).await.ok();
+            let page = self.output_copies.list_evacuated(page_cursor).await.ok();
             let data = page.and_then(|page| minicbor::to_vec(page).ok()).unwrap_or_default().into();
             return ReadOutputResponse { data, ..ReadOutputResponse::default() };
         }
@@ -178,9 +178,11 @@ impl Api {
         let label = copy_label(NodeId(request.node_id), &assignment, &request.name);
         let code_tree = Hash::try_from(&request.code_tree[..]).ok();
         if label.name.is_empty() && code_tree.is_none() {
-            let listing = self.outputs.evacuated_listing(label.clone()).await.unwrap_or_default();
-            let copies = self.outputs.list_output_copies(label.clone()).await.unwrap_or_default();
-            let names = self.outputs.output_names(label).await.unwrap_or_default();
+            let listing =
+                self.output_copies.evacuated_listing(label.clone()).await.unwrap_or_default();
+            let copies =
+                self.output_copies.list_output_copies(label.clone()).await.unwrap_or_default();
+            let names = self.output_copies.output_names(label).await.unwrap_or_default();
             return ReadOutputResponse { names, copies, listing, ..ReadOutputResponse::default() };
         }
         let tree_and_reader = match code_tree {
@@ -189,7 +191,7 @@ impl Api {
                     self.code_bundles.open_tree((PrincipalId(request.code_owner_id), tree)).await;
                 reader.unwrap_or_default().map(|reader| (tree, Arc::new(reader)))
             }
-            None => self.outputs.open_copy(label).await.unwrap_or_default(),
+            None => self.output_copies.open_copy(label).await.unwrap_or_default(),
         };
         let Some((tree, reader)) = tree_and_reader else { return ReadOutputResponse::default() };
         let data = reader.read_piece(&*self.env, request.offset).await.unwrap_or_default();
@@ -375,7 +377,7 @@ impl CopyReader {
         let first_chunk = self.read(0).await.data;
         let Range { start, end } =
             manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
-        if let Some(list) = self.api.outputs.file_lists.get(&self.tree_hash) {
+        if let Some(list) = self.api.output_copies.file_lists.get(&self.tree_hash) {
             return Some(list);
         }
         let bytes = if end <= first_chunk.len() {
@@ -385,7 +387,7 @@ impl CopyReader {
         };
         let parse = move || Ok::<_, io::Error>(FileList::parse(&bytes, end as u64));
         let list = run_blocking(&*self.api.env, parse).await.ok()??;
-        Some(self.api.outputs.file_lists.insert(list))
+        Some(self.api.output_copies.file_lists.insert(list))
     }
 }
 
@@ -430,7 +432,7 @@ fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEnt
     }
     let directory = Path::new(directory);
     let is_requested_directory = |entry: &yard_runtime::archive::Entry| {
-        entry.kind == Kind::Directory && as_path(&entry.path) == directory
+        entry.kind == EntryKind::Directory && as_path(&entry.path) == directory
     };
     if !directory.as_os_str().is_empty() && !manifest.entries().iter().any(is_requested_directory) {
         return None;
@@ -443,13 +445,13 @@ fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEnt
         let mut child =
             FileEntry { name, not_utf8: raw_name.to_str().is_none(), ..FileEntry::default() };
         match &entry.kind {
-            Kind::Directory => child.set_kind(FileKind::Directory),
-            Kind::File { content, executable } => {
+            EntryKind::Directory => child.set_kind(FileKind::Directory),
+            EntryKind::File { content, executable } => {
                 child.set_kind(FileKind::File);
                 child.size_bytes = content.len;
                 child.executable = Some(*executable);
             }
-            Kind::Link(target) => {
+            EntryKind::Link(target) => {
                 child.set_kind(FileKind::Link);
                 child.link_target = String::from_utf8(target.clone()).unwrap_or_default();
                 child.not_utf8 |= child.link_target.is_empty();
@@ -503,15 +505,18 @@ async fn next_message(messages: &mut Streaming<PutOutputRequest>) -> Result<Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_runtime::archive::{Content, Entry};
+    use yard_runtime::archive::{ContentId, Entry};
 
     #[test]
     fn file_list_resolves_directories_and_file_ranges() {
         let file = |path: &str, byte: u8, len| Entry {
             path: path.into(),
-            kind: Kind::File { content: Content { sha256: [byte; 32], len }, executable: false },
+            kind: EntryKind::File {
+                content: ContentId { sha256: [byte; 32], len },
+                executable: false,
+            },
         };
-        let directory = |path: &str| Entry { path: path.into(), kind: Kind::Directory };
+        let directory = |path: &str| Entry { path: path.into(), kind: EntryKind::Directory };
         let all_entries =
             vec![directory("a"), file("a/x", 1, 5), file("a/y", 1, 5), file("b", 2, 7)];
         let manifest = Manifest::new(all_entries).unwrap();

@@ -119,7 +119,7 @@ impl Api {
     ) -> Result<(LogIndex, Result<Reply, Rejection>), Refusal> {
         let forwarded = ForwardedCommand { actor, request_id: Some(request_id), command };
         let mut backoff = Backoff::new(20, 500);
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.raft.watch_leadership();
         let deadline = Instant::now() + self.timeouts.leader_search();
         for _ in 0..FORWARD_TRIES_MAX {
             let current_leadership = *leadership.borrow_and_update();
@@ -184,12 +184,12 @@ impl Api {
             return TryOutcome::Refused(refusal);
         }
         // Check the feature level here too, because an older leader could not decode the command.
-        if self.raft.check_level(&forwarded_command.command).is_err() {
+        if self.raft.check_feature_level(&forwarded_command.command).is_err() {
             // This coordinator may not have applied an acknowledged raise of the feature level yet.
             if let Err(refusal) = self.fresh_state(LogIndex(0)).await {
                 return TryOutcome::Refused(refusal);
             }
-            if let Err(rejection) = self.raft.check_level(&forwarded_command.command) {
+            if let Err(rejection) = self.raft.check_feature_level(&forwarded_command.command) {
                 return TryOutcome::Refused(rejection.into());
             }
         }

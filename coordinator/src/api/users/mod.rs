@@ -17,7 +17,7 @@ use yard_core::command::{AccessCommand, Actor, Command, Object, Reply, Role, Tok
 use yard_proto::convert::page;
 use yard_proto::v1::user_service_server::UserService;
 use yard_proto::{convert, v1};
-use yard_runtime::identity::{CREDENTIAL_LIFE_MS, Principal, TokenKind};
+use yard_runtime::identity::{CREDENTIAL_LIFETIME_RANGE_MS, Principal, TokenKind};
 
 serve!(UserService [] {
     who_am_i: v1::WhoAmIRequest => v1::WhoAmIResponse = who_am_i;
@@ -157,7 +157,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::CreateCredentialRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
-        if !CREDENTIAL_LIFE_MS.contains(&request.life_ms) {
+        if !CREDENTIAL_LIFETIME_RANGE_MS.contains(&request.life_ms) {
             let lifetime = format_duration(request.life_ms);
             let problem = format!("{lifetime} is not between one minute and 365 days");
             return Err(Refusal::invalid("life_ms", &problem));

@@ -48,7 +48,7 @@ impl Api {
         request: v1::SetSsoRequest,
     ) -> Result<v1::Changed, Refusal> {
         let user = self.resolve_non_service_user(caller, &request.user).await?;
-        let requested_source = role_source(request.sso());
+        let requested_source = role_source_from_proto(request.sso());
         let is_linked = || {
             let (_, state) = self.raft.state();
             state.principals[user].sso_subject().is_some()
@@ -73,7 +73,7 @@ impl Api {
         request: v1::LinkSsoRequest,
     ) -> Result<v1::LinkSsoResponse, Refusal> {
         let id = self.resolve_non_service_user(caller, &request.user).await?;
-        let requested_source = role_source(request.sso())
+        let requested_source = role_source_from_proto(request.sso())
             .ok_or_else(|| Refusal::invalid("sso", "choose SSO_GROUPS or SSO_LOCAL"))?;
         let (_, state) = self.raft.state();
         let response = v1::LinkSsoResponse {
@@ -113,7 +113,7 @@ fn second_request_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
     Ok(convert::request_id_bytes(RequestId::from_u128(!first_id.to_u128())))
 }
 
-fn role_source(sso: v1::Sso) -> Option<RoleSource> {
+fn role_source_from_proto(sso: v1::Sso) -> Option<RoleSource> {
     match sso {
         v1::Sso::Unspecified => None,
         v1::Sso::Groups => Some(RoleSource::Groups),

@@ -164,11 +164,11 @@ fn file_servers_after<'a>(
     state: &'a State,
     after_key: Option<&'a (WorkspaceId, Box<str>)>,
 ) -> impl Iterator<Item = ServedVolume> + 'a {
-    let names = state.mount_names.iter();
+    let names = state.volume_names.iter();
     let names = names.filter(move |(key, _)| after_key.is_none_or(|after_key| *key > after_key));
     names.filter_map(|((workspace, name), id)| {
         let is_file_server =
-            state.mounts.get(*id).is_some_and(|mount| is_served_by_node(&mount.definition));
+            state.volumes.get(*id).is_some_and(|mount| is_served_by_node(&mount.definition));
         let volume = is_file_server.then(|| workspace_volume(state, *workspace, name)).flatten()?;
         Some(ServedVolume { workspace: *workspace, name: name.clone(), volume })
     })

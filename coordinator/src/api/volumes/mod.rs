@@ -2,7 +2,7 @@
 //! caller's permission.
 
 pub(super) mod file_servers;
-mod users;
+mod usage;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -44,7 +44,7 @@ impl Api {
         let volume = parse_definition(&request.definition)?;
         let definition = volume.to_json();
         let is_name_taken =
-            view.state.mount_names.contains(&(workspace, request.name.as_str().into()));
+            view.state.volume_names.contains(&(workspace, request.name.as_str().into()));
         let command =
             Command::Config(ConfigCommand::AddVolume { workspace, name: request.name, definition });
         // Apply accepts a volume at any feature level, but below `JOB_DATA` no job could use it.
@@ -72,7 +72,7 @@ impl Api {
         let id = resolve_volume_id(&view, &request.workspace, &request.name)?;
         let volume = parse_definition(&request.definition)?;
         let old_volume =
-            view.state.mounts.get(id).and_then(|mount| Volume::read(&mount.definition).ok());
+            view.state.volumes.get(id).and_then(|mount| Volume::read(&mount.definition).ok());
         let old_server = old_volume.as_ref().and_then(Volume::server);
         let is_moved = old_server != volume.server();
         if is_moved {
@@ -102,14 +102,14 @@ impl Api {
         let view = self.view(caller, request.page.as_ref()).await?;
         let workspace = view.workspace(&request.workspace)?;
         let after_name = page::after_name(request.page.as_ref());
-        let running_job_ids = users::running_jobs(&view, workspace);
-        let remaining_names = view.state.mount_names.range((workspace, Box::from(after_name))..);
+        let running_job_ids = usage::running_jobs(&view, workspace);
+        let remaining_names = view.state.volume_names.range((workspace, Box::from(after_name))..);
         let remaining_names =
             remaining_names.take_while(|((volume_workspace, _), _)| *volume_workspace == workspace);
         let rows = remaining_names.filter(|((_, name), _)| **name != *after_name).filter_map(
             |((_, name), id)| {
-                let definition = view.state.mounts.get(*id)?.definition.to_string();
-                let volume = users::volume_message(
+                let definition = view.state.volumes.get(*id)?.definition.to_string();
+                let volume = usage::volume_message(
                     &view,
                     (workspace, &**name),
                     definition,
@@ -277,6 +277,6 @@ pub(crate) fn checkpoint_warnings(
 
 fn resolve_volume_id(view: &View, workspace: &str, name: &str) -> Result<MountId, Refusal> {
     let key = (view.workspace(workspace)?, Box::from(name));
-    let id = view.state.mount_names.get(&key).copied();
+    let id = view.state.volume_names.get(&key).copied();
     id.ok_or_else(|| Refusal::no_such("volume", name))
 }

@@ -17,7 +17,7 @@ use yard_core::command::{Actor, Command, JobCommand};
 use yard_core::state::State;
 
 /// How often the GPU-hour limits of searches are checked, and the delay after a failure.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a round, as a multiple of the round's duration.
 const PAUSE_FACTOR: u32 = 4;
 /// The maximum number of searches that advance in one round. The others follow in the next.
@@ -38,10 +38,10 @@ async fn advance_searches(member: &Member) {
         let (_, state) = member.raft.state();
         let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
         let known_ids = cached_search_ids.take();
-        let work = move || io::Result::Ok(plan_round(&state, known_ids, now_ms));
+        let work = move || io::Result::Ok(compute_round(&state, known_ids, now_ms));
         let Ok((unfinished_ids, commands)) = run_blocking(&*member.env, work).await else {
             tracing::error!("cannot sample the trials of a search");
-            sleep(PERIOD).await;
+            sleep(CHECK_INTERVAL).await;
             continue;
         };
         let pause = started_at.elapsed() * PAUSE_FACTOR;
@@ -50,20 +50,20 @@ async fn advance_searches(member: &Member) {
         )
         .await;
         let are_all_accepted = replies.iter().all(|reply| matches!(reply, Ok(Ok(_))));
-        sleep(if are_all_accepted { pause } else { PERIOD }).await;
+        sleep(if are_all_accepted { pause } else { CHECK_INTERVAL }).await;
         let has_searches = !unfinished_ids.is_empty();
         cached_search_ids = tokio::select! {
             biased;
             () = member.sampler_wakeup.notified() => None,
             Ok(()) = applied_index_rx.changed(), if has_searches => Some(unfinished_ids),
-            () = sleep(PERIOD), if has_searches => Some(unfinished_ids),
+            () = sleep(CHECK_INTERVAL), if has_searches => Some(unfinished_ids),
         };
     }
 }
 
 /// Returns the unfinished searches, and the commands that advance them. Scans all jobs unless
 /// `known_ids` is given.
-fn plan_round(
+fn compute_round(
     state: &State,
     known_ids: Option<Vec<JobId>>,
     now_ms: u64,
@@ -90,7 +90,7 @@ fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
         let spec = JobSpec::from_json(&job.spec).ok()?;
         let (policy, search) = job.as_search()?;
         let ranking = search.ranking(&policy.objective).into_iter().map(|(_, trial)| trial.clone());
-        trial_parameters = sampler::draw_trials(spec.search.as_ref()?, ranking.collect(), &tasks);
+        trial_parameters = sampler::sample_trials(spec.search.as_ref()?, ranking.collect(), &tasks);
     }
     Some(Command::Job(JobCommand::AdvanceSearch {
         job: id,

@@ -15,7 +15,7 @@ const RESAMPLES_MAX: u32 = 16;
 
 /// Samples the parameters of the trials with the indexes `tasks`. `ranking` has the earlier trials,
 /// best first.
-pub(super) fn draw_trials(
+pub(super) fn sample_trials(
     search: &Search,
     mut ranking: Vec<Trial>,
     tasks: &[TaskIndex],
@@ -23,7 +23,7 @@ pub(super) fn draw_trials(
     let sample_trial = |&task: &TaskIndex| {
         let values = match search.sampling() {
             Method::Grid => grid_point(search, task),
-            Method::Random => sample(search, &[], task, 0),
+            Method::Random => sample_parameters(search, &[], task, 0),
             Method::Tpe => suggest_by_tpe(search, &ranking, task),
         };
         // Rank the new trial last until it has a result, which steers concurrent trials away from
@@ -53,10 +53,11 @@ fn suggest_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Bo
             && (trial.status != TrialStatus::Active || trial.rungs_passed > 0)
     };
     let has_enough_results = ranking.iter().filter(has_result).count() >= STARTUP_TRIALS;
-    let mut values = sample(search, if has_enough_results { ranking } else { &[] }, task, 0);
+    let mut values =
+        sample_parameters(search, if has_enough_results { ranking } else { &[] }, task, 0);
     for round in 1..=RESAMPLES_MAX {
         if ranking.iter().any(|trial| trial.parameter_values == values) {
-            values = sample(search, &[], task, round);
+            values = sample_parameters(search, &[], task, round);
         }
     }
     values
@@ -64,7 +65,12 @@ fn suggest_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Bo
 
 /// Samples all parameters by TPE, or uniformly if the ranking is empty. Each `round` gives
 /// different random values.
-fn sample(search: &Search, ranking: &[Trial], task: TaskIndex, round: u32) -> Vec<Box<str>> {
+fn sample_parameters(
+    search: &Search,
+    ranking: &[Trial],
+    task: TaskIndex,
+    round: u32,
+) -> Vec<Box<str>> {
     let sample_parameter = |(index, Parameter { name, distribution, .. }): (usize, &Parameter)| {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
         for seed_part in
@@ -173,7 +179,7 @@ mod tests {
     /// The values of each trial of a search, joined by spaces.
     fn trial_values(fields: &str) -> Vec<String> {
         let search = parse_search(fields);
-        let trials = draw_trials(&search, Vec::new(), &Vec::from_iter(0..search.count()));
+        let trials = sample_trials(&search, Vec::new(), &Vec::from_iter(0..search.count()));
         trials.iter().map(|trial| trial.parameter_values.join(" ")).collect()
     }
 
@@ -227,7 +233,7 @@ mod tests {
             let loss_of = |trial: &Trial| trial.last_observation.unwrap().score.to_f64();
             for task in 0..60 {
                 let values =
-                    draw_trials(&search, ranking.clone(), &[task]).remove(0).parameter_values;
+                    sample_trials(&search, ranking.clone(), &[task]).remove(0).parameter_values;
                 let [a, b, c] = [0, 1, 2].map(|index| values[index].parse::<f64>().unwrap());
                 let score = Score::new((a.log10() + 2.0).powi(2) + (b / 5.0 - 6.0).powi(2) + c);
                 let status = TrialStatus::Completed;

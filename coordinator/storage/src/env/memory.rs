@@ -248,7 +248,7 @@ impl MemoryDisk {
 
     /// Locks the disk for a handle that was opened under `boot_id`. Fails if the handle predates a
     /// crash or the disk is broken.
-    fn access(&self, boot_id: u64) -> io::Result<MutexGuard<'_, DiskState>> {
+    fn lock_for_handle(&self, boot_id: u64) -> io::Result<MutexGuard<'_, DiskState>> {
         let disk = self.lock();
         if disk.boot_id != boot_id || disk.is_broken {
             return Err(io::Error::other("the disk is gone"));
@@ -259,7 +259,7 @@ impl MemoryDisk {
     /// Like `lock_for_handle`, but counts a step, and fails if a failure was injected for that
     /// step.
     fn begin_step(&self, boot_id: u64) -> io::Result<MutexGuard<'_, DiskState>> {
-        let mut disk = self.access(boot_id)?;
+        let mut disk = self.lock_for_handle(boot_id)?;
         disk.step_count += 1;
         if disk.failing_step.is_some_and(|step| step <= disk.step_count) {
             disk.is_broken = disk.is_failure_permanent;
@@ -341,7 +341,7 @@ impl DirectoryHandle for MemoryDirectory {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let disk = self.disk.access(self.boot_id)?;
+        let disk = self.disk.lock_for_handle(self.boot_id)?;
         let inode = *disk.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(Arc::new(MemoryFile { disk: self.disk.clone(), boot_id: self.boot_id, inode }))
     }
@@ -363,7 +363,7 @@ impl DirectoryHandle for MemoryDirectory {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.disk.access(self.boot_id)?.names.keys().cloned().collect())
+        Ok(self.disk.lock_for_handle(self.boot_id)?.names.keys().cloned().collect())
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -377,11 +377,11 @@ impl DirectoryHandle for MemoryDirectory {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.disk.access(self.boot_id)?.free_bytes())
+        Ok(self.disk.lock_for_handle(self.boot_id)?.free_bytes())
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn FileLockGuard>> {
-        let mut disk = self.disk.access(self.boot_id)?;
+        let mut disk = self.disk.lock_for_handle(self.boot_id)?;
         if disk.lock_owners.contains_key(name) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -421,7 +421,7 @@ impl MemoryFile {
     }
 
     fn with_contents<T>(&self, read: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
-        let disk = self.disk.access(self.boot_id)?;
+        let disk = self.disk.lock_for_handle(self.boot_id)?;
         let contents = disk.files.get(&self.inode).ok_or(io::ErrorKind::NotFound)?;
         Ok(read(&contents.current))
     }

@@ -49,9 +49,9 @@ pub(super) struct Index {
     appended_bytes: u64,
     cached_bytes: usize,
     /// Entries up to this index have been evicted from the cache.
-    evicted_through: u64,
+    last_evicted_index: u64,
     /// Entries up to this index were in segment files that no longer exist.
-    deleted_through: u64,
+    last_deleted_index: u64,
 }
 
 /// Estimates the bytes that an entry occupies, in memory or on disk.
@@ -91,7 +91,7 @@ impl Index {
     pub(super) fn last_index(&self) -> LogIndex {
         let last_index = self.last_position().map_or(LogIndex(0), |position| position.index);
         if self.slots.is_empty() {
-            last_index.max(LogIndex(self.deleted_through))
+            last_index.max(LogIndex(self.last_deleted_index))
         } else {
             last_index
         }
@@ -99,13 +99,13 @@ impl Index {
 
     /// Records that entries up to `index` were in segment files that no longer exist. The rest of
     /// the replay must show that they were purged.
-    pub(super) fn set_deleted_through(&mut self, index: LogIndex) {
-        self.deleted_through = index.0;
+    pub(super) fn set_last_deleted_index(&mut self, index: LogIndex) {
+        self.last_deleted_index = index.0;
     }
 
     /// Whether a deleted segment file held an entry that was never purged.
     pub(super) fn has_lost_entries(&self) -> bool {
-        self.last_purged.map_or(0, |purged| purged.index.0) < self.deleted_through
+        self.last_purged.map_or(0, |purged| purged.index.0) < self.last_deleted_index
     }
 
     /// The estimated total size of all entries pushed so far.
@@ -146,8 +146,8 @@ impl Index {
         while let Some(slot) = self.slots.pop_back_if(|slot| slot.position.index > last_kept) {
             self.release_cached_bytes(&slot);
         }
-        self.evicted_through = self.evicted_through.min(last_kept.0);
-        self.deleted_through = self.deleted_through.min(last_kept.0);
+        self.last_evicted_index = self.last_evicted_index.min(last_kept.0);
+        self.last_deleted_index = self.last_deleted_index.min(last_kept.0);
     }
 
     /// Drops the entries up to and including `last_purged`.
@@ -195,20 +195,25 @@ impl Index {
     /// on disk yet.
     fn evict(&mut self) {
         while self.cached_bytes > LOG_CACHE_BYTES_MAX {
-            let oldest_cached_index = (self.evicted_through + 1).max(self.first_index());
+            let oldest_cached_index = (self.last_evicted_index + 1).max(self.first_index());
             let Some(slot) = self.slot_mut(oldest_cached_index) else { return };
             if slot.location.is_none() {
                 return;
             }
             let freed_bytes = slot.entry.take().map_or(0, |_| slot.size_bytes);
             self.cached_bytes -= freed_bytes;
-            self.evicted_through = oldest_cached_index;
+            self.last_evicted_index = oldest_cached_index;
         }
     }
 
     /// The source of each entry in `from..to`, up to a total size of `bytes_max`. The first entry
     /// is included even if it exceeds the limit.
-    pub(super) fn range(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<EntrySource> {
+    pub(super) fn entry_sources(
+        &self,
+        from: LogIndex,
+        to: LogIndex,
+        bytes_max: usize,
+    ) -> Vec<EntrySource> {
         let mut sources = Vec::new();
         let mut total_bytes = 0;
         let skip_count = from.0.saturating_sub(self.first_index());
@@ -256,7 +261,7 @@ mod tests {
             .map(|log_index| index.push(entry(1, log_index, large_entry_bytes), None).unwrap())
             .collect();
         let cached_count = |index: &Index| {
-            let sources = index.range(LogIndex(1), LogIndex(9), usize::MAX);
+            let sources = index.entry_sources(LogIndex(1), LogIndex(9), usize::MAX);
             sources.iter().filter(|source| matches!(source, EntrySource::Cached(_))).count()
         };
         assert_eq!(cached_count(&index), 3, "nothing is durable");
@@ -278,10 +283,10 @@ mod tests {
             index.push(entry(1, log_index, 100), None).unwrap();
         }
         assert!(index.push(entry(1, 7, 1), None).is_err());
-        assert_eq!(index.range(LogIndex(2), LogIndex(9), 1).len(), 1);
-        assert_eq!(index.range(LogIndex(2), LogIndex(4), usize::MAX).len(), 2);
+        assert_eq!(index.entry_sources(LogIndex(2), LogIndex(9), 1).len(), 1);
+        assert_eq!(index.entry_sources(LogIndex(2), LogIndex(4), usize::MAX).len(), 2);
         index.purge(entry(1, 3, 0).position);
-        assert_eq!(index.range(LogIndex(0), LogIndex(9), usize::MAX).len(), 2);
+        assert_eq!(index.entry_sources(LogIndex(0), LogIndex(9), usize::MAX).len(), 2);
         let entry_bytes: usize = 164; // 100 bytes of commands, and the fixed size of an entry.
         assert_eq!(index.appended_bytes(), 5 * entry_bytes as u64);
         assert_eq!(index.cached_bytes, 2 * entry_bytes);

@@ -77,7 +77,7 @@ impl LogView {
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
         let index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
-        let sources = index.range(from, to, bytes_max);
+        let sources = index.entry_sources(from, to, bytes_max);
         drop(index);
         load_entries(sources)
     }
@@ -214,7 +214,7 @@ impl Log {
         to: LogIndex,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
-        let sources = self.lock_index().range(from, to, bytes_max);
+        let sources = self.lock_index().entry_sources(from, to, bytes_max);
         let cached_entries: Option<Vec<Entry>> = sources
             .iter()
             .map(|source| match source {

@@ -140,7 +140,7 @@ fn open_log(
     let preallocated_bytes =
         Arc::new(AtomicU64::new(replayed_log.current_segment.preallocated_bytes()));
     let queued_bytes = Arc::new(AtomicU64::new(0));
-    let durable_vote = Arc::new(Mutex::new(replayed_log.durable.vote));
+    let durable_vote = Arc::new(Mutex::new(replayed_log.durable_state.vote));
     let writer = Writer {
         env: Arc::clone(env),
         directory: Arc::clone(directory),
@@ -153,8 +153,8 @@ fn open_log(
         queued_bytes: Arc::clone(&queued_bytes),
         closed_segments: replayed_log.closed_segments,
         current_segment: replayed_log.current_segment,
-        highest_index: replayed_log.highest_index,
-        durable: replayed_log.durable,
+        highest_entry_index: replayed_log.highest_entry_index,
+        durable_state: replayed_log.durable_state,
         write_error: None,
     };
     let (write_tx, write_rx) = mpsc::channel(LOG_QUEUED_WRITES_MAX);

@@ -69,7 +69,7 @@ pub struct Members {
     pub voters: BTreeSet<MemberId>,
     /// The new voters, during a joint-consensus change.
     #[n(1)]
-    pub joint: Option<BTreeSet<MemberId>>,
+    pub new_voters: Option<BTreeSet<MemberId>>,
     /// All members that receive the log: voters and learners.
     #[n(2)]
     pub peers: BTreeMap<MemberId, Peer>,
@@ -106,7 +106,7 @@ pub enum Payload {
 pub(super) enum Record {
     /// The first record of a segment.
     #[n(0)]
-    Segment(#[n(0)] SegmentHeader),
+    SegmentHeader(#[n(0)] SegmentHeader),
     /// Replaces the vote.
     #[n(1)]
     Vote(#[n(0)] Vote),

@@ -15,8 +15,8 @@ pub(super) struct ReplayedLog {
     pub(super) closed_segments: VecDeque<ClosedSegment>,
     pub(super) current_segment: Segment,
     /// The highest entry index in the current segment.
-    pub(super) highest_index: u64,
-    pub(super) durable: DurableState,
+    pub(super) highest_entry_index: u64,
+    pub(super) durable_state: DurableState,
 }
 
 /// The state of a replay in progress.
@@ -25,7 +25,7 @@ struct ReplayState {
     index: Index,
     has_seen_header: bool,
     /// The highest entry index in the current segment.
-    highest_index: u64,
+    highest_entry_index: u64,
     /// Whether the current segment ended with `Record::EndOfSegment`, so that another must follow.
     is_segment_closed: bool,
 }
@@ -58,10 +58,10 @@ pub(super) fn replay(
         if let Some(previous_segment) = current_segment.take() {
             closed_segments.push_back(ClosedSegment {
                 name: previous_segment.name,
-                highest_index: state.highest_index,
+                highest_entry_index: state.highest_entry_index,
             });
         }
-        state.highest_index = 0;
+        state.highest_entry_index = 0;
         state.is_segment_closed = false;
         for (frame_index, body_range) in scan.bodies.iter().enumerate() {
             state.apply_frame(
@@ -100,8 +100,8 @@ pub(super) fn replay(
         index,
         closed_segments,
         current_segment,
-        highest_index: state.highest_index,
-        durable,
+        highest_entry_index: state.highest_entry_index,
+        durable_state: durable,
     })
 }
 
@@ -123,7 +123,7 @@ impl ReplayState {
                 StorageError::Damaged { file, offset, problem }
             };
             let (record, len) = decode_record(&body[consumed_len..]).map_err(damage_error)?;
-            let is_header = matches!(record, Record::Segment(_));
+            let is_header = matches!(record, Record::SegmentHeader(_));
             if self.is_segment_closed {
                 return Err(damage_error("the file has data after its last record"));
             }
@@ -131,7 +131,7 @@ impl ReplayState {
                 return Err(damage_error("the segment header is missing or repeated"));
             }
             match record {
-                Record::Segment(header) => {
+                Record::SegmentHeader(header) => {
                     check_format_and_identity(
                         &segment.name,
                         header.format,
@@ -152,7 +152,7 @@ impl ReplayState {
                     let file_name = Arc::clone(&segment.name);
                     let location = EntryLocation { file, file_name, offset, len };
                     self.index.push(entry, Some(location))?;
-                    self.highest_index = self.highest_index.max(log_index.0);
+                    self.highest_entry_index = self.highest_entry_index.max(log_index.0);
                 }
                 Record::Truncate(last_kept) => self.index.truncate(last_kept),
                 Record::Purge(last_purged) => self.index.purge(last_purged),
@@ -178,7 +178,7 @@ impl ReplayState {
             if let Some(last_purged) = header.last_purged {
                 self.index.purge(last_purged);
             }
-            self.index.set_deleted_through(header.last_index);
+            self.index.set_last_deleted_index(header.last_index);
         }
         let matches_replayed_state = header.vote == self.index.vote()
             && header.last_purged == self.index.last_purged()

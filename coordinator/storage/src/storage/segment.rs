@@ -323,7 +323,7 @@ pub(super) fn rewrite_file(
 fn build_header_frame(header: SegmentHeader, previous_crc: u32) -> (Vec<u8>, u32) {
     let mut buffer = Vec::new();
     let frame_start = frame::begin(&mut buffer);
-    encode_record(&mut buffer, &Record::Segment(header));
+    encode_record(&mut buffer, &Record::SegmentHeader(header));
     let crc = frame::finish(&mut buffer, frame_start, previous_crc);
     (buffer, crc)
 }

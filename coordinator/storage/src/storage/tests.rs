@@ -59,7 +59,7 @@ fn entry(term: u64, index: u64) -> Entry {
         0 => Payload::Blank,
         1 => Payload::Members(Members {
             voters: BTreeSet::from([MemberId(1)]),
-            joint: None,
+            new_voters: None,
             peers: BTreeMap::from([(MemberId(1), Peer { address: "a:1".into() })]),
         }),
         _ => Payload::Commands(Bytes::from(vec![index as u8 | 1; 100 + index as usize])),

@@ -36,7 +36,7 @@ pub(super) enum LogOperation {
 pub(super) struct ClosedSegment {
     pub(super) name: Arc<str>,
     /// The highest entry index that was ever written to the segment, even if truncated since.
-    pub(super) highest_index: u64,
+    pub(super) highest_entry_index: u64,
 }
 
 /// The log's state on disk, which lags behind the [`Index`].
@@ -64,8 +64,8 @@ pub(super) struct Writer {
     pub(super) closed_segments: VecDeque<ClosedSegment>,
     pub(super) current_segment: Segment,
     /// The highest entry index that was written to the current segment.
-    pub(super) highest_index: u64,
-    pub(super) durable: DurableState,
+    pub(super) highest_entry_index: u64,
+    pub(super) durable_state: DurableState,
     /// The error of a failed write. Once it is set, all further writes fail with it.
     pub(super) write_error: Option<StorageError>,
 }
@@ -151,11 +151,11 @@ impl Writer {
         };
         self.preallocated_bytes.store(self.current_segment.preallocated_bytes(), Ordering::Release);
         for request in batch {
-            self.durable.apply(&request.operation);
+            self.durable_state.apply(&request.operation);
         }
         let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
         for entry in encoded_entries {
-            self.highest_index = self.highest_index.max(entry.index.0);
+            self.highest_entry_index = self.highest_entry_index.max(entry.index.0);
             let location = EntryLocation {
                 file: Arc::clone(&self.current_segment.file),
                 file_name: Arc::clone(&self.current_segment.name),
@@ -175,9 +175,9 @@ impl Writer {
             format: FORMAT_VERSION,
             identity: self.identity,
             number: self.current_segment.number + 1,
-            vote: self.durable.vote,
-            last_purged: self.durable.last_purged,
-            last_index: self.durable.last_index,
+            vote: self.durable_state.vote,
+            last_purged: self.durable_state.last_purged,
+            last_index: self.durable_state.last_index,
             length_bytes,
         };
         let previous_crc = end_frame_crc(self.current_segment.last_crc);
@@ -200,18 +200,20 @@ impl Writer {
         let old_segment = std::mem::replace(&mut self.current_segment, next_segment);
         self.closed_segments.push_back(ClosedSegment {
             name: old_segment.close()?,
-            highest_index: self.highest_index,
+            highest_entry_index: self.highest_entry_index,
         });
-        self.highest_index = 0;
+        self.highest_entry_index = 0;
         Ok(())
     }
 
     /// Removes the oldest segments whose entries have all been purged. The purge record is already
     /// durable.
     fn remove_purged_segments(&mut self) -> Result<(), StorageError> {
-        let last_purged_index = self.durable.last_purged.map_or(0, |position| position.index.0);
-        while let Some(segment) =
-            self.closed_segments.pop_front_if(|segment| segment.highest_index <= last_purged_index)
+        let last_purged_index =
+            self.durable_state.last_purged.map_or(0, |position| position.index.0);
+        while let Some(segment) = self
+            .closed_segments
+            .pop_front_if(|segment| segment.highest_entry_index <= last_purged_index)
         {
             self.directory
                 .remove(&segment.name)

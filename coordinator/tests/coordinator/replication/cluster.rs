@@ -20,7 +20,7 @@ pub(crate) async fn start_three_members(net: &TestNetwork) -> Vec<Member> {
     for member in &members[1..] {
         leader.handle.add_learner_and_wait(member.id, member.peer()).await.unwrap();
     }
-    leader.handle.change_membership(member_ids(&[1, 2, 3])).await.unwrap();
+    leader.handle.change_voters(member_ids(&[1, 2, 3])).await.unwrap();
     members
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
 pub(crate) async fn wait_for_leader_position(members: &[&Member]) -> usize {
     loop {
         for (position, member) in members.iter().enumerate() {
-            let role = *member.handle.leadership().borrow();
+            let role = *member.handle.watch_leadership().borrow();
             if matches!(role, Leadership::Leader { .. }) {
                 return position;
             }
@@ -72,7 +72,7 @@ async fn members_agree_across_leader_changes() {
             assert!(new_leader_id > old_leader_id, "{new_leader_id} {old_leader_id}");
             net.heal_partition(leader.id);
             // Wait until the old leader follows the new one.
-            let mut leadership = leader.handle.leadership();
+            let mut leadership = leader.handle.watch_leadership();
             let is_following =
                 |role: &Leadership| matches!(role, Leadership::Follower { leader: Some(_) });
             leadership.wait_for(is_following).await.unwrap();
@@ -191,7 +191,7 @@ async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome
     let proposal = async move { handle.propose(ADMIN, request_id(1), &command).await };
     let pending_proposal = tokio::spawn(tokio::time::timeout(Duration::from_secs(3), proposal));
     let new_leader = followers[wait_for_leader_position(&followers).await];
-    let mut leadership = old_leader.handle.leadership();
+    let mut leadership = old_leader.handle.watch_leadership();
     let step_down =
         leadership.wait_for(|role| *role == Leadership::Follower { leader: Some(new_leader.id) });
     let step_down_result = tokio::time::timeout(Duration::from_secs(1), step_down).await;
@@ -268,7 +268,7 @@ async fn late_joiner_receives_a_snapshot() {
         joiner.handle.latest_snapshot().is_some(),
         "the leader has purged the earliest entries"
     );
-    leader.handle.change_membership(member_ids(&[1, 2])).await.unwrap();
+    leader.handle.change_voters(member_ids(&[1, 2])).await.unwrap();
     leader.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
     let (index, leader_state) = leader.handle.state();
     let state = joiner.wait_for_applied(index).await;

@@ -101,7 +101,7 @@ async fn leader_keeps_running_when_two_members_diverge() {
     leader.init_cluster().await.unwrap();
     let follower = Member::start(&net, 2, &MemoryDisk::default()).await;
     leader.handle.add_learner_and_wait(follower.id, follower.peer()).await.unwrap();
-    leader.handle.change_membership(member_ids(&[1, 2])).await.unwrap();
+    leader.handle.change_voters(member_ids(&[1, 2])).await.unwrap();
     commit_user(&leader, "first").await;
     net.corrupt_entries(follower.id, "right", NAME_THAT_CHANGES_REPLY);
     commit_user(&leader, "right").await;

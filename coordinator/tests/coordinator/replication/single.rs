@@ -86,7 +86,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
         let mut acked_names = Vec::new();
         let mut proposal_count = 0;
         if let Ok(member) = Member::try_start(&net, 1, &disk).await {
-            let mut leadership = member.handle.leadership();
+            let mut leadership = member.handle.watch_leadership();
             // The wait fails if the disk stops the member first. The proposals below then fail too.
             let wait_result =
                 leadership.wait_for(|role| matches!(role, Leadership::Leader { .. })).await;
@@ -201,7 +201,7 @@ async fn fatal_error_stops_the_member() {
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init_cluster().await.unwrap();
-    member.handle.fail(FatalError::Consensus("a test".into()));
+    member.handle.stop_with_error(FatalError::Consensus("a test".into()));
     let handle = member.handle.clone();
     let error = member.wait_for_exit().await.unwrap_err();
     assert_eq!(error.to_string(), "Raft stopped: a test");

@@ -102,18 +102,18 @@ impl Env for GatedEnv {
 }
 
 impl GatedDirectory {
-    fn slow(&self, file: Arc<dyn File>) -> Arc<dyn File> {
+    fn wrap_with_gate(&self, file: Arc<dyn File>) -> Arc<dyn File> {
         Arc::new(GatedFile { inner: file, gate: self.gate.clone() })
     }
 }
 
 impl DirectoryHandle for GatedDirectory {
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(self.slow(self.inner.create(name)?))
+        Ok(self.wrap_with_gate(self.inner.create(name)?))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(self.slow(self.inner.open(name)?))
+        Ok(self.wrap_with_gate(self.inner.open(name)?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -190,7 +190,7 @@ async fn start_three_gated_members(net: &TestNetwork) -> (Vec<Member>, GatedDisk
     for member in &members[1..] {
         leader.handle.add_learner_and_wait(member.id, member.peer()).await.unwrap();
     }
-    leader.handle.change_membership(member_ids(&[1, 2, 3])).await.unwrap();
+    leader.handle.change_voters(member_ids(&[1, 2, 3])).await.unwrap();
     leader.wait_until_leader().await;
     (members, GatedDisks { gates })
 }

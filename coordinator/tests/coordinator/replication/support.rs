@@ -264,7 +264,7 @@ impl Member {
 
     /// Waits until this member is the leader, and returns its leader id.
     pub(crate) async fn wait_until_leader(&self) -> LeaderId {
-        let mut leadership = self.handle.leadership();
+        let mut leadership = self.handle.watch_leadership();
         let role = leadership.wait_for(|role| matches!(role, Leadership::Leader { .. })).await;
         match *role.unwrap() {
             Leadership::Leader { id, .. } => id,
@@ -318,7 +318,7 @@ pub(crate) async fn replay_updates(
     updates: &mut Subscription,
     last_index: LogIndex,
 ) {
-    while replica.state.applied < last_index {
+    while replica.state.applied_index < last_index {
         match updates.next().await.unwrap() {
             Update::Entry(entry) => {
                 for (envelope, command, member_outcome) in &entry.outcomes {

@@ -165,7 +165,7 @@ async fn downgrade_after_a_level_raise_stops_the_member_without_data_loss() {
     let Err(StartError::Consensus(error)) = start_member(&net, &disk, Build::CURRENT).await else {
         panic!("an earlier version loaded the snapshot of a later one")
     };
-    assert!(matches!(*error, FatalError::TooOld { .. }), "{error:?}");
+    assert!(matches!(*error, FatalError::ProgramTooOld { .. }), "{error:?}");
     start_member(&net, &disk, next_build()).await.unwrap().stop().await.unwrap();
 }
 

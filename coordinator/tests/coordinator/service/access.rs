@@ -140,7 +140,7 @@ async fn revoking_a_certificate_or_disabling_a_user_takes_effect_immediately() {
     assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED);
     let token = admin.create_login_token("bob").await;
     let identity = cluster.log_in(&token).await.unwrap();
-    let mut bob = cluster.user(&identity);
+    let mut bob = cluster.clients_for(&identity);
     bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
     let disable_request =
         v1::DisableUserRequest { request_id: request_id(), user: "bob".into(), disabled: true };
@@ -172,14 +172,14 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
     // A new certificate works immediately, even within the same second, until the next revocation.
     for _ in 0..2 {
         let identity = cluster.log_in(&admin.create_login_token("bob").await).await.unwrap();
-        bob = cluster.user(&identity);
+        bob = cluster.clients_for(&identity);
         bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
         admin.users.revoke(revoke_request("bob")).await.unwrap();
         let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
         assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED, "{error}");
     }
     let identity = cluster.log_in(&admin.create_login_token("bob").await).await.unwrap();
-    bob = cluster.user(&identity);
+    bob = cluster.clients_for(&identity);
     // Enabling a disabled user again does not restore the old certificate.
     for disabled in [true, false] {
         let request_id = request_id();
@@ -213,8 +213,9 @@ async fn coordinator_keys_can_certify_a_user_whose_revocation_time_is_in_the_fut
         admin.users.revoke(request).await.unwrap();
     }
     let bob_id = PrincipalId(1);
-    let bob_with_new_certificate =
-        |valid_from_wall_ms| cluster.user(&cluster.issue_certificate(bob_id, valid_from_wall_ms));
+    let bob_with_new_certificate = |valid_from_wall_ms| {
+        cluster.clients_for(&cluster.issue_certificate(bob_id, valid_from_wall_ms))
+    };
     let error = bob_with_new_certificate(0).users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
     // The error reports the earliest start of validity that the cluster accepts.
     let valid_from_wall_ms = Refused::read(&error).metadata[VALID_FROM].parse().unwrap();

@@ -201,7 +201,7 @@ impl FakeAgent {
 
     /// The reports of a single-node assignment that starts, exits with `cause`, and is reaped. This
     /// advances `last_report_sequence`.
-    pub(crate) fn reports_for_run(
+    pub(crate) fn next_run_reports(
         &mut self,
         assignment: &DesiredAssignment,
         cause: ExitCause,

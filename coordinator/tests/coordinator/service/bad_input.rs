@@ -137,7 +137,7 @@ async fn pagination_lists_each_job_exactly_once() {
 }
 
 #[tokio::test]
-async fn retried_submit_and_replace_are_recognized_despite_relative_times() {
+async fn retried_submit_and_replace_take_effect_once_despite_relative_times() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     // `not_before` is relative to the submission. A later retry must still count as the same

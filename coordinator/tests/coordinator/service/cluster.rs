@@ -191,11 +191,11 @@ impl TestCluster {
 
     /// Clients for the first administrator, `ada`.
     pub(crate) fn admin(&self) -> UserClients {
-        self.user(&self.init_result.admin)
+        self.clients_for(&self.init_result.admin)
     }
 
     /// Clients for the user with this certificate.
-    pub(crate) fn user(&self, identity: &Identity) -> UserClients {
+    pub(crate) fn clients_for(&self, identity: &Identity) -> UserClients {
         UserClients::new(self.channel(identity))
     }
 
@@ -215,7 +215,7 @@ impl TestCluster {
         admin.users.add(request).await.unwrap();
         let token = admin.create_login_token(name).await;
         let identity = self.log_in(&token).await.unwrap();
-        (self.user(&identity), identity)
+        (self.clients_for(&identity), identity)
     }
 
     /// Issues a user certificate directly with the coordinator's CA keys, bypassing the API.

@@ -108,7 +108,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
 
     // After the attempt has finished and its resources are free, its logs are still read from the
     // node.
-    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(0));
+    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
@@ -249,7 +249,7 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     let applied_index = admin.jobs.get(get_request).await.unwrap().into_inner().applied_index;
     // Watch from after the snapshot: `wait_for_state` starts at this response's `applied_index`.
     let watch_start = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
-    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     admin.wait_for_state(&watch_start, JobState::Failed).await;
@@ -428,7 +428,7 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     refused_indexes.sort();
     assert_eq!(refused_indexes, [[0, 2], [1, 2]]);
     let too_many_copies =
-        vec![replica_piece(job_id, 0, ""); yard_common::limits::LOG_REPLICA_PIECES_MAX + 1];
+        vec![replica_piece(job_id, 0, ""); yard_common::limits::LOG_REPLICA_CHUNKS_MAX + 1];
     let request = internal::CopyLogsRequest { copies: too_many_copies };
     let status = first_agent.client(&cluster).copy_logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
@@ -443,7 +443,7 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     admin.wait_for_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };

@@ -39,7 +39,7 @@ struct FirstReleaseInventory {
     conditions: Vec<Condition>,
     /// The number of the last health check request that the agent completed.
     #[n(7)]
-    last_health_check: u32,
+    completed_health_check: u32,
     #[n(8)]
     setup: Option<SetupReport>,
 }
@@ -75,7 +75,7 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
         address: "old.lan".into(),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        last_health_check: 0,
+        completed_health_check: 0,
         setup: None,
     };
     let inventory_payload: Bytes = minicbor::to_vec(&inventory).unwrap().into();
@@ -106,7 +106,7 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     assert_eq!(assignment.job.0, supported_job.job_id);
     assert!(details[0].spec.contains("echo hi"), "the agent needs the job file: {details:?}");
     assert!(!details[0].spec.contains("train_v2") && !details[0].spec.contains("healthy"));
-    let reports = agent.reports_for_run(assignment, ExitCause::Exited(0));
+    let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     admin.wait_for_state(&supported_job, JobState::Succeeded).await;

@@ -41,7 +41,7 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
     assert_eq!((launch.workdir.as_deref(), &*launch.env[0].value), (Some("/srv"), "0.1"));
     assert!(detail.spec.contains("\"workdir\":\"/srv\""), "{}", detail.spec);
 
-    let reports = agent.reports_for_run(assignment, ExitCause::Exited(0));
+    let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     admin.wait_for_state(&submit_response, JobState::Succeeded).await;
@@ -71,7 +71,7 @@ async fn jobs_survive_a_restart_and_the_agent_reconnects() {
     // The agent reports the run after it reconnects. Repeating the reports has no further effect.
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
-    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(0));
+    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     stream.send_reports(&reports).await;
@@ -88,7 +88,7 @@ async fn a_failure_is_explained_and_its_attempts_are_listed() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit("name: bad\ncommand: 'false'\n").await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     admin.wait_for_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
@@ -403,7 +403,7 @@ async fn job_watch_reports_when_the_allocation_is_freed() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(0));
+    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     let request = v1::WatchJobsRequest {
         from_index: job.applied_index,
@@ -470,7 +470,7 @@ async fn out_of_range_rank_from_an_agent_is_omitted_from_the_failure_report() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let mut reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    let mut reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     for report in &mut reports {
         if let ReportKind::Exited(exits) = &mut report.kind {
             exits[0].rank = Some(u32::MAX);

@@ -121,7 +121,7 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_need_a_higher_level_name_it() {
+async fn errors_name_the_feature_level_that_a_request_needs() {
     let level_zero_build = Build { feature_level_max: FeatureLevel(0), ..Build::CURRENT };
     let cluster = TestCluster::start_with_build(level_zero_build).await.restart().await;
     let mut admin = cluster.admin();

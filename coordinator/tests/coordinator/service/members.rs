@@ -72,10 +72,10 @@ fn join_options(
 
 impl JoinedCoordinator {
     async fn join(cluster: &TestCluster) -> JoinedCoordinator {
-        JoinedCoordinator::join_in(cluster, tempfile::tempdir().unwrap()).await
+        JoinedCoordinator::join_with_temp_dir(cluster, tempfile::tempdir().unwrap()).await
     }
 
-    async fn join_in(cluster: &TestCluster, temp_dir: TempDir) -> JoinedCoordinator {
+    async fn join_with_temp_dir(cluster: &TestCluster, temp_dir: TempDir) -> JoinedCoordinator {
         let address = reserve_address();
         let token = create_member_token(&mut cluster.admin()).await;
         let data_dir = temp_dir.path().join("member");
@@ -115,7 +115,7 @@ impl JoinedCoordinator {
 
     /// Clients for the administrator that connect to this coordinator.
     fn admin(&self, cluster: &TestCluster) -> UserClients {
-        user_at(self.address, &cluster.init_result.admin)
+        clients_at(self.address, &cluster.init_result.admin)
     }
 }
 
@@ -125,7 +125,7 @@ fn channel_at(address: SocketAddr, identity: &Identity) -> Channel {
     channel(&address.to_string(), &tls, expected_server).unwrap()
 }
 
-fn user_at(address: SocketAddr, identity: &Identity) -> UserClients {
+fn clients_at(address: SocketAddr, identity: &Identity) -> UserClients {
     UserClients::new(channel_at(address, identity))
 }
 
@@ -167,7 +167,7 @@ async fn start_three_coordinators() -> (TestCluster, [JoinedCoordinator; 2]) {
 }
 
 fn current_leader(handle: &Handle) -> Option<MemberId> {
-    match *handle.raft().leadership().borrow() {
+    match *handle.raft().watch_leadership().borrow() {
         Leadership::Leader { id, .. } => Some(id.member),
         Leadership::Follower { leader } => leader,
     }
@@ -305,7 +305,7 @@ async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
     let mut stream = agent.connect(&cluster).await;
     let job = cluster.admin().submit(SMALL_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     cluster.admin().wait_for_state(&job, JobState::Failed).await;
     let raft = cluster.handle.raft();
@@ -620,7 +620,7 @@ async fn join_creates_the_data_directory_atomically() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joiner_fetches_the_sealing_key_and_decrypts_secrets_even_if_it_cannot_store_it() {
+async fn joiner_decrypts_secrets_even_if_it_cannot_store_the_sealing_key() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let set_request = v1::SetSecretRequest {
@@ -643,7 +643,8 @@ async fn joiner_fetches_the_sealing_key_and_decrypts_secrets_even_if_it_cannot_s
     // earlier version installed, and whose systemd service may not write there.
     let temp_dir = tempfile::tempdir().unwrap();
     std::fs::write(temp_dir.path().join("member-keys"), "").unwrap();
-    let mut coordinator_without_key_dir = JoinedCoordinator::join_in(&cluster, temp_dir).await;
+    let mut coordinator_without_key_dir =
+        JoinedCoordinator::join_with_temp_dir(&cluster, temp_dir).await;
     let request = SecretsRequest { allocation_id: details[0].allocation_id, ..Default::default() };
     let client =
         AgentServiceClient::new(channel_at(coordinator_without_key_dir.address, &agent.identity));

@@ -13,7 +13,7 @@ impl<'a> PoolRound<'a> {
     /// Releases the unused machines of gangs that will not be complete. Their job then gets a new
     /// order, possibly in another zone. Records the gangs that still wait for a replacement in
     /// `incomplete_gangs`. Returns whether any machine was released.
-    pub(super) fn release_hopeless_gangs(&mut self) -> bool {
+    pub(super) fn release_failed_gangs(&mut self) -> bool {
         let mut count_above_min = self.active_count.saturating_sub(self.min_machines) as usize;
         let mut to_release = Vec::new();
         for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
@@ -66,7 +66,7 @@ impl<'a> PoolRound<'a> {
     fn unused_machines_by_waiting_job(&self) -> BTreeMap<JobId, Vec<PoolMachine<'a>>> {
         let unused_machines = self.machines_without_command(|entry| {
             entry.machine.counts_toward_min()
-                && entry.machine.unsaved.is_none()
+                && entry.machine.unsaved_data.is_none()
                 && entry.is_unused()
                 && !self.is_file_server(entry)
         });

@@ -71,7 +71,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         };
         round.finish_drains();
         round.drain_before_reclaim();
-        let has_released_gang = round.release_hopeless_gangs();
+        let has_released_gang = round.release_failed_gangs();
         round.remove_excess_machines();
         round.repair_broken_machines();
         round.drain_idle_machines();
@@ -148,7 +148,7 @@ struct PoolRound<'a> {
 impl<'a> PoolRound<'a> {
     /// Schedules another round at `at_ms`, unless that time has passed or an earlier round is
     /// scheduled.
-    fn wake_at(&mut self, at_ms: u64) {
+    fn schedule_wakeup(&mut self, at_ms: u64) {
         if at_ms > self.now_ms && !mutant!("deadline_not_awaited") {
             let earliest_at_ms = self.decisions.wake_at_ms.get_or_insert(at_ms);
             *earliest_at_ms = at_ms.min(*earliest_at_ms);
@@ -157,7 +157,7 @@ impl<'a> PoolRound<'a> {
 
     /// Whether `at_ms` has been reached. If not, another round is scheduled for that time.
     fn is_due_else_wake(&mut self, at_ms: u64) -> bool {
-        self.wake_at(at_ms);
+        self.schedule_wakeup(at_ms);
         at_ms <= self.now_ms
     }
 

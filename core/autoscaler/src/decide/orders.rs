@@ -19,10 +19,12 @@ impl PoolRound<'_> {
         }
         let pool_requests = requests.iter().filter(|request| request.pool == pool_id);
         let requested_count: u32 = pool_requests.map(|request| request.count).sum();
-        let missing_count =
-            self.min_machines.saturating_sub(self.active_count).max(pool.initial_remaining);
+        let missing_count = self
+            .min_machines
+            .saturating_sub(self.active_count)
+            .max(pool.initial_machines_remaining);
         let extra_count = missing_count
-            .min(self.state.orderable_machines(pool_id))
+            .min(self.state.orderable_machine_count(pool_id))
             .saturating_sub(requested_count);
         if extra_count > 0
             && let Some(offering) = self.first_available_offering()
@@ -32,7 +34,7 @@ impl PoolRound<'_> {
                 pool: pool_id,
                 offering,
                 count: extra_count,
-                gang: None,
+                gang_job: None,
                 workspace: None,
             });
         }
@@ -44,7 +46,7 @@ impl PoolRound<'_> {
                 if request.pool != pool_id {
                     return true;
                 }
-                if request.gang.is_none() {
+                if request.gang_job.is_none() {
                     request.count = 1;
                 }
                 // Keep only the pool's first request.
@@ -65,7 +67,7 @@ impl PoolRound<'_> {
                 let shape_info = pool.shape_infos.get(pool.shape_index(&offering.shape)?)?;
                 // The shape's resources are unknown. If the provider has not answered yet, return
                 // `None` to wait for it. Otherwise it has rejected the shape.
-                shape_info.described.as_ref()?;
+                shape_info.described_resources.as_ref()?;
                 continue;
             }
             let backoff = pool.backoffs.iter().find(|backoff| backoff.offering == offering);

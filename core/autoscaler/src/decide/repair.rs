@@ -146,7 +146,7 @@ impl PoolRound<'_> {
             return;
         }
         if allowance.remaining_repairs == 0 {
-            return self.wake_at(allowance.refill_at_ms);
+            return self.schedule_wakeup(allowance.refill_at_ms);
         }
         let has_no_allocations = entry.node.is_none_or(|node| node.allocations.is_empty());
         if has_no_allocations
@@ -173,7 +173,7 @@ impl PoolRound<'_> {
 
     fn repair_allowance(&self) -> RepairAllowance {
         let expiry_times_ms =
-            self.pool.repaired_at_ms.iter().map(|at_ms| at_ms + MACHINE_REPAIR_WINDOW_MS);
+            self.pool.repair_times_ms.iter().map(|at_ms| at_ms + MACHINE_REPAIR_WINDOW_MS);
         let future_expiry_times_ms =
             expiry_times_ms.filter(|expires_at_ms| *expires_at_ms > self.now_ms);
         let percentage_allowance = self.machines.len() * MACHINE_REPAIRS_PERCENT_MAX / 100;

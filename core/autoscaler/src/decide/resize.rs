@@ -37,14 +37,14 @@ impl<'a> PoolRound<'a> {
         // its place.
         let (mut first_to_remove, busy_machines): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|entry| {
-                entry.machine.unsaved.is_some()
+                entry.machine.unsaved_data.is_some()
                     || entry.node.is_none_or(|node| node.allocations.is_empty())
             });
         first_to_remove.sort_by_key(|entry| {
             let machine = entry.machine;
             let is_healthy = machine.unhealthy_since_ms.is_none();
             let boot_progress = (machine.phase, machine.ready_at_ms.is_some(), is_healthy);
-            (machine.unsaved.is_some(), boot_progress, Reverse(entry.id))
+            (machine.unsaved_data.is_some(), boot_progress, Reverse(entry.id))
         });
         first_to_remove.truncate(excess_count);
         excess_count -= first_to_remove.len();

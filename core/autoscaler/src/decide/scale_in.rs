@@ -26,7 +26,7 @@ impl PoolRound<'_> {
             let Some(node) = entry.node else { continue };
             let reason = entry.machine.reason.clone().unwrap_or(PhaseReason::Operator);
             let has_unsaved_results =
-                current_evacuation(entry).is_some_and(|report| report.unsaved.is_some());
+                current_evacuation(entry).is_some_and(|report| report.unsaved_data.is_some());
             let has_saved_results =
                 node.is_idle() && current_evacuation(entry).is_some() && !has_unsaved_results;
             if entry.is_unreachable() {
@@ -45,7 +45,10 @@ impl PoolRound<'_> {
                 self.delete_machine(entry, reason, /* force */ false);
             } else if has_unsaved_results && mutant!("unsaved_deleted") {
                 self.delete_machine(entry, reason, /* force */ true);
-            } else if has_unsaved_results && node.is_idle() && self.is_kept_too_long(entry) {
+            } else if has_unsaved_results
+                && node.is_idle()
+                && self.has_unsaved_data_timed_out(entry)
+            {
                 self.delete_machine(entry, PhaseReason::KeptTooLong, /* force */ true);
             } else if has_unsaved_results && node.reclaim_at_ms().is_none() {
                 self.cancel_drain(entry);
@@ -125,7 +128,7 @@ impl PoolRound<'_> {
             // If the machine's drain was cancelled because of unsaved results, and it has run no
             // job since, its idle timeout has already expired.
             let was_kept_for_results =
-                machine.unsaved.is_some() && idle_since_ms <= machine.phase_since_ms;
+                machine.unsaved_data.is_some() && idle_since_ms <= machine.phase_since_ms;
             let drain_at_ms = if was_kept_for_results {
                 0
             } else {
@@ -152,16 +155,16 @@ impl PoolRound<'_> {
     /// Whether a machine could not save its results, and it is too early to try again. If so,
     /// another round is scheduled for the retry.
     pub(super) fn awaits_evacuation_retry(&mut self, entry: PoolMachine<'_>) -> bool {
-        entry.machine.unsaved.is_some()
-            && current_evacuation(entry).is_none_or(|report| report.unsaved.is_some())
+        entry.machine.unsaved_data.is_some()
+            && current_evacuation(entry).is_none_or(|report| report.unsaved_data.is_some())
             && !self.is_due_else_wake(entry.machine.phase_since_ms + EVACUATION_RETRY_DELAY_MS)
-            && !self.is_kept_too_long(entry)
+            && !self.has_unsaved_data_timed_out(entry)
     }
 
     /// Whether a machine's deletion has been postponed for as long as the pool allows for unsaved
     /// results. The machine then gets one last evacuation before it is deleted. If the timeout is
     /// still running, another round is scheduled for its end.
-    fn is_kept_too_long(&mut self, entry: PoolMachine<'_>) -> bool {
+    fn has_unsaved_data_timed_out(&mut self, entry: PoolMachine<'_>) -> bool {
         let Some(postponed_since_ms) = entry.machine.deletion_postponed_since_ms else {
             return false;
         };

@@ -125,7 +125,7 @@ impl TestPool {
     }
 
     /// The zone and the machine count of each order that the autoscaler would place now.
-    fn requests(&self) -> Vec<(String, u32)> {
+    fn requested_orders(&self) -> Vec<(String, u32)> {
         let zone_and_count = |request: crate::OrderRequest| {
             (request.offering.zone.unwrap_or_default().into(), request.count)
         };
@@ -134,16 +134,16 @@ impl TestPool {
 }
 
 #[test]
-fn the_minimum_is_ordered_in_the_first_zone_that_works_and_only_with_a_provider() {
+fn the_minimum_is_ordered_in_the_first_available_zone_and_only_with_a_provider() {
     let mut pool = TestPool::new(2, 8);
-    assert_eq!(pool.requests(), [("a".into(), 2)]);
+    assert_eq!(pool.requested_orders(), [("a".into(), 2)]);
     let failed_machine = pool.cluster.order_machines(pool.pool_id, 2)[0];
-    assert_eq!(pool.requests(), []);
+    assert_eq!(pool.requested_orders(), []);
     let error = ProviderError { kind: ProviderFailureKind::Capacity, message: "full".into() };
     pool.cluster.observe(failed_machine, |name| Observation::CreateFailed(name, error));
-    assert_eq!(pool.requests(), [("b".into(), 1)]);
+    assert_eq!(pool.requested_orders(), [("b".into(), 1)]);
     pool.set_provider_connected(false);
-    assert_eq!(pool.requests(), []);
+    assert_eq!(pool.requested_orders(), []);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_machine_is_kept_until_its_results_are_saved() {
 }
 
 #[test]
-fn a_kept_machine_gets_one_more_try_at_its_limit_and_is_then_deleted() {
+fn a_machine_is_deleted_after_a_last_evacuation_at_the_unsaved_data_timeout() {
     let mut pool = TestPool::new(0, 8);
     let settings = ProvisioningSettings {
         unsaved_data_timeout_ms: Some(15 * MINUTE_MS),
@@ -248,7 +248,7 @@ fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
     pool.cluster.boot_machine(ids[1], GPUS_PER_MACHINE);
     pool.cluster.observe(ids[2], Observation::Created);
     assert_eq!(pool.apply_next_commands(), "15: Delete 3 NotJoined");
-    assert_eq!(pool.requests(), [("a".into(), 1)]);
+    assert_eq!(pool.requested_orders(), [("a".into(), 1)]);
     assert_eq!(pool.apply_next_commands(), "45: Drain 1 OrderIncomplete, Drain 2 OrderIncomplete");
 }
 
@@ -271,15 +271,15 @@ fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
         "15: Delete 1 NotJoined, Delete 2 NotJoined, Delete 3 NotJoined"
     );
     assert_eq!(
-        (pool.requests(), pool.decide().wake_at_ms),
+        (pool.requested_orders(), pool.decide().wake_at_ms),
         (vec![], Some(pool.cluster.now_ms + 5 * MINUTE_MS))
     );
     pool.cluster.advance_time(5 * MINUTE_MS);
-    assert_eq!(pool.requests(), [("a".into(), 1)]);
+    assert_eq!(pool.requested_orders(), [("a".into(), 1)]);
     let probe = pool.cluster.order_machines(pool.pool_id, 1)[0];
-    assert_eq!(pool.requests(), []);
+    assert_eq!(pool.requested_orders(), []);
     pool.cluster.boot_machine(probe, GPUS_PER_MACHINE);
-    assert_eq!(pool.requests(), [("a".into(), 2)]);
+    assert_eq!(pool.requested_orders(), [("a".into(), 2)]);
 }
 
 #[test]

@@ -30,7 +30,7 @@ enum VmBehavior {
     /// The VM joins, and the cloud warns that it may reclaim it.
     AtRisk,
     /// The VM joins, and is powered off three seconds later.
-    Lost {
+    PoweredOff {
         is_reclaimed: bool,
     },
     /// The cloud refuses to create the VM.
@@ -140,7 +140,7 @@ impl World {
     }
 
     fn commit_order(&mut self, request: OrderRequest) {
-        let OrderRequest { pool, offering, count, gang, workspace } = request;
+        let OrderRequest { pool, offering, count, gang_job: gang, workspace } = request;
         let offering_index = 0;
         let base_order = self.cluster.build_order(pool, offering_index, count.into());
         let order = Order { offering, gang_job: gang, workspace, ..base_order };
@@ -154,8 +154,10 @@ impl World {
             self.shutdowns.extract_if(.., |shutdown| shutdown.at_ms <= now_ms).collect();
         for shutdown in due_shutdowns {
             let reclaimed = shutdown.is_reclaimed;
-            self.cluster
-                .observe(shutdown.machine, |machine| Observation::Stopped { machine, reclaimed });
+            self.cluster.observe(shutdown.machine, |machine| Observation::Stopped {
+                machine,
+                was_reclaimed: reclaimed,
+            });
         }
         let machines =
             self.cluster.state.machines_of(self.pool).map(|(id, machine)| (id, machine.clone()));
@@ -192,7 +194,7 @@ impl World {
                 let command = NodeCommand::SetNotice { node, notice };
                 self.cluster.apply_ok(Actor::Node(node), Command::Node(command));
             }
-            VmBehavior::Lost { is_reclaimed } => {
+            VmBehavior::PoweredOff { is_reclaimed } => {
                 self.cluster.boot_machine(id, GPUS_PER_MACHINE);
                 let at_ms = self.cluster.now_ms + 3 * SECOND_MS;
                 self.shutdowns.push(Shutdown { at_ms, machine: id, is_reclaimed });
@@ -280,7 +282,7 @@ fn a_gang_above_the_clouds_quota_is_not_ordered_after_every_backoff() {
 }
 
 #[test]
-fn machines_kept_for_the_minimum_after_a_failed_order_do_not_fail_the_next_order() {
+fn machines_left_from_a_failed_gang_order_do_not_fail_the_next_order() {
     let mut world = World::new(|settings| settings.machines_min = 2);
     let job = world.submit_gang(4);
     world.run(
@@ -296,7 +298,7 @@ fn machines_kept_for_the_minimum_after_a_failed_order_do_not_fail_the_next_order
 }
 
 #[test]
-fn machines_kept_for_the_minimum_after_a_failed_order_do_not_clear_the_failure() {
+fn machines_left_from_a_failed_gang_order_do_not_reset_its_failure_count() {
     let mut world = World::new(|settings| {
         settings.machines_min = 2;
         settings.boot_timeout_ms = 10 * MINUTE_MS;
@@ -316,7 +318,7 @@ fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
     let mut world = World::with_spot_offerings_and_fallback();
     let job = world.submit_gang(1);
     world.run(2 * MINUTE_MS, |_, _, machine| match machine.capacity_type {
-        Capacity::Spot => VmBehavior::Lost { is_reclaimed: true },
+        Capacity::Spot => VmBehavior::PoweredOff { is_reclaimed: true },
         Capacity::Dedicated | Capacity::Reserved => VmBehavior::Healthy,
     });
     let spot_offerings = ["small a Spot", "small b Spot", "large a Spot", "large b Spot"];
@@ -333,13 +335,13 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
         if is_reclaimed {
             world.submit_gang(1);
         }
-        world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::Lost { is_reclaimed });
+        world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
         let reason = if is_reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
         let alarm = world.managed_pool().waste.as_ref().unwrap().alarm.clone();
         assert_eq!(alarm, Some(WasteCause::EarlyLosses(reason)));
         let ordered_before = world.ordered_count();
         assert!(ordered_before <= 10, "{ordered_before}");
-        world.run(DAY_MS / 2, |_, _, _| VmBehavior::Lost { is_reclaimed });
+        world.run(DAY_MS / 2, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
         assert!(world.managed_pool().is_paused_until_reset());
         assert_eq!(world.ordered_count(), ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1);
         let settings = world.managed_pool().settings.clone();
@@ -359,7 +361,7 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
 fn a_machine_that_does_work_closes_the_circuit_breaker() {
     let mut world = World::new(|_| ());
     world.submit_gang(1);
-    world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::Lost { is_reclaimed: true });
+    world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: true });
     world.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     assert!(
         world.joined_count() == 1 && world.managed_pool().is_failing(),
@@ -375,7 +377,7 @@ fn short_tasks_that_finish_do_not_hide_early_losses() {
     for _ in 0..3 {
         assert!(!world.managed_pool().is_failing());
         world.submit_gang(1);
-        world.run(SECOND_MS, |_, _, _| VmBehavior::Lost { is_reclaimed: false });
+        world.run(SECOND_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: false });
         world.finish_jobs();
         world.run(10 * SECOND_MS, |_, _, _| VmBehavior::Healthy);
     }
@@ -384,7 +386,7 @@ fn short_tasks_that_finish_do_not_hide_early_losses() {
 }
 
 #[test]
-fn an_idle_vm_is_not_kept_at_the_cost_of_a_workspace_without_budget() {
+fn an_idle_vm_is_removed_once_its_paying_workspace_has_no_budget() {
     let mut world = World::new(|settings| settings.idle_timeout_ms = DAY_MS);
     let job = world.submit_gang(1);
     world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);

@@ -60,7 +60,7 @@ impl Fixture {
 
     /// The requests as `COUNT POOL/SHAPE[/ZONE][ for JOB]`, such as `2 gpu/small/a for 1`.
     fn requests(&self) -> Vec<String> {
-        let format_request = |OrderRequest { pool, offering, count, gang, .. }| {
+        let format_request = |OrderRequest { pool, offering, count, gang_job: gang, .. }| {
             let zone = offering.zone.map(|zone| format!("/{zone}")).unwrap_or_default();
             let gang = gang.map(|job: JobId| format!(" for {}", job.0)).unwrap_or_default();
             format!(
@@ -79,7 +79,7 @@ impl Fixture {
     #[track_caller]
     fn order_requested_machines(&mut self) -> Vec<MachineId> {
         let last_machine_before = self.cluster.state.machine_last;
-        for OrderRequest { pool, offering, count, gang, .. } in self.demand().requests {
+        for OrderRequest { pool, offering, count, gang_job: gang, .. } in self.demand().requests {
             let order = Order {
                 offering,
                 gang_job: gang,
@@ -198,7 +198,7 @@ fn small_tasks_are_packed_up_to_the_maximum() {
 }
 
 #[test]
-fn jobs_that_could_not_start_anyway_get_no_machine() {
+fn jobs_blocked_by_holds_dependencies_or_limits_get_no_machine() {
     let mut fixture = Fixture::with_max_machines(8);
     let held_job = fixture.cluster.submit(CompiledJob { starts_held: true, ..single_task_job() });
     let mut dependent_job = single_task_job();
@@ -219,7 +219,7 @@ fn jobs_that_could_not_start_anyway_get_no_machine() {
 }
 
 #[test]
-fn a_gang_keeps_its_free_nodes_while_the_rest_boots() {
+fn a_gang_holds_free_nodes_while_its_new_machines_boot() {
     let mut fixture = Fixture::with_two_zones(8);
     let idle_machines = fixture.add_idle_machines(SECOND_OFFERING, 2);
     let job = fixture.cluster.submit(gang_of(3, 4));
@@ -271,7 +271,7 @@ fn a_gang_blocked_by_the_pool_maximum_orders_nothing_and_is_not_overtaken() {
 }
 
 #[test]
-fn later_jobs_order_no_machine_that_a_gang_blocked_by_the_maximum_would_take() {
+fn no_machine_is_ordered_for_jobs_behind_a_gang_blocked_by_the_pool_maximum() {
     let mut fixture = Fixture::with_max_machines(3);
     for job in [gang_of(1, 4), gang_of(3, 4), gang_of(1, 4)] {
         fixture.cluster.submit(job);
@@ -390,7 +390,11 @@ fn a_draining_machine_is_kept_instead_of_ordering_one() {
     for machine in machines.iter().copied() {
         let reason = PhaseReason::Idle;
         let drain_policy = RunningJobs::Wait;
-        fixture.cluster.apply_provision_command(ProvisionCommand::Drain { machine, reason, drain_policy });
+        fixture.cluster.apply_provision_command(ProvisionCommand::Drain {
+            machine,
+            reason,
+            drain_policy,
+        });
     }
     fixture.cluster.submit(single_task_job());
     assert_eq!(
@@ -435,7 +439,7 @@ fn a_job_without_gpus_prefers_a_pool_without_them() {
     let mut fixture = Fixture::with_max_machines(8);
     let mut settings = fixture.settings.clone();
     let resources = settings.shapes[0].resources.as_mut().unwrap();
-    resources.gpus = 0;
+    resources.gpu_count = 0;
     resources.gpu_model = "".into();
     fixture.cluster.add_managed_pool("cpu", settings);
     fixture.cluster.submit(single_task_job());
@@ -461,7 +465,7 @@ fn no_machine_is_ordered_until_the_provider_describes_its_shape() {
         (0, (Some(PendingReason::Resources), causes))
     );
     let describe_shape =
-        ProvisionCommand::Observe(vec![Observation::Shape("small".into(), Ok(resources))]);
+        ProvisionCommand::Observe(vec![Observation::ShapeDescribed("small".into(), Ok(resources))]);
     fixture
         .cluster
         .apply_ok(Actor::User(fixture.settings.provider), Command::Provision(describe_shape));
@@ -484,7 +488,7 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
     nodes.iter().for_each(|node| fixture.cluster.report_started(*node, allocation, 1));
     fixture
         .cluster
-        .observe(machines[0], |machine| Observation::Stopped { machine, reclaimed: true });
+        .observe(machines[0], |machine| Observation::Stopped { machine, was_reclaimed: true });
     nodes[1..]
         .iter()
         .for_each(|node| fixture.cluster.report_exited(*node, allocation, ExitCause::Signaled(15)));
@@ -510,12 +514,12 @@ fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     let spare_machine = fixture.cluster.state.nodes[allocation.spares()[0].node].machine.unwrap();
     fixture
         .cluster
-        .observe(spare_machine, |machine| Observation::Stopped { machine, reclaimed: true });
+        .observe(spare_machine, |machine| Observation::Stopped { machine, was_reclaimed: true });
     assert_eq!(fixture.order_requested_machines().len(), 1);
 }
 
 #[test]
-fn a_node_that_is_about_to_be_free_is_not_replaced() {
+fn no_machine_is_ordered_if_a_node_is_about_to_be_free() {
     let mut fixture = Fixture::with_max_machines(8);
     let machine = fixture.add_idle_machines(FIRST_OFFERING, 1)[0];
     let node = fixture.cluster.state.machines[machine].node.unwrap();

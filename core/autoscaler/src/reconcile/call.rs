@@ -58,7 +58,7 @@ pub struct CreateVm {
     /// Its shape and zone.
     pub offering: Offering,
     /// Whether the VM is spot, dedicated or reserved.
-    pub capacity: Capacity,
+    pub capacity_type: Capacity,
     /// The inputs of its first-boot data.
     pub bootstrap: Bootstrap,
     /// Its join token. A secret.

@@ -73,14 +73,14 @@ pub struct Reconciler {
     /// The names of the unknown VMs that the cluster has on record, from the work.
     unknown_on_record: Vec<Box<str>>,
     /// The names of the unknown VMs that an operator wants deleted, from the work.
-    discarded_names: Vec<Box<str>>,
+    unknown_to_delete: Vec<Box<str>>,
     /// The latest report of unknown VMs, while it differs from the cluster's record.
     unknown_report: UnknownVmReport,
     /// The `describe` call of each shape that the work lists, by shape name.
     describe_queries: BTreeMap<Box<str>, Query>,
     list_query: Query,
     /// The number of successful `list` calls since the service connected.
-    successful_lists: u32,
+    successful_list_count: u32,
     running_calls: BTreeMap<CallId, RunningCall>,
     limiters: BTreeMap<CallKind, CallLimiter>,
     /// Observations that are sent only once.
@@ -122,11 +122,11 @@ impl Reconciler {
             vms: BTreeMap::new(),
             deleted_names: Vec::new(),
             unknown_on_record: Vec::new(),
-            discarded_names: Vec::new(),
+            unknown_to_delete: Vec::new(),
             unknown_report: UnknownVmReport::default(),
             describe_queries: BTreeMap::new(),
             list_query: Query::default(),
-            successful_lists: 0,
+            successful_list_count: 0,
             running_calls: BTreeMap::new(),
             limiters: BTreeMap::new(),
             one_shot_observations: Vec::new(),
@@ -144,7 +144,7 @@ impl Reconciler {
             unknown_vms,
             unknown_vms_to_delete,
         } = work;
-        self.discarded_names = unknown_vms_to_delete.unwrap_or_default();
+        self.unknown_to_delete = unknown_vms_to_delete.unwrap_or_default();
         let visibility_delay_ms = self.settings.visibility_delay_ms;
         let mut previous_vms = std::mem::take(&mut self.vms);
         for intent in intents {
@@ -185,13 +185,13 @@ impl Reconciler {
         self.describe_queries.clear();
         self.one_shot_observations.clear();
         self.list_query = Query::default();
-        self.successful_lists = 0;
+        self.successful_list_count = 0;
         self.unknown_report = UnknownVmReport::default();
     }
 
     /// Makes the next `list` call due now rather than at the next interval, unless the last one
     /// failed.
-    pub fn list_now(&mut self, now_ms: u64) {
+    pub fn request_list(&mut self, now_ms: u64) {
         if self.list_query.consecutive_failures == 0 {
             self.list_query.due_at_ms = self.list_query.due_at_ms.min(now_ms);
         }
@@ -245,7 +245,7 @@ impl Reconciler {
         });
         for (name, vm) in &mut self.vms {
             if vm.goal == Goal::Unknown {
-                vm.set_discarded(self.discarded_names.contains(name), now_ms);
+                vm.set_deletion_requested(self.unknown_to_delete.contains(name), now_ms);
             }
             vm.report_due_observations(now_ms, &mut step.observations);
         }
@@ -281,7 +281,8 @@ impl Reconciler {
         let busy_vms: BTreeSet<&str> =
             self.running_calls.values().filter(is_about_vm).map(|call| &*call.subject).collect();
         let vm_calls = self.vms.iter().filter_map(move |(name, vm)| {
-            let (kind, due_at_ms) = vm.next_call().filter(|_| !busy_vms.contains(&**name))?;
+            let (kind, due_at_ms) =
+                vm.rate_limited_planned_call().filter(|_| !busy_vms.contains(&**name))?;
             Some((kind, due_at_ms, &**name))
         });
         let describe_queries = self
@@ -359,7 +360,7 @@ impl Reconciler {
         // The shape is described again for as long as the work lists it.
         query.resend.advance_if_due(now_ms);
         query.due_at_ms = query.resend.due_at_ms();
-        self.one_shot_observations.push(Observation::Shape(shape, result));
+        self.one_shot_observations.push(Observation::ShapeDescribed(shape, result));
     }
 
     fn finish_list(&mut self, id: CallId, result: Result<Reply, ProviderError>, now_ms: u64) {
@@ -377,7 +378,7 @@ impl Reconciler {
         };
         self.list_query =
             Query { due_at_ms: now_ms + self.settings.list_interval_ms, ..Query::default() };
-        self.successful_lists = self.successful_lists.saturating_add(1);
+        self.successful_list_count = self.successful_list_count.saturating_add(1);
         let listed_names: BTreeSet<&str> = listed_vms.iter().map(|vm| &*vm.name).collect();
         for (name, vm) in self.vms.iter_mut().filter(|(name, _)| !listed_names.contains(&***name)) {
             match vm.desired_action() {
@@ -391,7 +392,7 @@ impl Reconciler {
         for listed_vm in &listed_vms {
             self.handle_listed_vm(listed_vm, now_ms);
         }
-        if self.successful_lists >= LISTS_BEFORE_GET_WITHOUT_ZONE {
+        if self.successful_list_count >= LISTS_BEFORE_GET_WITHOUT_ZONE {
             for name in self.unknown_on_record.clone() {
                 self.track_vm_without_intent(VmRef { name, zone: None }, now_ms);
             }
@@ -468,7 +469,7 @@ impl Reconciler {
         }
         let UnknownVmReport { names, resend } = &mut self.unknown_report;
         if resend.advance_if_due(now_ms) {
-            observations.push(Observation::Unknown(names.clone()));
+            observations.push(Observation::UnknownVms(names.clone()));
         }
         Some(resend.due_at_ms())
     }

@@ -5,7 +5,7 @@ use crate::limits::CONCURRENT_CALLS_MAX;
 use yard_core::provision::{Bootstrap, Capacity, Intent, MachineResources, Offering};
 
 /// The visibility delay of a driver that is strongly consistent.
-const NO_VISIBILITY_DELAY: u64 = 0;
+const NO_VISIBILITY_DELAY_MS: u64 = 0;
 
 /// A reconciler whose calls finish immediately.
 struct Harness {
@@ -98,7 +98,7 @@ fn work_for_vm_a(desired_action: DesiredAction) -> ProviderWork {
 }
 
 fn create_action() -> DesiredAction {
-    DesiredAction::Create { bootstrap: Bootstrap::default(), token: "secret".into() }
+    DesiredAction::Create { bootstrap: Bootstrap::default(), join_token: "secret".into() }
 }
 
 fn provider_error(kind: ProviderFailureKind) -> ProviderError {
@@ -123,7 +123,7 @@ fn fake_cloud(state: VmState, listed: &[&str]) -> impl Fn(&Action) -> Result<Rep
 
 #[test]
 fn a_create_starts_immediately_and_is_reported_until_the_work_changes() {
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work_for_vm_a(create_action()));
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work_for_vm_a(create_action()));
     harness.run_until(7_000, fake_cloud(VmState::Running, &[]));
     harness.set_work(work_for_vm_a(DesiredAction::Watch { is_reachable: false }));
     harness.run_until(
@@ -145,7 +145,7 @@ fn a_create_starts_immediately_and_is_reported_until_the_work_changes() {
 fn concurrent_calls_are_limited_and_a_delete_waits_for_the_running_create() {
     let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
     let mut reconciler =
-        Harness::new(NO_VISIBILITY_DELAY, ProviderWork { intents, ..no_work() }).reconciler;
+        Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..no_work() }).reconciler;
     let first_calls = reconciler.step(0).calls;
     assert_eq!(first_calls.len(), CONCURRENT_CALLS_MAX as usize + 1, "the creates, and a list");
     assert!(!format!("{first_calls:?}").contains("secret"));
@@ -163,12 +163,12 @@ fn concurrent_calls_are_limited_and_a_delete_waits_for_the_running_create() {
 #[test]
 fn throttling_pauses_all_creates_and_is_reported() {
     let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY, ProviderWork { intents, ..no_work() });
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..no_work() });
     harness.run_until(10_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
     let creates =
         harness.calls.iter().filter(|(at_ms, call)| *at_ms > 0 && call.starts_with("create"));
     assert_eq!(creates.map(|(at_ms, _)| *at_ms).collect::<Vec<_>>(), [1_000, 3_000, 7_000]);
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work_for_vm_a(create_action()));
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work_for_vm_a(create_action()));
     harness.run_until(5_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
     harness.run_until(10_000, fake_cloud(VmState::Running, &[]));
     let retrying = |error| Observation::Retrying("a".into(), error);
@@ -182,7 +182,7 @@ fn throttling_pauses_all_creates_and_is_reported() {
 #[test]
 fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
     let mut harness = Harness::new(
-        NO_VISIBILITY_DELAY,
+        NO_VISIBILITY_DELAY_MS,
         work_for_vm_a(DesiredAction::Watch { is_reachable: true }),
     );
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
@@ -199,8 +199,8 @@ fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
 }
 
 #[test]
-fn not_found_counts_only_once_the_vm_would_be_visible() {
-    let stopped = Observation::Stopped { machine: "a".into(), reclaimed: true };
+fn not_found_is_trusted_only_after_the_visibility_delay() {
+    let stopped = Observation::Stopped { machine: "a".into(), was_reclaimed: true };
     let deleted = Observation::Deleted("a".into());
     let cases = [
         (DesiredAction::Watch { is_reachable: false }, stopped),
@@ -225,8 +225,10 @@ fn a_delete_is_repeated_until_a_get_confirms_it() {
         Harness::new(60_000, work_for_vm_a(DesiredAction::Delete { should_save_boot_log: true }));
     harness.run_until(20_000, fake_cloud(VmState::Running, &[]));
     harness.run_until(40_000, fake_cloud(VmState::Deleting, &[]));
-    harness
-        .run_until(50_000, fake_cloud(VmState::Terminated { reclaimed: false, error: None }, &[]));
+    harness.run_until(
+        50_000,
+        fake_cloud(VmState::Terminated { was_reclaimed: false, error: None }, &[]),
+    );
     assert_eq!(
         (harness.call_times_ms("boot-log a").len(), harness.call_times_ms("delete a").len()),
         (1, 2)
@@ -239,7 +241,7 @@ fn a_delete_is_repeated_until_a_get_confirms_it() {
 fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
     let intents = vec![intent("a", DesiredAction::Reboot(1)), intent("b", create_action())];
     let work = ProviderWork { intents, ..no_work() };
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work.clone());
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work.clone());
     harness.run_until(10, fake_cloud(VmState::Running, &[]));
     harness.reconciler.disconnect();
     assert_eq!(harness.reconciler.step(100_000), Step::default());
@@ -254,12 +256,12 @@ fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
 }
 
 #[test]
-fn only_a_vm_that_stays_without_an_intent_is_reported_unknown_and_it_is_not_deleted() {
+fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
     // `a` gets an intent within the grace period, `late` belongs to a deleted machine, and `old`
     // remains unknown.
     let listed_names = ["a", "late", "old"];
     let mut harness = Harness::new(
-        NO_VISIBILITY_DELAY,
+        NO_VISIBILITY_DELAY_MS,
         ProviderWork { deleted_machines: vec!["late".into()], ..no_work() },
     );
     harness.run_until(1_000, fake_cloud(VmState::Running, &listed_names));
@@ -269,14 +271,14 @@ fn only_a_vm_that_stays_without_an_intent_is_reported_unknown_and_it_is_not_dele
     harness.run_until(6_000, fake_cloud(VmState::Running, &listed_names));
     harness.set_work(ProviderWork { unknown_vms: vec!["old".into()], ..watch_work });
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
-    assert_eq!(harness.observations, [(5_000, Observation::Unknown(vec!["old".into()]))]);
+    assert_eq!(harness.observations, [(5_000, Observation::UnknownVms(vec!["old".into()]))]);
     harness.run_until(120_000, fake_cloud(VmState::NotFound, &[]));
-    assert_eq!(harness.send_times_ms(&Observation::Unknown(vec![])), [120_000]);
+    assert_eq!(harness.send_times_ms(&Observation::UnknownVms(vec![])), [120_000]);
     assert_eq!(harness.call_times_ms("delete old"), []);
 }
 
 #[test]
-fn a_discarded_vm_is_deleted_and_stays_on_record_until_it_is_gone() {
+fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
     let listed_names = ["old", "other"];
     let work_with_record =
         ProviderWork { unknown_vms: listed_names.map(Into::into).into(), ..no_work() };
@@ -284,7 +286,7 @@ fn a_discarded_vm_is_deleted_and_stays_on_record_until_it_is_gone() {
         unknown_vms_to_delete: Some(vec!["old".into()]),
         ..work_with_record.clone()
     };
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work_with_record.clone());
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work_with_record.clone());
     harness.run_until(10_000, fake_cloud(VmState::Running, &listed_names));
     harness.set_work(work_with_deletion.clone());
     let running_cloud = fake_cloud(VmState::Running, &listed_names);
@@ -305,21 +307,21 @@ fn a_discarded_vm_is_deleted_and_stays_on_record_until_it_is_gone() {
     harness.run_until(101_000, &running_cloud);
     harness.run_until(110_000, fake_cloud(VmState::NotFound, &listed_names));
     let (_, first_observation) = &harness.observations[0];
-    assert_eq!(*first_observation, Observation::Unknown(vec!["other".into()]));
+    assert_eq!(*first_observation, Observation::UnknownVms(vec!["other".into()]));
     assert_eq!(harness.call_times_ms("delete other"), []);
 }
 
 #[test]
 fn a_shape_is_described_repeatedly_while_the_work_lists_it() {
     let mut harness = Harness::new(
-        NO_VISIBILITY_DELAY,
+        NO_VISIBILITY_DELAY_MS,
         ProviderWork { shapes_to_describe: vec!["small".into()], ..no_work() },
     );
     harness.run_until(1_000, |_| Err(provider_error(ProviderFailureKind::Transient)));
     harness.run_until(3_000, fake_cloud(VmState::Running, &[]));
     harness.set_work(no_work());
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
-    let shape_observation = |result| Observation::Shape("small".into(), result);
+    let shape_observation = |result| Observation::ShapeDescribed("small".into(), result);
     let failed_observation = shape_observation(Err(provider_error(ProviderFailureKind::Transient)));
     assert_eq!(
         harness.observations,

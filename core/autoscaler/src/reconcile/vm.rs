@@ -47,7 +47,7 @@ pub(super) struct Vm {
     /// Whether the last `get` of an unknown VM found it. `None` before the first.
     pub(super) exists: Option<bool>,
     /// Whether the VM is unknown, and an operator wants it deleted.
-    is_discarded: bool,
+    is_deletion_requested: bool,
     /// The next call, and when it is due.
     planned_call: Option<(CallKind, u64)>,
     /// When the provider's visibility delay ends. Before that time, `NotFound` is not trusted.
@@ -76,7 +76,7 @@ impl Vm {
             goal,
             awaited_call: None,
             exists: None,
-            is_discarded: false,
+            is_deletion_requested: false,
             planned_call: None,
             visible_at_ms: now_ms + visibility_delay_ms,
             poll_interval_ms: FIRST_POLL_INTERVAL_MS,
@@ -148,9 +148,9 @@ impl Vm {
 
     /// Records whether an operator wants this unknown VM deleted. After a change, the next call is
     /// a `get`.
-    pub(super) fn set_discarded(&mut self, is_requested: bool, now_ms: u64) {
-        if self.is_discarded != is_requested {
-            self.is_discarded = is_requested;
+    pub(super) fn set_deletion_requested(&mut self, is_requested: bool, now_ms: u64) {
+        if self.is_deletion_requested != is_requested {
+            self.is_deletion_requested = is_requested;
             self.awaited_call = None;
             self.planned_call = Some((CallKind::Get, now_ms));
         }
@@ -183,7 +183,7 @@ impl Vm {
     }
 
     /// The VM's planned call and its due time, which the rate limit for polls may postpone.
-    pub(super) fn next_call(&self) -> Option<(CallKind, u64)> {
+    pub(super) fn rate_limited_planned_call(&self) -> Option<(CallKind, u64)> {
         let (kind, planned_at_ms) = self.planned_call?;
         let due_at_ms = if kind == CallKind::Get {
             planned_at_ms.max(self.poll_tokens.next_token_at_ms())
@@ -280,7 +280,9 @@ impl Vm {
 
     fn create_arguments(&self) -> Option<CreateVm> {
         let Goal::Intent(intent) = &self.goal else { return None };
-        let DesiredAction::Create { bootstrap, token } = &intent.action else { return None };
+        let DesiredAction::Create { bootstrap, join_token: token } = &intent.action else {
+            return None;
+        };
         let mut vm = self.vm_ref.clone();
         if mutant!("create_retried_elsewhere") && self.failure_streak.is_some() {
             vm.zone = None;
@@ -289,7 +291,7 @@ impl Vm {
             vm,
             pool: intent.pool.clone(),
             offering: intent.offering.clone(),
-            capacity: intent.capacity_type,
+            capacity_type: intent.capacity_type,
             bootstrap: bootstrap.clone(),
             token: token.clone(),
         })
@@ -352,7 +354,7 @@ impl Vm {
         match self.desired_action() {
             None if self.goal == Goal::Unknown && !mutant!("unknown_deleted") => {
                 self.exists = Some(exists);
-                if exists && self.is_discarded {
+                if exists && self.is_deletion_requested {
                     self.poll_or_delete(&state, now_ms);
                 }
             }
@@ -393,18 +395,20 @@ impl Vm {
     /// The failures that `state` implies for a VM that should be running.
     fn failure_observations(&self, state: VmState) -> Vec<Observation> {
         let name = || self.vm_ref.name.clone();
-        let stopped = |reclaimed| Observation::Stopped { machine: name(), reclaimed };
+        let stopped =
+            |reclaimed| Observation::Stopped { machine: name(), was_reclaimed: reclaimed };
         let is_spot =
             matches!(&self.goal, Goal::Intent(intent) if intent.capacity_type == Capacity::Spot);
         match state {
             // A VM that is being deleted may still run.
             VmState::Running | VmState::Deleting => Vec::new(),
             VmState::NotFound => vec![stopped(is_spot)],
-            VmState::Stopped { reclaimed } | VmState::Terminated { reclaimed, error: None } => {
+            VmState::Stopped { was_reclaimed: reclaimed }
+            | VmState::Terminated { was_reclaimed: reclaimed, error: None } => {
                 vec![stopped(reclaimed)]
             }
             VmState::Failed(error) => vec![Observation::CreateFailed(name(), error)],
-            VmState::Terminated { reclaimed, error: Some(error) } => {
+            VmState::Terminated { was_reclaimed: reclaimed, error: Some(error) } => {
                 vec![Observation::CreateFailed(name(), error), stopped(reclaimed)]
             }
         }

@@ -222,7 +222,10 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     if time_limits == TimeLimits::AllDifferent {
         let schedule =
             DrainSchedule { delay_ms: 90 * 24 * 3_600_000, grace_ms: None, reason: String::new() };
-        cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node: NodeId(5), schedule }));
+        cluster.apply_ok(
+            cluster.admin_actor(),
+            Command::Node(NodeCommand::Drain { node: NodeId(5), schedule }),
+        );
     }
     measure_cold(&format!("{prefix}_cold"), &cluster);
     let mut cache = Cache::default();
@@ -236,10 +239,8 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     measure_warm(&metric_name("drain"), &mut cluster, &mut cache, |cluster, run| {
         let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
         let node = NodeId(9_000 + run as u32);
-        cluster.apply_ok(
-            cluster.admin_actor(),
-            Command::Node(NodeCommand::Drain { node, schedule }),
-        );
+        cluster
+            .apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
     });
     if time_limits == TimeLimits::None {
         let last_job = JobId(cluster.state.jobs.next_id().0 - 1);

@@ -50,7 +50,7 @@ impl DryRun<'_> {
         let holds_ahead = round.ledger.holds.iter().filter(|hold| !hold.assignments.is_empty());
         DryRunResult {
             // A turn yields when the plan is full. The next round then continues with the task.
-            does_start: turn_end == TurnEnd::Yielded || self.find_placement(&round).is_some(),
+            would_start: turn_end == TurnEnd::Yielded || self.find_placement(&round).is_some(),
             wait_reason,
             placement_count: (round.placements.len() - other_placements.count()) as u32,
             held_nodes,

@@ -23,7 +23,7 @@ pub struct IncapableNodes {
 /// The nodes that are large enough for an assignment of a job, but lack a required capability,
 /// grouped by capability and reason.
 pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint> {
-    let shape = view.shapes.get(job.request_shape);
+    let shape = view.request_shapes.get(job.request_shape);
     let pools = &view.queues[job.queue].settings.pools;
     // Most jobs require no capability. Returning early for them avoids a scan of all nodes.
     let required_capabilities = shape.selector.required_capabilities.as_ref()?;

@@ -26,7 +26,7 @@ pub(super) const LISTED_JOBS_MAX: usize = 8;
 
 impl DryRun<'_> {
     fn shape(&self) -> &TaskShape {
-        self.view.shapes.get(self.job().request_shape)
+        self.view.request_shapes.get(self.job().request_shape)
     }
 
     fn queue_pools(&self) -> &[PoolId] {
@@ -248,7 +248,7 @@ impl DryRun<'_> {
                 let needed_limit = excess.held.saturating_add(excess.requested);
                 let changed_view =
                     what_if::with_quota(self.view, excess.scope, excess.resource, needed_limit);
-                self.starts_in(&changed_view)
+                self.would_start_in(&changed_view)
                     .then_some(SuggestedChange::RaiseQuota {
                         resource: excess.resource,
                         limit: needed_limit,
@@ -306,8 +306,9 @@ impl DryRun<'_> {
         let distinct_limits_ms: BTreeSet<u64> =
             start_times_ms.filter_map(time_limit_before).collect();
         let time_limits_ms: Vec<u64> = distinct_limits_ms.into_iter().collect();
-        let fitting_count = time_limits_ms
-            .partition_point(|limit_ms| self.starts_in(&what_if::with_time_limit(self, *limit_ms)));
+        let fitting_count = time_limits_ms.partition_point(|limit_ms| {
+            self.would_start_in(&what_if::with_time_limit(self, *limit_ms))
+        });
         time_limits_ms[..fitting_count].last().copied().map(SuggestedChange::ShorterTimeLimit)
     }
 
@@ -317,7 +318,8 @@ impl DryRun<'_> {
         else {
             return Vec::new();
         };
-        let would_start = |shape: &TaskShape| self.starts_in(&what_if::with_shape(self, shape));
+        let would_start =
+            |shape: &TaskShape| self.would_start_in(&what_if::with_shape(self, shape));
         let mut suggestions = Vec::new();
         if counts.nodes_free > 0 && counts.nodes_free < group.nodes_min {
             let mut smaller_shape = self.shape().clone();

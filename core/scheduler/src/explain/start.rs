@@ -113,7 +113,8 @@ impl DryRun<'_> {
     /// finished yet.
     fn victims_of_job(&self, round: &Round<'_>) -> Vec<AllocationId> {
         let job_id = self.task.job;
-        let preemptions = self.view.preemptions_for(job_id).chain(&round.preemptions.decided);
+        let preemptions =
+            self.view.preemptions_for(job_id).chain(&round.preemptions.new_preemptions);
         let victims = preemptions
             .filter(|preemption| preemption.job == job_id)
             .flat_map(|preemption| &preemption.victims)
@@ -144,7 +145,7 @@ impl DryRun<'_> {
     /// Returns an estimate that is earlier than `current_estimate`, if the task can preempt
     /// attempts once they have reached their minimum run time. Tries only the first and the last
     /// such time.
-    pub(super) fn estimate_after_min_run(
+    pub(super) fn estimate_later_preemption(
         &self,
         current_estimate: &StartEstimate,
     ) -> Option<StartEstimate> {

@@ -113,21 +113,21 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
     copy.repairs = OrderedMap::default();
     copy.sharing.reservations = OrderedMap::default();
     copy.sharing.preemptions = OrderedMap::default();
-    copy.holdings = QuotaTable::default();
-    copy.pending = PendingIndex::default();
+    copy.quota_table = QuotaTable::default();
+    copy.pending_jobs = PendingIndex::default();
     // Clear the timers too: they list the tasks in backoff, which would hold nodes.
     copy.timers = Timers::default();
     let job = &mut copy.jobs[dry_run.task.job];
     job.allocation_count = 0;
-    copy.pending.insert(job.pending_key(dry_run.task.job), ());
+    copy.pending_jobs.insert(job.pending_key(dry_run.task.job), ());
     let result = DryRun { view: &copy, ..*dry_run }.run();
-    result.does_start || result.placement_count > 0
+    result.would_start || result.placement_count > 0
 }
 
 /// The state in which the job requests another task shape, and has no alternatives.
 pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &TaskShape) -> State {
     let mut copy = dry_run.view.clone();
-    let shape_id = copy.shapes.acquire(shape);
+    let shape_id = copy.request_shapes.acquire(shape);
     copy.jobs[dry_run.task.job].request_shape = shape_id;
     copy.jobs[dry_run.task.job].compiled.make_mut().other_shapes.clear();
     copy
@@ -143,7 +143,7 @@ pub(super) fn with_time_limit(dry_run: &DryRun<'_>, limit_ms: u64) -> State {
 /// The state in which the quota of `scope` on `resource` is `limit`.
 pub(super) fn with_quota(view: &State, scope: QuotaScope, resource: &str, limit: u64) -> State {
     let mut copy = view.clone();
-    let Some(mut quota) = view.holdings.quota(scope).copied() else { return copy };
+    let Some(mut quota) = view.quota_table.quota(scope).copied() else { return copy };
     match resource {
         "cpus" => quota.amounts.cpu_milli = limit,
         "memory" => quota.amounts.memory_bytes = limit,
@@ -152,7 +152,7 @@ pub(super) fn with_quota(view: &State, scope: QuotaScope, resource: &str, limit:
         "tasks" => quota.tasks = Some(limit),
         _ => {}
     }
-    copy.holdings.set_quota(scope, Some(quota));
+    copy.quota_table.set_quota(scope, Some(quota));
     copy
 }
 

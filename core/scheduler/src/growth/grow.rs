@@ -145,7 +145,7 @@ impl Forecaster<'_> {
             let first_shape = managed_pool.and_then(|managed_pool| {
                 managed_pool.resources(&managed_pool.settings.shapes.first()?.name)
             });
-            first_shape.is_some_and(|resources| resources.gpus > 0)
+            first_shape.is_some_and(|resources| resources.gpu_count > 0)
         };
         pools.sort_by_key(|pool| !request.shape.uses_gpus() && has_gpus(pool));
         pools
@@ -276,7 +276,7 @@ impl Forecaster<'_> {
                     match self.offerings_to_try(pool, managed_pool, shape, avoided) {
                         Err(cause) => cause,
                         Ok(offerings) if shape.needs_measurement => {
-                            return self.order_trial_machine(task, pool, shape, &offerings[0]);
+                            return self.order_machine_to_measure(task, pool, shape, &offerings[0]);
                         }
                         Ok(offerings) => match self.order_shape(task, pool, shape, offerings)? {
                             Some(gang) => return Ok(OrderOutcome::Placed(gang)),
@@ -380,7 +380,7 @@ impl Forecaster<'_> {
 
     /// Orders one machine of a shape that the task might not fit, to measure the shape's real
     /// resources. Orders nothing if such a machine is already starting or ordered.
-    fn order_trial_machine(
+    fn order_machine_to_measure(
         &mut self,
         task: UnplacedTask<'_>,
         pool: PoolId,

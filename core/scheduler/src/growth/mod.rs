@@ -200,9 +200,9 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
 }
 
 fn is_nothing_waiting(view: &State) -> bool {
-    view.pending.is_empty()
+    view.pending_jobs.is_empty()
         && view.sharing.reservations.is_empty()
         && view.repairs.is_empty()
-        && view.flexible.is_empty()
+        && view.expandable_allocations.is_empty()
         && !view.timers.iter().any(|(_, timer)| matches!(timer, Timer::Backoff(..)))
 }

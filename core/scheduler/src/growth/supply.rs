@@ -114,10 +114,10 @@ pub(crate) fn assess_shapes<'a>(
     let primary_assessments = machine_shapes.map(|(choice, shape_info)| {
         let name = &*choice.name;
         let Some(resources) = managed.resources(name) else {
-            let error = shape_info.described.clone().and_then(Result::err);
+            let error = shape_info.described_resources.clone().and_then(Result::err);
             return Err(WaitCause::UnknownResources(name.into(), error));
         };
-        let is_measured = shape_info.measured.is_some();
+        let is_measured = shape_info.measured_resources.is_some();
         let node = expected_node(
             pool,
             resources,
@@ -303,7 +303,7 @@ pub(crate) fn expected_node(
         drained_gpus: Vec::new(),
         cordon_details: None,
         cordon_count: 0,
-        health_check_requested: 0,
+        requested_health_check: 0,
         is_unhealthy: false,
         is_setup_due: false,
         failure_streak_at_ms: None,

@@ -84,7 +84,7 @@ impl<'a> Forecaster<'a> {
         }
         // Expandable allocations are those that have spares or can grow.
         let mut expandable_allocations: Vec<_> =
-            view.flexible.iter().map(|(allocation_id, ())| *allocation_id).collect();
+            view.expandable_allocations.iter().map(|(allocation_id, ())| *allocation_id).collect();
         expandable_allocations.sort_by_key(|allocation_id| {
             Precedence::without_policies(view, view.allocations[*allocation_id].job)
         });
@@ -305,7 +305,7 @@ impl<'a> Forecaster<'a> {
         let job = &view.jobs[allocation.job];
         let sizing = job.compiled.sizing();
         let missing_count = sizing.spares.saturating_sub(allocation.spares().len() as u32);
-        let missing_count = missing_count.min(view.extra_nodes_wanted(allocation, now_ms));
+        let missing_count = missing_count.min(view.usable_extra_node_count(allocation, now_ms));
         if missing_count == 0 {
             return Ok(());
         }

@@ -53,7 +53,8 @@ pub(super) struct StockExhausted {
 impl ForecastWorld {
     pub(super) fn new(view: &State, now_ms: u64, classes: &JobClasses) -> ForecastWorld {
         // Expandable allocations are those that have spares or can grow.
-        let expandable_jobs = view.flexible.iter().map(|(id, ())| view.allocations[*id].job);
+        let expandable_jobs =
+            view.expandable_allocations.iter().map(|(id, ())| view.allocations[*id].job);
         let jobs = classes.heads().chain(expandable_jobs);
         let mut world = ForecastWorld {
             state: view.clone(),
@@ -62,7 +63,7 @@ impl ForecastWorld {
             orderable_counts: view
                 .managed_pools
                 .iter()
-                .map(|(id, _)| (*id, view.orderable_machines(*id)))
+                .map(|(id, _)| (*id, view.orderable_machine_count(*id)))
                 .collect(),
             requirements: Requirements::from_task_shapes(
                 jobs.flat_map(|id| view.jobs[id].compiled.alternatives()),
@@ -81,7 +82,8 @@ impl ForecastWorld {
             for (id, machine) in view.machines_of(*pool) {
                 let offering_index =
                     || offerings.iter().position(|offering| *offering == machine.offering);
-                let latent_node = world.add_machine(view, now_ms, managed, id, machine);
+                let latent_node =
+                    world.add_latent_node_for_machine(view, now_ms, managed, id, machine);
                 latent_nodes.extend(latent_node.map(|latent_node| (offering_index(), latent_node)));
             }
             latent_nodes.sort_by_key(|(offering_index, _)| *offering_index);
@@ -101,9 +103,9 @@ impl ForecastWorld {
         let node = node.expect("only described shapes run short");
         // All these nodes share one machine record, which gives them their zone and capacity type.
         // The record is in none of the state's indexes.
-        let machine_id = MachineId(self.state.machine_last + 1);
+        let machine_id = MachineId(self.state.last_machine_id + 1);
         let record = placeholder_machine(*pool, managed, offering, machine_id);
-        self.state.machine_last = machine_id.0;
+        self.state.last_machine_id = machine_id.0;
         self.state.machines.insert(machine_id, record);
         let key = (*pool, offering.clone());
         let mut stock = self.stock.remove(&key).unwrap_or_default();
@@ -118,7 +120,7 @@ impl ForecastWorld {
 
     /// Creates the latent node of a machine that accepts no jobs now but soon could; otherwise
     /// returns `None`.
-    fn add_machine(
+    fn add_latent_node_for_machine(
         &mut self,
         view: &State,
         now_ms: u64,
@@ -183,7 +185,8 @@ impl ForecastWorld {
         managed: &ManagedPool,
         shape: &str,
     ) -> Option<Node> {
-        let is_measured = managed.shape_infos.get(managed.shape_index(shape)?)?.measured.is_some();
+        let is_measured =
+            managed.shape_infos.get(managed.shape_index(shape)?)?.measured_resources.is_some();
         Some(expected_node(pool, managed.resources(shape)?, is_measured, &self.requirements))
     }
 
@@ -239,7 +242,7 @@ fn placeholder_machine(
         capacity_type: managed.settings.capacity_type_of(offering),
         hourly_price_micros: None,
         bootstrap: Bootstrap::default(),
-        token: TokenId::from_u128(0),
+        token_id: TokenId::from_u128(0),
         phase: MachinePhase::Requested,
         phase_since_ms: 0,
         reason: None,
@@ -255,7 +258,7 @@ fn placeholder_machine(
         reboots_done: 0,
         reboot_requested_at_ms: None,
         evacuation_number: 0,
-        unsaved: None,
+        unsaved_data: None,
         last_retried_error: None,
         secret_sha256: [0; 32],
         last_drain_policy: None,

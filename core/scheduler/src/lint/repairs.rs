@@ -161,7 +161,9 @@ impl<'a> Linter<'a> {
         let job_id = allocation.job;
         let job = &view.jobs[allocation.job];
         let group_index = job.compiled.sizing().group_index;
-        if addition.assignments.len() > view.extra_nodes_wanted(allocation, self.now_ms) as usize {
+        if addition.assignments.len()
+            > view.usable_extra_node_count(allocation, self.now_ms) as usize
+        {
             self.report(job_id, ViolationKind::InvalidGroup(group_index));
         }
         let mut usage = QuotaUsage::default();

@@ -22,7 +22,7 @@ struct RankedDomain<'a> {
 
 /// The domains that are still to be tried.
 pub(super) struct DomainQueue<'a> {
-    ranked: BinaryHeap<Reverse<RankedDomain<'a>>>,
+    ranked_domains: BinaryHeap<Reverse<RankedDomain<'a>>>,
     minimum_free: MinimumFree,
     /// How many nodes the gang's hardest group needs.
     node_count: usize,
@@ -75,7 +75,7 @@ impl<'a> Round<'a> {
                 }))
             });
         DomainQueue {
-            ranked: ranked_domains.collect(),
+            ranked_domains: ranked_domains.collect(),
             minimum_free,
             node_count,
             has_several_groups: option.demands.len() > 1,
@@ -94,7 +94,7 @@ impl<'a> DomainQueue<'a> {
     ) -> Option<(&'a Domain, DomainNodes)> {
         let topology = &round.cache.topology;
         loop {
-            let Reverse(ranked_domain) = self.ranked.pop()?;
+            let Reverse(ranked_domain) = self.ranked_domains.pop()?;
             let domain = &topology.domains[ranked_domain.domain_index];
             let is_smallest_level = || {
                 topology

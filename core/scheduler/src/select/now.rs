@@ -28,7 +28,7 @@ pub(crate) struct Gang {
 }
 
 /// A draft of a gang, to which nodes are still being added.
-struct PartialGang {
+struct DraftGang {
     /// The nodes and GPUs of each group, in the order in which they were found.
     nodes_by_group: Vec<Vec<(NodeId, GpuGrant)>>,
     /// The remaining resources of nodes that groups of the gang share.
@@ -58,14 +58,14 @@ struct NodeSearch<'s> {
     only_nodes: Option<&'s DomainNodes>,
 }
 
-impl PartialGang {
+impl DraftGang {
     fn node_ids(&self) -> impl Iterator<Item = NodeId> {
         self.nodes_by_group.iter().flatten().map(|(node, _)| *node)
     }
 
-    fn new(group_count: usize, quota_task_count: u64) -> PartialGang {
+    fn new(group_count: usize, quota_task_count: u64) -> DraftGang {
         let quota_usage = QuotaUsage { tasks: quota_task_count, ..QuotaUsage::default() };
-        PartialGang {
+        DraftGang {
             nodes_by_group: vec![Vec::new(); group_count],
             remaining_by_node: BTreeMap::new(),
             quota_usage,
@@ -102,7 +102,7 @@ impl<'a> Round<'a> {
         options: &mut PoolOptions<'_>,
     ) -> Option<Gang> {
         let mut option_index = 0;
-        let mut best = None::<(usize, PartialGang)>;
+        let mut best = None::<(usize, DraftGang)>;
         while let Some(option) = options.allowed.get(option_index) {
             // Once a gang fits, further options are tried only if they are other GPU models of the
             // same pool, and might strand fewer GPUs.
@@ -142,7 +142,7 @@ impl<'a> Round<'a> {
         &mut self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-    ) -> Option<PartialGang> {
+    ) -> Option<DraftGang> {
         let best_fit_search = NodeSearch {
             request,
             option,
@@ -155,14 +155,14 @@ impl<'a> Round<'a> {
         }
         let locality_gang =
             self.choose_compact_gang(NodeSearch { prefers_locality: true, ..best_fit_search });
-        let is_within_quota = |draft: &PartialGang| {
+        let is_within_quota = |draft: &DraftGang| {
             self.quota_used_or_claimed
                 .first_excess(&request.quota_subjects, &draft.quota_usage)
                 .is_none()
         };
         let nodes_max: u32 = request.shape.groups.iter().map(|group| group.nodes_max).sum();
         let node_count_of =
-            |draft: &Option<PartialGang>| draft.as_ref().map_or(0, PartialGang::node_count);
+            |draft: &Option<DraftGang>| draft.as_ref().map_or(0, DraftGang::node_count);
         let locality_gang = locality_gang.filter(is_within_quota);
         if node_count_of(&locality_gang) >= nodes_max as usize {
             return locality_gang;
@@ -178,7 +178,7 @@ impl<'a> Round<'a> {
 
     /// Finds any gang, and then tries to replace it with one that is as large and in a smaller
     /// topology domain.
-    fn choose_compact_gang(&mut self, search: NodeSearch<'_>) -> Option<PartialGang> {
+    fn choose_compact_gang(&mut self, search: NodeSearch<'_>) -> Option<DraftGang> {
         let request = search.request;
         let view = self.view;
         let selector = &request.shape.selector;
@@ -225,8 +225,8 @@ impl<'a> Round<'a> {
     fn may_replace(
         &self,
         request: &PlacementRequest<'_>,
-        old_gang: &PartialGang,
-        new_gang: &PartialGang,
+        old_gang: &DraftGang,
+        new_gang: &DraftGang,
     ) -> bool {
         let is_preferred_or_reserved = |node_id: &NodeId| {
             let kind = self
@@ -252,7 +252,7 @@ impl<'a> Round<'a> {
     /// Chooses nodes that have the same value of `label`. Prefers the value where an elastic gang
     /// is largest, then where a repair has the most surviving nodes, then where the fewest nodes
     /// remain free.
-    fn choose_in_one_domain(&mut self, search: NodeSearch<'_>, label: &str) -> Option<PartialGang> {
+    fn choose_in_one_domain(&mut self, search: NodeSearch<'_>, label: &str) -> Option<DraftGang> {
         let NodeSearch { request, option, .. } = search;
         let hardest_group = *request.group_order.first()?;
         let group = &request.shape.groups[hardest_group];
@@ -297,10 +297,10 @@ impl<'a> Round<'a> {
 
     /// Chooses the nodes of a gang: first the minimum of every group, and then as many more as an
     /// elastic gang can get.
-    fn draft_gang(&mut self, search: NodeSearch<'_>) -> Option<PartialGang> {
+    fn draft_gang(&mut self, search: NodeSearch<'_>) -> Option<DraftGang> {
         let NodeSearch { request, .. } = search;
         let groups = &request.shape.groups;
-        let mut draft = PartialGang::new(groups.len(), request.quota_task_count);
+        let mut draft = DraftGang::new(groups.len(), request.quota_task_count);
         for group_index in &request.group_order {
             self.extend_group(&mut draft, search, *group_index, groups[*group_index].nodes_min);
             if draft.nodes_by_group[*group_index].len() < groups[*group_index].nodes_min as usize {
@@ -318,7 +318,7 @@ impl<'a> Round<'a> {
     /// Adds nodes to a group until it has `target_size` of them, or no further node fits.
     fn extend_group(
         &mut self,
-        draft: &mut PartialGang,
+        draft: &mut DraftGang,
         search: NodeSearch<'_>,
         group_index: usize,
         target_size: u32,
@@ -424,7 +424,7 @@ impl<'a> Round<'a> {
     fn grant_for_group(
         &self,
         node_id: NodeId,
-        draft: &PartialGang,
+        draft: &DraftGang,
         search: NodeSearch<'_>,
         group_index: usize,
     ) -> Option<GpuGrant> {

@@ -70,7 +70,7 @@ struct VictimSearch<'t> {
     rights: PreemptionRights,
     victims: BTreeSet<AllocationId>,
     /// The current victims, by workspace.
-    by_workspace: BTreeMap<WorkspaceId, WorkspaceVictims>,
+    victims_by_workspace: BTreeMap<WorkspaceId, WorkspaceVictims>,
     /// The value of the label of the job's required topology level; `None` if it requires none.
     domain: Option<&'t str>,
     /// For each group, the nodes of `domain` on which it would fit once the current victims have
@@ -92,7 +92,7 @@ impl Round<'_> {
             option,
             rights,
             victims: BTreeSet::new(),
-            by_workspace: BTreeMap::new(),
+            victims_by_workspace: BTreeMap::new(),
             domain,
             fitting_nodes: vec![BTreeSet::new(); option.demands.len()],
         };
@@ -299,7 +299,7 @@ impl<'t> VictimSearch<'t> {
         let round = self.round;
         let allocation = &self.round.view.allocations[allocation_id];
         let profile = round.view.jobs[allocation.job].preemption_profile();
-        let workspace_victims = self.by_workspace.get(&profile.workspace);
+        let workspace_victims = self.victims_by_workspace.get(&profile.workspace);
         let already_preempted = workspace_victims
             .map(|victims| victims.usage_without_smallest(&allocation.quota_usage()))
             .unwrap_or_default();
@@ -340,7 +340,7 @@ impl<'t> VictimSearch<'t> {
         let view = self.round.view;
         let allocation = &view.allocations[allocation_id];
         let workspace = view.jobs[allocation.job].workspace;
-        (self.by_workspace.entry(workspace).or_default(), allocation.quota_usage())
+        (self.victims_by_workspace.entry(workspace).or_default(), allocation.quota_usage())
     }
 
     fn is_eligible(&self, node_id: NodeId, group_index: usize) -> bool {

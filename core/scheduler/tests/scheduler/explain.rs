@@ -100,7 +100,7 @@ fn the_explanation_names_a_cordoned_node() {
 }
 
 #[test]
-fn the_explanation_says_when_no_node_has_a_gpu() {
+fn the_explanation_reports_that_no_node_has_a_gpu() {
     let mut cluster = TestCluster::new();
     cluster.join_node("n0", 8, &[]);
     let job = cluster.submit(job_with_gpus(1));

@@ -200,7 +200,7 @@ fn a_missing_path_record_expires_after_a_day() {
 }
 
 #[test]
-fn node_that_never_reports_its_path_check_is_used_again_after_a_while() {
+fn node_that_never_reports_its_path_check_is_used_again_after_the_retention_period() {
     let mut cluster = TestCluster::new();
     let [unreporting, node_a, node_b] =
         ["earlier", "a", "b"].map(|name| cluster.join_node(name, 4, &[]));

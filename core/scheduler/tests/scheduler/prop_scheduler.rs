@@ -414,11 +414,11 @@ impl ReasonOracle<'_> {
             | PendingReason::OwnerLimit
             | PendingReason::WorkspaceLimit => {
                 // Exclusive nodes may exceed a quota that the request alone does not.
-                self.state.shapes.get(job.request_shape).is_exclusive
+                self.state.request_shapes.get(job.request_shape).is_exclusive
                     || self.is_blocked_by_quota(job_id, &self.quota_usage_after_plan())
             }
             _ => {
-                !self.is_blocked_by_quota(job_id, &self.state.holdings)
+                !self.is_blocked_by_quota(job_id, &self.state.quota_table)
                     && self.is_consistent_with_nodes(job_id, reason)
             }
         }
@@ -427,7 +427,7 @@ impl ReasonOracle<'_> {
     /// Like `is_consistent_with`, for the reasons that concern nodes.
     fn is_consistent_with_nodes(&self, job_id: JobId, reason: PendingReason) -> bool {
         let job = &self.state.jobs[job_id];
-        let has_one_group = self.state.shapes.get(job.request_shape).groups.len() == 1;
+        let has_one_group = self.state.request_shapes.get(job.request_shape).groups.len() == 1;
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let is_unreachable =
             |node: &Node| matches!(node.state, NodeState::Suspect | NodeState::Lost);
@@ -445,7 +445,7 @@ impl ReasonOracle<'_> {
             PendingReason::Priority if !self.state.repairs.is_empty() => true,
             PendingReason::Priority => {
                 // Jobs ahead also claim the remaining quota, wherever they may run.
-                let has_quotas = self.state.holdings.quotas().next().is_some();
+                let has_quotas = self.state.quota_table.quotas().next().is_some();
                 self.waiting_jobs_ahead(job_id)
                     .iter()
                     .any(|other| has_quotas || self.compete_for_nodes(job_id, *other))
@@ -488,7 +488,7 @@ impl ReasonOracle<'_> {
         let usable_nodes = |id: JobId| -> BTreeSet<NodeId> {
             let job = &self.state.jobs[id];
             let domains = self.placement_domains(job);
-            let groups = &self.state.shapes.get(job.request_shape).groups;
+            let groups = &self.state.request_shapes.get(job.request_shape).groups;
             let large_domains = domains.iter().filter(|domain| self.has_enough_nodes(id, domain));
             large_domains.flat_map(|domain| self.usable_nodes(job, domain, groups)).collect()
         };
@@ -496,7 +496,7 @@ impl ReasonOracle<'_> {
     }
 
     fn placement_domains(&self, job: &Job) -> Vec<PlacementDomain> {
-        let shape = self.state.shapes.get(job.request_shape);
+        let shape = self.state.request_shapes.get(job.request_shape);
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let uses_gpus = shape.groups.iter().any(|group| group.gpus.count != GpuCount::None);
         let models_of = |node: &Node| -> BTreeSet<Option<String>> {
@@ -531,7 +531,7 @@ impl ReasonOracle<'_> {
 
     /// The nodes of a domain that could run an assignment of some group if they were empty.
     fn usable_nodes(&self, job: &Job, domain: &PlacementDomain, groups: &[Group]) -> Vec<NodeId> {
-        let shape = self.state.shapes.get(job.request_shape);
+        let shape = self.state.request_shapes.get(job.request_shape);
         let pools = &self.state.queues[job.queue].settings.pools;
         let is_capable = |node: &Node, group: &Group| {
             let first_model = node.grantable_devices().next().map(|(_, device)| &device.model);
@@ -568,7 +568,7 @@ impl ReasonOracle<'_> {
             .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
         // Without a queued task, a job waits for a task in backoff.
         let is_retry = first_unplaced.is_none_or(|(_, status)| status.attempt.0 > 0);
-        let mut groups = self.state.shapes.get(job.request_shape).groups.clone();
+        let mut groups = self.state.request_shapes.get(job.request_shape).groups.clone();
         if is_retry || (job_id == self.explained_task.job && is_repair(self.explained_task.index)) {
             let sizing = job.compiled.sizing();
             groups[usize::from(sizing.group_index)].nodes_min -= sizing.spares;
@@ -588,7 +588,7 @@ impl ReasonOracle<'_> {
     /// Whether a quota blocks the smallest gang in every pool that the job may use.
     fn is_blocked_by_quota(&self, job_id: JobId, quotas: &QuotaTable) -> bool {
         let job = &self.state.jobs[job_id];
-        let shape = self.state.shapes.get(job.request_shape);
+        let shape = self.state.request_shapes.get(job.request_shape);
         let queue = &self.state.queues[job.queue].settings;
         let pools = self.state.pools.iter().map(|(pool_id, _)| pool_id);
         let mut allowed_pools = pools.filter(|pool| {

@@ -119,7 +119,7 @@ fn pick_assignment(ids: &[AssignmentId], target: u8) -> Option<AssignmentId> {
 
 /// Starts the assignment only if it was reported ready, as a coordinator would.
 fn start_if_ready(world: &mut World, id: AssignmentId) {
-    let is_ready = world.reported.get(&id).is_some_and(|reported| reported.is_ready);
+    let is_ready = world.received_reports.get(&id).is_some_and(|reported| reported.is_ready);
     if is_ready && world.desired_assignments[&id].phase == DesiredPhase::Prepare {
         world.edit_assignment(id, |assignment| assignment.phase = DesiredPhase::Start);
     }
@@ -180,12 +180,12 @@ fn apply_operation(world: &mut World, operation: Operation) {
             }
         }
         Operation::RenewLease => world.renew_lease(),
-        Operation::PassTime(duration_ms) => world.pass_time(duration_ms),
+        Operation::PassTime(duration_ms) => world.advance_time(duration_ms),
         Operation::Tick => world.tick(),
         Operation::Connect => world.connect(),
         Operation::DeliverReport => world.deliver_report(),
         Operation::LoseReports => world.reports_in_flight.clear(),
-        Operation::Acknowledge => world.acknowledge(),
+        Operation::Acknowledge => world.acknowledge_reports(),
         Operation::CrashAfter(action_count) => {
             world.actions_until_crash = Some(usize::from(action_count))
         }
@@ -210,7 +210,7 @@ fn heal_and_check(world: &mut World) {
     }
     world.run_until_stable();
     for id in &desired_ids {
-        let reported = &world.reported[id];
+        let reported = &world.received_reports[id];
         let awaits_gang = matches!(world.desired_assignments[id].phase, DesiredPhase::Prepare);
         assert!(
             reported.is_reaped || awaits_gang,
@@ -225,7 +225,7 @@ fn heal_and_check(world: &mut World) {
     assert!(world.node.shims.is_empty(), "leftover shims: {:?}", world.node.shims);
     for id in world.last_written_states.keys() {
         assert!(
-            world.reported.get(id).is_some_and(|reported| reported.is_reaped),
+            world.received_reports.get(id).is_some_and(|reported| reported.is_reaped),
             "{id} was never reaped"
         );
     }

@@ -23,7 +23,7 @@ fn checkpoint_report(number: u64) -> CheckpointReport {
 
 fn request_stop(world: &mut World, checkpoint_timeout_ms: Option<u64>) {
     update_desired(world, FIRST_ID, |assignment| {
-        assignment.phase = PREEMPT;
+        assignment.phase = PREEMPTION_STOP;
         assignment.checkpoint_timeout_ms = checkpoint_timeout_ms;
     });
 }
@@ -35,7 +35,7 @@ fn stop_progress(world: &World) -> StopProgress {
 
 /// Advances the clock, fires the agent's timer if it is due, and returns the state of the stop.
 fn stop_progress_after(world: &mut World, duration_ms: u64) -> StopProgress {
-    world.pass_time(duration_ms);
+    world.advance_time(duration_ms);
     world.tick();
     stop_progress(world)
 }
@@ -60,7 +60,7 @@ fn a_set_without_a_checkpoint_timeout_triggers_the_signal_and_starts_the_grace_p
 fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
-    world.pass_time(500);
+    world.advance_time(500);
     // A later set does not restart the delay.
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
     crash_and_reconnect(&mut world);
@@ -108,7 +108,7 @@ fn a_checkpoint_acknowledged_by_a_new_stream_is_reported_again() {
 }
 
 #[test]
-fn a_checkpoint_from_an_agent_outage_is_reported_before_the_exit() {
+fn a_checkpoint_written_while_the_agent_is_down_is_reported_before_the_exit() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.crash_agent();
     assert!(world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, world.now_ms));

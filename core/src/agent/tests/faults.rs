@@ -5,21 +5,21 @@ use super::helpers::*;
 use crate::agent::*;
 use yard_common::ExitCause;
 
-fn fatal_fault(xid: u32) -> Input {
+fn fatal_gpu_fault(xid: u32) -> Input {
     Input::GpuFault { id: FIRST_ID, xid, is_fatal: true }
 }
 
-fn non_fatal_fault(xid: u32) -> Input {
+fn non_fatal_gpu_fault(xid: u32) -> Input {
     Input::GpuFault { id: FIRST_ID, xid, is_fatal: false }
 }
 
 #[test]
 fn a_fatal_gpu_fault_kills_the_task_and_is_its_exit_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.step(fatal_fault(79));
+    world.step(fatal_gpu_fault(79));
     assert!(world.node.shims[&FIRST_ID].has_received_kill, "the kill is immediate");
     // A follow-up error from the GPU driver changes nothing.
-    world.step(non_fatal_fault(45));
+    world.step(non_fatal_gpu_fault(45));
     shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     let reports = take_reports(&mut world);
     assert!(
@@ -33,7 +33,7 @@ fn a_fatal_gpu_fault_kills_the_task_and_is_its_exit_cause() {
 #[test]
 fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.step(non_fatal_fault(94));
+    world.step(non_fatal_gpu_fault(94));
     assert!(!world.node.shims[&FIRST_ID].has_received_kill);
     // The fault must survive an agent restart.
     crash_and_reconnect(&mut world);
@@ -50,11 +50,11 @@ fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
 #[test]
 fn a_gpu_fault_does_not_override_a_success() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(non_fatal_fault(94));
+    world.step(non_fatal_gpu_fault(94));
     shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     assert!(take_reports(&mut world).contains(&"0: exited 0#1 Exited(0)".to_string()));
     // A fault after the exit is ignored.
-    world.step(fatal_fault(79));
+    world.step(fatal_gpu_fault(79));
     shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
@@ -74,7 +74,7 @@ fn exits_in_outbox(agent: &Agent) -> Vec<(ExitCause, Option<ExitCause>)> {
 }
 
 #[test]
-fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
+fn ranks_killed_by_the_agent_exit_with_the_stop_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = stop);
@@ -103,7 +103,7 @@ fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
 }
 
 #[test]
-fn exceeding_the_disk_limit_is_the_cause_whatever_the_shim_reports() {
+fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(Input::DiskFull(FIRST_ID));
     assert!(world.node.shims[&FIRST_ID].has_received_kill, "the kill is immediate");

@@ -8,7 +8,7 @@ use yard_common::id::AllocationId;
 
 pub(super) const EXIT_SUCCESSFULLY: ShimStep = ShimStep::ExitTask(ExitCause::Exited(0));
 /// The phase that stops an assignment as preempted, with a grace period of 10 seconds.
-pub(super) const PREEMPT: DesiredPhase =
+pub(super) const PREEMPTION_STOP: DesiredPhase =
     DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 10_000 };
 
 /// The first assignment that a test adds.
@@ -88,7 +88,7 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
         }
         world.deliver_report();
     }
-    world.acknowledge();
+    world.acknowledge_reports();
     lines
 }
 

@@ -57,7 +57,7 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
 }
 
 #[test]
-fn consecutive_tasks_with_the_same_exit_are_one_range() {
+fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
     world.node.step_shim(FIRST_ID, ShimStep::Prepare, 0);
     for exit_code in [0, 0, 3, 0, 0] {
@@ -81,7 +81,7 @@ fn consecutive_tasks_with_the_same_exit_are_one_range() {
 }
 
 #[test]
-fn a_recall_spares_tasks_that_have_started() {
+fn a_recall_skips_tasks_that_have_started() {
     let mut world = world_with_running_task(Isolation::Fenced, 4);
     update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
     world.deliver_all_events();
@@ -94,7 +94,7 @@ fn a_recall_spares_tasks_that_have_started() {
 /// The leader waits for the recall report, even if the agent never received a desired set in which
 /// the recalled tasks were startable.
 #[test]
-fn tasks_truncated_before_the_first_set_are_reported_as_recalled() {
+fn tasks_recalled_before_the_first_desired_set_are_still_reported() {
     let mut world = World::new();
     world.connect();
     world.add_assignment(DesiredPhase::Prepare, Isolation::Fenced, 4);
@@ -105,7 +105,7 @@ fn tasks_truncated_before_the_first_set_are_reported_as_recalled() {
 
 #[test]
 fn an_assignment_first_seen_as_stopped_is_recalled_and_reaped() {
-    let mut world = world_with_assignment(PREEMPT, Isolation::Fenced, 1);
+    let mut world = world_with_assignment(PREEMPTION_STOP, Isolation::Fenced, 1);
     assert_eq!(take_reports(&mut world), ["0: recalled 0#1", "0: reaped"]);
     assert!(world.node.shims.is_empty(), "no shim was created");
 }
@@ -136,9 +136,9 @@ fn a_recall_may_race_with_a_failure() {
 /// A task that saves its work on the stop signal and exits with 0 counts as preempted, not as
 /// succeeded.
 #[test]
-fn an_exit_after_the_signal_has_the_cause_of_the_stop() {
+fn an_exit_after_the_stop_signal_has_the_stop_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
     shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     assert_eq!(
         take_reports(&mut world),
@@ -150,15 +150,15 @@ fn an_exit_after_the_signal_has_the_cause_of_the_stop() {
 fn the_kill_follows_the_grace_period_and_the_earliest_kill_time_wins() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
     let is_killed = |world: &World| world.node.shims[&FIRST_ID].has_received_kill;
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
-    world.pass_time(4_000);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    world.advance_time(4_000);
     let cancel_stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 1_000 };
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = cancel_stop);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
-    world.pass_time(999);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    world.advance_time(999);
     world.tick();
     assert!(!is_killed(&world));
-    world.pass_time(1);
+    world.advance_time(1);
     world.tick();
     assert!(is_killed(&world));
     shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
@@ -168,17 +168,17 @@ fn the_kill_follows_the_grace_period_and_the_earliest_kill_time_wins() {
 }
 
 #[test]
-fn each_isolation_has_its_own_deadline() {
+fn each_isolation_class_has_its_own_kill_deadline() {
     for (isolation, killed_after_ms) in [
         (Isolation::Strict, Some(LEASE_MS)),
         (Isolation::Fenced, Some(FENCE_TIME_MS)),
         (Isolation::Tolerant, None),
     ] {
         let mut world = world_with_running_task(isolation, 2);
-        world.pass_time(killed_after_ms.unwrap_or(10 * FENCE_TIME_MS) - 1);
+        world.advance_time(killed_after_ms.unwrap_or(10 * FENCE_TIME_MS) - 1);
         world.tick();
         assert!(!world.node.shims[&FIRST_ID].has_received_kill, "{isolation:?}");
-        world.pass_time(1);
+        world.advance_time(1);
         world.tick();
         assert_eq!(world.node.shims[&FIRST_ID].has_received_kill, killed_after_ms.is_some());
         if killed_after_ms.is_some() {
@@ -200,7 +200,7 @@ fn each_isolation_has_its_own_deadline() {
 #[test]
 fn a_frozen_node_enforces_expired_deadlines_before_it_applies_a_renewal() {
     let mut world = world_with_running_task(Isolation::Strict, 1);
-    world.pass_time(LEASE_MS);
+    world.advance_time(LEASE_MS);
     world.renew_lease();
     assert!(world.node.shims[&FIRST_ID].has_received_kill);
 }
@@ -211,16 +211,16 @@ fn a_maintenance_window_extends_even_the_strict_deadline() {
     let lease = LeaseDeadlines { maintenance_until_ms: 120_000, ..world.lease.unwrap() };
     world.lease = Some(lease);
     world.step(Input::Lease(lease));
-    world.pass_time(119_999);
+    world.advance_time(119_999);
     world.tick();
     assert!(!world.node.shims[&FIRST_ID].has_received_kill);
-    world.pass_time(1);
+    world.advance_time(1);
     world.tick();
     assert!(world.node.shims[&FIRST_ID].has_received_kill);
 }
 
 #[test]
-fn nothing_starts_without_the_lease_of_its_set() {
+fn no_task_starts_without_the_lease_of_its_desired_set() {
     let mut world = World::new();
     world.connect();
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
@@ -237,7 +237,7 @@ fn nothing_starts_without_the_lease_of_its_set() {
     assert!(has_started(&world));
 
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
-    world.pass_time(LEASE_MS);
+    world.advance_time(LEASE_MS);
     world.deliver_latest_set();
     assert!(!world.node.shims[&SECOND_ID].has_received_start, "the lease has expired");
     world.renew_lease();
@@ -245,11 +245,11 @@ fn nothing_starts_without_the_lease_of_its_set() {
 }
 
 #[test]
-fn no_shim_is_created_after_its_deadline() {
+fn no_shim_is_created_under_an_expired_lease() {
     let mut world = World::new();
     world.connect();
     world.renew_lease();
-    world.pass_time(LEASE_MS);
+    world.advance_time(LEASE_MS);
     world.add_assignment(DesiredPhase::Run, Isolation::Strict, 1);
     world.deliver_latest_set();
     assert!(world.node.shims.is_empty(), "the lease has expired");

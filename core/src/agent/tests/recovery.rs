@@ -9,9 +9,9 @@ use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, Incarnation, Sequence};
 
 #[test]
-fn a_set_that_is_not_newer_is_ignored() {
+fn a_desired_set_that_is_not_newer_is_ignored() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
     let disk_after_stop = world.disk.clone();
     world.deliver_set(0);
     world.deliver_latest_set();
@@ -61,7 +61,7 @@ fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
 fn rolled_back_world() -> World {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
     let old_disk = world.disk.clone();
-    let old_last_received = world.last_received;
+    let old_last_received = world.last_received_sequence;
     for step in [
         ShimStep::Prepare,
         ShimStep::StartNext,
@@ -73,7 +73,7 @@ fn rolled_back_world() -> World {
     }
     shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world).last().unwrap(), "0: reaped");
-    assert!(world.last_received > old_last_received);
+    assert!(world.last_received_sequence > old_last_received);
     world.roll_back_disk(old_disk);
     // When the disk had that state, the shim existed, but had not received the start instruction.
     world.node.shims.insert(FIRST_ID, Shim::default());
@@ -87,7 +87,7 @@ fn an_agent_with_a_stale_disk_resets_and_reruns_no_task() {
     world.renew_lease();
     assert!(!world.node.shims[&FIRST_ID].has_received_start, "a leader must confirm first");
     world.connect();
-    assert_eq!(world.reset_sequence, Some(world.last_received));
+    assert_eq!(world.reset_sequence, Some(world.last_received_sequence));
     assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_start);
 }
 
@@ -107,7 +107,7 @@ fn a_started_chain_without_shim_records_is_lost() {
 #[test]
 fn a_recorded_but_unsent_stop_is_sent_after_the_restart() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.edit_assignment(FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    world.edit_assignment(FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
     world.actions_until_crash = Some(1);
     world.deliver_latest_set();
     assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_stop);
@@ -118,7 +118,7 @@ fn a_recorded_but_unsent_stop_is_sent_after_the_restart() {
 #[test]
 fn an_unstarted_assignment_gets_no_grace_period() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
     assert!(
         world.node.shims[&FIRST_ID].has_received_kill
             && !world.node.shims[&FIRST_ID].has_received_stop
@@ -167,7 +167,7 @@ fn unknown_shims_are_killed_and_cleaned_up() {
 }
 
 #[test]
-fn an_assignment_that_leaves_the_set_is_killed_and_forgotten() {
+fn an_assignment_that_leaves_the_desired_set_is_killed_and_forgotten() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.remove_assignment(FIRST_ID);
     world.deliver_latest_set();
@@ -217,7 +217,7 @@ fn the_lower_of_two_attempts_of_a_task_is_killed() {
 }
 
 #[test]
-fn a_different_chain_under_a_known_id_is_not_started() {
+fn an_assignment_whose_chain_changes_is_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     update_desired(&mut world, FIRST_ID, |assignment| {
         assignment.chain = Chain::one(7, AttemptNumber(1));
@@ -265,7 +265,7 @@ fn reports_in_flight_and_the_outbox_are_limited() {
 #[test]
 fn the_persistent_state_round_trips() {
     let mut world = world_with_running_task(Isolation::Strict, 4);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
     shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     let bytes = minicbor::to_vec(&world.disk).unwrap();
     assert_eq!(minicbor::decode::<PersistentState>(&bytes).unwrap(), world.disk);
@@ -314,7 +314,7 @@ fn a_whole_chain_can_be_recalled_before_it_starts() {
 fn a_restarted_agent_enforces_expired_deadlines() {
     let mut world = world_with_running_task(Isolation::Strict, 1);
     world.crash_agent();
-    world.pass_time(LEASE_MS);
+    world.advance_time(LEASE_MS);
     world.start_agent();
     assert!(world.node.shims[&FIRST_ID].has_received_kill);
 }

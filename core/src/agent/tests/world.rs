@@ -14,7 +14,7 @@ use yard_common::state::AssignmentState;
 pub(super) const LEASE_MS: u64 = 3_000;
 pub(super) const FENCE_TIME_MS: u64 = 60_000;
 /// How long `tolerant` ranks outlive the last lease renewal.
-pub(super) const TOLERANCE_MS: u64 = 3_600_000;
+pub(super) const TOLERANT_DEADLINE_DELAY_MS: u64 = 3_600_000;
 
 /// The reports that the coordinator has received about one assignment. Tasks are identified by
 /// their positions in the chain.
@@ -69,8 +69,8 @@ pub(super) struct World {
     /// Reports that were sent and not yet delivered.
     pub(super) reports_in_flight: VecDeque<Report>,
     /// The sequence number of the last report that the coordinator has received.
-    pub(super) last_received: Sequence,
-    pub(super) reported: BTreeMap<AssignmentId, ReceivedReports>,
+    pub(super) last_received_sequence: Sequence,
+    pub(super) received_reports: BTreeMap<AssignmentId, ReceivedReports>,
     /// Every assignment ever created, in its initial form.
     pub(super) created_assignments: BTreeMap<AssignmentId, DesiredAssignment>,
     /// The last state on disk of every assignment that the agent has recorded.
@@ -101,8 +101,8 @@ impl World {
             desired_assignments: BTreeMap::new(),
             sent_sets: Vec::new(),
             reports_in_flight: VecDeque::new(),
-            last_received: Sequence(0),
-            reported: BTreeMap::new(),
+            last_received_sequence: Sequence(0),
+            received_reports: BTreeMap::new(),
             created_assignments: BTreeMap::new(),
             last_written_states: BTreeMap::new(),
             reset_sequence: None,
@@ -207,10 +207,10 @@ impl World {
 
     /// Receives a report. A duplicate, or a report after a gap, is ignored.
     fn receive_report(&mut self, report: Report) {
-        if report.sequence.0 != self.last_received.0 + 1 {
+        if report.sequence.0 != self.last_received_sequence.0 + 1 {
             return;
         }
-        self.last_received = report.sequence;
+        self.last_received_sequence = report.sequence;
         let id = report.assignment;
         let chain = self.created_assignments[&id].chain.clone();
         let position_of = |task_attempt: (TaskIndex, AttemptNumber)| {
@@ -219,7 +219,7 @@ impl World {
         };
         let positions =
             |subchain: &Chain| -> Vec<u32> { subchain.tasks().map(position_of).collect() };
-        let received = self.reported.entry(id).or_default();
+        let received = self.received_reports.entry(id).or_default();
         assert!(!received.is_reaped, "{id}: {report:?} after `Reaped`");
         match report.kind {
             ReportKind::Ready => received.is_ready = true,
@@ -282,13 +282,13 @@ impl World {
         }
     }
 
-    pub(super) fn acknowledge(&mut self) {
-        self.step(Input::Acknowledged(self.last_received));
+    pub(super) fn acknowledge_reports(&mut self) {
+        self.step(Input::Acknowledged(self.last_received_sequence));
     }
 
     pub(super) fn connect(&mut self) {
         self.reports_in_flight.clear();
-        self.step(Input::Connected(self.last_received));
+        self.step(Input::Connected(self.last_received_sequence));
     }
 
     // --- The node ---------------------------------------------------------------------------
@@ -298,7 +298,7 @@ impl World {
             id: self.lease_id,
             strict_until_ms: self.now_ms + LEASE_MS,
             fenced_until_ms: self.now_ms + FENCE_TIME_MS,
-            tolerant_until_ms: self.now_ms + TOLERANCE_MS,
+            tolerant_until_ms: self.now_ms + TOLERANT_DEADLINE_DELAY_MS,
             maintenance_until_ms: 0,
             grace_ms_max: 0,
         };
@@ -311,7 +311,7 @@ impl World {
         }
     }
 
-    pub(super) fn pass_time(&mut self, duration_ms: u64) {
+    pub(super) fn advance_time(&mut self, duration_ms: u64) {
         self.now_ms += duration_ms;
     }
 
@@ -370,7 +370,7 @@ impl World {
         let (agent, actions) =
             Agent::restore(persistent_state, boot_id, shims, self.lease, self.now_ms);
         self.agent = Some(agent);
-        self.perform(actions);
+        self.perform_actions(actions);
     }
 
     /// Passes one input to the agent, if it is running, and performs the resulting actions.
@@ -378,12 +378,12 @@ impl World {
         let now_ms = self.now_ms;
         if let Some(agent) = &mut self.agent {
             let actions = agent.step(input, now_ms);
-            self.perform(actions);
+            self.perform_actions(actions);
         }
     }
 
     /// Performs the actions, unless the agent crashes partway through.
-    fn perform(&mut self, actions: Vec<Action>) {
+    fn perform_actions(&mut self, actions: Vec<Action>) {
         for (index, action) in actions.into_iter().enumerate() {
             match &mut self.actions_until_crash {
                 Some(0) => return self.crash_agent(),
@@ -548,8 +548,9 @@ impl World {
         self.publish_set();
         let mut quiet_rounds = 0;
         for _ in 0..ROUNDS_MAX {
-            let state_before = (self.disk.clone(), self.node.shims.clone(), self.last_received);
-            self.pass_time(1_000);
+            let state_before =
+                (self.disk.clone(), self.node.shims.clone(), self.last_received_sequence);
+            self.advance_time(1_000);
             self.tick();
             self.renew_lease();
             self.deliver_latest_set();
@@ -567,8 +568,10 @@ impl World {
             while !self.reports_in_flight.is_empty() {
                 self.deliver_report();
             }
-            self.acknowledge();
-            if state_before != (self.disk.clone(), self.node.shims.clone(), self.last_received) {
+            self.acknowledge_reports();
+            if state_before
+                != (self.disk.clone(), self.node.shims.clone(), self.last_received_sequence)
+            {
                 quiet_rounds = 0;
             } else if quiet_rounds == QUIET_ROUNDS_MIN {
                 return;

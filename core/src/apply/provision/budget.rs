@@ -136,7 +136,7 @@ impl State {
     /// Enforces an exhausted budget. With `stops_jobs`, requeues the attempts that spend it.
     /// Otherwise only takes back the array tasks that wait behind another task in a chain.
     fn enforce_budget(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
-        for id in self.allocations_spending(scope) {
+        for id in self.allocations_charged_to(scope) {
             if stops_jobs {
                 self.begin_stop(context, id, ExitCause::Requeued);
             } else {
@@ -146,7 +146,7 @@ impl State {
     }
 
     /// The allocations that are charged to a budget's scope, and are not stopping.
-    fn allocations_spending(&self, scope: BudgetScope) -> Vec<AllocationId> {
+    fn allocations_charged_to(&self, scope: BudgetScope) -> Vec<AllocationId> {
         let active_allocations =
             self.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
         let allocations_in_scope = active_allocations.filter(|(_, allocation)| {

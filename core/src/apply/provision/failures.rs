@@ -75,11 +75,11 @@ impl State {
         let offering = machine.offering.clone();
         let order = machine.order;
         let is_initial = machine.is_initial;
-        let newest_order = OrderId(MachineId(self.machine_last));
+        let newest_order = OrderId(MachineId(self.last_machine_id));
         let pool = self.machine_pool_mut(id);
         // An initial machine that could not be created must be ordered again.
-        pool.initial_remaining =
-            (pool.initial_remaining + u32::from(is_initial)).min(pool.settings.machines_max);
+        pool.initial_machines_remaining = (pool.initial_machines_remaining + u32::from(is_initial))
+            .min(pool.settings.machines_max);
         let is_affected = |candidate: &Offering| match error.kind {
             ProviderFailureKind::Quota => {
                 candidate.shape == offering.shape
@@ -231,11 +231,11 @@ impl ManagedPool {
 
     /// Records the time of a reboot or replacement, for the pool's repair rate limit.
     pub(super) fn record_repair(&mut self, now_ms: u64) {
-        self.repaired_at_ms.retain(|at_ms| now_ms < at_ms + POOL_REPAIR_RETENTION_MS);
-        if self.repaired_at_ms.len() >= POOL_REPAIRS_MAX {
-            self.repaired_at_ms.remove(0);
+        self.repair_times_ms.retain(|at_ms| now_ms < at_ms + POOL_REPAIR_RETENTION_MS);
+        if self.repair_times_ms.len() >= POOL_REPAIRS_MAX {
+            self.repair_times_ms.remove(0);
         }
-        self.repaired_at_ms.push(now_ms);
+        self.repair_times_ms.push(now_ms);
     }
 }
 

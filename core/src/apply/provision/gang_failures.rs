@@ -51,8 +51,8 @@ impl State {
         }
         let gangs =
             self.machine_pool_mut(id).waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
-        for gang in
-            gangs.filter(|gang| error_kind(&gang.reason) == Some(ProviderFailureKind::Quota))
+        for gang in gangs
+            .filter(|gang| provider_failure_kind(&gang.reason) == Some(ProviderFailureKind::Quota))
         {
             if gang.is_paused(context.now_ms) {
                 gang.pause_count = gang.pause_count.saturating_sub(1);
@@ -95,7 +95,7 @@ impl State {
             });
         let gang = &mut waste.failed_gangs[gang_index];
         gang.reason = reason.clone();
-        if error_kind(reason).is_none() {
+        if provider_failure_kind(reason).is_none() {
             gang.failed_machines = gang.failed_machines.saturating_add(1);
         }
     }
@@ -104,11 +104,11 @@ impl State {
     /// per order. Pauses the gang's orders after too many releases.
     fn count_gang_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
-        let newest_order = OrderId(MachineId(self.machine_last));
+        let newest_order = OrderId(MachineId(self.last_machine_id));
         let pool = self.machine_pool_mut(id);
         let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
-        let failure_kind = error_kind(&gang.reason);
+        let failure_kind = provider_failure_kind(&gang.reason);
         // Do not count a cloud's lack of capacity: it may fail all VMs of an order one by one, but
         // that costs nothing, and users may wait for capacity for days.
         let was_free_of_cost = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
@@ -120,7 +120,7 @@ impl State {
         }
         gang.last_counted_order = Some(newest_order);
         gang.release_count = gang.release_count.saturating_add(1);
-        if gang.release_count <= immediate_retries(&pool.settings, failure_kind) {
+        if gang.release_count <= immediate_retries_max(&pool.settings, failure_kind) {
             return;
         }
         gang.paused_until_ms = context.now_plus_ms(exponential_backoff_ms(
@@ -138,13 +138,13 @@ impl State {
 }
 
 /// The kind of the provider's failure, if the VM could not be created.
-fn error_kind(reason: &PhaseReason) -> Option<ProviderFailureKind> {
+fn provider_failure_kind(reason: &PhaseReason) -> Option<ProviderFailureKind> {
     if let PhaseReason::CreateFailed(error) = reason { Some(error.kind) } else { None }
 }
 
 /// How many times a gang's machines are ordered again without a pause. After a provider's error,
 /// the failed offering is in back-off, so these retries try the pool's other offerings.
-fn immediate_retries(
+fn immediate_retries_max(
     settings: &ProvisioningSettings,
     failure_kind: Option<ProviderFailureKind>,
 ) -> u32 {

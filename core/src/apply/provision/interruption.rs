@@ -117,16 +117,20 @@ impl State {
                     continue;
                 };
                 let policy = &job.compiled.retry;
-                let retry_counts =
-                    match decide(self.feature_level, ExitCause::NodeLost, policy, status.tries) {
-                        RetryVerdict::Retry { counts: retry_counts, .. } => retry_counts,
-                        // The task has no retry left, but may already be running again. Record the
-                        // excess, so that its next loss fails it.
-                        RetryVerdict::Finish(_) => {
-                            RetryCounts { infra: policy.infra.saturating_add(1), ..status.tries }
-                        }
-                    };
-                let new_status = TaskStatus { tries: retry_counts, ..status };
+                let retry_counts = match decide(
+                    self.feature_level,
+                    ExitCause::NodeLost,
+                    policy,
+                    status.retry_counts,
+                ) {
+                    RetryVerdict::Retry { counts: retry_counts, .. } => retry_counts,
+                    // The task has no retry left, but may already be running again. Record the
+                    // excess, so that its next loss fails it.
+                    RetryVerdict::Finish(_) => {
+                        RetryCounts { infra: policy.infra.saturating_add(1), ..status.retry_counts }
+                    }
+                };
+                let new_status = TaskStatus { retry_counts, ..status };
                 self.set_task_status(context, job_id, TaskRange::one(index), new_status);
             }
         }

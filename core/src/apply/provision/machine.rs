@@ -12,7 +12,7 @@ use yard_common::id::{MachineId, NodeId};
 use yard_common::state::NodeState;
 
 /// The minimum by which a restore advances a machine's evacuation number.
-const RESTORE_DRAIN_SKIP_MIN: u32 = 1 << 16;
+const RESTORE_SKIPPED_EVACUATIONS_MIN: u32 = 1 << 16;
 
 impl State {
     pub(super) fn drain_machine(
@@ -76,11 +76,11 @@ impl State {
         let evacuation = self.nodes[node].inventory.evacuation.as_ref();
         let evacuation =
             evacuation.filter(|evacuation| evacuation.number == machine.evacuation_number);
-        let unsaved_data = evacuation.and_then(|evacuation| evacuation.unsaved.clone());
+        let unsaved_data = evacuation.and_then(|evacuation| evacuation.unsaved_data.clone());
         let is_kept_for_data = unsaved_data.is_some() && self.feature_level >= feature::BUDGETS;
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         machine.reason = None;
-        machine.unsaved = unsaved_data;
+        machine.unsaved_data = unsaved_data;
         machine.deletion_postponed_since_ms =
             is_kept_for_data.then(|| machine.deletion_postponed_since_ms.unwrap_or(context.now_ms));
         machine.idle_since_ms = machine.idle_since_ms.map(|_| context.now_ms);
@@ -127,7 +127,7 @@ impl State {
         self.resolve_provisional_retries(context, id, reason.is_machine_fault());
         let machine = self.enter_phase(context, id, MachinePhase::Deleting);
         machine.reason = Some(reason);
-        machine.unsaved = None;
+        machine.unsaved_data = None;
         let Some(node) = machine.node else { return };
         let machine = &self.machines[id];
         let is_vm_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
@@ -142,7 +142,7 @@ impl State {
 
     /// Records an operator's confirmation that a VM no longer exists, when its provider cannot
     /// delete it.
-    pub(super) fn confirm_machine_gone(
+    pub(super) fn confirm_machine_deleted(
         &mut self,
         context: &mut Context,
         id: MachineId,
@@ -177,7 +177,7 @@ impl State {
             self.managed_pools[pool].deleted_machines_time.plus(machine_time);
         self.machine_index.live.remove(&(pool, id));
         match node {
-            Some(node) => self.rolls.record_deletion(node),
+            Some(node) => self.arbiter_sets.record_deletion(node),
             None => _ = self.machine_index.deleted.insert((context.now_ms, id), ()),
         }
     }
@@ -251,13 +251,14 @@ impl State {
     /// Advances the evacuation number of each machine after a restore. An agent may hold the result
     /// of an evacuation that began after the backup. That result must match no later evacuation:
     /// the node may have new outputs by then.
-    pub(in crate::apply) fn skip_drain_numbers(&mut self) {
+    pub(in crate::apply) fn skip_evacuation_numbers(&mut self) {
         let live_machines: Vec<_> =
             self.machine_index.live.iter().map(|((_, id), ())| *id).collect();
         for id in live_machines {
             let evacuation_number = &mut self.machines[id].evacuation_number;
-            *evacuation_number =
-                evacuation_number.saturating_add(RESTORE_DRAIN_SKIP_MIN).max(self.incarnation.0);
+            *evacuation_number = evacuation_number
+                .saturating_add(RESTORE_SKIPPED_EVACUATIONS_MIN)
+                .max(self.incarnation.0);
         }
     }
 

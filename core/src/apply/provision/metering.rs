@@ -16,7 +16,7 @@ use yard_common::id::{MachineId, PoolId, WorkspaceId};
 
 /// The wall clocks of two leaders may differ by this much before the difference counts as an
 /// outage.
-const CLOCK_SKEW_MS: u64 = 1_000;
+const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// The minimum interval between reviews, per live machine. Limits the CPU time of reviews.
 const REVIEW_MS_PER_MACHINE: u64 = 5;
 
@@ -35,7 +35,7 @@ impl State {
             }
         }
         let to_wall_ms = |at_ms: u64| context.wall_ms.saturating_sub(context.now_ms - at_ms);
-        for id in self.live_machines() {
+        for id in self.live_machine_ids() {
             let machine = &mut self.machines[id];
             machine.meter = Some(Meter {
                 read_at_ms: context.now_ms,
@@ -82,7 +82,7 @@ impl State {
         let is_review_scheduled = self.spending.next_review_at_ms.is_some();
         let last_review_at_ms =
             if is_review_scheduled { self.spending.reviewed_at.cluster_ms } else { context.now_ms };
-        for id in self.live_machines() {
+        for id in self.live_machine_ids() {
             self.read_meter(context, id);
             self.update_meter(context, id);
         }
@@ -122,11 +122,11 @@ impl State {
         let last_review = self.spending.reviewed_at;
         let wall_elapsed_ms = context.wall_ms.saturating_sub(last_review.wall_ms);
         let outage_ms = wall_elapsed_ms.saturating_sub(context.now_ms - last_review.cluster_ms);
-        if outage_ms < CLOCK_SKEW_MS {
+        if outage_ms < CLOCK_SKEW_MS_MAX {
             return;
         }
         let outage_start_wall_ms = context.wall_ms - outage_ms;
-        for id in self.live_machines() {
+        for id in self.live_machine_ids() {
             self.read_meter_until(id, context.now_ms, outage_start_wall_ms);
             let is_outage = true;
             self.charge_machine_time(id, outage_ms.min(OUTAGE_MS_MAX), context.wall_ms, is_outage);
@@ -134,7 +134,7 @@ impl State {
         self.review_spending(context);
     }
 
-    fn live_machines(&self) -> Vec<MachineId> {
+    fn live_machine_ids(&self) -> Vec<MachineId> {
         self.machine_index.live.iter().map(|((_, id), ())| *id).collect()
     }
 

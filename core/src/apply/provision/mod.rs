@@ -76,7 +76,7 @@ impl State {
                 self.apply_observations(context, observations)
             }
             ProvisionCommand::ConfirmDeleted(machine) => {
-                self.confirm_machine_gone(context, *machine)
+                self.confirm_machine_deleted(context, *machine)
             }
             ProvisionCommand::SetBudget(key, settings) => {
                 self.set_budget(context, *key, settings.as_ref())
@@ -84,7 +84,9 @@ impl State {
             ProvisionCommand::AcknowledgeAlert(alert_number, failure) => {
                 self.acknowledge_alert(*alert_number, failure.as_deref())
             }
-            ProvisionCommand::DeleteUnknown(id, name) => self.delete_unknown_vm(context, *id, name),
+            ProvisionCommand::DeleteUnknownVm(id, name) => {
+                self.request_unknown_vm_deletion(context, *id, name)
+            }
         }
     }
 

@@ -88,13 +88,13 @@ impl State {
         let shape_infos = &self.managed_pools[self.machines[id].pool].shape_infos;
         let measured_resources = self
             .representative_shape_index(id)
-            .and_then(|index| shape_infos[index].measured.as_ref());
+            .and_then(|index| shape_infos[index].measured_resources.as_ref());
         let devices = &node.inventory.devices;
         node.state == NodeState::Up
             && !(node.is_cordoned || node.is_unhealthy || node.is_setup_due)
             && devices.iter().all(|device| device.healthy)
             && measured_resources.is_none_or(|measured_resources| {
-                usize::from(measured_resources.gpus) <= devices.len()
+                usize::from(measured_resources.gpu_count) <= devices.len()
             })
     }
 
@@ -144,30 +144,34 @@ impl State {
         let pool = &self.managed_pools[machine.pool];
         let old_info = &pool.shape_infos[shape_index];
         let new_resources = MachineResources::from_inventory(&node.inventory);
-        let expected_gpus =
-            pool.estimated_resources(&machine.offering.shape).map_or(0, |estimate| estimate.gpus);
-        let has_same_gpu_count =
-            old_info.measured.as_ref().is_some_and(|measured| measured.gpus == new_resources.gpus);
+        let expected_gpus = pool
+            .estimated_resources(&machine.offering.shape)
+            .map_or(0, |estimate| estimate.gpu_count);
+        let has_same_gpu_count = old_info
+            .measured_resources
+            .as_ref()
+            .is_some_and(|measured| measured.gpu_count == new_resources.gpu_count);
         // A measurement with fewer GPUs than expected expires, unless another machine confirms it.
         let unconfirmed_measurement = if has_same_gpu_count {
-            old_info.unconfirmed.filter(|(measured_machine, _)| *measured_machine == id)
+            old_info.unconfirmed_measurement.filter(|(measured_machine, _)| *measured_machine == id)
         } else {
-            (new_resources.gpus < expected_gpus)
+            (new_resources.gpu_count < expected_gpus)
                 .then(|| (id, context.now_plus_ms(UNCONFIRMED_SHAPE_RETENTION_MS)))
         };
-        let is_unchanged = old_info.measured.as_ref() == Some(&new_resources);
+        let is_unchanged = old_info.measured_resources.as_ref() == Some(&new_resources);
         // The source is the newest machine that has these resources.
-        let old_source = old_info.source.clone().filter(|source| is_unchanged && source.id >= id);
+        let old_source =
+            old_info.measurement_source.clone().filter(|source| is_unchanged && source.id >= id);
         let should_record_source = self.feature_level >= feature::BUDGETS;
         let source = old_source.or_else(|| {
             should_record_source.then(|| measurement_source(id, node, context.wall_ms))
         });
-        let described_resources = old_info.described.clone();
+        let described_resources = old_info.described_resources.clone();
         let new_info = ShapeInfo {
-            described: described_resources,
-            measured: Some(new_resources),
-            unconfirmed: unconfirmed_measurement,
-            source,
+            described_resources,
+            measured_resources: Some(new_resources),
+            unconfirmed_measurement,
+            measurement_source: source,
         };
         if new_info == *old_info {
             return;
@@ -199,10 +203,14 @@ impl State {
         let Some(pool) = self.managed_pools.get_mut(&id) else { return };
         for shape_info in &mut pool.shape_infos {
             if should_discard_all
-                || shape_info.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
+                || shape_info
+                    .unconfirmed_measurement
+                    .is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
             {
-                *shape_info =
-                    ShapeInfo { described: shape_info.described.take(), ..ShapeInfo::default() };
+                *shape_info = ShapeInfo {
+                    described_resources: shape_info.described_resources.take(),
+                    ..ShapeInfo::default()
+                };
             }
         }
         self.recompute_pool_sizes(id);

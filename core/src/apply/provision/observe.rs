@@ -1,13 +1,13 @@
 //! Observations: a provider's reports about VMs and shapes. They arrive late, repeatedly and from
 //! several instances, so each takes effect only in the machine phases in which it adds information.
 
-use super::validation::{check_resources, head, tail, truncated_error};
+use super::validation::{check_resources, truncate_to_head, truncate_to_tail, truncated_error};
 use crate::apply::Context;
 use crate::apply::validation::check_range;
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
 use crate::limits::{
-    BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, OFFERING_NAME_BYTES_MAX, UNKNOWN_MACHINES_MAX,
+    BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, OFFERING_NAME_BYTES_MAX, SERVICE_UNKNOWN_VMS_MAX,
 };
 use crate::provision::{
     MachinePhase, MachineResources, Observation, PhaseReason, ProviderError, ProviderFailureKind,
@@ -35,9 +35,9 @@ impl State {
             return Err(Rejection::NotAllowed(problem));
         }
         for observation in observations {
-            if let Observation::Shape(shape, result) = observation {
+            if let Observation::ShapeDescribed(shape, result) = observation {
                 self.observe_shape(context, service, shape, result);
-            } else if let Observation::Unknown(names) = observation {
+            } else if let Observation::UnknownVms(names) = observation {
                 self.observe_unknown_vms(context, service, names);
             } else if let Some(id) = observed_machine(self, observation) {
                 self.observe_machine(context, id, observation);
@@ -58,7 +58,7 @@ impl State {
             Observation::CreateFailed(_, error) if phase <= MachinePhase::Booting => {
                 self.begin_deletion(context, id, PhaseReason::CreateFailed(truncated_error(error)));
             }
-            Observation::Stopped { reclaimed: was_reclaimed, .. } => {
+            Observation::Stopped { was_reclaimed, .. } => {
                 // Record the reason first: declaring the node dead ends its attempts, and their
                 // retries depend on the reason.
                 if phase < MachinePhase::Deleting {
@@ -79,7 +79,7 @@ impl State {
             Observation::BootLog(name, log) if !log.is_empty() => {
                 let errors = &mut self.machine_pool_mut(id).errors;
                 if let Some(error) = errors.iter_mut().rfind(|error| error.machine == *name) {
-                    error.boot_log = Some(tail(log, BOOT_LOG_BYTES_MAX).into());
+                    error.boot_log = Some(truncate_to_tail(log, BOOT_LOG_BYTES_MAX).into());
                 }
             }
             Observation::Deleted(_) if phase == MachinePhase::Deleting => {
@@ -96,8 +96,8 @@ impl State {
             | Observation::Rebooted(..)
             | Observation::BootLog(..)
             | Observation::Deleted(_)
-            | Observation::Shape(..)
-            | Observation::Unknown(_) => {}
+            | Observation::ShapeDescribed(..)
+            | Observation::UnknownVms(_) => {}
         }
     }
 
@@ -129,8 +129,9 @@ impl State {
             let should_replace = |old_description: &Result<_, _>| {
                 *old_description != description && (description.is_ok() || old_description.is_err())
             };
-            if pool.shape_infos[shape_index].described.as_ref().is_none_or(should_replace) {
-                self.managed_pools[id].shape_infos[shape_index].described =
+            if pool.shape_infos[shape_index].described_resources.as_ref().is_none_or(should_replace)
+            {
+                self.managed_pools[id].shape_infos[shape_index].described_resources =
                     Some(description.clone());
                 self.recompute_pool_sizes(id);
                 context.emit_changed(Object::Pool(id));
@@ -150,10 +151,10 @@ impl State {
         // record.
         let names = names.iter().filter(|name| self.machine_named(name).is_none());
         let mut names: Vec<Box<str>> =
-            names.map(|name| head(name, OFFERING_NAME_BYTES_MAX).into()).collect();
+            names.map(|name| truncate_to_head(name, OFFERING_NAME_BYTES_MAX).into()).collect();
         names.sort_unstable();
         names.dedup();
-        names.truncate(UNKNOWN_MACHINES_MAX);
+        names.truncate(SERVICE_UNKNOWN_VMS_MAX);
         if self.services[service].unknown_vms != names {
             self.services[service].set_unknown_vms(names);
             context.emit_changed(Object::Service(service));

@@ -36,7 +36,7 @@ impl State {
         // pending: a command that only lowers `machines_max` repeats that count.
         let pending_initial_count = existing_id
             .and_then(|id| self.managed_pools.get(&id))
-            .map(|old_pool| old_pool.initial_remaining);
+            .map(|old_pool| old_pool.initial_machines_remaining);
         if initial_count > settings.machines_max && pending_initial_count != Some(initial_count) {
             return Err(Rejection::invalid(
                 "initial",
@@ -60,18 +60,18 @@ impl State {
         let old_pool = self.managed_pools.get(&id);
         let retained_info = |choice| {
             old_pool
-                .map(|old_pool| retained_shape_facts(old_pool, settings, choice))
+                .map(|old_pool| retained_shape_info(old_pool, settings, choice))
                 .unwrap_or_default()
         };
         let pool = ManagedPool {
             settings: settings.clone(),
             shape_infos: settings.shapes.iter().map(retained_info).collect(),
-            initial_remaining: initial_count.min(settings.machines_max),
+            initial_machines_remaining: initial_count.min(settings.machines_max),
             backoffs: Vec::new(),
             consecutive_failures: 0,
             paused_until_ms: 0,
-            repaired_at_ms: old_pool
-                .map(|old_pool| old_pool.repaired_at_ms.clone())
+            repair_times_ms: old_pool
+                .map(|old_pool| old_pool.repair_times_ms.clone())
                 .unwrap_or_default(),
             errors: old_pool.map(|old_pool| old_pool.errors.clone()).unwrap_or_default(),
             deleted_machines_time: old_pool
@@ -89,7 +89,7 @@ impl State {
     /// measured: the existing ones may come from a VM image that has since been fixed.
     pub(super) fn reset_measurements(&mut self, context: &mut Context, pool_name: &str) {
         let id = self.pools.find(pool_name).expect("the pool was just configured");
-        self.managed_pools[id].measure_after_machine = Some(MachineId(self.machine_last));
+        self.managed_pools[id].measure_after_machine = Some(MachineId(self.last_machine_id));
         let should_discard_all = true;
         self.discard_measurements(context, id, should_discard_all);
     }
@@ -135,7 +135,7 @@ impl State {
         let object = Object::Pool(order.pool);
         let pool = self.managed_pools.get(&order.pool).ok_or(Rejection::NotFound(object))?;
         check_order(order)?;
-        let is_current = order.last_machine_id.0 == self.machine_last
+        let is_current = order.last_machine_id.0 == self.last_machine_id
             && pool.settings.offerings().any(|offering| offering == order.offering)
             && !pool.is_paused(context.now_ms)
             && self.exhausted_budget(order.pool, order.workspace).is_none()
@@ -143,7 +143,7 @@ impl State {
         if !is_current {
             return Err(Rejection::Stale(object));
         }
-        if order.machines.len() > self.orderable_machines(order.pool) as usize {
+        if order.machines.len() > self.orderable_machine_count(order.pool) as usize {
             let problem = detail::too_many_machines(&self.pools[order.pool].name);
             return Err(limit_reached(problem, pool.settings.machines_max.into()));
         }
@@ -153,13 +153,13 @@ impl State {
                 return Err(Rejection::AlreadyExists(existing_object));
             }
         }
-        let first_id = MachineId(self.machine_last + 1);
+        let first_id = MachineId(self.last_machine_id + 1);
         for ordered_machine in &order.machines {
             let pool = &mut self.managed_pools[order.pool];
             let machine = new_machine(pool, order, OrderId(first_id), ordered_machine, context);
-            pool.initial_remaining = pool.initial_remaining.saturating_sub(1);
-            self.machine_last += 1;
-            let id = MachineId(self.machine_last);
+            pool.initial_machines_remaining = pool.initial_machines_remaining.saturating_sub(1);
+            self.last_machine_id += 1;
+            let id = MachineId(self.last_machine_id);
             self.machines.insert(id, machine);
             self.machine_index.by_name.insert(ordered_machine.name.clone(), id);
             self.machine_index.live.insert((order.pool, id), ());
@@ -175,7 +175,7 @@ impl State {
 
 /// The part of a shape's information that remains valid under new settings. A measurement is kept
 /// unless there is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
-fn retained_shape_facts(
+fn retained_shape_info(
     old_pool: &ManagedPool,
     new_settings: &ProvisioningSettings,
     choice: &ShapeChoice,
@@ -185,15 +185,15 @@ fn retained_shape_facts(
         .filter(|_| old_pool.settings.provider == new_settings.provider);
     let Some(shape_index) = shape_index else { return ShapeInfo::default() };
     let old_info = &old_pool.shape_infos[shape_index];
-    let is_measurement_valid = old_info.unconfirmed.is_none()
+    let is_measurement_valid = old_info.unconfirmed_measurement.is_none()
         && old_pool.consecutive_failures < BREAKER_FAILURES
         && old_pool.settings.vm_image == new_settings.vm_image
         && old_pool.settings.shapes[shape_index].resources == choice.resources;
     ShapeInfo {
-        described: old_info.described.clone().filter(Result::is_ok),
-        measured: old_info.measured.clone().filter(|_| is_measurement_valid),
-        unconfirmed: None,
-        source: old_info.source.clone().filter(|_| is_measurement_valid),
+        described_resources: old_info.described_resources.clone().filter(Result::is_ok),
+        measured_resources: old_info.measured_resources.clone().filter(|_| is_measurement_valid),
+        unconfirmed_measurement: None,
+        measurement_source: old_info.measurement_source.clone().filter(|_| is_measurement_valid),
     }
 }
 
@@ -235,10 +235,10 @@ fn new_machine(
         // Use the pool's current settings: they may have changed since the leader read them.
         bootstrap: Bootstrap {
             vm_image: settings.vm_image.clone(),
-            create_accounts: settings.create_accounts,
+            should_create_accounts: settings.should_create_accounts,
             ..order.bootstrap.clone()
         },
-        token: ordered_machine.token,
+        token_id: ordered_machine.token_id,
         secret_sha256: ordered_machine.secret_sha256,
         phase: MachinePhase::Requested,
         phase_since_ms: now_ms,
@@ -255,10 +255,10 @@ fn new_machine(
         reboots_done: 0,
         reboot_requested_at_ms: None,
         evacuation_number: 0,
-        unsaved: None,
+        unsaved_data: None,
         last_retried_error: None,
         last_drain_policy: None,
-        is_initial: pool.initial_remaining > 0,
+        is_initial: pool.initial_machines_remaining > 0,
         tasks_with_free_retry: Vec::new(),
         meter: pool.waste.is_some().then(new_meter),
         deletion_postponed_since_ms: None,

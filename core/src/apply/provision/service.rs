@@ -59,7 +59,7 @@ impl State {
         }
         let name = self.principals[id].name.clone();
         self.principals.remove(id, &name);
-        self.holdings.set_quota(QuotaScope::Owner(id), None);
+        self.quota_table.set_quota(QuotaScope::Owner(id), None);
         self.drop_tokens(context, |token| {
             token.scope == TokenScope::Login(id) || token.created_by == Actor::User(id)
         });
@@ -68,7 +68,7 @@ impl State {
     }
 
     /// Records an operator's request that the provider delete an unknown VM.
-    pub(super) fn delete_unknown_vm(
+    pub(super) fn request_unknown_vm_deletion(
         &mut self,
         context: &mut Context,
         id: PrincipalId,

@@ -2,7 +2,7 @@
 //! provider's text is truncated, so that its observation still takes effect.
 
 use crate::apply::QUOTED_CHARS_MAX;
-use crate::apply::validation::{check_max_bytes, check_range, duration_between};
+use crate::apply::validation::{check_duration_range, check_max_bytes, check_range};
 use crate::command::Rejection;
 use crate::detail;
 use crate::limits::{
@@ -34,14 +34,14 @@ pub(super) fn check_settings(settings: &ProvisioningSettings) -> Result<(), Reje
     if machines_min > machines_max {
         return Err(Rejection::invalid("min", detail::above_max(machines_min, machines_max)));
     }
-    duration_between("idle_ms", settings.idle_timeout_ms, 0, DURATION_MS_MAX)?;
-    duration_between(
+    check_duration_range("idle_ms", settings.idle_timeout_ms, 0, DURATION_MS_MAX)?;
+    check_duration_range(
         "boot_timeout_ms",
         settings.boot_timeout_ms,
         BOOT_TIMEOUT_MS_MIN,
         BOOT_TIMEOUT_MS_MAX,
     )?;
-    duration_between(
+    check_duration_range(
         "keep_ms_max",
         settings.unsaved_data_timeout_ms.unwrap_or(0),
         0,
@@ -81,7 +81,8 @@ fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rej
 }
 
 pub(super) fn check_resources(resources: &MachineResources) -> Result<(), Rejection> {
-    let MachineResources { amounts, gpus, gpu_model, labels, capabilities, .. } = resources;
+    let MachineResources { amounts, gpu_count: gpus, gpu_model, labels, capabilities, .. } =
+        resources;
     check_range("cpu_milli", amounts.cpu_milli, 1, NODE_CPU_MILLI_MAX)?;
     check_range("memory_bytes", amounts.memory_bytes, 1, NODE_BYTES_MAX)?;
     check_range("disk_bytes", amounts.disk_bytes, 0, NODE_BYTES_MAX)?;
@@ -125,7 +126,7 @@ pub(super) fn check_instance(instance: &ServiceInstance) -> Result<(), Rejection
 }
 
 pub(super) fn truncated_error(error: &ProviderError) -> ProviderError {
-    let message = head(&error.message, PROVIDER_MESSAGE_BYTES_MAX).into();
+    let message = truncate_to_head(&error.message, PROVIDER_MESSAGE_BYTES_MAX).into();
     ProviderError { kind: error.kind, message }
 }
 
@@ -135,11 +136,11 @@ pub(super) fn truncated_reason(reason: &PhaseReason) -> PhaseReason {
 }
 
 /// The start of a text: at most `bytes_max` bytes, in whole characters.
-pub(super) fn head(text: &str, bytes_max: usize) -> &str {
+pub(super) fn truncate_to_head(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
 /// The end of a text: at most `bytes_max` bytes, in whole characters.
-pub(super) fn tail(text: &str, bytes_max: usize) -> &str {
+pub(super) fn truncate_to_tail(text: &str, bytes_max: usize) -> &str {
     &text[text.ceil_char_boundary(text.len().saturating_sub(bytes_max))..]
 }

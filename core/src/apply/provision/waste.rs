@@ -82,7 +82,7 @@ impl State {
         let pool_id = machine.pool;
         let offering = machine.offering.clone();
         let order = machine.order;
-        let newest_order = OrderId(MachineId(self.machine_last));
+        let newest_order = OrderId(MachineId(self.last_machine_id));
         let pool = self.machine_pool_mut(id);
         let losses_max = pool.settings.early_losses_max();
         let Some(waste) = &mut pool.waste else { return };
@@ -179,7 +179,7 @@ impl State {
         let is_kept_on_purpose = |id: NodeId, machine: &Machine| {
             let node = &self.nodes[id];
             let is_drained_by_operator = machine.counts_toward_min() && node.drain.is_some();
-            (machine.unsaved.is_some() && node.state == NodeState::Up)
+            (machine.unsaved_data.is_some() && node.state == NodeState::Up)
                 || is_drained_by_operator
                 || node.is_in_maintenance(now_ms)
                 || file_servers.contains(&id)

@@ -6,7 +6,7 @@ mod preemption;
 mod reservation;
 
 use super::Context;
-use super::validation::{check_range, duration_between};
+use super::validation::{check_duration_range, check_range};
 use crate::command::{Object, Rejection, Reply};
 use crate::limits::{
     BACKFILL_DEPTH_MAX, DURATION_MS_MAX, FAIR_SHARE_WEIGHT_MAX, LABEL_BYTES_MAX,
@@ -27,12 +27,12 @@ const IDLE_HOLD_REASON: &str = "its GPUs were idle for longer than its queue all
 /// Validates a queue's scheduling settings.
 pub(super) fn check_queue_policy(policy: &QueuePolicy) -> Result<(), Rejection> {
     check_range("backfill_depth", policy.backfill_depth, 1, BACKFILL_DEPTH_MAX)?;
-    duration_between("aging_ms", policy.aging_ms.unwrap_or(0), 0, DURATION_MS_MAX)?;
-    duration_between("min_run_ms", policy.min_run_ms, 0, DURATION_MS_MAX)?;
+    check_duration_range("aging_ms", policy.aging_ms.unwrap_or(0), 0, DURATION_MS_MAX)?;
+    check_duration_range("min_run_ms", policy.min_run_ms, 0, DURATION_MS_MAX)?;
     let idle_gpus = policy.idle_gpus;
     check_range("idle_gpu_below_percent", idle_gpus.threshold_percent, 1, 100)?;
-    duration_between("idle_gpu_stop_ms", idle_gpus.stop_timeout_ms, 0, DURATION_MS_MAX)?;
-    duration_between("idle_gpu_warn_ms", idle_gpus.warn_timeout_ms, 0, DURATION_MS_MAX)?;
+    check_duration_range("idle_gpu_stop_ms", idle_gpus.stop_timeout_ms, 0, DURATION_MS_MAX)?;
+    check_duration_range("idle_gpu_warn_ms", idle_gpus.warn_timeout_ms, 0, DURATION_MS_MAX)?;
     if idle_gpus.stop_timeout_ms > 0 && idle_gpus.warn_timeout_ms >= idle_gpus.stop_timeout_ms {
         return Err(Rejection::invalid("idle_gpu_warn", crate::detail::warning_after_stop()));
     }
@@ -76,7 +76,12 @@ impl State {
         settings: &SchedulerSettings,
     ) -> Result<(), Rejection> {
         let half_life_ms_min = 1_000;
-        duration_between("half_life_ms", settings.half_life_ms, half_life_ms_min, DURATION_MS_MAX)?;
+        check_duration_range(
+            "half_life_ms",
+            settings.half_life_ms,
+            half_life_ms_min,
+            DURATION_MS_MAX,
+        )?;
         check_range("topology levels", settings.topology_labels.len(), 0, TOPOLOGY_LEVELS_MAX)?;
         for level in &settings.topology_labels {
             check_range("length of a topology level", level.len(), 1, LABEL_BYTES_MAX)?;
@@ -118,7 +123,7 @@ impl State {
         quota_subjects: &QuotaSubjects,
         added_usage: &QuotaUsage,
     ) {
-        self.holdings.add(quota_subjects, added_usage);
+        self.quota_table.add(quota_subjects, added_usage);
         if self.feature_level >= feature::SHARING {
             self.sharing.update_running_cost(quota_subjects, self.now_ms(), |running_cost| {
                 running_cost.wrapping_add(fair_share_cost(added_usage))
@@ -132,7 +137,7 @@ impl State {
         quota_subjects: &QuotaSubjects,
         released_usage: &QuotaUsage,
     ) {
-        self.holdings.subtract(quota_subjects, released_usage);
+        self.quota_table.subtract(quota_subjects, released_usage);
         if self.feature_level >= feature::SHARING {
             self.sharing.update_running_cost(quota_subjects, self.now_ms(), |running_cost| {
                 running_cost.wrapping_sub(fair_share_cost(released_usage))
@@ -166,7 +171,7 @@ impl State {
     }
 
     /// Records that a job has started through aging, which restarts the aging period of its owner.
-    pub(super) fn record_promotion(&mut self, id: JobId) {
+    pub(super) fn record_aging_promotion(&mut self, id: JobId) {
         let job = &self.jobs[id];
         let now_ms = self.now_ms();
         let account = self.sharing.accounts.get_mut(&(job.workspace, Some(job.owner)));
@@ -194,7 +199,7 @@ impl State {
     /// A copy of the state in which jobs have switched shapes. Each choice is a job, and the index
     /// of its new shape in its order of preference.
     #[must_use]
-    pub fn with_alternatives(&self, choices: &[(JobId, u8)]) -> State {
+    pub fn copy_with_switched_shapes(&self, choices: &[(JobId, u8)]) -> State {
         let mut copy = self.clone();
         for &(job, shape_index) in choices {
             copy.switch_shape(job, shape_index);
@@ -209,10 +214,10 @@ impl State {
         let Some(compiled) = job.and_then(|job| job.compiled.with_alternative(shape_index)) else {
             return;
         };
-        let shape_id = self.shapes.acquire(&compiled.shape);
+        let shape_id = self.request_shapes.acquire(&compiled.shape);
         let job = &mut self.jobs[id];
         job.compiled = compiled.into();
         job.revision += 1;
-        self.shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
+        self.request_shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
     }
 }

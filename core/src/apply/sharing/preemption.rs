@@ -29,7 +29,7 @@ impl State {
             return;
         }
         for victim in &preemption.victims {
-            self.evict_attempt(context, *victim, Preemptor::Job(preemption.job));
+            self.stop_as_preempted(context, *victim, Preemptor::Job(preemption.job));
         }
         if !mutant!("freed_not_held") {
             let hold = Preemption { hold_expires_at_ms: None, ..preemption.clone() };
@@ -39,12 +39,16 @@ impl State {
 
     /// Whether the job and its nodes still exist, and the preemption rules still allow stopping
     /// every victim.
-    pub(in crate::apply) fn check_preemption(&self, now_ms: u64, preemption: &Preemption) -> bool {
+    pub(in crate::apply) fn is_preemption_allowed(
+        &self,
+        now_ms: u64,
+        preemption: &Preemption,
+    ) -> bool {
         let Some(job) = self.jobs.get(preemption.job) else { return false };
         let shape = &job.compiled.shape;
         let job_profile = job.preemption_profile();
         // The resources that the job's workspace would hold once the task has started.
-        let mut workspace_total = self.holdings.get(QuotaKey::Workspace(job.workspace));
+        let mut workspace_total = self.quota_table.get(QuotaKey::Workspace(job.workspace));
         for assignment in &preemption.assignments {
             let Some(node) = self.nodes.get(assignment.node) else { return false };
             let group_index = usize::from(assignment.group_index);
@@ -64,7 +68,7 @@ impl State {
             let Some(victim) = self.allocations.get(*id) else { return false };
             let victim_profile = self.jobs[victim.job].preemption_profile();
             let victim_workspace_total =
-                self.holdings.get(QuotaKey::Workspace(victim_profile.workspace));
+                self.quota_table.get(QuotaKey::Workspace(victim_profile.workspace));
             self.preemptible_at_ms(victim)
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= now_ms)
                 && self.may_preempt(
@@ -89,7 +93,7 @@ impl State {
 
     /// Stops an attempt as preempted, and records the job or reservation that displaced it. Does
     /// nothing if the attempt is already stopping.
-    pub(super) fn evict_attempt(
+    pub(super) fn stop_as_preempted(
         &mut self,
         context: &mut Context,
         id: AllocationId,
@@ -99,7 +103,7 @@ impl State {
         let current_task =
             allocation.remaining_chain().tasks().next().filter(|_| allocation.stop_cause.is_none());
         let Some((task, _)) = current_task else { return };
-        self.jobs[allocation.job].last_eviction =
+        self.jobs[allocation.job].last_preemption =
             Some(Box::new(PreemptionRecord { task, preemptor }));
         context.emit_changed(Object::Job(allocation.job));
         self.begin_stop(context, id, ExitCause::Preempted);

@@ -1,7 +1,7 @@
 //! Creates, starts and expires reservations: nodes on which only one workspace runs for a period.
 
 use crate::apply::Context;
-use crate::apply::validation::{check_capacity, check_name, check_range, duration_between};
+use crate::apply::validation::{check_capacity, check_duration_range, check_name, check_range};
 use crate::command::{Object, Rejection};
 use crate::event::Event;
 use crate::limits::{DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATIONS_MAX};
@@ -24,7 +24,7 @@ impl State {
         check_range("nodes", request.node_count, 1, GANG_NODES_MAX)?;
         check_range("labels", request.labels.len(), 0, LABELS_MAX)?;
         let duration_ms_min = 1_000;
-        duration_between("for_ms", request.duration_ms, duration_ms_min, DURATION_MS_MAX)?;
+        check_duration_range("for_ms", request.duration_ms, duration_ms_min, DURATION_MS_MAX)?;
         let start_wall_ms = request.start_wall_ms.max(context.wall_ms);
         if start_wall_ms - context.wall_ms > DURATION_MS_MAX {
             return Err(Rejection::invalid("from", detail::reservation_too_late()));
@@ -176,7 +176,7 @@ impl State {
             let is_active = window.starts_at_ms <= context.now_ms;
             if is_active && !mutant!("reservation_not_cleared") {
                 for node in &reservation.nodes {
-                    self.evict_other_workspaces(context, &reservation, *node);
+                    self.preempt_other_workspaces(context, &reservation, *node);
                 }
             }
             let next_review_at_ms = if is_active { window.ends_at_ms } else { window.starts_at_ms };
@@ -187,7 +187,7 @@ impl State {
 
     /// Preempts the attempts of other workspaces on a reserved node. If one of them holds a spare
     /// there, releases the node's spares.
-    fn evict_other_workspaces(
+    fn preempt_other_workspaces(
         &mut self,
         context: &mut Context,
         reservation: &Reservation,
@@ -201,7 +201,7 @@ impl State {
         }
         for id in self.allocations_on(node) {
             if is_of_other_workspace(self, id) {
-                self.evict_attempt(
+                self.stop_as_preempted(
                     context,
                     id,
                     Preemptor::Reservation(reservation.request.name.clone()),

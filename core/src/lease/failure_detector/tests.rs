@@ -63,7 +63,7 @@ impl TestCluster {
     }
 
     fn commit(&mut self, actor: Actor, command: Command) {
-        let LogIndex(last_applied) = self.state.applied;
+        let LogIndex(last_applied) = self.state.applied_index;
         let index = LogIndex(last_applied + 1);
         let stamp = Stamp { cluster_ms: 1, wall_ms: 1 };
         let envelope = Envelope { actor, leader: LEADER, stamp, request_id: None };
@@ -172,7 +172,7 @@ fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
 
 /// A cluster whose node has just ended its maintenance, during which all coordinators promised not
 /// to renew its lease.
-fn after_maintenance() -> (TestCluster, FailureDetector) {
+fn cluster_after_maintenance() -> (TestCluster, FailureDetector) {
     let mut cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
     let maintenance = NodeCommand::Maintenance { node: NODE, duration_ms: 120_000 };
@@ -190,7 +190,7 @@ fn after_maintenance() -> (TestCluster, FailureDetector) {
 
 #[test]
 fn promises_made_during_maintenance_do_not_mark_a_reachable_node_lost() {
-    let (cluster, mut detector) = after_maintenance();
+    let (cluster, mut detector) = cluster_after_maintenance();
     for member in [1, 2, 3] {
         detector.record_reply(MemberId(member), &[(NODE, 200)], &[], NOW_MS);
     }
@@ -201,7 +201,7 @@ fn promises_made_during_maintenance_do_not_mark_a_reachable_node_lost() {
 
 #[test]
 fn heartbeats_missed_during_maintenance_do_not_count_afterwards() {
-    let (cluster, mut detector) = after_maintenance();
+    let (cluster, mut detector) = cluster_after_maintenance();
     // The coordinators' last replies are from before the node's first renewal after the
     // maintenance.
     let commands_at = |detector: &mut FailureDetector, now_ms| {
@@ -273,7 +273,7 @@ fn a_membership_change_discards_the_vote() {
 
 /// One node and three coordinators, run by the real automata over links that can fail. The node
 /// learns its lease from any coordinator that it can reach.
-struct Network {
+struct LeaseSimulation {
     cluster: TestCluster,
     detector: FailureDetector,
     grantors: Vec<LeaseGrantor>,
@@ -285,8 +285,8 @@ struct Network {
     now_ms: u64,
 }
 
-impl Network {
-    fn new() -> Network {
+impl LeaseSimulation {
+    fn new() -> LeaseSimulation {
         let cluster = TestCluster::new();
         let new_grantor = |id| {
             let membership = cluster.state.membership.clone();
@@ -296,7 +296,7 @@ impl Network {
         };
         let grantors = [1, 2, 3].map(new_grantor).into();
         let holder = LeaseHolder::new(NODE, FIRST_LEASE, LeaseTimes::DEFAULT);
-        let mut simulation = Network {
+        let mut simulation = LeaseSimulation {
             cluster,
             detector: FailureDetector::default(),
             grantors,
@@ -373,7 +373,7 @@ impl Network {
 #[test]
 fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
     for link_mask in 0..8u8 {
-        let mut simulation = Network::new();
+        let mut simulation = LeaseSimulation::new();
         simulation.is_link_up = [0, 1, 2].map(|bit| link_mask >> bit & 1 == 1);
         let committed_commands = simulation.run_for(600_000);
         let node_state = simulation.cluster.state.nodes[NODE].state;
@@ -407,7 +407,7 @@ fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
 
 #[test]
 fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
-    let mut simulation = Network::new();
+    let mut simulation = LeaseSimulation::new();
     simulation.is_link_up = [false; 3];
     simulation.now_ms += 9_000;
     for grantor in &mut simulation.grantors[..2] {
@@ -442,7 +442,7 @@ fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
 fn the_last_report_of_a_dead_coordinator_does_not_keep_a_node_up() {
     // The coordinator dies after or before the election of this leader.
     for is_new_leader in [false, true] {
-        let mut simulation = Network::new();
+        let mut simulation = LeaseSimulation::new();
         simulation.is_link_up = [true, false, true];
         assert_eq!(simulation.run_for(10_000), []);
         simulation.is_running[2] = false;

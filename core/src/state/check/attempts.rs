@@ -211,7 +211,8 @@ fn check_quota_usage(state: &State, auditor: &mut Auditor) {
             add_usage(allocation.job, QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() });
         }
     }
-    let stored: BTreeMap<_, _> = state.holdings.iter().map(|(key, total)| (*key, *total)).collect();
+    let stored: BTreeMap<_, _> =
+        state.quota_table.iter().map(|(key, total)| (*key, *total)).collect();
     auditor.require_eq(Rule::QuotaUsage, || "totals".into(), &stored, &recomputed);
 }
 
@@ -223,7 +224,7 @@ fn check_request_shapes(state: &State, auditor: &mut Auditor) {
     for (id, job) in state.jobs.iter() {
         *recomputed.entry(job.request_shape).or_default() += 1;
         let is_interned = state
-            .shapes
+            .request_shapes
             .try_get(job.request_shape)
             .is_some_and(|shape| **shape == job.compiled.shape);
         auditor.require(rule, is_interned, || {
@@ -234,10 +235,10 @@ fn check_request_shapes(state: &State, auditor: &mut Auditor) {
         *recomputed.entry(allocation.request_shape).or_default() += 1;
     }
     let stored: BTreeMap<_, _> =
-        state.shapes.iter().map(|(id, _, references)| (id, references)).collect();
+        state.request_shapes.iter().map(|(id, _, references)| (id, references)).collect();
     auditor.require_eq(rule, || "users of shapes".into(), &stored, &recomputed);
-    let by_content: Vec<_> = state.shapes.by_content().collect();
-    let mut by_id: Vec<_> = state.shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
+    let by_content: Vec<_> = state.request_shapes.by_content().collect();
+    let mut by_id: Vec<_> = state.request_shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
     by_id.sort_unstable();
     auditor.require_eq(rule, || "shapes by content".into(), &by_content, &by_id);
 }

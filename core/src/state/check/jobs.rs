@@ -192,7 +192,7 @@ fn check_pending(state: &State, auditor: &mut Auditor) {
     let recomputed = state.jobs.iter().filter(|(_, job)| has_queued_task(job));
     let recomputed: BTreeSet<PendingKey> =
         recomputed.map(|(id, job)| job.pending_key(id)).collect();
-    let stored: BTreeSet<PendingKey> = state.pending.iter().map(|(key, ())| *key).collect();
+    let stored: BTreeSet<PendingKey> = state.pending_jobs.iter().map(|(key, ())| *key).collect();
     auditor.require_eq(Rule::Pending, || "order of the queues".into(), &stored, &recomputed);
 }
 
@@ -218,7 +218,7 @@ fn check_dependents(state: &State, auditor: &mut Auditor) {
 fn check_finished_jobs(state: &State, auditor: &mut Auditor) {
     let index_key = |(id, job): (JobId, &Job)| Some((job.finished_at?.cluster_ms, id));
     let recomputed: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(index_key).collect();
-    let stored: BTreeSet<_> = state.ended.iter().map(|(key, ())| *key).collect();
+    let stored: BTreeSet<_> = state.finished_jobs.iter().map(|(key, ())| *key).collect();
     auditor.require_eq(Rule::FinishedJobs, || "ended jobs".into(), &stored, &recomputed);
     check_evictable_jobs(state, auditor);
 }
@@ -233,9 +233,10 @@ fn check_evictable_jobs(state: &State, auditor: &mut Auditor) {
         Some(((job.owner, job.finished_at?.cluster_ms, id), job.retention_weight()))
     };
     let recomputed: BTreeMap<_, u64> = evictable_jobs.filter_map(index_entry).collect();
-    let stored: BTreeMap<_, u64> = state.past.iter().map(|(key, weight)| (*key, *weight)).collect();
+    let stored: BTreeMap<_, u64> =
+        state.evictable_jobs.iter().map(|(key, weight)| (*key, *weight)).collect();
     auditor.require_eq(Rule::FinishedJobs, || "ended jobs by owner".into(), &stored, &recomputed);
-    let is_consistent = state.past.is_consistent();
+    let is_consistent = state.evictable_jobs.is_consistent();
     auditor
         .require(Rule::FinishedJobs, is_consistent, || "what owners have does not add up".into());
 }
@@ -275,8 +276,8 @@ fn check_dedup(state: &State, auditor: &mut Auditor) {
 
 /// Resources are promised only to pending tasks, and only on nodes that exist.
 fn check_promised_resources(state: &State, auditor: &mut Auditor) {
-    let rule = Rule::Reservations;
-    for (key, promise) in state.reservations.iter() {
+    let rule = Rule::SchedulingRecords;
+    for (key, promise) in state.resource_promises.iter() {
         let (job_id, task) = *key;
         auditor.require_eq(rule, || "its key".into(), key, &(promise.job, promise.task));
         let status = state.jobs.get(job_id).and_then(|job| job.tasks.get(task));

@@ -12,7 +12,7 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
     let mut recomputed_index = MachineIndex::default();
     for (&id, machine) in state.machines.iter() {
         let has_unique_name = recomputed_index.by_name.insert(machine.name.clone(), id).is_none();
-        let is_valid = has_unique_name && id.0 <= state.machine_last;
+        let is_valid = has_unique_name && id.0 <= state.last_machine_id;
         auditor.require(Rule::Machines, is_valid, || format!("machine {id}: name or id is reused"));
         if machine.is_live() {
             recomputed_index.live.insert((machine.pool, id), ());
@@ -102,16 +102,16 @@ fn check_services_and_pools(state: &State, auditor: &mut Auditor) {
         let is_valid = state.pools.get(id).is_some() && state.services.contains(&settings.provider);
         auditor.require(rule, is_valid, || format!("managed pool {id} or its provider is gone"));
         let is_consistent = pool.shape_infos.len() == settings.shapes.len()
-            && settings.machines_min.max(pool.initial_remaining) <= settings.machines_max
+            && settings.machines_min.max(pool.initial_machines_remaining) <= settings.machines_max
             && pool.backoffs.is_sorted_by(|earlier, later| earlier.offering < later.offering)
             && pool.errors.len() <= POOL_ERRORS_MAX
-            && pool.repaired_at_ms.len() <= POOL_REPAIRS_MAX;
+            && pool.repair_times_ms.len() <= POOL_REPAIRS_MAX;
         auditor.require(Rule::Machines, is_consistent, || format!("managed pool {id} is {pool:?}"));
         let has_join_token =
             state.tokens.iter().any(|(_, token)| token.scope == TokenScope::Join(id));
         auditor.require(Rule::Machines, !has_join_token, || format!("pool {id} has a join token"));
         for (_, expires_at_ms) in
-            pool.shape_infos.iter().filter_map(|shape_info| shape_info.unconfirmed)
+            pool.shape_infos.iter().filter_map(|shape_info| shape_info.unconfirmed_measurement)
         {
             let has_timer = state.timers.contains(expires_at_ms, Timer::ShapeMeasurement(id));
             auditor

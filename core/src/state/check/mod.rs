@@ -79,7 +79,7 @@ pub enum Rule {
     References,
     /// Promised resources and repairs belong to pending tasks, and promised nodes exist. Fair-share
     /// accounts, holds and node reservations agree with the jobs and nodes.
-    Reservations,
+    SchedulingRecords,
     /// At least one enabled user is an admin of the whole cluster.
     Admin,
     /// No coordinator has an id above the highest one that was assigned.
@@ -112,7 +112,7 @@ impl Rule {
         Rule::Names,
         Rule::ContentCounts,
         Rule::References,
-        Rule::Reservations,
+        Rule::SchedulingRecords,
         Rule::Admin,
         Rule::Members,
         Rule::Services,

@@ -24,9 +24,9 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
     let experiment_names: Vec<_> = experiment_names.collect();
     let recomputed = experiment_names.iter().map(|(key, id)| (key, *id)).collect();
     auditor.require_eq(Rule::Names, || "experiments".into(), &stored, &recomputed);
-    let stored: BTreeMap<_, _> = state.mount_names.iter().map(|(key, id)| (key, *id)).collect();
+    let stored: BTreeMap<_, _> = state.volume_names.iter().map(|(key, id)| (key, *id)).collect();
     let volume_names =
-        state.mounts.iter().map(|(id, volume)| ((volume.workspace, volume.name.clone()), id));
+        state.volumes.iter().map(|(id, volume)| ((volume.workspace, volume.name.clone()), id));
     let volume_names: Vec<_> = volume_names.collect();
     let recomputed = volume_names.iter().map(|(key, id)| (key, *id)).collect();
     auditor.require_eq(Rule::Names, || "volumes".into(), &stored, &recomputed);
@@ -34,8 +34,8 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
     check_users(state, auditor);
     check_references(state, auditor);
     for (id, _) in state.members.iter() {
-        let was_assigned = id.0 <= state.member_last;
-        let last_id = state.member_last;
+        let was_assigned = id.0 <= state.last_member_id;
+        let last_id = state.last_member_id;
         auditor.require(Rule::Members, was_assigned, || {
             format!("member {id}, and the last was {last_id}")
         });
@@ -70,7 +70,8 @@ fn check_content_counts(state: &State, auditor: &mut Auditor) {
         );
         let experiment_count =
             state.experiments.iter().filter(|(_, experiment)| experiment.workspace == id).count();
-        let volume_count = state.mounts.iter().filter(|(_, volume)| volume.workspace == id).count();
+        let volume_count =
+            state.volumes.iter().filter(|(_, volume)| volume.workspace == id).count();
         let secret_count = state.secrets.iter().filter(|(key, _)| key.workspace == id).count();
         let object_count = (experiment_count + volume_count + secret_count) as u64;
         auditor.require_eq(
@@ -152,7 +153,7 @@ fn check_references(state: &State, auditor: &mut Auditor) {
             format!("queue {id} names {missing_pool:?}: gone")
         });
     }
-    for (scope, _) in state.holdings.quotas() {
+    for (scope, _) in state.quota_table.quotas() {
         let exists = match *scope {
             QuotaScope::Queue(id) | QuotaScope::EachOwner(id) => state.queues.get(id).is_some(),
             QuotaScope::Workspace(id) => state.workspaces.get(id).is_some(),
@@ -175,7 +176,7 @@ fn check_references(state: &State, auditor: &mut Auditor) {
     for (key, _) in state.secrets.range(..SecretName::of_registry("")) {
         require_workspace(state, key.workspace, || format!("secret {}", key.name), auditor);
     }
-    for (id, volume) in state.mounts.iter() {
+    for (id, volume) in state.volumes.iter() {
         require_workspace(state, volume.workspace, || format!("volume {id}"), auditor);
     }
 }

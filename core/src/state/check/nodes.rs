@@ -24,7 +24,7 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
             format!("allocation {id} has a share on a node that is gone: {stray_assignment:?}")
         });
     }
-    for (id, _) in state.missing.iter().flat_map(|missing_path| &missing_path.node_statuses) {
+    for (id, _) in state.missing_paths.iter().flat_map(|missing_path| &missing_path.node_statuses) {
         auditor.require(Rule::NodeAccounting, state.nodes.get(*id).is_some(), || {
             format!("node {id} is to look for something, and is gone")
         });

@@ -14,7 +14,7 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
 
 /// Each repair belongs to a waiting task, has a valid target size, and has an expiry timer.
 fn check_repairs(state: &State, auditor: &mut Auditor) {
-    let rule = Rule::Reservations;
+    let rule = Rule::SchedulingRecords;
     auditor.require(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
     for (task, repair) in state.repairs.iter() {
         let job = state.jobs.get(task.job);
@@ -64,7 +64,7 @@ fn check_spares(state: &State, auditor: &mut Auditor) {
         }
     }
     let stored_expandable: BTreeSet<AllocationId> =
-        state.flexible.iter().map(|(id, ())| *id).collect();
+        state.expandable_allocations.iter().map(|(id, ())| *id).collect();
     auditor.require_eq(
         Rule::Gang,
         || "allocations that may get more nodes".into(),

@@ -8,7 +8,7 @@ use crate::state::State;
 use std::collections::BTreeMap;
 
 pub(super) fn check(state: &State, auditor: &mut Auditor) {
-    let rule = Rule::Reservations;
+    let rule = Rule::SchedulingRecords;
     let sharing = &state.sharing;
     let mut recomputed = BTreeMap::new();
     for (_, allocation) in state.allocations.iter() {

@@ -74,8 +74,8 @@ fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, auditor
 fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
     let Some(stop_times) = allocation.stop_times() else { return };
     let is_in_order = stop_times.checkpoint_wait.is_none_or(|wait| {
-        wait.until_ms <= wait.until_max_ms
-            && stop_times.kill_at_ms.is_none_or(|kill_at_ms| wait.until_max_ms <= kill_at_ms)
+        wait.expires_at_ms <= wait.latest_expiry_at_ms
+            && stop_times.kill_at_ms.is_none_or(|kill_at_ms| wait.latest_expiry_at_ms <= kill_at_ms)
     });
     auditor.require(
         Rule::Timers,
@@ -96,7 +96,7 @@ fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor:
                 )
             },
         );
-        require_timer(state, wait.until_ms, Timer::Checkpoint(id), auditor);
+        require_timer(state, wait.expires_at_ms, Timer::Checkpoint(id), auditor);
     }
 }
 

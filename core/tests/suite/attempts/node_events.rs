@@ -64,7 +64,7 @@ fn a_reboot_frees_the_node_and_requeues_its_tasks() {
 }
 
 /// A job that survives this many reboots counts as never failing.
-const REBOOTS_TRIED: usize = 50;
+const REBOOTS_MAX: usize = 50;
 
 /// Reboots a job's node whenever the job has run for `run_ms`. `reset_runtime_ms` is that of the
 /// job's retry policy. Returns the number of reboots until the job fails, at most `REBOOTS_MAX`.
@@ -74,7 +74,7 @@ fn reboots_until_failure(run_ms: u64, reset_runtime_ms: Option<u64>) -> usize {
     let mut compiled = single_task_job();
     compiled.retry.reset_runtime_ms = reset_runtime_ms;
     let job = cluster.submit(compiled);
-    for reboot_count in 0..REBOOTS_TRIED {
+    for reboot_count in 0..REBOOTS_MAX {
         if cluster.task_states(job) != "0:Queued" {
             return reboot_count;
         }
@@ -91,15 +91,15 @@ fn reboots_until_failure(run_ms: u64, reset_runtime_ms: Option<u64>) -> usize {
             cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
         }
     }
-    REBOOTS_TRIED
+    REBOOTS_MAX
 }
 
 #[test]
 fn retry_counts_reset_after_a_long_healthy_run() {
     assert_eq!(reboots_until_failure(60_000, None), 21, "retry.infra is 20");
-    assert_eq!(reboots_until_failure(3_600_000, None), REBOOTS_TRIED);
+    assert_eq!(reboots_until_failure(3_600_000, None), REBOOTS_MAX);
     assert_eq!(reboots_until_failure(3_600_000, Some(7_200_000)), 21);
-    assert_eq!(reboots_until_failure(60_000, Some(60_000)), REBOOTS_TRIED);
+    assert_eq!(reboots_until_failure(60_000, Some(60_000)), REBOOTS_MAX);
 }
 
 #[test]

@@ -112,7 +112,7 @@ impl ModelState {
             }
         }
         // The model has only one loss, so promises no longer matter once it is proposed.
-        if self.log.iter().any(|entry| matches!(entry, Entry::Lost(_))) {
+        if self.log.iter().any(|entry| matches!(entry, Entry::MarkLost(_))) {
             self.members
                 .iter_mut()
                 .for_each(|member_state| member_state.delivered_promise_bits = 0);
@@ -157,8 +157,8 @@ impl ModelState {
             let entry_code = match self.log.get(index) {
                 None => 0,
                 Some(Entry::MembershipChange) => 1,
-                Some(Entry::Lift) => 2,
-                Some(Entry::Lost(membership_index)) => 3 + membership_index,
+                Some(Entry::LiftPromises) => 2,
+                Some(Entry::MarkLost(membership_index)) => 3 + membership_index,
             };
             push_bits(entry_code, 3);
         }
@@ -215,7 +215,7 @@ impl ModelState {
                 }
             }
         }
-        if self.log.iter().any(|entry| matches!(entry, Entry::Lost(_)))
+        if self.log.iter().any(|entry| matches!(entry, Entry::MarkLost(_)))
             && usize::from(self.committed_len) == self.log.len()
         {
             reached_states.insert("a loss overtaken by a change");
@@ -489,8 +489,8 @@ impl ModelState {
         {
             propose(Entry::MembershipChange);
         }
-        let lift_count = self.log.iter().filter(|entry| **entry == Entry::Lift).count();
-        let is_loss_proposed = self.log.iter().any(|entry| matches!(entry, Entry::Lost(_)));
+        let lift_count = self.log.iter().filter(|entry| **entry == Entry::LiftPromises).count();
+        let is_loss_proposed = self.log.iter().any(|entry| matches!(entry, Entry::MarkLost(_)));
         // The first lease is 1, and each committed lift adds one.
         let is_lift_uncommitted = lift_count as u64 + 1 > committed_state.lease.0;
         let may_lift = lift_count < usize::from(world.lifts_max);
@@ -500,11 +500,13 @@ impl ModelState {
             }
             match world.build_vote(&self.members, committed_state.lease, membership_index).outcome()
             {
-                VoteOutcome::Lost(_) => propose(Entry::Lost(membership_index)),
-                VoteOutcome::Lift(_) if membership_index == latest_membership_index && may_lift => {
-                    propose(Entry::Lift);
+                VoteOutcome::Lost(_) => propose(Entry::MarkLost(membership_index)),
+                VoteOutcome::LiftPromises(_)
+                    if membership_index == latest_membership_index && may_lift =>
+                {
+                    propose(Entry::LiftPromises);
                 }
-                VoteOutcome::Lift(_) | VoteOutcome::Undecided => {}
+                VoteOutcome::LiftPromises(_) | VoteOutcome::Undecided => {}
             }
         }
         let has_next_entry = |member: MemberId| {

@@ -94,10 +94,10 @@ pub(crate) enum Entry {
     MembershipChange,
     /// Lifts the members' promises: replaces the current lease with a new one, to which they do not
     /// apply.
-    Lift,
+    LiftPromises,
     /// Marks the node `Lost` under the lease that is current at this entry. The value is the index
     /// of the membership under which the members promised.
-    Lost(u8),
+    MarkLost(u8),
 }
 
 /// The result of applying a prefix of the log.
@@ -208,11 +208,11 @@ impl World {
         for entry in log {
             match entry {
                 Entry::MembershipChange => applied.membership_index += 1,
-                Entry::Lift => {
+                Entry::LiftPromises => {
                     let lift = yard_core::lease::LiftPromises { node: NODE, lease: applied.lease };
                     applied.lease = lift.next_lease(applied.lease).unwrap();
                 }
-                Entry::Lost(membership_index) => {
+                Entry::MarkLost(membership_index) => {
                     let voted_membership = self.memberships[usize::from(*membership_index)].id;
                     let mark_lost = yard_core::lease::MarkLost {
                         node: NODE,

@@ -20,11 +20,11 @@ fn assert_safe(seeds: std::ops::Range<u64>) {
     };
     // If nodes lost their leases early in most schedules, even unsafe rules would pass. So each
     // situation must occur in a minimum percentage of the schedules, given by the last argument.
-    assert_coverage("held", |summary| summary.was_held, 60);
+    assert_coverage("held", |summary| summary.was_lease_held, 60);
     assert_coverage("held after a restart or a change", |summary| summary.was_held_after_fault, 50);
     assert_coverage("lost", |summary| summary.was_lost, 50);
-    assert_coverage("held, then lost", |summary| summary.was_held && summary.was_lost, 35);
-    assert_coverage("lifted", |summary| summary.was_lifted, 25);
+    assert_coverage("held, then lost", |summary| summary.was_lease_held && summary.was_lost, 35);
+    assert_coverage("lifted", |summary| summary.were_promises_lifted, 25);
     assert_coverage("restarts", |summary| summary.restart_count > 0, 50);
     assert_coverage("changes", |summary| summary.membership_change_count > 0, 50);
     let violating_seeds: Vec<u64> = summaries

@@ -44,8 +44,8 @@ pub(crate) enum Weakening {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Entry {
     MembershipChange,
-    Lift(LiftPromises),
-    Lost(MarkLost),
+    LiftPromises(LiftPromises),
+    MarkLost(MarkLost),
 }
 
 /// The arrival of a message, or the completion of a disk write or a restart.
@@ -82,11 +82,11 @@ struct Machine {
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Summary {
     /// The node held a valid lease at some time.
-    pub(crate) was_held: bool,
+    pub(crate) was_lease_held: bool,
     /// The node was marked `Lost`.
     pub(crate) was_lost: bool,
     /// The node switched to a new lease after the members' promises were lifted.
-    pub(crate) was_lifted: bool,
+    pub(crate) were_promises_lifted: bool,
     pub(crate) restart_count: u64,
     pub(crate) membership_change_count: u64,
     /// A majority acknowledged a renewal after a restart or a membership change.
@@ -119,7 +119,7 @@ pub(crate) struct Run {
     committed_len: usize,
     vote: LossVote,
     remaining_restarts: u64,
-    remaining_changes: u64,
+    remaining_membership_changes: u64,
     /// The lease that was lost, and the real time at which the loss was committed.
     loss: Option<(LeaseId, u64)>,
     summary: Summary,
@@ -144,8 +144,8 @@ fn apply_log(log: &[Entry], memberships: &[Membership]) -> AppliedLog {
                 membership_index += 1;
                 None
             }
-            Entry::Lift(lift) => lift.next_lease(lease),
-            Entry::Lost(mark_lost) => {
+            Entry::LiftPromises(lift) => lift.next_lease(lease),
+            Entry::MarkLost(mark_lost) => {
                 let next_lease = mark_lost.next_lease(lease, memberships[membership_index].id);
                 lost_lease = lost_lease.or(next_lease.map(|_| lease));
                 next_lease
@@ -179,7 +179,7 @@ impl Run {
             log: Vec::new(),
             committed_len: 0,
             remaining_restarts: random.below(6),
-            remaining_changes: random.below(3),
+            remaining_membership_changes: random.below(3),
             loss: None,
             summary: Summary::default(),
             random,
@@ -260,7 +260,7 @@ impl Run {
         self.summary.has_late_fencing |=
             fenced_deadline_at_ms > Some(self.received_acks.latest_kill_at_ms(now_ms));
         if self.holder.may_start(now_ms) {
-            self.summary.was_held = true;
+            self.summary.was_lease_held = true;
             // More than 2 s of the 3 s lease remain only if a renewal of the last second was
             // acknowledged.
             self.summary.was_held_after_fault |=
@@ -288,7 +288,7 @@ impl Run {
             let machine_index = self.random.below(MACHINE_COUNT as u64) as usize;
             self.crash(machine_index);
         }
-        if self.remaining_changes > 0 && self.random.chance(1) {
+        if self.remaining_membership_changes > 0 && self.random.chance(1) {
             self.start_membership_change();
         }
         self.replicate();
@@ -366,7 +366,7 @@ impl Run {
         if new_voters.is_empty() {
             new_voters = all_members;
         }
-        self.remaining_changes -= 1;
+        self.remaining_membership_changes -= 1;
         self.summary.membership_change_count += 1;
         let id_at =
             |offset: usize| MembershipId(LogIndex(latest_membership_index as u64 + offset as u64));
@@ -450,7 +450,7 @@ impl Run {
         if lost_lease.is_none() && lease > self.holder.lease() && is_node_reachable {
             self.holder.switch_lease(lease, LeaseTimes::DEFAULT);
             self.received_acks.switch_lease();
-            self.summary.was_lifted = true;
+            self.summary.were_promises_lifted = true;
         }
         let latest_membership =
             self.memberships[apply_log(&self.log, &self.memberships).membership_index].clone();
@@ -464,8 +464,8 @@ impl Run {
         if lost_lease.is_none() && !has_uncommitted_outcome {
             match self.vote.outcome() {
                 VoteOutcome::Undecided => {}
-                VoteOutcome::Lost(mark_lost) => self.log.push(Entry::Lost(mark_lost)),
-                VoteOutcome::Lift(lift) => self.log.push(Entry::Lift(lift)),
+                VoteOutcome::Lost(mark_lost) => self.log.push(Entry::MarkLost(mark_lost)),
+                VoteOutcome::LiftPromises(lift) => self.log.push(Entry::LiftPromises(lift)),
             }
         }
         for machine_index in 0..MACHINE_COUNT {

@@ -79,11 +79,11 @@ pub(crate) fn provisioning_command(
         }),
         (20, ..) => as_leader(ProvisionCommand::Reboot(machine_id, reason)),
         (21, ..) if first_seed > 220 => {
-            as_admin(ProvisionCommand::DeleteUnknown(service, generate_machine_name("gpu", 99)))
+            as_admin(ProvisionCommand::DeleteUnknownVm(service, generate_machine_name("gpu", 99)))
         }
         (21, ..) if first_seed > 128 => as_admin(ProvisionCommand::ConfirmDeleted(machine_id)),
         (21, ..) => {
-            let persisted_set_number = state.rolls.number;
+            let persisted_set_number = state.arbiter_sets.number;
             let rotate = ClusterCommand::RotateArbiters { persisted_set_number };
             (Actor::Leader, Command::Cluster(rotate))
         }
@@ -97,7 +97,7 @@ pub(crate) fn provisioning_command(
 /// A machine's inventory, which may report a new boot, a completed evacuation, or other GPUs.
 fn arbitrary_inventory(machine: &Machine, first_seed: u8, second_seed: u8) -> Inventory {
     let evacuation = (first_seed > 64)
-        .then_some(Evacuation { number: machine.evacuation_number, unsaved: None });
+        .then_some(Evacuation { number: machine.evacuation_number, unsaved_data: None });
     let boot_id = BootId::from_u128(u128::from(second_seed / 128) + 1);
     let gpu_count = usize::from(second_seed % 4);
     Inventory { boot_id, evacuation, ..machine_inventory(&machine.name, gpu_count) }
@@ -157,15 +157,18 @@ fn arbitrary_observation(name: Box<str>, seed: u8) -> Observation {
     match seed % 16 {
         0..=3 => Observation::Created(name),
         4 => Observation::CreateFailed(name, error),
-        5 | 6 => Observation::Stopped { machine: name, reclaimed: seed > 100 },
+        5 | 6 => Observation::Stopped { machine: name, was_reclaimed: seed > 100 },
         7 => Observation::Rebooted(name, u32::from(seed / 128) + 1),
         8 => Observation::BootLog(name, "panic".into()),
         9 => Observation::Retrying(name, Some(error)),
         10 => {
             let resources = MachineResources::from_inventory(&machine_inventory("m", 1));
-            Observation::Shape("small".into(), if seed > 100 { Ok(resources) } else { Err(error) })
+            Observation::ShapeDescribed(
+                "small".into(),
+                if seed > 100 { Ok(resources) } else { Err(error) },
+            )
         }
-        11 => Observation::Unknown(vec![name, "other".into(), generate_machine_name("gpu", 99)]),
+        11 => Observation::UnknownVms(vec![name, "other".into(), generate_machine_name("gpu", 99)]),
         _ => Observation::Deleted(name),
     }
 }

@@ -52,19 +52,19 @@ fn a_capacity_error_backs_off_one_offering_and_doubles_once_per_round_of_orders(
 }
 
 #[test]
-fn a_quota_backs_off_all_zones_of_a_shape_and_initial_machines_are_ordered_again() {
+fn a_quota_error_backs_off_all_zones_of_a_shape_and_initial_machines_are_ordered_again() {
     let mut cloud = cloud_with_two_shapes_in_two_zones();
     let settings = cloud.managed_pool().settings.clone();
     let initial_count = 2;
     let reconfigure = reconfigure_command("gpu", settings, initial_count);
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), reconfigure);
     let ids = cloud.cluster.order_machines(cloud.pool, 3);
-    assert_eq!(cloud.managed_pool().initial_remaining, 0);
+    assert_eq!(cloud.managed_pool().initial_machines_remaining, 0);
     fail_creation(&mut cloud, ids[1], ProviderFailureKind::Quota);
     fail_creation(&mut cloud, ids[2], ProviderFailureKind::Quota);
     cloud.cluster.boot_machine(ids[0], 2);
     assert_eq!(
-        (remaining_backoffs_s(&cloud), cloud.managed_pool().initial_remaining),
+        (remaining_backoffs_s(&cloud), cloud.managed_pool().initial_machines_remaining),
         (vec![30, 30, 0, 0], 1)
     );
     // Configuring the pool again clears its back-offs, even without a change.
@@ -121,7 +121,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
         DesiredAction::Watch { is_reachable: true }
     );
     assert_eq!(
-        (cloud.machine(id).unhealthy_since_ms, cloud.managed_pool().repaired_at_ms.len()),
+        (cloud.machine(id).unhealthy_since_ms, cloud.managed_pool().repair_times_ms.len()),
         (None, 2)
     );
 }

@@ -128,7 +128,7 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     cloud.cluster.report_evacuation(id, Some(unsaved_data.clone()));
     assert!(!may_delete(&cloud));
     cloud.cluster.apply_provision_command(ProvisionCommand::CancelDrain(id));
-    assert_eq!(cloud.machine(id).unsaved, Some(unsaved_data));
+    assert_eq!(cloud.machine(id).unsaved_data, Some(unsaved_data));
     assert!(cloud.cluster.state.nodes[node].accepts_work(cloud.cluster.now_ms));
 
     let backup = cloud.cluster.state.clone();
@@ -158,7 +158,7 @@ fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
         let mut cloud = CloudFixture::new();
         let (id, _) = cloud.add_ready_machine();
         let rotate_arbiters = |cluster: &mut TestCluster| {
-            let set_number = cluster.state.rolls.number;
+            let set_number = cluster.state.arbiter_sets.number;
             cluster.apply_ok(
                 Actor::Leader,
                 Command::Cluster(ClusterCommand::RotateArbiters {
@@ -185,7 +185,7 @@ fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
 }
 
 #[test]
-fn commands_about_its_node_do_not_leak_a_machine() {
+fn node_commands_do_not_leak_the_machine_of_the_node() {
     let mut cloud = CloudFixture::new();
     let (id, node) = cloud.add_ready_machine();
     let admin = cloud.cluster.admin_actor();

@@ -82,17 +82,17 @@ impl CloudFixture {
 
     /// Reports, as the provider, that the cloud has reclaimed a machine's VM.
     fn report_reclaimed(&mut self, id: MachineId) {
-        self.cluster.observe(id, |machine| Observation::Stopped { machine, reclaimed: true });
+        self.cluster.observe(id, |machine| Observation::Stopped { machine, was_reclaimed: true });
     }
 
     /// Reports, as the provider, that a machine's VM has stopped without being reclaimed.
     fn report_stopped(&mut self, id: MachineId) {
-        self.cluster.observe(id, |machine| Observation::Stopped { machine, reclaimed: false });
+        self.cluster.observe(id, |machine| Observation::Stopped { machine, was_reclaimed: false });
     }
 
     /// The work that the provider would receive now.
     fn provider_work(&self) -> ProviderWork {
-        let fake_join_token = |machine: &Machine| machine.token.to_string().into();
+        let fake_join_token = |machine: &Machine| machine.token_id.to_string().into();
         provider_work(&self.cluster.state, self.provider, fake_join_token)
     }
 

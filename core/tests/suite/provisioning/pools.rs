@@ -14,7 +14,7 @@ fn provisioning_is_refused_below_its_feature_level() {
         ProvisionCommand::AddService { name: "c".into(), kind: ServiceKind::Provider };
     let queue_config =
         QueueConfig { capacity_order: Some(CapacityOrder::SpotFirst), ..Default::default() };
-    let evacuation = Some(Evacuation { number: 1, unsaved: None });
+    let evacuation = Some(Evacuation { number: 1, unsaved_data: None });
     let inventory = Inventory { evacuation, ..node_inventory("a", 4, &[], 1) };
     assert_eq!(inventory.clone().restricted_to_level(feature::RESULTS).evacuation, None);
     for (actor, command) in [
@@ -64,8 +64,10 @@ fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
         Command::Provision(ProvisionCommand::Observe(vec![created_observation])),
     );
     assert!(matches!(rejection, Rejection::NotAllowed(_)));
-    let shape_error =
-        Observation::Shape("small".into(), Err(provider_error(ProviderFailureKind::Invalid)));
+    let shape_error = Observation::ShapeDescribed(
+        "small".into(),
+        Err(provider_error(ProviderFailureKind::Invalid)),
+    );
     cloud
         .cluster
         .apply_ok(other_provider, Command::Provision(ProvisionCommand::Observe(vec![shape_error])));
@@ -211,7 +213,7 @@ fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
         force: true,
     });
     assert_eq!(
-        cloud.cluster.state.orderable_machines(cloud.pool),
+        cloud.cluster.state.orderable_machine_count(cloud.pool),
         0,
         "the deleted machine's VM may still run"
     );
@@ -234,7 +236,8 @@ fn a_provider_describes_the_shapes_that_the_operator_does_not() {
     for (result, is_known) in
         [(invalid_result, false), (Ok(described_resources), true), (throttled_result, true)]
     {
-        let observe = ProvisionCommand::Observe(vec![Observation::Shape("small".into(), result)]);
+        let observe =
+            ProvisionCommand::Observe(vec![Observation::ShapeDescribed("small".into(), result)]);
         cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(observe));
         assert_eq!(cloud.managed_pool().resources("small").is_some(), is_known);
         assert_eq!(cloud.provider_work().shapes_to_describe.is_empty(), is_known);
@@ -279,7 +282,10 @@ fn a_shape_is_measured_after_the_setup_and_its_reboot() {
     cloud.cluster.mark_lost(node);
     cloud.cluster.mark_reachable(node);
     assert_eq!(
-        (&cloud.managed_pool().shape_infos[0].measured, cloud.machine(machine).ready_at_ms),
+        (
+            &cloud.managed_pool().shape_infos[0].measured_resources,
+            cloud.machine(machine).ready_at_ms
+        ),
         (&None, None)
     );
     let setup_id = cloud.cluster.state.pools[cloud.pool].setup_id;
@@ -288,14 +294,14 @@ fn a_shape_is_measured_after_the_setup_and_its_reboot() {
     cloud.cluster.update_inventory(node, |inventory| {
         *inventory = Inventory { boot_id, setup, ..machine_inventory("m", 4) }
     });
-    assert_eq!(cloud.managed_pool().resources("small").unwrap().gpus, 4);
+    assert_eq!(cloud.managed_pool().resources("small").unwrap().gpu_count, 4);
 }
 
 #[test]
 fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_permanently() {
     let mut cloud = CloudFixture::new();
     let shape_gpu_count =
-        |cloud: &CloudFixture| cloud.managed_pool().resources("small").unwrap().gpus;
+        |cloud: &CloudFixture| cloud.managed_pool().resources("small").unwrap().gpu_count;
     let boot_with_gpus = |cloud: &mut CloudFixture, gpu_count| {
         let id = cloud.order_machine();
         cloud.cluster.boot_machine(id, gpu_count);
@@ -320,10 +326,10 @@ fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_permanently() {
 }
 
 #[test]
-fn only_names_without_a_record_are_unknown() {
+fn only_vms_without_a_machine_record_are_listed_as_unknown() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
-    cloud.cluster.observe(id, |name| Observation::Unknown(vec!["z".into(), name, "a".into()]));
+    cloud.cluster.observe(id, |name| Observation::UnknownVms(vec!["z".into(), name, "a".into()]));
     assert_eq!(cloud.provider_work().unknown_vms, ["a", "z"].map(Box::from));
 }
 
@@ -334,7 +340,7 @@ fn a_discarded_measurement_does_not_return_with_the_machines_of_the_old_image() 
     let node = cloud.cluster.boot_machine(old_machine, 0);
     let missing_gpus = cloud.cluster.state.missing_gpus(cloud.pool, "small").unwrap();
     assert_eq!(
-        (&missing_gpus.machine, missing_gpus.expected, missing_gpus.actual),
+        (&missing_gpus.machine, missing_gpus.expected_count, missing_gpus.actual_count),
         (&cloud.machine(old_machine).name, 2, 0)
     );
     let reset_measurements = ProvisionCommand::Configure {
@@ -346,10 +352,10 @@ fn a_discarded_measurement_does_not_return_with_the_machines_of_the_old_image() 
     };
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), Command::Provision(reset_measurements));
     cloud.cluster.update_inventory(node, |inventory| inventory.address = "other".into());
-    assert_eq!(cloud.managed_pool().shape_infos[0].measured, None);
+    assert_eq!(cloud.managed_pool().shape_infos[0].measured_resources, None);
     let (new_machine, _) = cloud.add_ready_machine();
     assert_eq!(
-        cloud.managed_pool().shape_infos[0].source.as_ref().map(|source| source.id),
+        cloud.managed_pool().shape_infos[0].measurement_source.as_ref().map(|source| source.id),
         Some(new_machine)
     );
     cloud.force_delete(old_machine, PhaseReason::Idle);

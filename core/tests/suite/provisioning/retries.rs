@@ -38,8 +38,8 @@ fn start_on_new_machine(cloud: &mut CloudFixture, job: JobId) -> (MachineId, Nod
 
 /// Asserts that the job's task is queued again, and has used no retry.
 #[track_caller]
-fn assert_requeued_for_free(cloud: &CloudFixture, job: JobId) {
-    let retry_counts = cloud.cluster.state.jobs[job].tasks.get(0).unwrap().tries;
+fn assert_requeued_without_using_a_retry(cloud: &CloudFixture, job: JobId) {
+    let retry_counts = cloud.cluster.state.jobs[job].tasks.get(0).unwrap().retry_counts;
     assert_eq!(
         (&*cloud.cluster.task_states(job), retry_counts),
         ("0:Queued", RetryCounts::default())
@@ -61,7 +61,7 @@ fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
         cloud.cluster.report(node, allocation, checkpoint_report(7, answers_stop));
         cloud.cluster.report_exited(node, allocation, ExitCause::Drained);
         if drain_policy == RunningJobs::Requeue {
-            assert_requeued_for_free(&cloud, job);
+            assert_requeued_without_using_a_retry(&cloud, job);
         } else {
             assert_eq!(cloud.cluster.task_states(job), "0:Cancelled");
             let cancellation = cloud.cluster.state.jobs[job].cancellation_of(0).unwrap();
@@ -103,10 +103,10 @@ fn a_reclaim_uses_no_retry_regardless_of_how_it_is_detected() {
             cloud.cluster.report_exited(node, allocation, ExitCause::PlannedEvent);
         } else if detected_by == "lease" {
             cloud.cluster.mark_lost(node);
-            assert_requeued_for_free(&cloud, job);
+            assert_requeued_without_using_a_retry(&cloud, job);
         }
         cloud.report_reclaimed(id);
-        assert_requeued_for_free(&cloud, job);
+        assert_requeued_without_using_a_retry(&cloud, job);
         cloud.cluster.observe(id, Observation::Deleted);
         assert!(cloud.cluster.state.nodes.is_empty(), "{detected_by}");
         // The third early loss opens the circuit breaker, so wait until it allows orders again.
@@ -129,7 +129,7 @@ fn a_gang_that_fails_because_a_peer_was_reclaimed_uses_no_retry() {
         "the attempt still refers to the node"
     );
     cloud.cluster.report_exited(second_survivor, allocation, ExitCause::StoppedWithGang);
-    assert_requeued_for_free(&cloud, job);
+    assert_requeued_without_using_a_retry(&cloud, job);
     assert!(cloud.cluster.state.nodes.get(reclaimed_node).is_none());
 }
 

@@ -68,7 +68,7 @@ impl CloudFixture {
 }
 
 /// Advances the clock to the next midnight UTC.
-fn start_new_day(cloud: &mut CloudFixture) {
+fn advance_to_midnight(cloud: &mut CloudFixture) {
     // Apply a tick first, so that the state's clock is current.
     cloud.cluster.advance_time(0);
     cloud.cluster.advance_time(DAY_MS - cloud.cluster.state.clock.wall_ms % DAY_MS);
@@ -85,7 +85,7 @@ fn restart_after_outage(cloud: &mut CloudFixture, outage_ms: u64) {
 #[test]
 fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     let mut cloud = CloudFixture::new();
-    start_new_day(&mut cloud);
+    advance_to_midnight(&mut cloud);
     let workspace = Some(cloud.cluster.workspace);
     let order = Order { workspace, ..cloud.cluster.build_order(cloud.pool, 0, 1) };
     cloud.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
@@ -106,7 +106,7 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
 #[test]
 fn costs_are_split_at_midnight_and_outlive_their_pool() {
     let mut cloud = CloudFixture::new();
-    start_new_day(&mut cloud);
+    advance_to_midnight(&mut cloud);
     cloud.cluster.advance_time(DAY_MS - 5 * MINUTE_MS);
     let (id, _) = cloud.add_ready_machine();
     cloud.cluster.advance_time(12 * MINUTE_MS);
@@ -121,7 +121,7 @@ fn costs_are_split_at_midnight_and_outlive_their_pool() {
 #[test]
 fn old_costs_lose_their_date_and_keep_their_sum() {
     let mut cloud = CloudFixture::new();
-    start_new_day(&mut cloud);
+    advance_to_midnight(&mut cloud);
     cloud.add_ready_machine();
     cloud.cluster.advance_time(u64::from(COST_DAYS_MAX + 10) * DAY_MS);
     assert_eq!(cost_rows(&cloud).len(), COST_DAYS_MAX as usize + 1);
@@ -165,7 +165,7 @@ fn raising_the_feature_level_keeps_the_earlier_cost() {
     cloud.cluster.advance_time(10 * MINUTE_MS);
     cloud.force_delete(machine_to_delete, PhaseReason::Operator);
     assert_eq!(cloud.cluster.state.spending, Spending::default());
-    let raise = ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::BUDGETS.0));
+    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::BUDGETS.0));
     cloud.cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
     cloud.cluster.advance_time(5 * MINUTE_MS);
     assert_eq!(total_cost_micros(&cloud), 25 * MICROS_PER_MINUTE);
@@ -178,7 +178,7 @@ fn raising_the_feature_level_keeps_the_earlier_cost() {
 #[test]
 fn a_daily_budget_warns_then_refuses_orders_and_resets_at_midnight() {
     let mut cloud = CloudFixture::new();
-    start_new_day(&mut cloud);
+    advance_to_midnight(&mut cloud);
     let (id, node) = cloud.add_ready_machine();
     let allocation = cloud.start_job(node);
     let pool_scope = BudgetScope::Pool(cloud.pool);
@@ -202,7 +202,7 @@ fn a_daily_budget_warns_then_refuses_orders_and_resets_at_midnight() {
     assert_eq!(alert_levels.collect::<Vec<_>>(), [BudgetLevel::Warning, BudgetLevel::Exhausted]);
     cloud.finish_job(node, allocation);
     cloud.force_delete(id, PhaseReason::Idle);
-    start_new_day(&mut cloud);
+    advance_to_midnight(&mut cloud);
     assert_eq!(budget_level(&cloud), BudgetLevel::Ok);
     cloud.order_machine();
 }
@@ -210,7 +210,7 @@ fn a_daily_budget_warns_then_refuses_orders_and_resets_at_midnight() {
 #[test]
 fn a_budget_that_stops_jobs_requeues_only_those_of_its_workspace() {
     let mut cloud = CloudFixture::new();
-    start_new_day(&mut cloud);
+    advance_to_midnight(&mut cloud);
     let (_, node) = cloud.add_ready_machine();
     let budgeted_allocation = cloud.start_job(node);
     let job = cloud.cluster.state.allocations[budgeted_allocation].job;

@@ -6,7 +6,7 @@ use yard_core::feature;
 /// Reports, as the provider, all VMs that the cluster has no record of.
 fn report_unknown_vms(cloud: &mut CloudFixture, names: &[&str]) {
     let names = names.iter().map(|name| (*name).into()).collect();
-    let observe = ProvisionCommand::Observe(vec![Observation::Unknown(names)]);
+    let observe = ProvisionCommand::Observe(vec![Observation::UnknownVms(names)]);
     cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(observe));
 }
 
@@ -15,7 +15,7 @@ fn only_a_reported_vm_with_a_generated_name_is_deleted() {
     let mut cloud = CloudFixture::new();
     let provider = cloud.provider;
     let delete_command =
-        |name: &str| Command::Provision(ProvisionCommand::DeleteUnknown(provider, name.into()));
+        |name: &str| Command::Provision(ProvisionCommand::DeleteUnknownVm(provider, name.into()));
     let name = generate_machine_name("gpu", 7);
     assert_eq!(required_level(&delete_command(&name)), feature::BUDGETS);
     assert!(cloud.refusal_message(delete_command(&name)).contains("has reported no unknown VM"));

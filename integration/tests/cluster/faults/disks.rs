@@ -39,8 +39,8 @@ fn one_disk_and_then_a_majority_fill_up_under_load() {
     // So far a majority had free space, so writes were refused only briefly. Filling a second disk
     // leaves only a minority with free space.
     fillers.push(fill_disk(&cluster.disk_path(second_leader)));
-    let refusals_before = load.disk_full_errors();
-    await_true("new work is refused", || load.disk_full_errors() > refusals_before);
+    let refusals_before = load.disk_full_error_count();
+    await_true("new work is refused", || load.disk_full_error_count() > refusals_before);
     // Calls that add no work, such as cancels, are still answered.
     load.await_more_answers(10);
     let freed_at = Instant::now();

@@ -26,7 +26,7 @@ fn slow_links_keep_their_leader() {
     load.await_more_answers(40);
     let delay_ms = 100;
     let jitter_ms = 30;
-    cluster.proxy().set(&links_between(&MEMBERS), LinkState::slow(delay_ms, jitter_ms));
+    cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::slow(delay_ms, jitter_ms));
     await_service(&load);
     let initial_term = current_term(&cluster);
     let steady_start_at_ms = load.now_ms();
@@ -42,7 +42,7 @@ fn slow_links_keep_their_leader() {
     cluster.kill(leader);
     await_service(&load);
     let recovery_ms = load.now_ms() - killed_at_ms;
-    cluster.proxy().set(&links_between(&MEMBERS), LinkState::default());
+    cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::default());
     cluster.restart(leader);
     // Fewer calls are answered than usual, because each waits for one or two slow round trips.
     let history =
@@ -71,10 +71,10 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
         for should_fail_leader in [true, false] {
             let leader = cluster.await_leader();
             let member = if should_fail_leader { leader } else { leader % 3 + 1 };
-            cluster.proxy().set(&links_of(member), LinkState::with_mode(link_fault));
+            cluster.proxy().set_link_state(&links_of(member), LinkState::with_mode(link_fault));
             let failover_time = await_service(&load);
             keep_running_for(FAULT_DURATION);
-            cluster.proxy().set(&all_links, LinkState::default());
+            cluster.proxy().set_link_state(&all_links, LinkState::default());
             let healed_at = Instant::now();
             await_service(&load);
             cluster.await_caught_up();
@@ -90,7 +90,7 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
         }
     }
     for _ in 0..20 {
-        cluster.proxy().reset(&all_links);
+        cluster.proxy().reset_connections(&all_links);
         keep_running_for(Duration::from_millis(50));
     }
     let recovery_time = await_service(&load);

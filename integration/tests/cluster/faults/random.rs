@@ -1,7 +1,7 @@
 //! Random faults, on a schedule that a seed determines. See CONTRIBUTING.md.
 
 use super::{RECOVERY_TIME_MAX, REQUIREMENTS, await_service};
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use crate::world::clients::ClientLoad;
 use crate::world::fault_proxy::{Link, LinkMode, LinkState, links_between, links_of};
 use crate::world::trio::{MEMBERS, Trio, TrioOptions};
@@ -95,7 +95,7 @@ impl Drop for ReproductionHint {
 
 /// `YARD_SEED` selects another schedule, and `YARD_FAULTS_MS` sets its length.
 #[test]
-fn faults_by_chance_lose_nothing() {
+fn random_faults_lose_nothing() {
     let env_number = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().expect("the variable is a number"))
     };
@@ -118,7 +118,7 @@ fn faults_by_chance_lose_nothing() {
             let due_at = started_at + Duration::from_millis(at_ms);
             std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
             println!("at {} ms: {fault:?}", load.now_ms());
-            inject(&mut cluster, &mut killed_members, fault);
+            inject_fault(&mut cluster, &mut killed_members, fault);
         }
     }
     let answered_during_faults = load.answered_count() - answered_before;
@@ -136,11 +136,11 @@ fn faults_by_chance_lose_nothing() {
         "{answered_during_faults} calls were answered during the faults"
     );
     load.await_more_answers(CALLS_WITHOUT_FAULTS);
-    cluster.proxy().set(&links_between(&MEMBERS), LinkState::default());
+    cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::default());
     load.stop_and_check(&cluster, REQUIREMENTS);
 }
 
-fn inject(cluster: &mut Trio, killed_members: &mut Vec<u8>, fault: FaultEvent) {
+fn inject_fault(cluster: &mut Trio, killed_members: &mut Vec<u8>, fault: FaultEvent) {
     match fault {
         FaultEvent::Kill(victim) => {
             let victim = victim.or_else(|| cluster.current_leader());
@@ -159,8 +159,10 @@ fn inject(cluster: &mut Trio, killed_members: &mut Vec<u8>, fault: FaultEvent) {
             cluster.process(member).thaw()
         }
         FaultEvent::Freeze(_) | FaultEvent::Thaw(_) => {}
-        FaultEvent::SetLinks(links, link_state) => cluster.proxy().set(&links, link_state),
-        FaultEvent::ResetConnections(links) => cluster.proxy().reset(&links),
+        FaultEvent::SetLinks(links, link_state) => {
+            cluster.proxy().set_link_state(&links, link_state)
+        }
+        FaultEvent::ResetConnections(links) => cluster.proxy().reset_connections(&links),
         FaultEvent::TransferLeader => {
             // The transfer may fail or be delayed by other faults, which is acceptable.
             let _ = cluster.yard(&["cluster", "transfer-leader"]).run();

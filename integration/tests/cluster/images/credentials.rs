@@ -19,7 +19,7 @@ fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces()
     reconfigure_agent(&cluster, |settings| {
         settings + &registry.trust_settings() + &helper_settings(&cluster, &registry)
     });
-    restart_with_expired_password(&cluster, &mut registry);
+    check_restart_with_expired_password(&cluster, &mut registry);
 
     let jobs = JobRunner(&cluster.home);
     let image = Image::named("helped");
@@ -68,7 +68,7 @@ fn helper_settings(cluster: &Cluster, registry: &Registry) -> String {
 }
 
 /// Checks that a job can be restarted after its registry password has expired.
-fn restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
+fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
     let jobs = JobRunner(&cluster.home);
     let work_dir = cluster.home.work_dir();
     jobs.store_credentials(registry);

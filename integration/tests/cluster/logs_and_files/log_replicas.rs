@@ -13,7 +13,7 @@ use std::path::Path;
 const FINAL_SIZE_OFFSET: usize = 64;
 
 /// Waits until a coordinator's replica of the stdout of a job's first rank contains `tail`.
-fn await_replica(data_directory: &Path, job: u64, tail: &[u8]) {
+fn await_replica_containing(data_directory: &Path, job: u64, tail: &[u8]) {
     let replica = data_directory.join(format!("copies/{job}.0.1.0.out"));
     await_true("the coordinator has a replica", || {
         let bytes = std::fs::read(&replica).unwrap_or_default();
@@ -55,7 +55,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     gate.await_starts(0, 1);
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     await_log_file(&cluster, &node, job, "0.out");
-    await_replica(&cluster.dev_path(crate::world::COORDINATOR), job, b"900000\nready\n");
+    await_replica_containing(&cluster.dev_path(crate::world::COORDINATOR), job, b"900000\nready\n");
     let placement = format!("place.only_nodes={node}");
     let finished_job = cluster.submit(&["--set", &placement, "--", "echo", "done"]);
     let replica = cluster.dev_path(&format!("coordinator/copies/{finished_job}.0.1.0.out"));

@@ -68,7 +68,7 @@ fn declared_file_name(text: &str) -> Option<&str> {
 }
 
 /// The steps of a page, in order.
-pub(super) fn steps(page: &str) -> Vec<Step> {
+pub(super) fn parse_steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for Block { line_number, language, marker, text } in split_page(page).blocks {
         let terminal_input = marker.and_then(|marker| marker.strip_prefix("terminal: "));
@@ -103,7 +103,7 @@ pub(super) fn steps(page: &str) -> Vec<Step> {
 }
 
 /// The arguments, up to `--`, of each `yard` command in `sh` blocks and in inline code.
-pub(super) fn commands(page: &str) -> Vec<Vec<String>> {
+pub(super) fn extract_yard_commands(page: &str) -> Vec<Vec<String>> {
     let SplitPage { blocks, prose } = split_page(page);
     let shell_blocks = blocks.iter().filter(|block| block.language == "sh");
     let scripts: String = shell_blocks.map(|block| block.text.replace("\\\n", " ")).collect();
@@ -113,7 +113,7 @@ pub(super) fn commands(page: &str) -> Vec<Vec<String>> {
 
     let mut commands = Vec::new();
     for line in scripts.lines().chain(inline_commands) {
-        let tokens = tokens(line);
+        let tokens = split_shell_tokens(line);
         for command in tokens.split(|token| token == ";") {
             if let Some(yard_index) = command.iter().position(|token| token == "yard") {
                 let arguments = command[yard_index + 1..].iter().take_while(|token| *token != "--");
@@ -125,7 +125,7 @@ pub(super) fn commands(page: &str) -> Vec<Vec<String>> {
 }
 
 /// Splits a shell line into arguments without expanding them. Each operator becomes `;`.
-fn tokens(line: &str) -> Vec<String> {
+fn split_shell_tokens(line: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut token = String::new();
     let mut open_quote: Option<char> = None;
@@ -159,7 +159,7 @@ fn markers_select_the_steps() {
         terminal_input: Some("exit".into()),
         expected_lines: vec!["exit".into()],
     };
-    assert_eq!(steps(page), [write_step, Step::Run(script)]);
+    assert_eq!(parse_steps(page), [write_step, Step::Run(script)]);
 }
 
 #[test]
@@ -168,5 +168,5 @@ fn commands_are_found_in_scripts_and_prose() {
                 id=$(yard submit \\\n --set 'a={b: c}' -- yard x) # yard y\n\
                 yard ls | grep a\n```\n";
     let expected = [vec!["submit", "--set", "a={b: c}"], vec!["ls"], vec!["why", "last"]];
-    assert_eq!(commands(page), expected);
+    assert_eq!(extract_yard_commands(page), expected);
 }

@@ -15,20 +15,20 @@ use std::path::Path;
 const WRITE_OUTPUT_AND_SLEEP: &str = "echo weights > $YARD_OUTPUT_MODEL/file; sleep 3600";
 
 /// Builds a `yard` command that uses the credential which the guide created for `user`.
-fn as_user(cluster: &Cluster, user: &str, arguments: &[&str]) -> YardCommand {
+fn yard_as_user(cluster: &Cluster, user: &str, arguments: &[&str]) -> YardCommand {
     cluster.yard(arguments).env("YARD_CREDENTIAL_FILE", Path::new(&format!("{user}.credential")))
 }
 
 fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
     let result =
-        as_user(cluster, user, &[&["submit"][..], &SMALL_JOB, arguments].concat()).run_ok();
+        yard_as_user(cluster, user, &[&["submit"][..], &SMALL_JOB, arguments].concat()).run_ok();
     result.stdout.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
 }
 
 #[test]
 fn two_teams_are_isolated_and_can_be_administered() {
     let reader = Reader::new(Cluster::start(1));
-    reader.follow("docs/operating/teams.md");
+    reader.follow_page("docs/operating/teams.md");
     let cluster = &reader.cluster;
 
     fs::create_dir(cluster.home.work_dir().join("code")).expect("a directory can be created");
@@ -55,7 +55,7 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
     set_guest_role("operator").run_ok();
     let file = format!("{job}:model/file");
     await_true("the file exists", || cluster.yard(&["files", "cat", &file]).run().exit_code == 0);
-    let follow = as_user(cluster, "guest", &["files", "follow", &file]);
+    let follow = yard_as_user(cluster, "guest", &["files", "follow", &file]);
     let follower = follow.wrapped_in(&["bash", "-c", r#"exec "$0" "$@" > followed"#]).spawn();
     let followed_file = cluster.home.work_dir().join("followed");
     await_true("the stream is open", || {
@@ -66,47 +66,47 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
 }
 
 fn check_only_newest_credential_is_valid(cluster: &Cluster) {
-    as_user(cluster, "ci-new", &["ls"])
+    yard_as_user(cluster, "ci-new", &["ls"])
         .exits(exit_code::DENIED)
         .assert_stderr_has(&["yard user credential"]);
-    as_user(cluster, "ci", &["ls"]).run_ok();
+    yard_as_user(cluster, "ci", &["ls"]).run_ok();
     let revoke = |user| cluster.yard(&["user", "revoke", user, "--credential", "ci.credential"]);
     revoke("ann").exits(exit_code::USAGE).assert_stderr_has(&["not a credential of ann"]);
     revoke("ci").run_ok();
-    as_user(cluster, "ci", &["ls"]).exits(exit_code::DENIED);
+    yard_as_user(cluster, "ci", &["ls"]).exits(exit_code::DENIED);
 }
 
 fn check_sole_workspace_is_the_default(cluster: &Cluster) {
-    assert!(as_user(cluster, "ben", &["mount", "ls"]).run_ok().stdout.contains("speech-sets"));
-    let dry_run = as_user(cluster, "ben", &["submit", "--dry-run", "--", "true"]).run_ok();
+    assert!(yard_as_user(cluster, "ben", &["mount", "ls"]).run_ok().stdout.contains("speech-sets"));
+    let dry_run = yard_as_user(cluster, "ben", &["submit", "--dry-run", "--", "true"]).run_ok();
     assert!(dry_run.stdout.contains("workspace: speech"), "{dry_run}");
     let submit_to_default = ["submit", "--workspace", "default", "--", "true"];
-    as_user(cluster, "ben", &submit_to_default)
+    yard_as_user(cluster, "ben", &submit_to_default)
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["one of your workspaces: speech"]);
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "user"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--role", "viewer"]).run_ok();
     let ambiguous_submit =
-        as_user(cluster, "guest", &["submit", "--", "true"]).exits(exit_code::USAGE);
+        yard_as_user(cluster, "guest", &["submit", "--", "true"]).exits(exit_code::USAGE);
     ambiguous_submit.assert_stderr_has(&["one of your workspaces: vision, speech"]);
 }
 
 fn check_quota_display_and_warnings(cluster: &Cluster) {
     let workspace_list = cluster.yard(&["workspace", "ls", "-o", "wide"]).run_ok();
     assert!(workspace_list.stdout.contains("gpus=0/32"), "{workspace_list}");
-    let workspace_details = as_user(cluster, "ben", &["workspace", "show"]).run_ok();
+    let workspace_details = yard_as_user(cluster, "ben", &["workspace", "show"]).run_ok();
     assert!(
         workspace_details.stdout.contains("quota: GPUs 32\nin use: unfinished jobs 1,"),
         "{workspace_details}"
     );
     let dry_run_gang =
         |nodes| ["submit", "--dry-run", "--gpus", "8", "--nodes", nodes, "--", "true"];
-    as_user(cluster, "ben", &dry_run_gang("5")).run_ok().assert_stderr_has(&[
+    yard_as_user(cluster, "ben", &dry_run_gang("5")).run_ok().assert_stderr_has(&[
         "can never start",
         "32",
         "needs 40",
     ]);
-    assert!(!as_user(cluster, "ben", &dry_run_gang("4")).run_ok().stderr.contains("quota"));
+    assert!(!yard_as_user(cluster, "ben", &dry_run_gang("4")).run_ok().stderr.contains("quota"));
 }
 
 fn check_removals_list_affected_objects(cluster: &Cluster, running_job: u64) {
@@ -122,14 +122,14 @@ fn check_removals_list_affected_objects(cluster: &Cluster, running_job: u64) {
     }
     let create_volume = ["mount", "create", "bucket", "s3", "data", "--secret", "speech-hub"];
     cluster.yard(&[&create_volume[..], &["--workspace", "speech"]].concat()).run_ok();
-    as_user(cluster, "ben", &["secret", "rm", "speech-hub"]).run_ok().assert_stderr_has(&[
+    yard_as_user(cluster, "ben", &["secret", "rm", "speech-hub"]).run_ok().assert_stderr_has(&[
         "volume bucket:",
         &format!("waiting job {queued_job}:"),
         &format!("running job {running_job}:"),
     ]);
 
     let grant_role = ["user", "set", "ann", "--workspace", "speech", "--role", "user"];
-    as_user(cluster, "ben", &grant_role)
+    yard_as_user(cluster, "ben", &grant_role)
         .exits(exit_code::NOT_FOUND)
         .assert_stderr_has(&["only cluster-wide"]);
     let widening_result = cluster.yard(&["user", "set", "ben", "--role", "viewer"]).run_ok();

@@ -1,6 +1,6 @@
 //! The history database: archived jobs, usage, audit records, and who may see them.
 
-use super::{json_items, metric_points, run, submit};
+use super::{json_items, metric_points, run_script_job, submit_script_job};
 use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
@@ -14,12 +14,12 @@ use yard_proto::v1::SubmitRequest;
 use yard_runtime::identity::Identity;
 
 /// Builds a `yard` command from arguments that are separated by spaces.
-fn yard_line(cluster: &Cluster, line: &str) -> crate::world::yard::YardCommand {
+fn yard_from_line(cluster: &Cluster, line: &str) -> crate::world::yard::YardCommand {
     cluster.yard(&line.split(' ').collect::<Vec<_>>())
 }
 
 fn add_and_log_in_user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -> User<'a> {
-    yard_line(cluster, &format!("user add {name} {role_flags}")).run_ok();
+    yard_from_line(cluster, &format!("user add {name} {role_flags}")).run_ok();
     let user = User::new(cluster, name);
     user.login(&invite(cluster, name)).run_ok();
     user
@@ -30,14 +30,14 @@ fn add_and_log_in_user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -
 /// A job normally leaves the state after 30 days. Restoring a backup from before the jobs removes
 /// them from the state immediately, while the history database keeps them.
 fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
-    yard_line(cluster, "cluster snapshot save backup").run_ok();
+    yard_from_line(cluster, "cluster snapshot save backup").run_ok();
     let jobs = run_jobs();
-    yard_line(cluster, "dev stop").run_ok();
+    yard_from_line(cluster, "dev stop").run_ok();
     fs::rename(cluster.dev_path("coordinator"), cluster.home.work_dir().join("old")).unwrap();
     let config = cluster.dev_path("coordinator.toml");
     let address = cluster.port.address();
     let location_flags = format!("--config {} --address {address}", config.display());
-    yard_line(
+    yard_from_line(
         cluster,
         &format!("coordinator restore backup --copies-from old {location_flags} --yes"),
     )
@@ -49,15 +49,16 @@ fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
 #[test]
 fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
     let cluster = Cluster::start(1);
-    yard_line(&cluster, "workspace create other").run_ok();
+    yard_from_line(&cluster, "workspace create other").run_ok();
     let colleague = add_and_log_in_user(&cluster, "ann", "--role user");
     let outsider = add_and_log_in_user(&cluster, "bo", "--role user --workspace other");
-    let first_job = run(&cluster, "labels: {size: 1}", "true");
+    let first_job = run_script_job(&cluster, "labels: {size: 1}", "true");
     let fields = "name: old\nexperiment: e\nlabels: {size: 1, m: a}\n\
                   env: {API_TOKEN: abc123}\nsweep: {x: [7, 5]}";
-    let archived_job =
-        run_and_archive(&cluster, || run(&cluster, fields, "yard report loss=$YARD_PARAM_X"));
-    let held_job = submit(&cluster, "experiment: e\nhold: true", "true");
+    let archived_job = run_and_archive(&cluster, || {
+        run_script_job(&cluster, fields, "yard report loss=$YARD_PARAM_X")
+    });
+    let held_job = submit_script_job(&cluster, "experiment: e\nhold: true", "true");
 
     for (flags, expected) in [
         ("--limit 9", vec![&first_job, &held_job]),
@@ -68,7 +69,7 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
         ("--since 2020-01-01 --experiment e --state succeeded", vec![&archived_job]),
         ("--until 1d", vec![]),
     ] {
-        let listed_ids = yard_line(&cluster, &format!("ls -o name {flags}")).run_ok().stdout;
+        let listed_ids = yard_from_line(&cluster, &format!("ls -o name {flags}")).run_ok().stdout;
         assert_eq!(listed_ids.lines().collect::<Vec<_>>(), expected, "{flags}");
     }
     let job_details = cluster.json(&["show", "old"]);
@@ -111,10 +112,12 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
         );
     }
 
-    yard_line(&cluster, "experiment rm e --yes").exits(1).assert_stderr_has(&["has not finished"]);
+    yard_from_line(&cluster, "experiment rm e --yes")
+        .exits(1)
+        .assert_stderr_has(&["has not finished"]);
     cluster.yard(&["cancel", &held_job]).run_ok();
-    yard_line(&cluster, "experiment rm e --yes").run_ok();
-    assert_eq!(yard_line(&cluster, "ls --all -o name").run_ok().stdout.trim(), first_job);
+    yard_from_line(&cluster, "experiment rm e --yes").run_ok();
+    assert_eq!(yard_from_line(&cluster, "ls --all -o name").run_ok().stdout.trim(), first_job);
     let actions: Vec<Value> = json_items(&cluster, &["audit", "job", &archived_job])
         .iter()
         .map(|record| record["action"].clone())
@@ -131,7 +134,8 @@ fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
         attempts.iter().map(|attempt| attempt["attempt"].clone()).collect()
     };
     let (job, order_before_archiving) = run_and_archive(&cluster, || {
-        let job = run(&cluster, "retry: {user: 1, backoff: 0s..0s}", "test $YARD_ATTEMPT = 2");
+        let job =
+            run_script_job(&cluster, "retry: {user: 1, backoff: 0s..0s}", "test $YARD_ATTEMPT = 2");
         let order = attempt_numbers(&job);
         (job, order)
     });
@@ -148,25 +152,25 @@ fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
         .unwrap();
     cluster.restart_stopped();
     let oldest_job = run_and_archive(&cluster, || {
-        let oldest_job = run(&cluster, "name: oldest", "yard report loss=1");
+        let oldest_job = run_script_job(&cluster, "name: oldest", "yard report loss=1");
         let padding = "x".repeat(55_000);
         let fields =
             format!("hold: true\nenv: {{A: {padding}, B: {padding}, C: {padding}, D: {padding}}}");
         for _ in 0..6 {
-            cluster.yard(&["cancel", &submit(&cluster, &fields, "true")]).run_ok();
+            cluster.yard(&["cancel", &submit_script_job(&cluster, &fields, "true")]).run_ok();
         }
-        yard_line(&cluster, "user add eve --role admin").run_ok();
+        yard_from_line(&cluster, "user add eve --role admin").run_ok();
         assert_eq!(json_items(&cluster, &["audit", "user", "eve"]).len(), 1);
         cluster
             .yard(&["metrics", &oldest_job])
             .run()
             .assert_stderr_has(&["evicted", "history_mib"]);
         assert_eq!(
-            metric_points(&cluster, &[&run(&cluster, "", "yard report loss=2")]),
+            metric_points(&cluster, &[&run_script_job(&cluster, "", "yard report loss=2")]),
             "loss@0=2.0"
         );
         for command in ["cluster status", "doctor"] {
-            let result = yard_line(&cluster, command).run();
+            let result = yard_from_line(&cluster, command).run();
             assert!(result.stdout.contains("limit of 1MiB, and has evicted"), "{result}");
         }
         oldest_job
@@ -174,7 +178,7 @@ fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
     for job in [oldest_job.as_str(), "oldest"] {
         cluster.yard(&["show", job]).exits(exit_code::NOT_FOUND).assert_stderr_has(&["evicted"]);
     }
-    yard_line(&cluster, "ls --all").run_ok().assert_stderr_has(&["evicted"]);
+    yard_from_line(&cluster, "ls --all").run_ok().assert_stderr_has(&["evicted"]);
     let audit = cluster.yard(&["audit", "job", &oldest_job]).run_ok();
     assert!(audit.stdout.contains("submit") && !audit.stderr.contains("warning"), "{audit}");
 }
@@ -183,7 +187,7 @@ fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
 fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "held");
-    let job = submit(&cluster, "experiment: e", &gate.script());
+    let job = submit_script_job(&cluster, "experiment: e", &gate.script());
     gate.await_sole_process(0);
     let usage_hours = |key: &str| {
         json_items(&cluster, &["usage", "--by", "experiment"])[0][key].as_f64().unwrap()
@@ -241,17 +245,17 @@ fn a_damaged_database_is_reported_and_stops_no_job() {
     fs::remove_dir_all(&directory).and_then(|()| fs::create_dir(&directory)).unwrap();
     fs::write(directory.join("history.db"), [7; 8_192]).unwrap();
     cluster.restart_stopped();
-    let job = run(&cluster, "", "yard report a=1");
+    let job = run_script_job(&cluster, "", "yard report a=1");
     assert_eq!(
-        yard_line(&cluster, "ls --all -o name")
+        yard_from_line(&cluster, "ls --all -o name")
             .run_ok()
             .assert_stderr_has(&["not a database"])
             .stdout
             .trim(),
         job
     );
-    assert!(yard_line(&cluster, "cluster status").run_ok().stdout.contains("job history"));
-    yard_line(&cluster, "cluster snapshot save backup")
+    assert!(yard_from_line(&cluster, "cluster status").run_ok().stdout.contains("job history"));
+    yard_from_line(&cluster, "cluster snapshot save backup")
         .exits(1)
         .assert_stderr_has(&["job history"]);
 

@@ -1,6 +1,6 @@
 //! Tests of real coordinators whose history database stalls, is damaged or is lost.
 
-use super::{json_items, run};
+use super::{json_items, run_script_job};
 use crate::world::trio::{MEMBERS, Trio, TrioOptions};
 use crate::world::yard::CommandResult;
 use crate::world::{Cluster, SMALL_JOB, await_true};
@@ -38,7 +38,7 @@ fn flip_bits(data_directory: &Path, condition: &str) -> usize {
 
 /// Submits `count` held jobs from two concurrent clients, each spec padded by `padding_bytes`.
 /// Returns the jobs as the audit log names them: `job ID`.
-fn submit_held(trio: &Trio, count: usize, padding_bytes: usize) -> BTreeSet<String> {
+fn submit_held_jobs(trio: &Trio, count: usize, padding_bytes: usize) -> BTreeSet<String> {
     let padding = "x".repeat(padding_bytes / 4 + 1);
     let env = format!("{{A: {padding}, B: {padding}, C: {padding}, D: {padding}}}");
     let spec = format!("{{command: [/bin/true], hold: true, workdir: /, env: {env}}}");
@@ -88,10 +88,10 @@ fn lock_all_databases(trio: &Trio) -> [Connection; 3] {
 }
 
 #[test]
-fn a_stall_of_all_recorders_is_reported_and_loses_nothing_as_root() {
+fn a_stall_of_all_history_recorders_is_reported_and_loses_nothing_as_root() {
     let mut trio = start_with_small_history();
     let locks = lock_all_databases(&trio);
-    let submitted_jobs = submit_held(&trio, 100, 0);
+    let submitted_jobs = submit_held_jobs(&trio, 100, 0);
     trio.kill(3);
     trio.restart(3);
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["lacks the latest changes"]);
@@ -106,11 +106,11 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     let locks = lock_all_databases(&trio);
     // The third coordinator will need the leader's snapshot.
     trio.kill(3);
-    let mut submitted_jobs = submit_held(&trio, 9_600, 0);
-    submitted_jobs.extend(submit_held(&trio, 350, 220_000));
+    let mut submitted_jobs = submit_held_jobs(&trio, 9_600, 0);
+    submitted_jobs.extend(submit_held_jobs(&trio, 350, 220_000));
     trio.kill(2);
     trio.restart(2);
-    submitted_jobs.extend(submit_held(&trio, 50, 0));
+    submitted_jobs.extend(submit_held_jobs(&trio, 50, 0));
     assert_eq!(submitted_jobs.len(), 10_000);
 
     // Only the second coordinator's database is unlocked, so that coordinator must recover from its
@@ -136,7 +136,7 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
 #[ignore = "slow: submits enough bytes for a snapshot"]
 fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
     let mut trio = Trio::start(TrioOptions::default());
-    let submitted_jobs = submit_held(&trio, 350, 220_000);
+    let submitted_jobs = submit_held_jobs(&trio, 350, 220_000);
     await_true("the logs are compacted", || MEMBERS.iter().all(|id| has_snapshot(&trio, *id)));
     MEMBERS.into_iter().for_each(|member| trio.kill(member));
     for member in [1, 2] {
@@ -163,11 +163,11 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
 fn records_wait_in_the_log_while_the_disks_are_full_as_root() {
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
     let trio = Trio::start(TrioOptions { disk_mib: Some(96), settings, ..TrioOptions::default() });
-    let mut submitted_jobs = submit_held(&trio, 10, 0);
+    let mut submitted_jobs = submit_held_jobs(&trio, 10, 0);
     assert_audited(&trio, 1, &submitted_jobs);
     let filler_files = MEMBERS.map(|member| trio.disk_path(member).join("filler"));
     filler_files.iter().for_each(|path| fs::write(path, vec![1; 64 << 20]).unwrap());
-    submitted_jobs.extend(submit_held(&trio, 300, 0));
+    submitted_jobs.extend(submit_held_jobs(&trio, 300, 0));
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["MiB of the disk are free"]);
     filler_files.iter().for_each(|path| fs::remove_file(path).unwrap());
     MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
@@ -176,7 +176,7 @@ fn records_wait_in_the_log_while_the_disks_are_full_as_root() {
 #[test]
 fn a_damaged_record_without_another_copy_is_skipped_and_reported() {
     let cluster = Cluster::start(1);
-    let job = run(&cluster, "", "true");
+    let job = run_script_job(&cluster, "", "true");
     let record_count_before = json_items(&cluster, &["audit"]).len();
     let first_audit_condition = "seq = (SELECT min(seq) FROM audit)";
     assert_eq!(flip_bits(&cluster.dev_path("coordinator"), first_audit_condition), 1);

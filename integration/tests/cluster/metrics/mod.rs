@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use std::fs;
 
 /// Submits a job file with the YAML `fields` and with `script` as its command. Returns the job id.
-pub(crate) fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
+pub(crate) fn submit_script_job(cluster: &Cluster, fields: &str, script: &str) -> String {
     fs::write(
         cluster.home.work_dir().join("job.yaml"),
         format!("{fields}\ncommand: {}\n", json!(script)),
@@ -25,8 +25,8 @@ pub(crate) fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
 }
 
 /// Like [`submit`], but also waits for the job, and asserts that it succeeds.
-pub(crate) fn run(cluster: &Cluster, fields: &str, script: &str) -> String {
-    let job = submit(cluster, fields, script);
+pub(crate) fn run_script_job(cluster: &Cluster, fields: &str, script: &str) -> String {
+    let job = submit_script_job(cluster, fields, script);
     let wait_result =
         cluster.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(300)).run();
     assert_eq!(wait_result.exit_code, 0, "{}", cluster.yard(&["logs", &job]).run());
@@ -60,7 +60,7 @@ fn attempts_and_ranks_form_one_series() {
                   done
                   [ $YARD_RANK = 0 ] || exec yard report late=-inf
                   [ $YARD_ATTEMPT = 2 ]";
-    let job = run(&cluster, "nodes: 2\nretry: {user: 1, backoff: 1s..1s}", script);
+    let job = run_script_job(&cluster, "nodes: 2\nretry: {user: 1, backoff: 1s..1s}", script);
     assert_eq!(
         metric_points(&cluster, &[&job]),
         "late@0=-Infinity loss@1=1.0 loss@2=2.0 loss@3=2.0"
@@ -87,7 +87,7 @@ fn each_task_of_an_array_has_its_own_values_as_soon_as_it_finishes() {
     let cluster = Cluster::start(1);
     let script = "case $YARD_TASK_INDEX in 10) yard report score=nan;; 11) ;; \
                   *) yard report score=$YARD_TASK_INDEX;; esac";
-    let job = run(&cluster, "array: 10-39%2", script);
+    let job = run_script_job(&cluster, "array: 10-39%2", script);
     let rows = json_items(&cluster, &["results", &job, "--sort", "score", "--desc"]);
     let tasks: Vec<u64> = rows.iter().map(|row| row["task"].as_u64().unwrap()).collect();
     assert_eq!(tasks, (12..40).rev().chain([10, 11]).collect::<Vec<_>>());
@@ -101,7 +101,7 @@ fn each_task_of_an_array_has_its_own_values_as_soon_as_it_finishes() {
 #[test]
 fn an_experiment_lists_every_task_with_its_parameters() {
     let cluster = Cluster::start(1);
-    run(
+    run_script_job(
         &cluster,
         "experiment: e\nsweep: {lr: [7, 5]}",
         "[ $YARD_PARAM_LR = 5 ] || yard report lr=3",
@@ -119,7 +119,8 @@ fn values_of_mixed_ranks_or_of_abandoned_steps_cause_warnings() {
     fs::write(cluster.home.work_dir().join("a.py"), [CONNECT_TO_METRICS_SOCKET, program].concat())
         .unwrap();
     let script = "[ $YARD_ATTEMPT = 2 ] && exec python3 a.py; yard report best=9 --step 30; false";
-    let job = run(&cluster, "ranks_per_node: 2\nretry: {user: 1, backoff: 1s..1s}", script);
+    let job =
+        run_script_job(&cluster, "ranks_per_node: 2\nretry: {user: 1, backoff: 1s..1s}", script);
     cluster
         .yard(&["results", &job])
         .run_ok()
@@ -147,7 +148,7 @@ print(s.makefile().read())"#;
     .unwrap();
     let script =
         "python3 bad.py; yard report a=0,5 || echo exit $?; yard report system/a=1 || echo exit $?";
-    let job = run(&cluster, "", script);
+    let job = run_script_job(&cluster, "", script);
     let logs = cluster.yard(&["logs", &job]).run_ok().to_string();
     for expected in [
         "error: a report exceeds",
@@ -174,8 +175,11 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
     )
     .unwrap();
     let gate = Gate::new(&cluster, "down");
-    let job =
-        submit(&cluster, "", &format!("yard report a=1; ({}); python3 many.py", gate.script()));
+    let job = submit_script_job(
+        &cluster,
+        "",
+        &format!("yard report a=1; ({}); python3 many.py", gate.script()),
+    );
     await_true("the first value is visible", || metric_points(&cluster, &[&job]) == "a@0=1.0");
     let follow_command = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
     ["n1", "coordinator"].iter().for_each(|process_name| cluster.kill(process_name));

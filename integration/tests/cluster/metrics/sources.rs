@@ -1,6 +1,6 @@
 //! Metrics that are extracted from the logs and files of programs without Trainyard support.
 
-use super::{metric_points, run, submit};
+use super::{metric_points, run_script_job, submit_script_job};
 use crate::exit_code;
 use crate::world::Cluster;
 use crate::world::gate::Gate;
@@ -14,7 +14,7 @@ fn stale_lines_of_a_metrics_file_are_ignored() {
     // The third job writes the very same bytes as the second.
     for redirect in [">>", ">", ">"] {
         let script = format!(r#"printf '{{"iter": 5, "val": {{"a": NaN}}}}' {redirect} m.jsonl"#);
-        let job = run(&cluster, "metrics: {file: $NAME.jsonl}\nenv: {NAME: m}", &script);
+        let job = run_script_job(&cluster, "metrics: {file: $NAME.jsonl}\nenv: {NAME: m}", &script);
         assert_eq!(metric_points(&cluster, &[&job]), "val/a@5=NaN");
     }
 }
@@ -24,15 +24,18 @@ fn patterns_match_the_logs_of_the_chosen_rank() {
     let cluster = Cluster::start(2);
     let fields = r"metrics: {rank: 1, patterns: ['it (?P<step>\d+) loss (?P<loss>\S+)']}";
     let script = "printf 'it 1 loss 0.5\\rit 2 loss %s' $YARD_RANK >&2";
-    let job = run(&cluster, &format!("{fields}\nnodes: 2"), script);
+    let job = run_script_job(&cluster, &format!("{fields}\nnodes: 2"), script);
     assert_eq!(metric_points(&cluster, &[&job]), "loss@1=0.5 loss@2=1.0");
 }
 
 #[test]
 fn a_source_without_values_is_reported() {
     let cluster = Cluster::start(1);
-    let job =
-        run(&cluster, "metrics: {format: huggingface, file: m, tensorboard: runs}", "mkfifo m");
+    let job = run_script_job(
+        &cluster,
+        "metrics: {format: huggingface, file: m, tensorboard: runs}",
+        "mkfifo m",
+    );
     let expected_warnings =
         ["no log line of rank 0 matched", "check metrics.file", "check metrics.tensorboard"];
     cluster.yard(&["metrics", &job]).run_ok().assert_stderr_has(&expected_warnings);
@@ -52,7 +55,7 @@ fn event_files_of_other_writers_are_ignored_with_a_warning() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "other");
     let workdir = cluster.home.work_dir();
-    submit(&cluster, "", &format!("echo $$ > pid; {}", gate.script()));
+    submit_script_job(&cluster, "", &format!("echo $$ > pid; {}", gate.script()));
     gate.await_sole_process(0);
     fs::write(workdir.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat())
         .unwrap();
@@ -62,7 +65,7 @@ fn event_files_of_other_writers_are_ignored_with_a_warning() {
     let script = "h=$(uname -n); for end in old far.1.0 $h.$(cat pid).0 $h.$$.0 $h.$$.1; do
                     cat data >> events.out.tfevents.1.$end
                   done";
-    let job = run(&cluster, "metrics: {tensorboard: .}", script);
+    let job = run_script_job(&cluster, "metrics: {tensorboard: .}", script);
     assert_eq!(metric_points(&cluster, &[&job]), "a@3=1.0 a@3=1.0");
     let expected_warnings =
         ["earlier attempt writes", "another host writes", "another job writes", "same steps"];

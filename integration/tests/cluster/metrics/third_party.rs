@@ -1,6 +1,6 @@
 //! Real TensorBoard writers and readers, the Hugging Face Trainer, MLflow, and the wandb client.
 
-use super::{json_items, run};
+use super::{json_items, run_script_job};
 use crate::world::{Cluster, Port, await_true, installed_path};
 use serde_json::{Value, json};
 use std::fs;
@@ -58,7 +58,7 @@ fn run_python(
     fs::write(cluster.home.work_dir().join("main.py"), program).unwrap();
     env_vars["PATH"] =
         format!("{}/bin:/usr/bin:/bin", installed_path(python_environment).display()).into();
-    run(
+    run_script_job(
         cluster,
         &format!("{fields}\nenv: {env_vars}\nresources: {{cpus: 1, memory: 2GiB}}"),
         "python3 main.py",
@@ -145,7 +145,7 @@ fn all_attempts_of_a_task_continue_one_mlflow_run() {
         address.replace(':', " --port ")
     );
     // Run the server as a job, so that all of its processes are stopped with the cluster.
-    super::submit(&cluster, "resources: {cpus: 1, memory: 2GiB}", &server_command);
+    super::submit_script_job(&cluster, "resources: {cpus: 1, memory: 2GiB}", &server_command);
     await_true("the server listens", || TcpStream::connect(&address).is_ok());
     let uri = format!("http://{address}");
     let env = json!({"MLFLOW_TRACKING_URI": uri, "MLFLOW_DISABLE_TELEMETRY": "true"});

@@ -58,7 +58,7 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
     // Throttle the coordinator to 24 Mbit/s, so that all nodes request the code before any has it.
     hosts.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
     let checksum = write_random_file(&hosts, 1);
-    let result = hosts.run_command(CHECKSUM_JOB).run_ok();
+    let result = hosts.yard_run(CHECKSUM_JOB).run_ok();
     assert_eq!(result.stdout.matches(&checksum).count(), usize::from(HOST_COUNT), "{result}");
     assert_eq!(download_counts(&hosts), [2, 4]);
 

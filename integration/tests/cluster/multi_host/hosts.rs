@@ -109,7 +109,7 @@ impl Hosts {
         }
         hosts.await_coordinators();
         for host in hosts.host_numbers() {
-            hosts.join(host, agent_settings);
+            hosts.join_host(host, agent_settings);
         }
         for host in hosts.host_numbers() {
             // A node is `Up` as soon as it joins, but the join reports the test machine's boot id
@@ -225,7 +225,7 @@ impl Hosts {
     }
 
     /// Joins a host to the cluster as a node, and boots it.
-    fn join(&mut self, host: u8, settings: &str) {
+    fn join_host(&mut self, host: u8, settings: &str) {
         let name = format!("n{host}");
         let machine = self.host_machine(host);
         let settings = if settings.starts_with("cgroup") {
@@ -255,10 +255,10 @@ impl Hosts {
             &config_file,
         ];
         self.yard(&join).wrapped_in(&wrapper).input(&token).run_ok();
-        self.boot(host);
+        self.boot_host(host);
     }
 
-    fn boot(&mut self, host: u8) {
+    fn boot_host(&mut self, host: u8) {
         let name = format!("n{host}");
         let machine = self.host_machine(host);
         let config_file = self.agent_config_file(host).display().to_string();
@@ -336,7 +336,7 @@ impl Hosts {
     /// Switches a host on again. It keeps its disk, and gets a new boot id.
     pub(crate) fn switch_on(&mut self, host: u8) {
         self.network.recreate_machine(self.host_machine(host));
-        self.boot(host);
+        self.boot_host(host);
     }
 
     /// Freezes a machine, as a hypervisor does: its processes stop and its kernel answers no
@@ -416,7 +416,7 @@ impl Hosts {
     }
 
     /// Writes a job file, and builds the `yard run` command for it, without starting that command.
-    pub(crate) fn run_command(&self, job_yaml: &str) -> YardCommand {
+    pub(crate) fn yard_run(&self, job_yaml: &str) -> YardCommand {
         let file = self.home.work_dir().join("job.yaml");
         fs::write(&file, job_yaml).expect("a file can be written");
         self.yard(&["run", "job.yaml"])

@@ -80,7 +80,7 @@ fn gang_uses_the_mpi_of_its_image_and_pulls_each_layer_once() {
             "{image_field}\nnodes: 2\nranks_per_node: 2\nresources: {{cpus: 0.2, memory: 512MiB}}\n\
              launch: mpi\nretry: none\ncommand: [ring]\n"
         );
-        let result = hosts.run_command(&job_yaml).run_ok();
+        let result = hosts.yard_run(&job_yaml).run_ok();
         let expected = (0..4).map(|rank| format!("[r{rank}] rank {rank} of 4: ring 10, all 10"));
         assert_eq!(
             sorted_lines(&result.stdout),

@@ -18,7 +18,7 @@ fn require_mpi() {
 }
 
 fn run_gang_and_assert_all_ranks(hosts: &Hosts) {
-    let result = hosts.run_command(PRINT_HOSTS_JOB).run_ok();
+    let result = hosts.yard_run(PRINT_HOSTS_JOB).run_ok();
     let mut lines: Vec<&str> = result.stdout.lines().collect();
     lines.sort_unstable();
     let expected = (0..4).map(|rank| format!("[r{rank}] rank {rank} on n{}", rank + 1));
@@ -51,10 +51,10 @@ fn preflight_names_the_pair_of_nodes_that_cannot_connect() {
     let job_yaml = "nodes: 4\nresources: {cpus: 0.1, memory: 64MiB}\nlaunch: torch\n\
                     preflight: true\nretry: {infra: 0}\nenv: {PATH: /nonexistent}\n\
                     command: [/bin/echo, ran]\n";
-    assert_eq!(hosts.run_command(job_yaml).run_ok().stdout.matches("ran").count(), 4);
+    assert_eq!(hosts.yard_run(job_yaml).run_ok().stdout.matches("ran").count(), 4);
     // 10.77.0.4 is the address of n2.
     hosts.drop_packets(3, "from 10.77.0.4 ipproto tcp dport 20000-65000");
-    let result = hosts.run_command(job_yaml).exits(exit_code::NO_STATUS);
+    let result = hosts.yard_run(job_yaml).exits(exit_code::NO_STATUS);
     result.assert_stderr_has(&["PrepareFailed(Barrier)"]);
     // The rule also drops n2's replies to n3, so both fail, and either may report first.
     let possible_errors = ["n2 cannot reach n3 at 10.77.0.5:", "n3 cannot reach n2 at 10.77.0.4:"];

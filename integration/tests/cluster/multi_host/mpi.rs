@@ -42,7 +42,7 @@ fn ranks_connect_with_mpich_and_with_open_mpi() {
         let job_yaml =
             format!("{JOB_WITHOUT_COMMAND}{}", build_ring_program(&hosts, library).display());
         for start_number in 1..=start_count {
-            let result = hosts.run_command(&job_yaml).run_ok();
+            let result = hosts.yard_run(&job_yaml).run_ok();
             let mut lines: Vec<&str> = result.stdout.lines().collect();
             lines.sort_unstable();
             let expected =
@@ -83,7 +83,7 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
     }
     let [open_mpi_ring, mpich_ring] =
         ["openmpi", "mpich"].map(|library| build_ring_program(&hosts, library));
-    let name_server = unresponsive_name_server(&hosts);
+    let name_server = start_unresponsive_name_server(&hosts);
     for (launch, command) in [
         ("mpi", open_mpi_ring.display().to_string()),
         ("mpi", mpich_ring.display().to_string()),
@@ -92,13 +92,13 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
     ] {
         let resources = "resources: {cpus: 0.2, memory: 512MiB}";
         let job_yaml = format!("nodes: 2\n{resources}\nlaunch: {launch}\ncommand: {command}");
-        let result = hosts.run_command(&job_yaml).run_ok();
+        let result = hosts.yard_run(&job_yaml).run_ok();
         assert!(
             result.stdout.contains("rank 1 of 2: ring 3, all 3"),
             "{launch} {command}: {result}"
         );
     }
-    assert_eq!(queried_names(&name_server), BTreeSet::from(["control".to_string()]));
+    assert_eq!(drain_queried_names(&name_server), BTreeSet::from(["control".to_string()]));
 }
 
 #[test]
@@ -121,14 +121,14 @@ fn ranks_avoid_docker0_in_a_shared_subnet_and_a_wrong_interface_is_reported() {
         build_ring_program(&hosts, "openmpi").display()
     );
     let result =
-        hosts.run_command(&format!("{common_fields}\nlaunch: custom\ncommand: {command}")).run_ok();
+        hosts.yard_run(&format!("{common_fields}\nlaunch: custom\ncommand: {command}")).run_ok();
     assert!(result.stdout.contains("devices eth0,lo"), "{result}");
     assert!(result.stdout.contains("rank 1 of 2: ring 3, all 3"), "{result}");
     let job_details = hosts.yard(&["show", "last"]).run_ok();
     assert!(job_details.stdout.contains("/24 (eth0)"), "{job_details}");
 
     let options = "launch: mpi\nlaunch_options: {interface: docker0}";
-    let result = hosts.run_command(&format!("{common_fields}\n{options}\ncommand: hostname")).run();
+    let result = hosts.yard_run(&format!("{common_fields}\n{options}\ncommand: hostname")).run();
     assert!(
         result.stderr.contains("cannot use launch_options.interface docker0 on node n"),
         "{result}"
@@ -136,7 +136,7 @@ fn ranks_avoid_docker0_in_a_shared_subnet_and_a_wrong_interface_is_reported() {
 }
 
 /// Gives all hosts a name server that never responds.
-fn unresponsive_name_server(hosts: &Hosts) -> UdpSocket {
+fn start_unresponsive_name_server(hosts: &Hosts) -> UdpSocket {
     let address = Network::address(USER_MACHINE);
     let socket = UdpSocket::bind((address.as_str(), 53)).expect("the port is free");
     socket.set_nonblocking(true).expect("a socket can be made nonblocking");
@@ -154,7 +154,7 @@ fn unresponsive_name_server(hosts: &Hosts) -> UdpSocket {
 }
 
 /// Returns the first label of each name in the DNS queries that `server` has received.
-fn queried_names(server: &UdpSocket) -> BTreeSet<String> {
+fn drain_queried_names(server: &UdpSocket) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut query = [0; 512];
     while server.recv(&mut query).is_ok() {
@@ -170,7 +170,7 @@ fn killed_rank_ends_the_gang_and_is_named_by_why() {
     for (job, library) in [(0, "mpich"), (1, "openmpi")] {
         // Rank 5 is killed, so the exit code is 128 + SIGKILL.
         hosts
-            .run_command(&format!(
+            .yard_run(&format!(
                 "{JOB_WITHOUT_COMMAND}{} 5 kill",
                 build_ring_program(&hosts, library).display()
             ))

@@ -142,7 +142,7 @@ fn build_imports_a_preinstalled_package_in_its_pinned_version() {
 }
 
 #[test]
-fn a_python_version_that_the_node_lacks_is_reported_by_every_run() {
+fn missing_python_version_is_reported_on_every_run() {
     let fixture = TestCluster::start();
     fixture.write_file("r.txt", "base\n");
     fixture.write_file(".python-version", "\u{feff}3.99\r\n");
@@ -173,7 +173,7 @@ fn locked_project_is_editable_with_extras_and_groups_even_under_uv_run_as_root()
                     resources: {cpus: 1, memory: 1GiB}\nenv: {UV_OFFLINE: '1'}\n\
                     command: uv run python -c 'import more, lint, mylib; mylib.main()' && \
                     test ! -e .venv && ! python -c 'import other'\n";
-    let result = hosts.run_command(job_yaml).run_ok();
+    let result = hosts.yard_run(job_yaml).run_ok();
     assert!(result.stdout.starts_with("/src/mylib.py "), "{result}");
 }
 
@@ -240,7 +240,7 @@ fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
         );
         let job_yaml = "python: r.txt\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                    env: {UV_HTTP_RETRIES: '0'}\ncommand: base 'import more; print(more.VERSION)'";
-        hosts.run_command(job_yaml).run_ok()
+        hosts.yard_run(job_yaml).run_ok()
     };
     assert_eq!(run_with_requirement("more==1+cpu").stdout, "1+cpu\n");
     drop(index);
@@ -263,7 +263,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
                     command: cd /; base 'import mylib; mylib.main()'";
     for readme in ["one", "two"] {
         write_work_file(&hosts.home, "README", readme);
-        let result = hosts.run_command(job_yaml).run_ok();
+        let result = hosts.yard_run(job_yaml).run_ok();
         assert!(result.stdout.starts_with("/src/mylib.py "), "{result}");
         drop(index.take());
     }
@@ -271,7 +271,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
 
 #[test]
 #[ignore = "slow: needs micromamba, and downloads Python"]
-fn a_conda_environment_has_its_own_python_its_variables_and_its_pip_list() {
+fn conda_environment_provides_its_python_variables_and_pip_packages() {
     run_tool("micromamba", &["--version"]);
     let fixture = TestCluster::start();
     fixture.write_project("mylib", "base");

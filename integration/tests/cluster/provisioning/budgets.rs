@@ -126,7 +126,7 @@ fn exhausted_workspace_budget_affects_only_paid_vms_and_is_hidden_from_others() 
 }
 
 #[test]
-fn the_cost_includes_the_time_in_which_no_coordinator_runs() {
+fn cost_includes_coordinator_outages() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "vms", &["--min", "1", "--price", "3600"]);
     let machine = await_machines(&cluster, "vms", 1, "Idle").remove(0);

@@ -5,8 +5,8 @@
 
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, machines, subdirectories};
-use crate::chance::SeededRng;
 use crate::documents::repository_root;
+use crate::seeded_rng::SeededRng;
 use crate::world::process::{self, Process};
 use crate::world::yard::RunningCommand;
 use crate::world::{COORDINATOR, Cluster, await_true, create_private_dir};
@@ -106,7 +106,7 @@ impl TestCluster {
             }
             _ => {
                 let boot_timeout_s = 3;
-                return self.run_reboot(crash, boot_timeout_s);
+                return self.run_reboot_crash(crash, boot_timeout_s);
             }
         }
         self.empty_pool_and_check(crash, &pool);
@@ -114,7 +114,7 @@ impl TestCluster {
 
     /// Runs a crash during a reboot call. To cause that call, it lets a machine hang while booting,
     /// and then shortens the pool's boot timeout.
-    fn run_reboot(&mut self, crash: CrashPlan, boot_timeout_s: u64) {
+    fn run_reboot_crash(&mut self, crash: CrashPlan, boot_timeout_s: u64) {
         let pool = format!("hang{}t{boot_timeout_s}", crash.seed);
         self.create_pool(&pool, &["--initial", "1"]);
         await_machines(&self.cluster, &pool, 1, "Booting");
@@ -123,7 +123,7 @@ impl TestCluster {
         if !self.inject_crash(crash, &shorten_timeout_args) {
             // On a busy host, the timeout can expire again before the reboot call, so that the
             // machine is deleted instead. Retry with a longer timeout.
-            return self.run_reboot(crash, 2 * boot_timeout_s);
+            return self.run_reboot_crash(crash, 2 * boot_timeout_s);
         }
         self.cluster.yard(&["pool", "set", &pool, "--boot-timeout", "10m"]).run_ok();
         await_true("the machine is ready, or was deleted", || {

@@ -22,7 +22,7 @@ fn assert_prints(cluster: &Cluster, line: &str, parts: &[&str]) {
 }
 
 #[test]
-fn submission_why_and_ls_report_what_a_job_waits_for_in_a_managed_pool() {
+fn submit_why_and_ls_explain_pending_jobs_in_a_managed_pool() {
     let cluster = Cluster::start(1);
     // The setup script keeps the machine from accepting jobs until the file `ready` exists.
     let gate = Gate::new(&cluster, "setup");

@@ -120,7 +120,7 @@ fn results_outlive_their_machines() {
 }
 
 #[test]
-fn a_machine_is_kept_while_its_results_do_not_fit() {
+fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
     let cluster = Cluster::start(1);
     let settings =
         fs::read_to_string(cluster.dev_path("coordinator.toml")).expect("the path exists");
@@ -161,7 +161,7 @@ fn a_machine_is_kept_while_its_results_do_not_fit() {
 
 #[test]
 #[ignore = "slow: copies 300 MiB several times"]
-fn an_agent_that_is_killed_during_the_copy_starts_it_again() {
+fn evacuation_restarts_after_the_agent_is_killed() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";

@@ -154,7 +154,7 @@ fn try_join(home: &Home, server: &str, create_request: &Value, node_name: &str) 
     home.yard(&args).input(create_request["token"].as_str().expect("a string")).run().exit_code
 }
 
-fn channel(server: &str, identity: &Identity) -> Channel {
+fn connect_as(server: &str, identity: &Identity) -> Channel {
     let tls = ClientTls::new(identity).expect("the certificate is valid");
     tls::channel(server, &tls, ExpectedServer::Any(PrincipalKind::Member))
         .expect("the address is valid")
@@ -172,7 +172,7 @@ async fn attach_from_later_incarnation(channel: Channel) -> Result<Option<Reply>
 async fn check_permissions(cluster: &Cluster, token: &str) {
     let server = cluster.port.address();
     let service_channel =
-        channel(&server, &yard_client::login(&server, token).await.expect("login").identity);
+        connect_as(&server, &yard_client::login(&server, token).await.expect("login").identity);
     let mut users = UserServiceClient::new(service_channel.clone());
     let denied_calls = [
         users.who_am_i(v1::WhoAmIRequest {}).await.map(drop),
@@ -202,7 +202,10 @@ async fn check_permissions(cluster: &Cluster, token: &str) {
     );
     let admin = Identity::load(&cluster.home.path("config/yard/contexts/dev")).expect("a login");
     assert_eq!(
-        attach_from_later_incarnation(channel(&server, &admin)).await.expect_err("denied").code(),
+        attach_from_later_incarnation(connect_as(&server, &admin))
+            .await
+            .expect_err("denied")
+            .code(),
         Code::PermissionDenied
     );
 }

@@ -97,7 +97,7 @@ fn a_gang_with_one_bad_vm_runs_on_its_healthy_vms_and_one_replacement() {
 
 #[test]
 #[ignore = "slow: loses four VMs, one after the other"]
-fn early_reclaims_lead_to_the_other_choices_and_the_fallback() {
+fn pool_tries_other_offerings_and_then_on_demand_after_early_spot_reclaims() {
     let fixture =
         TestCluster::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
     Gate::new(&fixture.cluster, "job").submit(&fixture.cluster, &["--pool", "reclaims"]);

@@ -70,7 +70,7 @@ impl Coordinator {
     }
 
     /// Kills the coordinator if this fixture has started it: dropping the handle sends SIGKILL.
-    pub(super) fn kill(&mut self) {
+    pub(super) fn kill_own_process(&mut self) {
         self.process = None;
     }
 }
@@ -159,7 +159,7 @@ impl Fixture {
 
     /// Starts a coordinator, and waits until it is up to date and the node renews its lease there.
     /// After that, the other coordinators can be removed.
-    pub(super) fn start_and_await_node(&mut self, id: u64) {
+    pub(super) fn start_coordinator_and_await_lease_renewal(&mut self, id: u64) {
         self.start_coordinator(id);
         await_true("the node knows the coordinator", || {
             let log = fs::read_to_string(self.cluster.dev_path("n1.log")).unwrap_or_default();
@@ -174,7 +174,7 @@ impl Fixture {
             process.kill();
             process.await_exit();
         }
-        self.coordinators.get_mut(&id).unwrap().kill();
+        self.coordinators.get_mut(&id).unwrap().kill_own_process();
     }
 
     /// Runs `yard cluster remove`, which may fail.

@@ -28,7 +28,7 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
     // A learner that cannot store the key does not vote, and the operator sees why.
     let second_id = fixture.join_coordinator();
     fixture.coordinators[&second_id].block_key_dir();
-    fixture.start_and_await_node(second_id);
+    fixture.start_coordinator_and_await_lease_renewal(second_id);
     let refusal = fixture.yard(&["cluster", "add", "2"]).exits(exit_code::REJECTED);
     refusal.assert_stderr_has(&[
         "cannot vote yet",

@@ -5,14 +5,14 @@
 //! have undetected damage, no other coordinator is damaged or lost.
 
 use super::fixture::{Fixture, corrupt_byte, corrupt_text, files_in};
-use crate::chance::SeededRng;
 use crate::exit_code;
+use crate::seeded_rng::SeededRng;
 use crate::world::{await_some, await_true};
 use std::fs;
 use std::path::PathBuf;
 
 /// The number of random disruptions in one schedule.
-const STEPS_PER_SCHEDULE: usize = 4;
+const DISRUPTIONS_PER_SCHEDULE: usize = 4;
 /// The size of a file that is identical in the code of all jobs.
 const SHARED_BYTES: usize = 3_000;
 
@@ -126,9 +126,9 @@ impl Schedule {
     }
 
     fn run(mut self) {
-        self.grow_to_three();
+        self.grow_to_three_voters();
         self.create_data();
-        for _ in 0..STEPS_PER_SCHEDULE {
+        for _ in 0..DISRUPTIONS_PER_SCHEDULE {
             let disruption = self.rng.choose(&ALL_DISRUPTIONS).unwrap();
             println!("  {disruption:?} with coordinators {:?}", self.fixture.coordinator_ids());
             match disruption {
@@ -207,11 +207,11 @@ impl Schedule {
 
     fn add_coordinator(&mut self) {
         let id = self.fixture.join_coordinator();
-        self.fixture.start_and_await_node(id);
+        self.fixture.start_coordinator_and_await_lease_renewal(id);
     }
 
     /// Adds coordinators until there are three voters.
-    fn grow_to_three(&mut self) {
+    fn grow_to_three_voters(&mut self) {
         while self.fixture.coordinators.len() < 3 {
             self.add_coordinator();
         }
@@ -239,7 +239,7 @@ impl Schedule {
         let old_id = self.random_coordinator();
         self.add_coordinator();
         self.remove_coordinator(old_id);
-        self.grow_to_three();
+        self.grow_to_three_voters();
     }
 
     fn replace_dead_coordinator(&mut self) {
@@ -247,7 +247,7 @@ impl Schedule {
         self.fixture.kill_coordinator(old_id);
         self.add_coordinator();
         self.remove_coordinator(old_id);
-        self.grow_to_three();
+        self.grow_to_three_voters();
     }
 
     fn shrink_and_regrow(&mut self) {
@@ -259,7 +259,7 @@ impl Schedule {
             0 => self.create_data(),
             _ => self.lose_the_only_copy(),
         }
-        self.grow_to_three();
+        self.grow_to_three_voters();
     }
 
     /// Damages the only copy of a job's code. This is the one case in which data is lost, so the
@@ -288,7 +288,7 @@ impl Schedule {
         let id = self.choose_victim();
         self.fixture.kill_coordinator(id);
         self.create_data();
-        self.fixture.start_and_await_node(id);
+        self.fixture.start_coordinator_and_await_lease_renewal(id);
     }
 
     fn corrupt_random_file(&mut self) {
@@ -312,7 +312,7 @@ impl Schedule {
         self.damaged_coordinator = Some(id);
         if self.rng.in_range(0, 2) == 0 {
             self.fixture.kill_coordinator(id);
-            self.fixture.start_and_await_node(id);
+            self.fixture.start_coordinator_and_await_lease_renewal(id);
         }
     }
 
@@ -336,6 +336,6 @@ impl Schedule {
         let coordinator_id = self.random_coordinator();
         self.fixture.restore(coordinator_id, &backup_args);
         self.assert_trainer_resumes_after(attempt);
-        self.grow_to_three();
+        self.grow_to_three_voters();
     }
 }

@@ -174,7 +174,7 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let xattr_job_yaml = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\n\
                 mounts: [{name: data, path: data, read_only: true}]\ncommand: |\n  \
                 cd $YARD_JOB_MOUNT_ROOT; python3 -c 'import os; os.listxattr(\"data/set/one\")'\n";
-    let result = hosts.run_command(xattr_job_yaml).run();
+    let result = hosts.yard_run(xattr_job_yaml).run();
     let logs = format!("{}{}", result.stderr, bucket.logs("last"));
     assert!(logs.contains("OSError"), "{logs}");
     if logs.contains("Input/output error") {

@@ -41,7 +41,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
         |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
     let reader_fields =
         "command: cat \"$YARD_JOB_MOUNT_ROOT/data/told\"\nmounts: [{name: data, path: data}]";
-    let result = hosts.run_command(&job_yaml(reader_fields)).run_ok();
+    let result = hosts.yard_run(&job_yaml(reader_fields)).run_ok();
     assert_eq!(
         result.stdout,
         "YARD_VOLUME_GID=0\nYARD_VOLUME_OPTION_cache=a b\nYARD_VOLUME_READ_ONLY=false\n\
@@ -49,7 +49,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     );
     let broken_fields = "command: 'true'\nmounts: [{name: broken, path: data}]";
     hosts
-        .run_command(&job_yaml(broken_fields))
+        .yard_run(&job_yaml(broken_fields))
         .exits(exit_code::NO_STATUS)
         .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
     await_cleanup(&hosts, 1, &[]);
@@ -60,7 +60,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     let mount_point = mount_point.display();
     hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).run_ok();
     let result =
-        hosts.run_command(&job_yaml(&format!("command: grep SOURCE {mount_point}/told"))).run_ok();
+        hosts.yard_run(&job_yaml(&format!("command: grep SOURCE {mount_point}/told"))).run_ok();
     assert_eq!(result.stdout.trim(), "YARD_VOLUME_SOURCE=slow");
     hosts.yard(&["pool", "set", "default", "--mount="]).run_ok();
 

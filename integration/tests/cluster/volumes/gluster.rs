@@ -33,13 +33,13 @@ wait
 "#;
 
 /// A Gluster server on the user's machine, with the volume `sets`.
-struct Server {
+struct GlusterServer {
     process: Child,
     brick: PathBuf,
 }
 
-impl Server {
-    fn start(hosts: &Hosts) -> Server {
+impl GlusterServer {
+    fn start(hosts: &Hosts) -> GlusterServer {
         let brick = hosts.home.path("brick");
         let mut command = Command::new("unshare");
         command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
@@ -49,14 +49,14 @@ impl Server {
             .arg(Network::address(USER_MACHINE));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("unshare is installed");
-        let server = Server { process, brick };
+        let server = GlusterServer { process, brick };
         let ready_file = server.brick.with_extension("serves");
         await_true("the Gluster server has its volume", || ready_file.exists());
         server
     }
 }
 
-impl Drop for Server {
+impl Drop for GlusterServer {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -68,7 +68,7 @@ impl Drop for Server {
 fn two_nodes_read_and_write_a_gluster_volume() {
     run_tool("glusterd", &["--version"]);
     let hosts = Hosts::start(2);
-    let server = Server::start(&hosts);
+    let server = GlusterServer::start(&hosts);
     let create_volume = |name: &str, path: &str| {
         let source = format!("{}:/{path}", Network::address(USER_MACHINE));
         hosts.yard(&["mount", "create", name, "glusterfs", &source]).run_ok();

@@ -54,7 +54,7 @@ fn run_workload(hosts: &Hosts) {
         rendezvous_dir.display(),
         script.display()
     );
-    let result = hosts.run_command(&job_yaml).run_ok();
+    let result = hosts.yard_run(&job_yaml).run_ok();
     let guarantees =
         hosts.yard(&["mount", "show", "data", "-o", "json"]).run_ok().json()["can"].clone();
     let delay_s = result.stdout.lines().find_map(|line| {
@@ -83,7 +83,7 @@ fn mount_failure_message(hosts: &Hosts, volume: &str, step: &str) -> String {
         "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry_field}\
          mounts: [{{name: {volume}, path: data}}]\n"
     );
-    let result = hosts.run_command(&job_yaml).run();
+    let result = hosts.yard_run(&job_yaml).run();
     assert!(result.exit_code != 0 && !result.stdout.contains("ran"), "{result}");
     assert!(result.stderr.contains(&format!("PrepareFailed({step})")), "{result}");
     result.stderr

@@ -10,20 +10,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// An object store's server, on the user's machine.
-struct Server {
+struct ObjectStoreServer {
     process: Child,
     port: u16,
 }
 
-impl Server {
-    fn start(port: u16, program: &Path, args: &[&str]) -> Server {
+impl ObjectStoreServer {
+    fn start(port: u16, program: &Path, args: &[&str]) -> ObjectStoreServer {
         let mut command = Command::new(program);
         // Keep the server from using the developer's AWS settings or querying a metadata service.
         command.env("AWS_EC2_METADATA_DISABLED", "true").env_remove("AWS_CA_BUNDLE");
         command.env("AWS_ACCESS_KEY_ID", "none").env("AWS_SECRET_ACCESS_KEY", "none");
         command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().unwrap_or_else(|error| panic!("{program:?}: {error}"));
-        let server = Server { process, port };
+        let server = ObjectStoreServer { process, port };
         let is_listening = || TcpStream::connect((&*Network::address(USER_MACHINE), port)).is_ok();
         await_true(&format!("{} listens", program.display()), is_listening);
         server
@@ -34,7 +34,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for ObjectStoreServer {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -98,7 +98,7 @@ const S3_IDENTITIES: &str = r#"{"identities": [{"name": "yard", "actions": ["Adm
 ///
 /// The server uses four consecutive ports, starting at `port`. Each test needs different ports,
 /// even in its own network namespace, because the server names sockets in `/tmp` after them.
-fn start_s3(port: u16) -> (Hosts, Server, DirectClient) {
+fn start_s3(port: u16) -> (Hosts, ObjectStoreServer, DirectClient) {
     let weed = installed_path("stores/conda/bin/weed");
     let hosts = Hosts::start(2);
     let address = Network::address(USER_MACHINE);
@@ -122,7 +122,7 @@ fn start_s3(port: u16) -> (Hosts, Server, DirectClient) {
         "-s3.port.iceberg=0",
         &format!("-s3.config={}", identities_file.display()),
     ];
-    let server = Server::start(port, &weed, &args);
+    let server = ObjectStoreServer::start(port, &weed, &args);
     let endpoint = format!("endpoint={}", server.url());
     let direct_client = DirectClient::new(
         &hosts,
@@ -203,7 +203,7 @@ fn two_nodes_read_and_write_azure_blobs() {
         "--skipApiVersionCheck",
         "--disableTelemetry",
     ];
-    let server = Server::start(10_010, Path::new("node"), &args);
+    let server = ObjectStoreServer::start(10_010, Path::new("node"), &args);
     let url = format!("{}/devstoreaccount1", server.url());
     let endpoint = format!("endpoint = {url}");
     let direct_client =
@@ -256,7 +256,7 @@ fn two_nodes_read_and_write_a_google_bucket() {
     let hosts = Hosts::start(2);
     let host_flag = format!("--host={}", Network::address(USER_MACHINE));
     let args = ["start", &host_flag, "--port=9023", "--in-memory"];
-    let server = Server::start(9_023, &emulator, &args);
+    let server = ObjectStoreServer::start(9_023, &emulator, &args);
     let endpoint = format!("endpoint = {}", server.url());
     let direct_client = DirectClient::new(
         &hosts,

@@ -34,9 +34,9 @@ server.serve_forever()
 "#;
 
 /// The mock server's process, which is killed when this is dropped.
-struct Server(Child);
+struct MockServer(Child);
 
-impl Drop for Server {
+impl Drop for MockServer {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -51,7 +51,7 @@ fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
     fs::create_dir(&received_dir).expect("a directory can be created");
     let mut command = Command::new("python3");
     command.args(["-c", MOCK_SERVER_SCRIPT, &address]).arg(&received_dir);
-    let _server = Server(command.spawn().expect("Python is installed"));
+    let _server = MockServer(command.spawn().expect("Python is installed"));
     await_true("the server listens", || received_dir.join("listening").exists());
     let endpoint = format!("endpoint=http://{address}:9024");
     hosts.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).run_ok();
@@ -71,7 +71,7 @@ command: |
 ",
         received_dir.display()
     );
-    let result = hosts.run_command(&job_yaml).run_ok();
+    let result = hosts.yard_run(&job_yaml).run_ok();
     assert_eq!(result.stdout, "s1\ns2\n1\n", "{result}");
     result.assert_stderr_has(&["s3 is still open"]);
 }

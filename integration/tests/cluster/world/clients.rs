@@ -6,7 +6,7 @@ use super::trio::{GPU_COUNT, MEMBERS, Trio};
 use crate::calls::{
     CallGenerator, can_start, change_answer, refusal_for_code, show_answer, submit_answer,
 };
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -44,7 +44,7 @@ struct SharedState {
     jobs: Mutex<Vec<u64>>,
     should_stop: AtomicBool,
     /// The number of `DiskFull` errors so far.
-    disk_full_errors: AtomicUsize,
+    disk_full_error_count: AtomicUsize,
     /// The directory with one lock file per GPU. A rank that finds its GPU locked adds its job id
     /// to the file `twice` there.
     gpu_lock_dir: PathBuf,
@@ -77,7 +77,7 @@ impl ClientLoad {
             started_at: Instant::now(),
             jobs: Mutex::default(),
             should_stop: AtomicBool::new(false),
-            disk_full_errors: AtomicUsize::new(0),
+            disk_full_error_count: AtomicUsize::new(0),
             gpu_lock_dir,
         });
         let mut clients = JoinSet::new();
@@ -134,8 +134,8 @@ impl ClientLoad {
     }
 
     /// The number of `DiskFull` errors so far.
-    pub(crate) fn disk_full_errors(&self) -> usize {
-        self.shared.disk_full_errors.load(Ordering::Relaxed)
+    pub(crate) fn disk_full_error_count(&self) -> usize {
+        self.shared.disk_full_error_count.load(Ordering::Relaxed)
     }
 
     /// Stops the clients, waits until all coordinators have caught up, and checks the history
@@ -206,7 +206,7 @@ pub(crate) fn longest_write_gap_ms(history: &History, from_at_ms: u64, to_at_ms:
 
 /// A client that makes random calls, one at a time.
 struct RandomClient {
-    requests: CallGenerator,
+    call_generator: CallGenerator,
     rng: SeededRng,
     client: Client,
     shared: Arc<SharedState>,
@@ -220,7 +220,12 @@ impl RandomClient {
         shared: Arc<SharedState>,
     ) -> RandomClient {
         let rng = SeededRng::new(seed, &format!("client {number}"));
-        RandomClient { requests: CallGenerator::new(number, CLIENT_COUNT), rng, client, shared }
+        RandomClient {
+            call_generator: CallGenerator::new(number, CLIENT_COUNT),
+            rng,
+            client,
+            shared,
+        }
     }
 
     async fn run(mut self) {
@@ -233,8 +238,9 @@ impl RandomClient {
     /// Makes one random call, and records its outcome.
     async fn make_random_call(&mut self) {
         let shared = Arc::clone(&self.shared);
-        let (request_id, call) = self.requests.next_call(&mut self.rng, &shared.recent_jobs());
-        let client_number = self.requests.client_number();
+        let (request_id, call) =
+            self.call_generator.next_call(&mut self.rng, &shared.recent_jobs());
+        let client_number = self.call_generator.client_number();
         let pending_call = shared.recorder.begin(client_number, request_id, call, shared.now_ms());
         let retry_deadline = Instant::now() + DISK_FULL_TIMEOUT;
         let (answer, index) = loop {
@@ -249,7 +255,7 @@ impl RandomClient {
                         break (Answer::Refused(reason), None);
                     }
                     assert_eq!(code, ErrorCode::DiskFull.to_string(), "{call:?}: {error:?}");
-                    shared.disk_full_errors.fetch_add(1, Ordering::Relaxed);
+                    shared.disk_full_error_count.fetch_add(1, Ordering::Relaxed);
                     if Instant::now() < retry_deadline {
                         sleep(DISK_FULL_RETRY_DELAY).await;
                         continue;
@@ -258,7 +264,7 @@ impl RandomClient {
                 ClientError::TimedOut(_) | ClientError::Unreachable(_) => {}
                 _ => panic!("{call:?}: {error:?}"),
             }
-            self.requests.switch_client_number();
+            self.call_generator.switch_client_number();
             return;
         };
         if let Answer::Job(job) = answer {

@@ -6,7 +6,7 @@
 //! reordered. The proxy runs on one thread in the network namespace of its machine.
 
 use super::network::{Network, enter_namespace};
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -118,7 +118,7 @@ impl FaultProxy {
     }
 
     /// Sets the state of all these links atomically.
-    pub(crate) fn set(&self, links: &[Link], state: LinkState) {
+    pub(crate) fn set_link_state(&self, links: &[Link], state: LinkState) {
         self.link_states.send_modify(|states| {
             for link in links {
                 let reset_count = states.get(link).map_or(0, |current| current.reset_count);
@@ -128,7 +128,7 @@ impl FaultProxy {
     }
 
     /// Resets every connection that uses one of these links.
-    pub(crate) fn reset(&self, links: &[Link]) {
+    pub(crate) fn reset_connections(&self, links: &[Link]) {
         self.link_states.send_modify(|states| {
             for link in links {
                 states.entry(*link).or_default().reset_count += 1;

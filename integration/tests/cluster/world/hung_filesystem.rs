@@ -124,11 +124,11 @@ fn serve(mut device: File, has_pending_request: &AtomicBool) {
     const FUSE_INIT: u32 = 26;
     const INIT_REPLY_BYTES: u32 = 80;
     // The request header starts with its length, opcode and id.
-    const OPCODE: std::ops::Range<usize> = 4..8;
-    const REQUEST_ID: std::ops::Range<usize> = 8..16;
+    const OPCODE_RANGE: std::ops::Range<usize> = 4..8;
+    const REQUEST_ID_RANGE: std::ops::Range<usize> = 8..16;
     let mut request = vec![0; 256 * 1024];
     while let Ok(len) = device.read(&mut request) {
-        if len < REQUEST_ID.end || request[OPCODE] != FUSE_INIT.to_ne_bytes() {
+        if len < REQUEST_ID_RANGE.end || request[OPCODE_RANGE] != FUSE_INIT.to_ne_bytes() {
             has_pending_request.store(true, Ordering::Relaxed);
             continue;
         }
@@ -136,7 +136,7 @@ fn serve(mut device: File, has_pending_request: &AtomicBool) {
         let mut reply = Vec::new();
         reply.extend(INIT_REPLY_BYTES.to_ne_bytes());
         reply.extend(0u32.to_ne_bytes());
-        reply.extend(&request[REQUEST_ID]);
+        reply.extend(&request[REQUEST_ID_RANGE]);
         // `fuse_init_out`: version 7.31, 64 KiB of readahead, no flags, 12 background requests with
         // congestion at 9, writes of 64 KiB, a time granularity of 1 ns, and 1 page per request.
         for field in [7u32, 31, 65_536, 0, 12 | 9 << 16, 65_536, 1, 1] {

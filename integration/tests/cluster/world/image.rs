@@ -1,6 +1,6 @@
 //! Builds OCI container images in memory, for tests.
 
-use crate::chance::SeededRng;
+use crate::seeded_rng::SeededRng;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};

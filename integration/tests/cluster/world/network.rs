@@ -13,7 +13,7 @@ use std::process::Command;
 /// A network of machines, which are numbered from 1.
 pub(crate) struct Network {
     /// The prefix of the names of all its namespaces.
-    name: String,
+    namespace_prefix: String,
     machine_count: u8,
     _guard: CleanupGuard,
 }
@@ -33,7 +33,7 @@ impl Network {
             machine_namespaces.chain([format!("{name}-switch")]).collect();
         let network = Network {
             _guard: CleanupGuard::for_network(&namespaces.join(" ")),
-            name,
+            namespace_prefix: name,
             machine_count,
         };
         let switch = network.switch_namespace();
@@ -66,12 +66,12 @@ impl Network {
     }
 
     fn switch_namespace(&self) -> String {
-        format!("{}-switch", self.name)
+        format!("{}-switch", self.namespace_prefix)
     }
 
     /// The name of a machine's network namespace.
     pub(crate) fn namespace(&self, machine: u8) -> String {
-        format!("{}-{machine}", self.name)
+        format!("{}-{machine}", self.namespace_prefix)
     }
 
     /// The command prefix that runs a program on a machine.

@@ -3,7 +3,7 @@
 //!
 //! The coordinator may still be running: its files are copied first, as a crash would leave them.
 
-use crate::teller::LogConverter;
+use crate::log_converter::LogConverter;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -89,7 +89,7 @@ pub(crate) fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord>
             let leader = entry.position.leader;
             let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
             let voters = members.voters.clone();
-            let next_voters = members.joint.clone();
+            let next_voters = members.new_voters.clone();
             commands.push((
                 envelope,
                 Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }),

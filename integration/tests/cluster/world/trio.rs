@@ -29,7 +29,7 @@ pub(crate) const GPU_COUNT: u32 = 2;
 /// The port on which the coordinators listen.
 pub(crate) const COORDINATOR_PORT: u16 = 7100;
 /// How long a client waits for one coordinator before it tries the next.
-const TRY_TIMEOUT: Duration = Duration::from_secs(1);
+const PER_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of a [`Trio`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -201,7 +201,8 @@ fn advertised_address(is_proxied: bool, member: u8) -> String {
 
 fn connect(addresses: Vec<String>, context_dir: &Path) -> Client {
     let identity = Identity::load(context_dir).expect("`init` made the administrator");
-    let options = Options { try_timeout: TRY_TIMEOUT, ..Options::new(addresses, identity) };
+    let options =
+        Options { try_timeout: PER_COORDINATOR_TIMEOUT, ..Options::new(addresses, identity) };
     Client::connect(&options).expect("the options are valid")
 }
 

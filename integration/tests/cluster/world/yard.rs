@@ -150,7 +150,7 @@ impl YardCommand {
 
     /// Like [`Self::spawn`], but writes the input on another thread, so that this does not block if
     /// the program never reads it.
-    pub(crate) fn spawn_writing(mut self) -> RunningCommand {
+    pub(crate) fn spawn_with_background_input(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
         let mut running_command = self.spawn_piped();
         let mut stdin = running_command.child.stdin.take().expect("the stream is piped");

@@ -112,7 +112,7 @@ fn header_bytes(status: &Status) -> usize {
 const CLIENT_HEADER_BYTES_MAX: usize = 8 * 1024 - 512;
 
 #[test]
-fn problems_that_do_not_fit_the_headers_are_counted() {
+fn problems_that_do_not_fit_into_the_headers_are_only_counted() {
     let long_key = "x".repeat(200);
     let mut job_file: String = (0..150).map(|number| format!("{long_key}{number}: 1\n")).collect();
     job_file.insert_str(0, "nodes: many\n");

@@ -62,7 +62,7 @@ impl TestCluster {
     fn apply_ok(&mut self, actor: Actor, command: Command) -> Reply {
         let leader = LeaderId { term: 1, member: MemberId(1) };
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: 1_800_000_000_000 + self.now_ms };
-        let index = LogIndex(self.state.applied.0 + 1);
+        let index = LogIndex(self.state.applied_index.0 + 1);
         let request_id = Some(RequestId::from_u128(index.0.into()));
         let envelope = Envelope { actor, leader, stamp, request_id };
         let applied = self.state.apply(index, &envelope, &command);
@@ -71,7 +71,7 @@ impl TestCluster {
     }
 
     fn join_node(&mut self, name: &str, gpu_count: usize) -> NodeId {
-        let token = TokenId::from_u128(self.state.applied.0.into());
+        let token = TokenId::from_u128(self.state.applied_index.0.into());
         let secret_sha256 = [7; 32];
         let scope = TokenScope::Join(PoolId(0));
         let add_token =
@@ -211,7 +211,7 @@ fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
 }
 
 #[test]
-fn a_detail_describes_the_whole_assignment() {
+fn a_detail_has_the_job_launch_spec_gpus_and_gang_of_an_assignment() {
     let mut cluster = TestCluster::new();
     let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
     let id = cluster.submit(GANG_YAML);
@@ -430,7 +430,7 @@ fn an_array_task_gets_the_row_of_its_user_index() {
 }
 
 #[test]
-fn a_hold_is_reported_without_running_the_scheduler() {
+fn a_held_job_has_its_pending_reason_without_a_scheduler_round() {
     let mut cluster = TestCluster::new();
     let id = cluster.submit("command: train\nhold: true\n");
     let job = cluster.job_message(id);
@@ -505,5 +505,5 @@ fn pages_have_a_size_limit_and_a_continuation_key() {
     assert_eq!(page::index_min(Some(&new_page(0, ""))), 9);
     let cluster = TestCluster::new();
     let info = yard_convert::page_info(&cluster.state, Some("812".into()));
-    assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied.0, "812"));
+    assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied_index.0, "812"));
 }

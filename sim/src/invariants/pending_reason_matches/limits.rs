@@ -93,7 +93,7 @@ impl Oracle<'_> {
         let task_usage = self.minimum_task_usage(pool);
         let mut exceeded_reasons = BTreeSet::new();
         for (key, scope, reason) in State::quota_subjects(job).keys() {
-            let Some(limit) = self.state.holdings.quota(scope) else { continue };
+            let Some(limit) = self.state.quota_table.quota(scope) else { continue };
             let usage = self.usage_of(key, time);
             let nonzero_limit = |amount: u64| (amount > 0).then_some(amount);
             let used = &usage.amounts;
@@ -134,7 +134,7 @@ impl Oracle<'_> {
     /// Whether none of a job's quota scopes has a limit.
     pub(super) fn is_unlimited(&self, job: &Job) -> bool {
         let keys = State::quota_subjects(job).keys();
-        keys.iter().all(|(_, scope, _)| self.state.holdings.quota(*scope).is_none())
+        keys.iter().all(|(_, scope, _)| self.state.quota_table.quota(*scope).is_none())
     }
 
     /// Checks that one more task would exceed the claimed limit in some pool.
@@ -153,8 +153,8 @@ impl Oracle<'_> {
         };
         let exceeded_reasons: BTreeSet<_> = pools.iter().flat_map(exceeded_in_pool).collect();
         // The usage of an exclusive job is known only once its nodes are chosen.
-        let is_size_unknown =
-            self.state.shapes.get(job.request_shape).is_exclusive && !self.is_unlimited(job);
+        let is_size_unknown = self.state.request_shapes.get(job.request_shape).is_exclusive
+            && !self.is_unlimited(job);
         if exceeded_reasons.contains(&claimed_reason) || is_size_unknown {
             Ok(())
         } else {

@@ -58,7 +58,7 @@ impl<'a> Oracle<'a> {
     pub(super) fn planned_amounts(&self, id: JobId, assignment: &AssignmentChoice) -> Amounts {
         let node = &self.state.nodes[assignment.node];
         let job = &self.state.jobs[id];
-        let shape = self.state.shapes.get(job.request_shape);
+        let shape = self.state.request_shapes.get(job.request_shape);
         if shape.is_exclusive {
             return node.inventory.amounts;
         }
@@ -68,7 +68,7 @@ impl<'a> Oracle<'a> {
     /// The pools that a job may use.
     pub(super) fn allowed_pools(&self, job: &Job) -> Vec<PoolId> {
         let queue_pools = &self.state.queues[job.queue].settings.pools;
-        let required_pool = self.state.shapes.get(job.request_shape).pool;
+        let required_pool = self.state.request_shapes.get(job.request_shape).pool;
         let pools = self.state.pools.iter().map(|(id, _)| id);
         pools
             .filter(|pool| queue_pools.is_empty() || queue_pools.contains(pool))
@@ -146,7 +146,7 @@ impl<'a> Oracle<'a> {
         (id, node): (NodeId, &Node),
         assumption: Assumption,
     ) -> bool {
-        let shape = self.state.shapes.get(job.request_shape);
+        let shape = self.state.request_shapes.get(job.request_shape);
         let free = self.free_capacity(id, node, assumption);
         let pool = &self.state.pools[node.pool];
         let first_model = node.grantable_devices().next().map(|(_, device)| device.model.as_str());
@@ -183,7 +183,7 @@ impl<'a> Oracle<'a> {
     /// Every placement domain that a job could use.
     fn placement_domains(&self, job: &Job) -> Vec<PlacementDomain<'a>> {
         let state = self.state;
-        let shape = state.shapes.get(job.request_shape);
+        let shape = state.request_shapes.get(job.request_shape);
         let nodes = || state.nodes.iter().map(|(_, node)| node);
         let devices = nodes().flat_map(|node| node.grantable_devices().map(|(_, device)| device));
         let mut models: BTreeSet<Option<&str>> =
@@ -216,7 +216,7 @@ impl<'a> Oracle<'a> {
     /// Whether a job has one group, no limits, and no node that it avoids. It is then easy to
     /// decide exactly whether a task fits.
     pub(super) fn is_simple_job(&self, job: &Job) -> bool {
-        let has_one_group = self.state.shapes.get(job.request_shape).groups.len() == 1;
+        let has_one_group = self.state.request_shapes.get(job.request_shape).groups.len() == 1;
         has_one_group && self.is_unlimited(job) && job.node_to_avoid(self.now_ms).is_none()
     }
 

@@ -33,7 +33,7 @@ pub(super) fn new_execution(machine_index: usize, allocation_id: u64, attempt: u
         machine_index,
         started_at_us: 0,
         ended_at_us: None,
-        ending: None,
+        exit: None,
         was_frozen: false,
     }
 }
@@ -41,7 +41,7 @@ pub(super) fn new_execution(machine_index: usize, allocation_id: u64, attempt: u
 /// Records the start of an execution in the ground truth, and lets the checkers observe it.
 pub(super) fn observe_start(checkers: &mut Checkers, execution: Execution) -> DetectedViolation {
     let execution_index = checkers.truth.record_start(execution);
-    let violation = checkers.checks.observe(
+    let violation = checkers.invariants.observe(
         &Observation::RanksStarted(&checkers.truth.executions[execution_index]),
         &checkers.truth,
     );
@@ -81,7 +81,7 @@ fn detects_success_without_a_real_exit() -> DetectedViolation {
 
 fn detects_success_of_ranks_that_exited_because_a_peer_was_stopped() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
-    checkers.truth.exited_early.insert(AllocationId(1));
+    checkers.truth.exited_after_peer_stopped.insert(AllocationId(1));
     observe_successful_exit(checkers)
 }
 
@@ -284,7 +284,7 @@ fn observe_fenced_overlap(overlap_s: u64, replicated_at_s: u64) -> DetectedViola
     checkers.truth.record_start(new_execution(1, 2, 2));
     checkers.truth.now_us = overlap_s * SECOND;
     let older_index = checkers.truth.record_end(0, new_execution(0, 1, 1).assignment, None);
-    let violation = checkers.checks.observe(
+    let violation = checkers.invariants.observe(
         &Observation::RanksEnded(&checkers.truth.executions[older_index]),
         &checkers.truth,
     );

@@ -69,7 +69,7 @@ fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
             let execution_index =
                 checkers.truth.record_end(machine_index, assignment_id, Some(exit));
             let observation = Observation::RanksEnded(&checkers.truth.executions[execution_index]);
-            assert_eq!(checkers.checks.observe(&observation, &checkers.truth), None);
+            assert_eq!(checkers.invariants.observe(&observation, &checkers.truth), None);
         }
     }
     cluster.state.nodes.get_mut(NodeId(1)).expect("it has joined").is_cordoned = true;

@@ -171,9 +171,9 @@ fn detects_pending_reason_that_contradicts_the_plan() -> DetectedViolation {
         let now_ms = cluster.state.now_ms();
         Checkers::with_leader().observe(&Observation::Planned {
             state,
-            planned: &round_result,
+            round_result: &round_result,
             now_ms,
-            policy: &scheduler_inputs,
+            scheduler_inputs: &scheduler_inputs,
         })
     };
     assert_eq!(observe_plan(cluster.plan()), None);

@@ -81,7 +81,7 @@ fn sample_submission() -> JobSubmission {
 
 /// All invariant checkers, with the ground truth against which they check their observations.
 struct Checkers {
-    checks: InvariantSet,
+    invariants: InvariantSet,
     truth: GroundTruth,
     request_count: u128,
 }
@@ -89,7 +89,7 @@ struct Checkers {
 impl Checkers {
     /// Checkers that have observed nothing yet.
     fn with_truth(truth: GroundTruth) -> Checkers {
-        Checkers { checks: all_invariants(), truth, request_count: 0 }
+        Checkers { invariants: all_invariants(), truth, request_count: 0 }
     }
 
     /// Checkers that have observed the start of [`LEADER`]. Their job 1 is `fenced`.
@@ -105,7 +105,7 @@ impl Checkers {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> DetectedViolation {
-        self.checks.observe(observation, &self.truth).map(|(rule, _)| rule)
+        self.invariants.observe(observation, &self.truth).map(|(rule, _)| rule)
     }
 
     /// Observes one applied command, with a new request id.
@@ -230,7 +230,7 @@ impl TestCluster {
         let cluster_ms = self.state.now_ms() + 100;
         let stamp = Stamp { cluster_ms, wall_ms: 1_800_000_000_000 + cluster_ms };
         let envelope = Envelope { actor, leader: LEADER, stamp, request_id };
-        let index = LogIndex(self.state.applied.0 + 1);
+        let index = LogIndex(self.state.applied_index.0 + 1);
         let applied = self.state.apply(index, &envelope, &command);
         match applied.reply {
             Ok(reply) => (reply, applied.events),

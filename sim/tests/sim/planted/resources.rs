@@ -105,9 +105,9 @@ fn observe_overtaken_gang(
         let round_result = RoundResult { plan, is_complete: false, ..Default::default() };
         checkers.observe(&Observation::Planned {
             state,
-            planned: &round_result,
+            round_result: &round_result,
             now_ms,
-            policy: &scheduler_inputs,
+            scheduler_inputs: &scheduler_inputs,
         })
     };
     let node = NodeId(1);
@@ -275,9 +275,9 @@ fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
         let now_ms = cluster.state.now_ms();
         checkers.observe(&Observation::Planned {
             state,
-            planned: &round_result,
+            round_result: &round_result,
             now_ms,
-            policy: &scheduler_inputs,
+            scheduler_inputs: &scheduler_inputs,
         })
     };
     // The checker examines only every fifth plan, so the faulty one must be the tenth.

@@ -65,7 +65,7 @@ impl BatchStore {
     /// Reads the items of `source`, and writes the `items` and `index` files. Returns the number of
     /// items.
     pub(super) fn write_item_list(&self, source: &str) -> io::Result<u32> {
-        self.check_no_results()?;
+        self.ensure_no_results_file()?;
         // A job of another cluster may have had the same job and list ids.
         let _ = fs::remove_dir_all(&self.list_dir);
         // The first entry of the index is a placeholder for the number of items.
@@ -164,7 +164,7 @@ impl BatchStore {
                 for batch in 0..item_count.div_ceil(self.batch_size) {
                     file.write_all(&self.read_or_rescore_batch(batch, item_count, score_batch)?)?;
                 }
-                self.check_no_results()?;
+                self.ensure_no_results_file()?;
                 fs::write(&marker_path, "")
             })?;
         }
@@ -212,7 +212,7 @@ impl BatchStore {
         fs::read(&path).map_err(error_context("read", &path))
     }
 
-    fn check_no_results(&self) -> io::Result<()> {
+    fn ensure_no_results_file(&self) -> io::Result<()> {
         let hint = "move it away, or choose another batch.output";
         if self.results_path.exists() {
             return Err(other_error(format!(

@@ -4,14 +4,14 @@ use super::*;
 use yard_common::spec::python::PythonOptions;
 
 /// Owns the values that an [`Installer`] borrows.
-struct Setup {
+struct InstallerFixture {
     tool: Tool,
     packages: RequestedPackages,
     request: EnvironmentRequest,
 }
 
-impl Setup {
-    fn new(tool: Tool, format: DependencyFormat) -> Setup {
+impl InstallerFixture {
+    fn new(tool: Tool, format: DependencyFormat) -> InstallerFixture {
         let request = EnvironmentRequest {
             cache_directory: "/cache".into(),
             code_directory: "/code".into(),
@@ -21,7 +21,7 @@ impl Setup {
             node: "n1".into(),
             options: PythonOptions::default(),
         };
-        Setup {
+        InstallerFixture {
             tool,
             packages: RequestedPackages {
                 format,
@@ -78,8 +78,8 @@ fn no_variable_redirects_an_install_out_of_the_environment() {
         ("PIP_USER", "1"),
     ];
     for tool in [uv(), pip()] {
-        let command =
-            Setup::new(tool, DependencyFormat::Requirements).install_command(&overrides, &[]);
+        let command = InstallerFixture::new(tool, DependencyFormat::Requirements)
+            .install_command(&overrides, &[]);
         let actual = overrides.map(|(name, _)| variable_value(&command, name));
         let expected = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
         assert_eq!(actual.each_ref().map(Option::as_deref), expected);
@@ -87,14 +87,14 @@ fn no_variable_redirects_an_install_out_of_the_environment() {
 }
 
 #[test]
-fn uv_reads_a_project_itself_and_gets_its_extras_and_groups() {
+fn uv_is_passed_the_project_with_its_extras_and_groups() {
     for (tool, format, expected_suffix) in [
         (uv(), DependencyFormat::ProjectDependencies, "-r pyproject.toml --extra=a --group=b"),
         (uv(), DependencyFormat::PackageProject, "-e .[a] --group=b"),
         (uv(), DependencyFormat::UvLock, "--python /usr/bin/python3 --extra=a --group=b"),
         (pip(), DependencyFormat::PackageProject, "-r .yard-requirements.txt"),
     ] {
-        let mut fixture = Setup::new(tool, format);
+        let mut fixture = InstallerFixture::new(tool, format);
         fixture.request.options.extras.push("a".into());
         fixture.request.options.groups.push("b".into());
         assert!(
@@ -107,9 +107,9 @@ fn uv_reads_a_project_itself_and_gets_its_extras_and_groups() {
 
 #[test]
 fn a_wheel_is_not_reused_if_it_was_built_differently() {
-    let mut fixture = Setup::new(uv(), DependencyFormat::Requirements);
+    let mut fixture = InstallerFixture::new(uv(), DependencyFormat::Requirements);
     let uv_cache_directory =
-        |fixture: &Setup, variables: &[(&str, &str)], installed_torch: &str| {
+        |fixture: &InstallerFixture, variables: &[(&str, &str)], installed_torch: &str| {
             variable_value(
                 &fixture.install_command(variables, &[installed_torch.into()]),
                 "UV_CACHE_DIR",
@@ -133,7 +133,7 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
 fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("c.txt"), "six==1").unwrap();
-    let mut fixture = Setup::new(pip(), DependencyFormat::Requirements);
+    let mut fixture = InstallerFixture::new(pip(), DependencyFormat::Requirements);
     fixture.packages.working_directory = directory.path().into();
     fixture.packages.cache_key_parts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
     let key_parts = |name: &str, value: &str| {
@@ -159,7 +159,7 @@ fn a_killed_installer_is_reported_as_killed_and_not_as_a_job_error() {
     let entry = tempfile::tempdir().unwrap();
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
-    let fixture = Setup::new(pip(), DependencyFormat::Requirements);
+    let fixture = InstallerFixture::new(pip(), DependencyFormat::Requirements);
     let failure = fixture.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
-    assert!(failure.is_killed && !failure.is_job_error, "{failure:?}");
+    assert!(failure.was_killed && !failure.is_job_error, "{failure:?}");
 }

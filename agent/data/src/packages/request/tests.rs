@@ -1,7 +1,8 @@
 use super::*;
 
-const PROJECT: &str = "[project]\nname = \"a\"\nversion = \"1\"\ndependencies = [\"six\"]\n";
-const BUILD_SYSTEM: &str = "[build-system]\nrequires = [\"setuptools\"]\n";
+const PROJECT_SECTION: &str =
+    "[project]\nname = \"a\"\nversion = \"1\"\ndependencies = [\"six\"]\n";
+const BUILD_SYSTEM_SECTION: &str = "[build-system]\nrequires = [\"setuptools\"]\n";
 const EXTRAS_AND_GROUPS: &str = "[project.optional-dependencies]\nGPU_x = [\"torch[opt]==2.6\"]\n\
     all = [\"A[gpu-x,all]\", \"wandb\"]\n\
     [dependency-groups]\ntest = [\"pytest\"]\ndev = [\"ruff\", {include-group = \"test\"}]\n";
@@ -20,12 +21,12 @@ fn read_with_options(
 }
 
 /// Like `read_with_options`, with the default options.
-fn read(files: &[(&str, &str)]) -> Result<RequestedPackages, PackageFailure> {
+fn read_packages(files: &[(&str, &str)]) -> Result<RequestedPackages, PackageFailure> {
     read_with_options(files, &PythonOptions::default())
 }
 
 fn read_pyproject(text: &str) -> RequestedPackages {
-    read(&[("pyproject.toml", text)]).unwrap()
+    read_packages(&[("pyproject.toml", text)]).unwrap()
 }
 
 fn options_with(extra: &str, group: &str) -> PythonOptions {
@@ -34,17 +35,19 @@ fn options_with(extra: &str, group: &str) -> PythonOptions {
 
 #[test]
 fn a_project_is_installed_editable_and_only_if_it_is_a_package() {
-    let packages = read_pyproject(PROJECT);
+    let packages = read_pyproject(PROJECT_SECTION);
     assert_eq!(
         (packages.format, packages.requirement_lines),
         (DependencyFormat::ProjectDependencies, vec!["six".into()])
     );
-    let packages = read_pyproject(&format!("\u{feff}{PROJECT}{BUILD_SYSTEM}"));
+    let packages = read_pyproject(&format!("\u{feff}{PROJECT_SECTION}{BUILD_SYSTEM_SECTION}"));
     assert_eq!(
         (packages.format, packages.requirement_lines),
         (DependencyFormat::PackageProject, vec!["-e .".into()])
     );
-    let packages = read_pyproject(&format!("{PROJECT}{BUILD_SYSTEM}[tool.uv]\npackage = false\n"));
+    let packages = read_pyproject(&format!(
+        "{PROJECT_SECTION}{BUILD_SYSTEM_SECTION}[tool.uv]\npackage = false\n"
+    ));
     assert_eq!(
         (packages.format, packages.projects),
         (DependencyFormat::ProjectDependencies, vec![])
@@ -52,18 +55,19 @@ fn a_project_is_installed_editable_and_only_if_it_is_a_package() {
 }
 
 #[test]
-fn only_the_dependencies_of_a_project_change_its_environment() {
-    let original_key_parts = read_pyproject(PROJECT).cache_key_parts;
+fn only_dependencies_and_build_system_change_a_projects_cache_key() {
+    let original_key_parts = read_pyproject(PROJECT_SECTION).cache_key_parts;
     assert_eq!(
-        read_pyproject(&(PROJECT.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).cache_key_parts,
+        read_pyproject(&(PROJECT_SECTION.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a"))
+            .cache_key_parts,
         original_key_parts
     );
     assert_ne!(
-        read_pyproject(&PROJECT.replace("six", "six>1")).cache_key_parts,
+        read_pyproject(&PROJECT_SECTION.replace("six", "six>1")).cache_key_parts,
         original_key_parts
     );
     assert_ne!(
-        read_pyproject(&format!("{PROJECT}{BUILD_SYSTEM}")).cache_key_parts,
+        read_pyproject(&format!("{PROJECT_SECTION}{BUILD_SYSTEM_SECTION}")).cache_key_parts,
         original_key_parts
     );
 }
@@ -75,18 +79,20 @@ fn extras_and_groups_are_expanded_for_pip() {
         packages.unwrap().requirement_lines.join(" ")
     };
     assert_eq!(
-        requirement_lines_of(&format!("{PROJECT}{EXTRAS_AND_GROUPS}")),
+        requirement_lines_of(&format!("{PROJECT_SECTION}{EXTRAS_AND_GROUPS}")),
         "six wandb torch[opt]==2.6 ruff pytest"
     );
     assert_eq!(
-        requirement_lines_of(&format!("{PROJECT}{EXTRAS_AND_GROUPS}{BUILD_SYSTEM}")),
+        requirement_lines_of(&format!(
+            "{PROJECT_SECTION}{EXTRAS_AND_GROUPS}{BUILD_SYSTEM_SECTION}"
+        )),
         "-e .[all] ruff pytest"
     );
 }
 
 #[test]
-fn an_unknown_extra_or_group_is_refused_with_the_known_ones() {
-    let text = format!("{PROJECT}{EXTRAS_AND_GROUPS}");
+fn an_unknown_extra_or_group_is_refused_and_the_known_ones_are_listed() {
+    let text = format!("{PROJECT_SECTION}{EXTRAS_AND_GROUPS}");
     let error_message =
         |options| read_with_options(&[("pyproject.toml", &text)], &options).unwrap_err().message;
     assert_eq!(
@@ -125,7 +131,7 @@ fn the_indexes_that_a_job_names_are_found() {
         ("[[tool.uv.index]]\nurl = \"https://b\"", false, true),
         ("[[tool.uv.index]]\nurl = \"https://b\"\ndefault = true", true, true),
     ] {
-        let packages = read_pyproject(&format!("{PROJECT}{section}\n"));
+        let packages = read_pyproject(&format!("{PROJECT_SECTION}{section}\n"));
         let actual =
             (packages.requires_uv.is_some(), packages.replaces_index, packages.names_index);
         assert_eq!(actual, (true, replaces_index, names_index), "{section}");
@@ -136,7 +142,7 @@ fn the_indexes_that_a_job_names_are_found() {
         ("-i https://a", "", true, true),
         ("six", "index-url = \"https://a\"", true, true),
     ] {
-        let packages = read(&[("r.txt", requirements), ("uv.toml", uv_toml)]).unwrap();
+        let packages = read_packages(&[("r.txt", requirements), ("uv.toml", uv_toml)]).unwrap();
         assert_eq!(
             (packages.replaces_index, packages.names_index),
             (replaces_index, names_index),
@@ -146,20 +152,22 @@ fn the_indexes_that_a_job_names_are_found() {
 }
 
 #[test]
-fn a_change_in_a_library_of_the_node_changes_the_environment() {
+fn changing_a_library_on_the_node_changes_the_cache_key() {
     let home = tempfile::tempdir().unwrap();
     let library = home.path().display();
-    let pyproject = format!("{PROJECT}[tool.uv.sources]\nsix = {{ path = \"{library}\" }}\n");
+    let pyproject =
+        format!("{PROJECT_SECTION}[tool.uv.sources]\nsix = {{ path = \"{library}\" }}\n");
     let lock = format!("[[package]]\nname = \"six\"\nsource = {{ directory = \"{library}\" }}\n");
     let requirements = format!("six @ file://{library}\n");
     let pyproject_file = ("pyproject.toml", &*pyproject);
     let files = [pyproject_file, ("uv.lock", &*lock), ("r.txt", &*requirements)];
     for (content_len, package_file) in (1..).zip(files) {
-        let original_key_parts = read(&[package_file, pyproject_file]).unwrap().cache_key_parts;
+        let original_key_parts =
+            read_packages(&[package_file, pyproject_file]).unwrap().cache_key_parts;
         // Another length in each round changes the fingerprint even within one mtime tick.
         fs::write(home.path().join("a.py"), "1".repeat(content_len)).unwrap();
         assert_ne!(
-            read(&[package_file, pyproject_file]).unwrap().cache_key_parts,
+            read_packages(&[package_file, pyproject_file]).unwrap().cache_key_parts,
             original_key_parts,
             "{package_file:?}"
         );
@@ -167,11 +175,11 @@ fn a_change_in_a_library_of_the_node_changes_the_environment() {
 }
 
 #[test]
-fn a_lock_file_that_is_older_than_its_project_is_not_installed() {
+fn a_lock_file_that_lacks_a_dependency_is_refused() {
     let read_lock = |dependencies: &str| {
         let pyproject = format!("[project]\nname = \"a\"\ndependencies = [{dependencies}]\n");
         let lock = "[[package]]\nname = \"ruamel-yaml\"\nversion = \"1\"\nsource.registry = \"a\"";
-        read(&[("uv.lock", lock), ("pyproject.toml", &pyproject)])
+        read_packages(&[("uv.lock", lock), ("pyproject.toml", &pyproject)])
     };
     let packages =
         read_lock("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
@@ -190,7 +198,7 @@ fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
         ("pyproject.toml", "[project]\n", "pyproject.toml: [project] lists no dependencies; "),
         ("uv.lock", "", "pyproject.toml cannot be read"),
     ] {
-        let failure = read(&[(file, text)]).unwrap_err();
+        let failure = read_packages(&[(file, text)]).unwrap_err();
         assert!(
             failure.is_job_error && failure.message.starts_with(expected_prefix),
             "{failure:?}"

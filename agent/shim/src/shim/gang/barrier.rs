@@ -113,7 +113,7 @@ impl Shim {
         if let Some(reason) = gang.parent_unreachable_reason(UNREACHABLE_TIMEOUT_MS) {
             let error = PrepareError::PeerUnreachable(reason.into());
             self.barrier = None;
-            return self.fail_and_explain(&error);
+            return self.fail_preparation_and_explain(&error);
         }
         let now_ms = sys::boot_ms();
         if barrier.due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {

@@ -22,15 +22,15 @@ pub(super) use barrier::Barrier;
 pub use channel::ChannelMessage;
 pub(super) use protocol::FRAME_BYTES_MAX;
 
-use crate::gang::LocalGang;
-use crate::gang_tree::parent;
+use crate::gang_tree::parent_node_rank;
+use crate::local_gang::LocalGang;
 use nix::poll::{PollFd, PollFlags};
 use protocol::GangProtocol;
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::wire::{Wire, is_peer_trusted};
+use yard_agent_base::wire::{FramedConnection, is_peer_trusted};
 use yard_agent_sys as sys;
 
 /// The maximum size of one message: a channel's chunk and its envelope.
@@ -80,9 +80,9 @@ pub struct GangNetwork {
     /// Accepts the connections of neighbours, if there are any.
     listener: Option<UnixListener>,
     /// The connections to the parent and the children, by node rank.
-    neighbour_wires: BTreeMap<u32, Wire>,
+    neighbour_wires: BTreeMap<u32, FramedConnection>,
     /// Connections whose peer has not been identified yet.
-    unidentified_wires: Vec<Wire>,
+    unidentified_wires: Vec<FramedConnection>,
     /// Present if all nodes run on this host. The shim then dials its parent directly.
     local_gang: Option<LocalGang>,
     next_dial_at_ms: u64,
@@ -194,8 +194,8 @@ impl GangNetwork {
     /// The parent's node rank and the means to dial it, if it runs on this host and is not
     /// connected.
     fn parent_to_dial(&self) -> Option<(&LocalGang, u32)> {
-        let parent =
-            parent(self.own_node_rank).filter(|parent| !self.neighbour_wires.contains_key(parent));
+        let parent = parent_node_rank(self.own_node_rank)
+            .filter(|parent| !self.neighbour_wires.contains_key(parent));
         self.local_gang.as_ref().zip(parent)
     }
 
@@ -205,7 +205,7 @@ impl GangNetwork {
         let due_dial = self.parent_to_dial().filter(|_| now_ms >= self.next_dial_at_ms);
         let Some((local_gang, parent)) = due_dial else { return };
         let dial_result = local_gang.connect(parent).and_then(|stream| {
-            let mut wire = Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
+            let mut wire = FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
             wire.send(&ChannelMessage::Neighbour(self.own_node_rank))
                 .map_err(std::io::Error::other)?;
             Ok(wire)
@@ -230,7 +230,8 @@ impl GangNetwork {
             if self.unidentified_wires.len() >= UNIDENTIFIED_CONNECTIONS_MAX {
                 self.unidentified_wires.remove(0);
             }
-            self.unidentified_wires.extend(Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX));
+            self.unidentified_wires
+                .extend(FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX));
         }
     }
 
@@ -260,7 +261,7 @@ impl GangNetwork {
     }
 
     /// Resumes the channel to a neighbour on a new connection.
-    fn resume_channel(&mut self, node_rank: u32, mut wire: Wire) {
+    fn resume_channel(&mut self, node_rank: u32, mut wire: FramedConnection) {
         let Some(resume_message) = self.protocol.begin_connection(node_rank) else {
             log(format_args!(
                 "gang: rejected a connection from node rank {node_rank}: not a neighbor of node \
@@ -269,7 +270,7 @@ impl GangNetwork {
             ));
             return;
         };
-        if parent(self.own_node_rank) == Some(node_rank) {
+        if parent_node_rank(self.own_node_rank) == Some(node_rank) {
             self.parent_unreachable = None;
         }
         if wire.send(&resume_message).is_ok() {
@@ -310,7 +311,7 @@ mod tests {
     use yard_common::id::AllocationId;
     use yard_core::launch::MpiKind;
 
-    fn local_shims(directory: &std::path::Path, node_count: u32) -> Vec<GangNetwork> {
+    fn local_networks(directory: &std::path::Path, node_count: u32) -> Vec<GangNetwork> {
         let local_gang = LocalGang::new(directory.into(), AllocationId(7));
         let create_network = |node_rank| {
             let listener = local_gang.listen(node_rank).unwrap();
@@ -336,7 +337,7 @@ mod tests {
     #[test]
     fn shims_on_one_host_connect_and_resume_after_a_disconnect() {
         let directory = tempfile::tempdir().unwrap();
-        let mut networks = local_shims(directory.path(), 3);
+        let mut networks = local_networks(directory.path(), 3);
         let parts: Vec<Vec<u8>> = (0..3u8).map(|node| vec![node; 200_000]).collect();
         for round in 0..2 {
             for (network, part) in networks.iter_mut().zip(&parts) {
@@ -353,11 +354,11 @@ mod tests {
     fn a_shim_reports_why_its_parent_is_unreachable() {
         let (shim_socket, agent_socket) = UnixStream::pair().unwrap();
         let mut network = GangNetwork::new((1, 2), None, None);
-        let mut agent_wire = Wire::new(agent_socket).unwrap();
+        let mut agent_wire = FramedConnection::new(agent_socket).unwrap();
         agent_wire
             .send(&ChannelMessage::ParentUnreachable(Some("connection refused".into())))
             .unwrap();
-        network.unidentified_wires.push(Wire::new(shim_socket).unwrap());
+        network.unidentified_wires.push(FramedConnection::new(shim_socket).unwrap());
         network.poll_peers();
         assert_eq!(network.parent_unreachable_reason(0), Some("connection refused"));
         assert_eq!(

@@ -88,7 +88,7 @@ impl GangProtocol {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gang_tree::parent;
+    use crate::gang_tree::parent_node_rank;
     use std::collections::VecDeque;
 
     const ROUND_COUNT: u32 = 3;
@@ -170,7 +170,7 @@ mod tests {
         /// Simulates one random event on the link between a node and its parent: a reconnect, a
         /// disconnect, a send or a delivery.
         fn simulate_link_event(&mut self, child_rank: usize, rng: &mut Rng) {
-            let parent_rank = parent(child_rank as u32).unwrap() as usize;
+            let parent_rank = parent_node_rank(child_rank as u32).unwrap() as usize;
             let Some(link) = &mut self.parent_links[child_rank] else {
                 let begin_connection = |node: &mut GangProtocol, neighbour: usize| {
                     node.begin_connection(neighbour as u32).into_iter()

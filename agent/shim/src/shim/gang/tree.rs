@@ -8,7 +8,7 @@
 //! Links between neighbours are reliable and ordered ([`super::channel`]). This module does no I/O.
 
 use super::GangEvent;
-use crate::gang_tree::{FAN_OUT, parent};
+use crate::gang_tree::{FAN_OUT, parent_node_rank};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
@@ -97,7 +97,9 @@ impl Tree {
 
     /// The parent and the children.
     pub(super) fn neighbours(&self) -> impl Iterator<Item = u32> + use<> {
-        parent(self.own_node_rank).into_iter().chain(children(self.own_node_rank, self.node_count))
+        parent_node_rank(self.own_node_rank)
+            .into_iter()
+            .chain(children(self.own_node_rank, self.node_count))
     }
 
     /// Takes the frames that are waiting to be sent.
@@ -159,13 +161,15 @@ impl Tree {
             // A child never sends parts for a later round: it must complete the current round
             // first, and this node completes each round before its children do.
             Frame::Up(round, parts)
-                if round == self.current_round && parent(neighbour) == Some(self.own_node_rank) =>
+                if round == self.current_round
+                    && parent_node_rank(neighbour) == Some(self.own_node_rank) =>
             {
                 self.child_parts.insert(neighbour, parts);
                 self.advance_round();
             }
             Frame::Down(round, parts)
-                if round == self.current_round && parent(self.own_node_rank) == Some(neighbour) =>
+                if round == self.current_round
+                    && parent_node_rank(self.own_node_rank) == Some(neighbour) =>
             {
                 self.finish_round(parts);
             }
@@ -184,7 +188,7 @@ impl Tree {
         let Some(bytes) = self.own_parts.remove(&self.current_round) else { return };
         let mut parts = vec![Part { node_rank: self.own_node_rank, bytes }];
         parts.extend(std::mem::take(&mut self.child_parts).into_values().flatten());
-        match parent(self.own_node_rank) {
+        match parent_node_rank(self.own_node_rank) {
             Some(parent) => {
                 self.has_sent_up = true;
                 self.outgoing_frames.push((vec![parent], Frame::Up(self.current_round, parts)));
@@ -239,13 +243,13 @@ impl Tree {
     fn next_hop(&self, recipient_node_rank: u32) -> Option<u32> {
         let mut path_node_rank = Some(recipient_node_rank)
             .filter(|recipient_node_rank| *recipient_node_rank < self.node_count)?;
-        while let Some(ancestor) = parent(path_node_rank) {
+        while let Some(ancestor) = parent_node_rank(path_node_rank) {
             if ancestor == self.own_node_rank {
                 return Some(path_node_rank);
             }
             path_node_rank = ancestor;
         }
-        parent(self.own_node_rank)
+        parent_node_rank(self.own_node_rank)
     }
 }
 
@@ -264,10 +268,13 @@ mod tests {
                 "every node but the root must have one parent, with {node_count} nodes"
             );
             assert!((0..node_count).all(|node| {
-                children(node, node_count).all(|child| parent(child) == Some(node))
+                children(node, node_count).all(|child| parent_node_rank(child) == Some(node))
             }));
         }
-        assert_eq!(parent(999).and_then(parent).and_then(parent), None);
+        assert_eq!(
+            parent_node_rank(999).and_then(parent_node_rank).and_then(parent_node_rank),
+            None
+        );
     }
 
     #[test]

@@ -48,7 +48,7 @@ pub(super) struct MetricsCollector {
     /// The metric reader: the process that reads the job's logs and files
     /// ([`crate::metric_reader`]).
     pub(super) reader: WatcherState,
-    current_task: Option<TaskMetrics>,
+    task_metrics: Option<TaskMetrics>,
     /// A spool file whose upload timed out. While it exists, later tasks do not wait for their
     /// uploads.
     stuck_upload: Option<PathBuf>,
@@ -95,7 +95,7 @@ impl MetricsCollector {
     }
 
     pub(super) fn due_at_ms(&self) -> Option<u64> {
-        self.current_task
+        self.task_metrics
             .iter()
             .filter_map(|task| task.due_at_ms)
             .chain(self.reader.due_at_ms())
@@ -105,7 +105,7 @@ impl MetricsCollector {
 
     /// The last value of a metric from a rank.
     pub(super) fn latest_point(&self, name: &str, rank: u32) -> Option<Point> {
-        self.current_task.as_ref()?.recorder.last_point(name, rank)
+        self.task_metrics.as_ref()?.recorder.last_point(name, rank)
     }
 }
 
@@ -114,8 +114,11 @@ impl TaskMetrics {
         let (task, attempt) = sandbox.input.chain.tasks().nth(position as usize)?;
         let job = sandbox.input.assignment.job;
         let first_rank = sandbox.input.assignment.first_rank();
-        let resume_checkpoint =
-            sandbox.launch.checkpoint.as_ref().and_then(|checkpoint| checkpoint.resume.as_ref());
+        let resume_checkpoint = sandbox
+            .launch
+            .checkpoint
+            .as_ref()
+            .and_then(|checkpoint| checkpoint.last_checkpoint.as_ref());
         let resume_step = resume_checkpoint.map_or(0, |(_, step)| *step);
         // The Python packages are recorded once per job, by the first node of the first task.
         let virtual_env = sandbox.virtual_env.as_ref().filter(|_| task == 0 && first_rank == 0);
@@ -197,14 +200,14 @@ impl Shim {
         // An earlier task's metrics remain if it reported some during its preparation, and then
         // failed to start.
         if let Some(mut earlier_metrics) =
-            self.metrics.current_task.take_if(|task_metrics| task_metrics.position != position)
+            self.metrics.task_metrics.take_if(|task_metrics| task_metrics.position != position)
         {
             earlier_metrics.flush(sandbox);
         }
-        if self.metrics.current_task.is_none() {
-            self.metrics.current_task = TaskMetrics::new(sandbox, position);
+        if self.metrics.task_metrics.is_none() {
+            self.metrics.task_metrics = TaskMetrics::new(sandbox, position);
         }
-        Some((self.metrics.current_task.as_mut()?, sandbox))
+        Some((self.metrics.task_metrics.as_mut()?, sandbox))
     }
 
     fn warn_about_metrics(&mut self, text: &str) {
@@ -226,7 +229,7 @@ impl Shim {
             let total_steps = report.total_steps;
             let problems = task_metrics.recorder.record(report, sys::wall_ms());
             problems.iter().for_each(|problem| task_metrics.warn(sandbox, problem));
-            self.observe_trial(total_steps);
+            self.update_trial_result(total_steps);
             problems
         });
         self.metrics.decision_due_at_ms = self.decision_due_at_ms();
@@ -238,7 +241,7 @@ impl Shim {
         self.metrics.socket = Some(socket);
         let task_metrics = self
             .metrics
-            .current_task
+            .task_metrics
             .as_mut()
             .filter(|task_metrics| task_metrics.recorder.has_changes());
         if let Some((task_metrics, sandbox)) = task_metrics.zip(self.sandbox.as_ref()) {
@@ -305,7 +308,7 @@ impl Shim {
         if let Some(socket) = &mut self.metrics.socket {
             socket.last_unranked_metric = None;
         }
-        let (Some(task_metrics), Some(sandbox)) = (&mut self.metrics.current_task, &self.sandbox)
+        let (Some(task_metrics), Some(sandbox)) = (&mut self.metrics.task_metrics, &self.sandbox)
         else {
             return false;
         };
@@ -314,7 +317,7 @@ impl Shim {
             task_metrics.flush(sandbox);
         }
         let now_ms = sys::boot_ms();
-        let may_wait = self.journal.agent.is_some()
+        let may_wait = self.journal.agent_wire.is_some()
             && self.journal.recorded_state.kill_reason.is_none()
             && !self.metrics.stuck_upload.as_ref().is_some_and(|path| path.exists());
         if task_metrics.poll_pending_upload()
@@ -325,7 +328,7 @@ impl Shim {
             return true;
         }
         let spooled_path =
-            self.metrics.current_task.take().and_then(|task_metrics| task_metrics.spooled_path);
+            self.metrics.task_metrics.take().and_then(|task_metrics| task_metrics.spooled_path);
         if may_wait {
             self.metrics.stuck_upload = spooled_path;
         }

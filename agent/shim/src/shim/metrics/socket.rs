@@ -27,7 +27,7 @@ pub(super) struct MetricsSocket {
 
 struct Client {
     stream: UnixStream,
-    line_buffer: LineSplitter,
+    line_splitter: LineSplitter,
     /// The name of the first metric that the client has reported without a rank.
     first_unranked_metric: Option<String>,
 }
@@ -68,7 +68,7 @@ impl MetricsSocket {
             if self.clients.len() < METRIC_CLIENTS_MAX {
                 self.clients.push_back(Client {
                     stream,
-                    line_buffer: LineSplitter::default(),
+                    line_splitter: LineSplitter::default(),
                     first_unranked_metric: None,
                 });
             } else {
@@ -90,7 +90,7 @@ impl MetricsSocket {
                 // The client has disconnected. Its last line may lack a newline.
                 Ok(0) | Err(_) => (&b"\n"[..], false),
             };
-            for line in client.line_buffer.push(bytes) {
+            for line in client.line_splitter.push(bytes) {
                 let mut report = Report::parse(&line);
                 let may_be_first_unranked =
                     report.rank.is_none() && client.first_unranked_metric.is_none();

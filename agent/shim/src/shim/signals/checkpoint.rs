@@ -31,7 +31,7 @@ const EXIT_BLAME_WINDOW_MS: u64 = 10_000;
 /// The checkpoint signal of one task.
 #[derive(Debug, Default)]
 pub(in crate::shim) struct CheckpointSignal {
-    pending: Option<PendingRequest>,
+    pending_request: Option<PendingRequest>,
     /// When a process last got the signal.
     last_sent_at_ms: Option<u64>,
     /// Whether the user has been warned that no process handles the signal.
@@ -57,10 +57,10 @@ impl CheckpointSignal {
     pub(in crate::shim) fn request(&mut self, main_pids: &[i32]) {
         let now_ms = sys::boot_ms();
         let undelivered_request =
-            self.pending.take().filter(|request| request.first_sent_at_ms.is_none());
+            self.pending_request.take().filter(|request| request.first_sent_at_ms.is_none());
         let requested_at_ms = undelivered_request.map_or(now_ms, |request| request.requested_at_ms);
         let signalled_by_rank = main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
-        self.pending = Some(PendingRequest {
+        self.pending_request = Some(PendingRequest {
             requested_at_ms,
             retry_at_ms: now_ms,
             signalled_by_rank,
@@ -70,18 +70,19 @@ impl CheckpointSignal {
 
     /// Drops the pending request, because the job has reported a checkpoint.
     pub(in crate::shim) fn cancel(&mut self) {
-        self.pending = None;
+        self.pending_request = None;
     }
 
     /// When [`CheckpointSignal::deliver`] has work to do.
     pub(in crate::shim) fn due_at_ms(&self) -> Option<u64> {
-        self.pending.as_ref().map(|request| request.retry_at_ms)
+        self.pending_request.as_ref().map(|request| request.retry_at_ms)
     }
 
     /// Signals the processes that are ready for the signal. Returns a message for the user, if any.
     pub(in crate::shim) fn deliver(&mut self, signal: i32, program: &Program) -> Option<String> {
         let now_ms = sys::boot_ms();
-        let request = self.pending.as_mut().filter(|request| now_ms >= request.retry_at_ms)?;
+        let request =
+            self.pending_request.as_mut().filter(|request| now_ms >= request.retry_at_ms)?;
         if request.send(signal, program, now_ms) {
             self.last_sent_at_ms = Some(now_ms);
         }
@@ -95,7 +96,7 @@ impl CheckpointSignal {
         };
         if request.signalled_by_rank.is_empty() || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
         {
-            self.pending = None;
+            self.pending_request = None;
         }
         let cleared_text = Finding::UNHANDLED_SIGNAL.cleared_prefix;
         std::mem::take(&mut self.has_warned)
@@ -121,7 +122,7 @@ impl CheckpointSignal {
                 signal_name(signal)
             ));
         }
-        self.pending.take().filter(|request| request.first_sent_at_ms.is_none())?;
+        self.pending_request.take().filter(|request| request.first_sent_at_ms.is_none())?;
         self.warn_once(signal)
     }
 

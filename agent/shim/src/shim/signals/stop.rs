@@ -12,7 +12,7 @@ use yard_agent_sys as sys;
 
 /// How often the signalled processes are polled, in milliseconds. Most are not children of the
 /// shim, so their exits raise no SIGCHLD.
-const POLL_MS: u64 = 50;
+const POLL_INTERVAL_MS: u64 = 50;
 /// How long a launcher, or a `tee`, has to write its last output after the workers have exited.
 const LOG_FLUSH_GRACE_MS: u64 = 1_000;
 /// How long after a worker's exit its launcher is paused with SIGSTOP. `torchrun` and DeepSpeed
@@ -112,7 +112,7 @@ impl GracefulStop {
             tree::read_trees(root_pids, stop_spec.signal, &sandbox.launch.program)
         };
         let (stop_targets, pids_to_signal) = match node_role {
-            _ if stop_spec.to_all => {
+            _ if stop_spec.signals_all_processes => {
                 let stop_targets =
                     targets::select_deferred_launchers(&read_trees(&process::children(shim_pid)));
                 let mut pids_to_signal = process::descendants(shim_pid);
@@ -160,7 +160,7 @@ impl GracefulStop {
             }
         }
         self.all_exited_at_ms = None;
-        self.poll_at_ms = Some(now_ms + POLL_MS);
+        self.poll_at_ms = Some(now_ms + POLL_INTERVAL_MS);
     }
 
     /// When [`GracefulStop::poll`] has work to do.
@@ -197,7 +197,7 @@ impl GracefulStop {
         self.awaited_processes.retain(Target::is_running);
         let is_over = self.awaited_processes.is_empty()
             && now_ms >= *self.all_exited_at_ms.get_or_insert(now_ms) + LOG_FLUSH_GRACE_MS;
-        self.poll_at_ms = (!is_over).then_some(now_ms + POLL_MS);
+        self.poll_at_ms = (!is_over).then_some(now_ms + POLL_INTERVAL_MS);
     }
 }
 

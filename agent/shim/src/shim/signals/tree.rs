@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn launchers_are_recognized_however_they_are_called() {
+    fn launchers_are_recognized_in_any_form_of_command_line() {
         for (command_line, kind) in [
             ("/env/bin/python3.12 /env/bin/torchrun a.py", ProcessKind::Launcher),
             ("python -u -X dev -m torch.distributed.run a.py", ProcessKind::Launcher),

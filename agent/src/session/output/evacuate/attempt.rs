@@ -1,7 +1,7 @@
 //! The attempts that have files on this node, and the copies that each of them needs: one per
 //! output, one for its undeclared files, and one for its logs.
 
-use super::unsaved::Problem;
+use super::unsaved::EvacuationProblem;
 use super::upload::{CopyItem, CopySource, Uploader};
 use super::{Attempt, run_blocking, uncopied_data};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, FILES_DEPTH_MAX, OUTPUT_NOTE_BYTES_MAX};
@@ -108,7 +108,7 @@ pub(super) async fn copy_attempt(
     shared: &Shared,
     uploader: &Uploader<'_>,
     attempt: Attempt,
-) -> Vec<Problem> {
+) -> Vec<EvacuationProblem> {
     let paths = shared.paths.clone();
     let job = attempt.job;
     let copies = match run_blocking(move || required_copies(&paths, attempt, wall_ms())).await {
@@ -116,17 +116,18 @@ pub(super) async fn copy_attempt(
         Ok(None) => return Vec::new(),
         Err(error) => {
             let reason = format!("cannot read the files of job {job}: {error}");
-            return vec![Problem::temporary(Some(job), 0, reason)];
+            return vec![EvacuationProblem::temporary(Some(job), 0, reason)];
         }
     };
     let contents = copies.summarize();
     let AttemptCopies { outputs, mut logs, mut listing } = copies;
-    let describe_failure = |subject: &str, item: &CopyItem, cause: Problem| Problem {
-        job: Some(job),
-        unsaved_bytes: item.size_bytes,
-        reason: format!("cannot copy {subject} of job {job}: {}", cause.reason),
-        ..cause
-    };
+    let describe_failure =
+        |subject: &str, item: &CopyItem, cause: EvacuationProblem| EvacuationProblem {
+            job: Some(job),
+            unsaved_bytes: item.size_bytes,
+            reason: format!("cannot copy {subject} of job {job}: {}", cause.reason),
+            ..cause
+        };
     let mut problems = Vec::new();
     for item in outputs {
         let Err(cause) = uploader.store(attempt, &item, None).await else { continue };
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_changes_with_its_files_only() {
+    fn a_copys_version_changes_only_when_its_files_change() {
         let (_directory, paths) = create_node();
         let copies = || required_copies(&paths, ATTEMPT, 1_500).unwrap().unwrap();
         let output_version = || copies().outputs[0].version;

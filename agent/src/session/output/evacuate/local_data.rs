@@ -2,7 +2,7 @@
 //! checkpoints and the directories that the node serves as volumes. Jobs find them by their paths,
 //! so a copy on a coordinator would not replace them.
 
-use super::unsaved::Problem;
+use super::unsaved::EvacuationProblem;
 use crate::session::Shared;
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, open, openat2};
 use std::os::fd::OwnedFd;
@@ -21,12 +21,12 @@ const LOCAL_FILE_SYSTEMS: [&str; 9] =
 pub(super) async fn find_problems(
     shared: &Shared,
     checkpoints: &[NeededCheckpoint],
-) -> Vec<Problem> {
+) -> Vec<EvacuationProblem> {
     let export_count =
         shared.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
     let export_problem = export_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
-        Problem::persistent(None, 0, reason.into())
+        EvacuationProblem::persistent(None, 0, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
     let find_local_checkpoints = spawn_blocking(move || {
@@ -39,7 +39,7 @@ pub(super) async fn find_problems(
              it finish (`yard resume {job_id}`, if it is suspended) or run `yard cancel \
              {job_id}`. The checkpoint is {path}"
         );
-        Problem::persistent(Some(JobId(job_id)), 0, reason)
+        EvacuationProblem::persistent(Some(JobId(job_id)), 0, reason)
     };
     let local_checkpoints = find_local_checkpoints.await.unwrap_or_default();
     export_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()

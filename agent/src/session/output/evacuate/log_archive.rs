@@ -10,7 +10,7 @@ use yard_agent_base::logs::{AttemptLogs, FINDINGS_FILE, LogPiece, LogStreamReade
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::EVACUATED_LOG_INDEX;
 use yard_proto::internal::{IndexedLog, LogGap, LogIndex, LogMark};
-use yard_runtime::archive::{Content, Entry, Kind, Manifest};
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 use yard_runtime::digest::Sha256;
 
 /// Writes the archive. Each log is read twice, for its hash and for its bytes. If it changes in
@@ -25,7 +25,7 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     readers.extend(logs.open_findings().map(|reader| (FINDINGS_FILE.to_string(), reader)));
     let mut index = LogIndex::default();
     let mut entries = Vec::new();
-    let mut reader_by_content: HashMap<Content, &LogStreamReader> = HashMap::new();
+    let mut reader_by_content: HashMap<ContentId, &LogStreamReader> = HashMap::new();
     for (name, reader) in &readers {
         let mut hasher = ContentHasher::default();
         let (size_bytes, gaps) = copy_stream(reader, &mut hasher)?;
@@ -84,11 +84,11 @@ fn read_marks(reader: &LogStreamReader) -> Vec<LogMark> {
     marks.map(|mark| LogMark { size_bytes: mark.stream_len, wall_ms: mark.wall_ms }).collect()
 }
 
-fn file_entry(name: &str, content: Content) -> Entry {
-    Entry { path: name.into(), kind: Kind::File { content, executable: false } }
+fn file_entry(name: &str, content: ContentId) -> Entry {
+    Entry { path: name.into(), kind: EntryKind::File { content, executable: false } }
 }
 
-/// Computes the [`Content`] of the bytes that are written to it.
+/// Computes the [`ContentId`] of the bytes that are written to it.
 #[derive(Default)]
 struct ContentHasher {
     hash: Sha256,
@@ -96,8 +96,8 @@ struct ContentHasher {
 }
 
 impl ContentHasher {
-    fn finish(self) -> Content {
-        Content { sha256: self.hash.finish(), len: self.len }
+    fn finish(self) -> ContentId {
+        ContentId { sha256: self.hash.finish(), len: self.len }
     }
 }
 

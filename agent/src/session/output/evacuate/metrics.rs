@@ -2,7 +2,7 @@
 //! time, and their loss is noted in the preparation log of their attempt.
 
 use super::Attempt;
-use super::unsaved::Problem;
+use super::unsaved::EvacuationProblem;
 use crate::limits::UNSENT_METRICS_TIMEOUT_MS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -39,14 +39,14 @@ pub(super) fn are_overdue(written_at: SystemTime, now: SystemTime) -> bool {
 }
 
 /// The problem that delays the machine's deletion while an attempt has unsent metrics.
-pub(super) fn unsent_problem(attempt: Attempt) -> Problem {
+pub(super) fn unsent_problem(attempt: Attempt) -> EvacuationProblem {
     let reason = format!(
         "no coordinator has stored the metrics of job {}; see yard doctor. They keep the machine \
          for at most {} after the job",
         attempt.job,
         format_duration(UNSENT_METRICS_TIMEOUT_MS)
     );
-    Problem::temporary(Some(attempt.job), 0, reason)
+    EvacuationProblem::temporary(Some(attempt.job), 0, reason)
 }
 
 /// Reports the loss of an attempt's metrics, unless the attempt is already in `reported_attempts`.

@@ -33,7 +33,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
-use unsaved::{Problem, summarize};
+use unsaved::{EvacuationProblem, summarize};
 use upload::Uploader;
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_core::provision::Evacuation;
@@ -130,8 +130,8 @@ async fn evacuate(
     loop {
         round_count = round_count.saturating_add(1);
         let round_result = copy_remaining(shared, &mut remaining_attempts).await;
-        let mut problems =
-            round_result.unwrap_or_else(|reason| vec![Problem::temporary(None, 0, reason)]);
+        let mut problems = round_result
+            .unwrap_or_else(|reason| vec![EvacuationProblem::temporary(None, 0, reason)]);
         problems.extend(local_data::find_problems(shared, checkpoints).await);
         let paths = shared.paths.clone();
         let unsent_metrics =
@@ -155,12 +155,12 @@ async fn evacuate(
         } else {
             problems.extend(unsent_metrics.into_keys().map(metrics::unsent_problem));
         }
-        let is_temporary = |problem: &Problem| problem.is_temporary;
+        let is_temporary = |problem: &EvacuationProblem| problem.is_temporary;
         if round_count >= ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
-            let answer = Evacuation { number: drain_number, unsaved: summarize(&problems) };
+            let answer = Evacuation { number: drain_number, unsaved_data: summarize(&problems) };
             if replace_if_changed(&shared.evacuation.answer, Some(answer.clone())) {
                 let elapsed_ms = started_at.elapsed().as_millis();
-                match answer.unsaved {
+                match answer.unsaved_data {
                     Some(unsaved) => {
                         tracing::warn!(
                             drain = drain_number,
@@ -189,7 +189,7 @@ async fn evacuate(
 async fn copy_remaining(
     shared: &Shared,
     remaining_attempts: &mut Option<Vec<Attempt>>,
-) -> Result<Vec<Problem>, String> {
+) -> Result<Vec<EvacuationProblem>, String> {
     let attempts = match remaining_attempts.clone() {
         Some(attempts) => attempts,
         None => {
@@ -204,7 +204,9 @@ async fn copy_remaining(
         let export_result = wait_for_export(shared, attempt, deadline).await;
         let mut problems = attempt::copy_attempt(shared, uploader, attempt).await;
         problems.extend(
-            export_result.err().map(|reason| Problem::temporary(Some(attempt.job), 0, reason)),
+            export_result
+                .err()
+                .map(|reason| EvacuationProblem::temporary(Some(attempt.job), 0, reason)),
         );
         (attempt, problems)
     });

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::result_paths;
 use yard_proto::internal::Evacuate;
@@ -57,7 +57,7 @@ pub(super) async fn copy_while_idle(
     requests: &watch::Receiver<Evacuate>,
 ) {
     let may_copy = || {
-        id_if_held_now(&shared.lease.borrow()).is_some()
+        lease_id_if_unexpired(&shared.lease.borrow()).is_some()
             && requests.has_changed().is_ok_and(|has_changed| !has_changed)
             && has_assignments(&shared.paths).is_ok_and(|is_busy| !is_busy)
     };

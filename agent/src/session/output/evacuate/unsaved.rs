@@ -7,7 +7,7 @@ use yard_core::provision::UnsavedData;
 
 /// One reason not to delete the machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Problem {
+pub(super) struct EvacuationProblem {
     pub(super) job: Option<JobId>,
     /// The size of the unsaved data; 0 if unknown.
     pub(super) unsaved_bytes: u64,
@@ -16,20 +16,28 @@ pub(super) struct Problem {
     pub(super) is_temporary: bool,
 }
 
-impl Problem {
-    pub(super) fn temporary(job: Option<JobId>, unsaved_bytes: u64, reason: String) -> Problem {
-        Problem { job, unsaved_bytes, reason, is_temporary: true }
+impl EvacuationProblem {
+    pub(super) fn temporary(
+        job: Option<JobId>,
+        unsaved_bytes: u64,
+        reason: String,
+    ) -> EvacuationProblem {
+        EvacuationProblem { job, unsaved_bytes, reason, is_temporary: true }
     }
 
-    pub(super) fn persistent(job: Option<JobId>, unsaved_bytes: u64, reason: String) -> Problem {
-        Problem { job, unsaved_bytes, reason, is_temporary: false }
+    pub(super) fn persistent(
+        job: Option<JobId>,
+        unsaved_bytes: u64,
+        reason: String,
+    ) -> EvacuationProblem {
+        EvacuationProblem { job, unsaved_bytes, reason, is_temporary: false }
     }
 }
 
 /// Summarizes the problems; `None` if there are none. The problem with the most unsaved bytes
 /// supplies the reason, and its job is listed first.
-pub(super) fn summarize(problems: &[Problem]) -> Option<UnsavedData> {
-    let mut largest_first: Vec<&Problem> = problems.iter().collect();
+pub(super) fn summarize(problems: &[EvacuationProblem]) -> Option<UnsavedData> {
+    let mut largest_first: Vec<&EvacuationProblem> = problems.iter().collect();
     largest_first.sort_by_key(|problem| std::cmp::Reverse(problem.unsaved_bytes));
     let mut reason = largest_first.first()?.reason.clone();
     let mut seen_jobs = BTreeSet::new();
@@ -54,8 +62,9 @@ mod tests {
     #[test]
     fn the_summary_names_the_largest_problem_within_the_limits() {
         assert_eq!(summarize(&[]), None);
-        let problem =
-            |job, bytes, reason: &str| Problem::persistent(Some(JobId(job)), bytes, reason.into());
+        let problem = |job, bytes, reason: &str| {
+            EvacuationProblem::persistent(Some(JobId(job)), bytes, reason.into())
+        };
         let mut problems: Vec<_> = (1..=40).map(|job| problem(job, 1, "small")).collect();
         problems.push(problem(7, 100, &"é".repeat(REASON_BYTES_MAX)));
         let unsaved = summarize(&problems).unwrap();

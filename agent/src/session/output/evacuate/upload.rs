@@ -1,7 +1,7 @@
 //! Stores one archive on two coordinators. The archive is streamed to both while it is made, so it
 //! takes no space on the node.
 
-use super::unsaved::Problem;
+use super::unsaved::EvacuationProblem;
 use super::{Attempt, log_archive, run_blocking};
 use crate::cluster::link;
 use crate::limits::{LOG_READ_BYTES_MAX, REPLICA_COUNT};
@@ -84,7 +84,7 @@ struct ResponseTally {
     not_found_count: usize,
     /// Whether a coordinator reported that the job was removed.
     is_job_removed: bool,
-    first_problem: Option<Problem>,
+    first_problem: Option<EvacuationProblem>,
 }
 
 impl ResponseTally {
@@ -119,15 +119,17 @@ impl ResponseTally {
             }
             Err(status) if status.code() == Code::ResourceExhausted => {
                 let reason = format!("coordinator {id} has no space: {}", status.message());
-                Problem::persistent(None, 0, reason)
+                EvacuationProblem::persistent(None, 0, reason)
             }
             Err(status) if is_unreachable(&status) => {
                 let reason = format!("cannot reach coordinator {id}: {}", status.message());
-                Problem::temporary(None, 0, reason)
+                EvacuationProblem::temporary(None, 0, reason)
             }
-            Err(status) => {
-                Problem::temporary(None, 0, format!("coordinator {id}: {}", status.message()))
-            }
+            Err(status) => EvacuationProblem::temporary(
+                None,
+                0,
+                format!("coordinator {id}: {}", status.message()),
+            ),
         };
         self.first_problem.get_or_insert(problem);
         false
@@ -146,8 +148,8 @@ impl<'a> Uploader<'a> {
         attempt: Attempt,
         item: &CopyItem,
         listing: Option<OutputSizes>,
-    ) -> Result<(), Problem> {
-        let members = self.shared.cluster.rosters.subscribe().borrow().members.clone();
+    ) -> Result<(), EvacuationProblem> {
+        let members = self.shared.cluster.roster_store.subscribe().borrow().members.clone();
         let preferred_ids =
             coordinators_by_log_replica_preference(attempt.job, members.iter().map(|(id, _)| *id));
         let mut candidates = preferred_ids
@@ -180,11 +182,11 @@ impl<'a> Uploader<'a> {
                      files of all such jobs from {} on the machine, then remove it with --force",
                     self.shared.paths.logs_root().display()
                 );
-                return Err(Problem::persistent(None, 0, reason));
+                return Err(EvacuationProblem::persistent(None, 0, reason));
             }
             if targets.is_empty() {
                 let no_coordinator =
-                    || Problem::temporary(None, 0, "no coordinator is known".into());
+                    || EvacuationProblem::temporary(None, 0, "no coordinator is known".into());
                 return Err(tally.first_problem.unwrap_or_else(no_coordinator));
             }
             let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
@@ -196,7 +198,8 @@ impl<'a> Uploader<'a> {
                     piece_rx
                 )
             );
-            archive_result.map_err(|error| Problem::temporary(None, 0, error.to_string()))?;
+            archive_result
+                .map_err(|error| EvacuationProblem::temporary(None, 0, error.to_string()))?;
             for (id, response) in responses {
                 tally.record_response(id, response);
             }

@@ -16,7 +16,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         MountClient {
             program: BLOBFUSE_PROGRAM,
             package: "blobfuse2",
-            needs_one_of: &[],
+            requires_one_of: &[],
             supports_writes: true,
             stays_in_foreground: true,
             build_invocation: blobfuse_invocation,

@@ -11,7 +11,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
     clients: &[MountClient {
         program: "mount",
         package: "beegfs-client",
-        needs_one_of: &[DEFAULT_CONFIG_PATH],
+        requires_one_of: &[DEFAULT_CONFIG_PATH],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: invocation,

@@ -13,7 +13,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
     clients: &[MountClient {
         program: "mount.ceph",
         package: "ceph-common",
-        needs_one_of: &[],
+        requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: invocation,

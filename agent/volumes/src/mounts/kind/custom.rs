@@ -14,7 +14,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         // Empty, since each volume selects its own program.
         program: "",
         package: "",
-        needs_one_of: &[],
+        requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: true,
         build_invocation: invocation,

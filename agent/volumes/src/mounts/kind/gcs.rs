@@ -16,7 +16,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         MountClient {
             program: "gcsfuse",
             package: "gcsfuse",
-            needs_one_of: rclone::FUSE_HELPERS,
+            requires_one_of: rclone::FUSE_HELPERS,
             supports_writes: true,
             stays_in_foreground: true,
             build_invocation: gcsfuse_invocation,

@@ -11,7 +11,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
     clients: &[MountClient {
         program: "mount.glusterfs",
         package: "glusterfs-client",
-        needs_one_of: &[],
+        requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: invocation,

@@ -71,7 +71,7 @@ struct MountClient {
     /// The package that provides the program.
     package: &'static str,
     /// Programs or files of which the client needs at least one, if any are listed.
-    needs_one_of: &'static [&'static str],
+    requires_one_of: &'static [&'static str],
     /// Whether the client supports all write operations that are documented for its kind. If not,
     /// it is used only for read-only mounts.
     supports_writes: bool,
@@ -188,8 +188,8 @@ impl MountClient {
         let find_file = |program: &str| {
             candidate_paths(program, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file())
         };
-        let has_dependencies = self.needs_one_of.is_empty()
-            || self.needs_one_of.iter().any(|candidate| find_file(candidate).is_some());
+        let has_dependencies = self.requires_one_of.is_empty()
+            || self.requires_one_of.iter().any(|candidate| find_file(candidate).is_some());
         find_file(self.program).filter(|_| has_dependencies)
     }
 }

@@ -65,7 +65,7 @@ pub(super) const fn client(
     MountClient {
         program: PROGRAM,
         package: "rclone and fuse3",
-        needs_one_of: FUSE_HELPERS,
+        requires_one_of: FUSE_HELPERS,
         supports_writes: true,
         stays_in_foreground: true,
         build_invocation,

@@ -22,7 +22,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         MountClient {
             program: MOUNT_S3_PROGRAM,
             package: "mount-s3",
-            needs_one_of: &[],
+            requires_one_of: &[],
             // `mount-s3` can neither modify nor rename existing files.
             supports_writes: false,
             stays_in_foreground: true,
@@ -40,7 +40,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         MountClient {
             program: "s3fs",
             package: "s3fs",
-            needs_one_of: &[],
+            requires_one_of: &[],
             supports_writes: true,
             // In the background, s3fs would not report a wrong key.
             stays_in_foreground: true,

@@ -14,7 +14,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
     clients: &[MountClient {
         program: "mount.cifs",
         package: "cifs-utils",
-        needs_one_of: &[],
+        requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: invocation,

@@ -14,7 +14,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
     clients: &[MountClient {
         program: "sshfs",
         package: "sshfs",
-        needs_one_of: &[],
+        requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: invocation,

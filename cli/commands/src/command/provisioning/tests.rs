@@ -38,7 +38,7 @@ fn only_settings_with_a_flag_change() {
     assert_eq!(with_flags("--reset-backoff"), old_pool);
     assert_eq!(with_flags("--idle 1m"), v1::Provisioning { idle_ms: 60_000, ..old_pool.clone() });
     assert_eq!(
-        changes_for_new_machines(&old_pool, &with_flags("--idle 1m --max 9")),
+        changes_affecting_only_new_machines(&old_pool, &with_flags("--idle 1m --max 9")),
         Vec::<&str>::new()
     );
 
@@ -56,14 +56,17 @@ fn only_settings_with_a_flag_change() {
     );
     assert!(updated.zones.is_empty());
     assert_eq!(
-        changes_for_new_machines(&old_pool, &updated),
+        changes_affecting_only_new_machines(&old_pool, &updated),
         ["shape", "zone", "capacity", "account creation"]
     );
-    assert_eq!(changes_for_new_machines(&old_pool, &with_flags("--price a=none")), ["price"]);
+    assert_eq!(
+        changes_affecting_only_new_machines(&old_pool, &with_flags("--price a=none")),
+        ["price"]
+    );
 }
 
 #[test]
-fn a_lower_maximum_does_not_inherit_terminate() {
+fn max_flag_resets_the_action_for_running_jobs() {
     let old_pool = new_pool("--shape a --max 8 --running terminate");
     let running_jobs_action_with =
         |flags: &str| apply_flags(Some(&old_pool), flags).unwrap().unwrap().running();

@@ -100,7 +100,12 @@ fn nodes_that_lack_the_same_capability_share_a_line() {
     use CapabilityCause::{Prerequisite, UnknownToAgent, Volume};
     let describe_missing = |names: &[&str], cause, is_everywhere| {
         let nodes = names.iter().map(ToString::to_string).collect();
-        missing_capability(&MissingCapability { name: "launch", nodes, cause, is_everywhere })
+        describe_missing_capability(&MissingCapability {
+            name: "launch",
+            nodes,
+            cause,
+            is_everywhere,
+        })
     };
     let on_all_nodes = true;
     let on_some_nodes = false;
@@ -128,7 +133,7 @@ fn cordoned_and_avoided_nodes_are_named() {
     assert!(describe(&cordon_constraint, 0).ends_with("yard node undrain n1"));
     let avoided_nodes = [v1::AvoidedNode { node: "n3".into(), attempt: Some(1) }];
     let expected = "avoids n3, where attempt 1 failed, unless no other node is free";
-    assert_eq!(avoided(&avoided_nodes, None), expected);
+    assert_eq!(describe_avoided_nodes(&avoided_nodes, None), expected);
     let expected = "excludes n3: the job's tasks fail repeatedly on this node only";
-    assert_eq!(avoided(&avoided_nodes, Some("n3")), expected);
+    assert_eq!(describe_avoided_nodes(&avoided_nodes, Some("n3")), expected);
 }

@@ -120,10 +120,13 @@ fn every_problem_is_shown_with_its_fix() {
 fn cost_reports_the_time_that_had_no_price() {
     let unpriced =
         v1::MachineTime { total_ms: HOUR_MS, unpriced_ms: HOUR_MS, ..Default::default() };
-    assert_eq!(cost(&unpriced, 0), "");
+    assert_eq!(describe_cost(&unpriced, 0), "");
     let partly_priced =
         v1::MachineTime { unpriced_ms: HOUR_MS / 2, cost_micros: 1_005_000, ..unpriced };
-    assert_eq!(cost(&partly_priced, 0), "1.01 so far, now 0.00/h; 0.50 machine-hours had no price");
+    assert_eq!(
+        describe_cost(&partly_priced, 0),
+        "1.01 so far, now 0.00/h; 0.50 machine-hours had no price"
+    );
 }
 
 #[test]

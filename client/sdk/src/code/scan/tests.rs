@@ -9,7 +9,7 @@ fn scan_directory(root: &Path) -> CodeBundle {
 
 /// The paths of the uploaded files and symlinks, separated by spaces.
 fn uploaded_paths(bundle: &CodeBundle) -> String {
-    let files = bundle.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
+    let files = bundle.manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);
     files.map(|entry| String::from_utf8_lossy(&entry.path)).collect::<Vec<_>>().join(" ")
 }
 
@@ -169,7 +169,7 @@ fn credentials_get_a_warning_unless_yardignore_names_them() {
 }
 
 #[test]
-fn the_revision_is_marked_if_the_upload_differs_from_it() {
+fn revision_gets_a_plus_if_the_upload_differs_from_the_commit() {
     let root = temp_dir_with(&[("a", "1"), (".gitignore", "out")]);
     let root = root.path();
     for arguments in ["init -q", "add .", "commit -qm a"] {

@@ -34,7 +34,7 @@ fn large_text() -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_file_is_never_served_and_a_new_upload_repairs_it() {
+async fn damaged_file_is_never_served_and_a_new_upload_repairs_it() {
     let large_file_text = large_text();
     for has_checksums in [true, false] {
         let disk = MemoryDisk::default();
@@ -61,7 +61,7 @@ async fn a_damaged_file_is_never_served_and_a_new_upload_repairs_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_and_a_verification_find_each_kind_of_damage() {
+async fn upload_and_verification_detect_each_kind_of_damage() {
     // Damage to a file, to the file list (which has the path `0000`), and to the whole bundle:
     // truncation and deletion.
     let damage_kinds: [fn(&MemoryDisk); 4] = [
@@ -92,7 +92,7 @@ async fn an_upload_and_a_verification_find_each_kind_of_damage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_scrub_finds_a_damaged_copy() {
+async fn scrub_detects_a_damaged_copy() {
     // `weights` is the name and data of the file; `model`, the output's name, is in the table.
     for (text, has_checksums) in [("weights", true), ("weights", false), ("model", true)] {
         let disk = MemoryDisk::default();
@@ -112,7 +112,7 @@ async fn the_scrub_finds_a_damaged_copy() {
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_listed_after_a_restart_until_it_is_replaced_or_its_job_is_removed() {
+async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
     let damage_kinds: [fn(&MemoryDisk); 4] = [
         |disk| corrupt(disk, "weights"),
         |disk| corrupt(disk, "model"),
@@ -134,7 +134,7 @@ async fn a_damaged_copy_is_listed_after_a_restart_until_it_is_replaced_or_its_jo
             if is_replaced {
                 store_copy(&store, 1, "weights", None).await.unwrap()
             } else {
-                store.remove_forgotten(|_| true).await.unwrap()
+                store.remove_copies_of_jobs(|_| true).await.unwrap()
             }
             assert!(
                 open_output_store(&disk, 0).damaged_copies().await.unwrap().is_empty(),
@@ -146,7 +146,7 @@ async fn a_damaged_copy_is_listed_after_a_restart_until_it_is_replaced_or_its_jo
 }
 
 #[tokio::test]
-async fn a_copy_that_cannot_be_identified_stays_on_the_disk_until_it_expires() {
+async fn unidentifiable_copy_stays_on_the_disk_until_it_expires() {
     let disk = MemoryDisk::default();
     store_copy(&open_output_store(&disk, 0), 1, "weights", None).await.unwrap();
     corrupt(&disk, "model");
@@ -158,7 +158,7 @@ async fn a_copy_that_cannot_be_identified_stays_on_the_disk_until_it_expires() {
 }
 
 #[tokio::test]
-async fn a_damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_readable() {
+async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_readable() {
     let disk = MemoryDisk::default();
     let large_file_text = large_text();
     let store = open_output_store(&disk, 1 << 20);
@@ -198,7 +198,7 @@ async fn a_damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_rea
 }
 
 #[tokio::test]
-async fn an_intact_ordinary_copy_replaces_a_damaged_evacuated_one() {
+async fn intact_ordinary_copy_replaces_a_damaged_evacuated_one() {
     let disk = MemoryDisk::default();
     let store = open_output_store(&disk, 1 << 20);
     store_copy(&store, 1, "weights", Some(u64::MAX)).await.unwrap();
@@ -210,7 +210,7 @@ async fn an_intact_ordinary_copy_replaces_a_damaged_evacuated_one() {
 }
 
 #[tokio::test]
-async fn a_submission_reads_a_large_pack_again_only_if_its_file_has_changed() {
+async fn submission_verifies_a_large_bundle_again_only_if_its_file_has_changed() {
     use std::os::unix::fs::FileExt;
     let text = "x".repeat(crate::limits::ALWAYS_VERIFIED_BYTES_MAX as usize);
     for is_mtime_changed in [false, true] {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const CAT: PrincipalId = PrincipalId(3);
+const CAROL: PrincipalId = PrincipalId(3);
 
 /// Opens an output store in which node 2 still serves its outputs, so its copies are evictable.
 async fn open_evictable_store(disk: &MemoryDisk) -> BundleStore {
@@ -31,7 +31,7 @@ fn label_on_lost_node(job: u64) -> CopyLabel {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_array_evicts_its_own_oldest_copies_and_not_another_users_model() {
+async fn job_array_evicts_its_owners_oldest_copies_and_not_another_users() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
     change_limits(&store, |limits| limits.total_max.bundles = 4);
     store_small_copy(&store, ANN, label(1)).await.unwrap();
@@ -39,7 +39,7 @@ async fn an_array_evicts_its_own_oldest_copies_and_not_another_users_model() {
         store_small_copy(&store, BEN, label(job)).await.unwrap();
     }
     assert_eq!(jobs_with_copies(&store).await, [1, 17, 18, 19]);
-    store_small_copy(&store, CAT, label(2)).await.unwrap();
+    store_small_copy(&store, CAROL, label(2)).await.unwrap();
     assert_eq!(
         jobs_with_copies(&store).await,
         [1, 2, 18, 19],
@@ -48,7 +48,7 @@ async fn an_array_evicts_its_own_oldest_copies_and_not_another_users_model() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_from_a_lost_node_stay_and_do_not_displace_a_smaller_user() {
+async fn copies_from_a_lost_node_are_kept_and_do_not_evict_a_user_who_stores_less() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
     change_limits(&store, |limits| limits.total_max.bundles = 3);
     store_small_copy(&store, ANN, label(1)).await.unwrap();
@@ -61,7 +61,7 @@ async fn copies_from_a_lost_node_stay_and_do_not_displace_a_smaller_user() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_upload_is_not_evicted() {
+async fn running_upload_is_not_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
     change_limits(&store, |limits| limits.total_max.bundles = 1);
     let list = manifest_of(&["a"]).to_bytes().into();
@@ -75,7 +75,7 @@ async fn a_running_upload_is_not_evicted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_evicts_only_if_that_frees_enough() {
+async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
     let disk = MemoryDisk::default();
     let store = open_evictable_store(&disk).await;
     for job in 1..4 {
@@ -100,7 +100,7 @@ async fn a_full_disk_evicts_only_if_that_frees_enough() {
 
 /// Each run changes one large file and adds a small one, so every bundle stays partly in use.
 #[tokio::test(start_paused = true)]
-async fn old_versions_of_a_large_file_do_not_lock_a_user_out() {
+async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
     let limit_setters: [fn(&mut StoreLimits); 2] =
         [|limits| limits.per_owner_max.bytes = 50_000, |limits| limits.per_owner_max.bundles = 4];
     for set_limit in limit_setters {
@@ -124,7 +124,7 @@ async fn old_versions_of_a_large_file_do_not_lock_a_user_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whatever_step_of_a_compaction_fails_needed_code_survives_a_crash() {
+async fn needed_code_survives_a_crash_at_any_step_of_a_compaction() {
     let large_text = "x".repeat(2_000);
     for step in 1.. {
         let disk = MemoryDisk::default();
@@ -161,11 +161,14 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
     upload_files(&store, ANN, &["c"]).await.unwrap_err();
     store.collect_garbage([tree_id(ANN, &["b"])].into()).await.unwrap();
     upload_files(&store, ANN, &["c"]).await.unwrap();
-    assert!(!has_files(&store, ANN, &["a"]).await && has_files(&store, ANN, &["b"]).await);
+    assert!(
+        !touch_and_is_complete(&store, ANN, &["a"]).await
+            && touch_and_is_complete(&store, ANN, &["b"]).await
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_keeps_its_age_and_evicts_nothing() {
+async fn replica_keeps_its_age_and_evicts_nothing() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
     change_limits(&store, |limits| limits.total_max.bundles = 1);
     // Each replica inherits the time of last use 5.
@@ -199,7 +202,7 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
 
 /// The lock is released between batches: each batch is deleted before the next is selected.
 #[tokio::test(start_paused = true)]
-async fn a_large_job_is_removed_in_batches_and_its_space_is_free_again() {
+async fn large_job_is_removed_in_batches_and_frees_its_space() {
     let disk = MemoryDisk::default();
     let store = open_evictable_store(&disk).await;
     for task in 0..300 {
@@ -216,7 +219,7 @@ async fn a_large_job_is_removed_in_batches_and_its_space_is_free_again() {
         }
         job == JobId(1)
     };
-    store.remove_forgotten(should_remove).await.unwrap();
+    store.remove_copies_of_jobs(should_remove).await.unwrap();
     assert!((2..300).contains(&*lock(&file_count)), "{file_count:?}");
     assert_eq!((jobs_with_copies(&store).await, disk.names().len()), (vec![2], 1));
     assert_eq!(lock(&store.index).accounts[&ANN].usage.bundles, 1);

@@ -73,7 +73,7 @@ fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
     while let Some(item) = feed.advance().unwrap() {
         match item {
             Item::Entry(entry) => {
-                assert_eq!(entry.states.as_ref().unwrap().after.applied, entry.index);
+                assert_eq!(entry.states.as_ref().unwrap().after.applied_index, entry.index);
                 indexes.push(entry.index.0);
             }
             Item::Gap(gap) => gaps.push(gap.entries),
@@ -84,7 +84,7 @@ fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missed_entries_are_replayed_and_a_snapshot_waits_for_them() {
+async fn missed_entries_are_replayed_and_delay_the_snapshot() {
     let (service, mut feed) = start_cluster().await;
     let raft = service.handle();
     let mut expected = commit_entries(&raft, 50).await;

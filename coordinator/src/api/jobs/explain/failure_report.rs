@@ -13,7 +13,9 @@ use yard_core::command::capability;
 use yard_core::job::RequiredOutcome;
 use yard_core::launch::find_launcher;
 use yard_core::state::{Job, TaskStatus};
-use yard_present::view::failure::{Cancellation, Dependency, Failure, Next, PoolImage, Program};
+use yard_present::view::failure::{
+    Cancellation, Dependency, Failure, NextAction, PoolImage, Program,
+};
 
 /// The last failed attempt of a task, or a task that failed or was cancelled without an attempt.
 pub(crate) struct FailedAttempt<'a> {
@@ -31,7 +33,7 @@ pub(crate) struct FailedAttempt<'a> {
     /// Whether the task gets another attempt.
     pub(crate) is_retried: bool,
     /// The failure that caused the attempt to end, with its node and rank, if known.
-    pub(crate) blame: Option<AssignmentFailure>,
+    pub(crate) root_failure: Option<AssignmentFailure>,
 }
 
 impl FailedAttempt<'_> {
@@ -41,7 +43,7 @@ impl FailedAttempt<'_> {
         let index = TaskIndices::for_job(compiled).to_user_index(self.task);
         let owner = self.view.state.principals.get(self.job.owner);
         let is_earlier_attempt = self.attempt > 0 && self.attempt < self.status.attempt.0;
-        let node = self.blame.and_then(|failure| self.view.state.nodes.get(failure.node));
+        let node = self.root_failure.and_then(|failure| self.view.state.nodes.get(failure.node));
         let pool = node.and_then(|node| self.view.state.pools.get(node.pool));
         Failure {
             cause: self.cause,
@@ -52,11 +54,11 @@ impl FailedAttempt<'_> {
             earlier_attempt: is_earlier_attempt.then_some(self.attempt),
             owner: owner.map_or_else(|| "NAME".to_string(), |owner| owner.name.to_string()),
             next: if self.is_moved_for_missing_path() {
-                Next::Move
+                NextAction::Move
             } else if self.is_retried {
-                Next::Retry
+                NextAction::Retry
             } else {
-                Next::Nothing
+                NextAction::Nothing
             },
             has_image: compiled.has_image(),
             old_image_agent: self.old_agent_version(),
@@ -76,13 +78,13 @@ impl FailedAttempt<'_> {
         let required_paths = self.job.compiled.required_paths.as_ref();
         let has_missing_path = required_paths
             .is_some_and(|required_paths| required_paths.missing_path(self.cause).is_some());
-        self.is_retried && has_missing_path && self.status.tries.relocations.is_some()
+        self.is_retried && has_missing_path && self.status.retry_counts.relocations.is_some()
     }
 
     /// The version of the failed node's agent, if the job has an image and that agent is too old to
     /// support the image's `USER`.
     fn old_agent_version(&self) -> Option<String> {
-        let inventory = &self.view.state.nodes.get(self.blame?.node)?.inventory;
+        let inventory = &self.view.state.nodes.get(self.root_failure?.node)?.inventory;
         let is_old =
             self.job.compiled.has_image() && !inventory.has_capability(capability::IMAGE_USER);
         is_old.then(|| inventory.version.clone())
@@ -94,7 +96,7 @@ impl FailedAttempt<'_> {
             return None;
         }
         let state = &self.view.state;
-        let node = self.blame.and_then(|failure| state.nodes.get(failure.node));
+        let node = self.root_failure.and_then(|failure| state.nodes.get(failure.node));
         let pool = state.pools.get(node.map(|node| node.pool).or(self.job.compiled.shape.pool)?)?;
         let reference = pool.settings.image.as_deref()?;
         let spec = JobSpec::from_json(&self.job.spec).ok()?;
@@ -105,9 +107,9 @@ impl FailedAttempt<'_> {
     /// The job's resource limits on the failed node, or else on any node of the job's pool.
     fn limits(&self) -> Option<Amounts> {
         let state = &self.view.state;
-        let group_index = self.blame.map_or(0, |failure| failure.group);
+        let group_index = self.root_failure.map_or(0, |failure| failure.group_index);
         let group = self.job.compiled.shape.groups.get(usize::from(group_index))?;
-        let node = self.blame.and_then(|failure| state.nodes.get(failure.node));
+        let node = self.root_failure.and_then(|failure| state.nodes.get(failure.node));
         let pool = node.map(|node| node.pool).or(self.job.compiled.shape.pool);
         // Default amounts are derived from a pool's nodes, so they are unknown for an empty pool.
         let pool = pool.and_then(|pool| state.pools.get(pool)).filter(|pool| pool.node_count > 0);
@@ -130,7 +132,7 @@ impl FailedAttempt<'_> {
         {
             return Some(Program::Launcher(program));
         }
-        let group_index = self.blame.map_or(0, |failure| failure.group);
+        let group_index = self.root_failure.map_or(0, |failure| failure.group_index);
         let role_command = spec.roles.get(usize::from(group_index)).map(|role| &role.command);
         match role_command.or(spec.command.as_ref())? {
             Command::Exec(words) => words.first().map(ToString::to_string).map(Program::Command),

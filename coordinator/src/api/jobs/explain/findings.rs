@@ -19,7 +19,7 @@ impl Api {
         task: TaskIndex,
         status: &TaskStatus,
     ) -> Vec<String> {
-        let journal_entry = self.attempts.find(id, task, status.attempt);
+        let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
         let Some((allocation, assignments)) =
             journal_entry.map(|(allocation, record)| (allocation, record.assignments.clone()))
         else {

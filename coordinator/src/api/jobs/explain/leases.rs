@@ -48,7 +48,11 @@ impl Api {
         });
         let members: Vec<_> = members.collect();
         let refusals = pools.into_iter().filter_map(|id| {
-            lease::refused(&state.pools[id].name, state.pools[id].settings.lease_ms, &members)
+            lease::excessive_lease_finding(
+                &state.pools[id].name,
+                state.pools[id].settings.lease_ms,
+                &members,
+            )
         });
         refusals.map(|refusal| format!("warning: {}; {}", refusal.problem, refusal.fix)).collect()
     }

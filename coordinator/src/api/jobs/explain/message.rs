@@ -35,7 +35,7 @@ pub(crate) fn explanation_to_proto(
         job_id: explanation.task.job.0,
         task_index: indices.to_user_index(explanation.task.index),
         constraints: explanation.constraints.iter().map(convert_constraint).collect(),
-        changes: explanation.suggestions.iter().map(change_message).collect(),
+        changes: explanation.suggestions.iter().map(suggested_change_to_proto).collect(),
         start: explanation
             .start_estimate
             .as_ref()
@@ -92,22 +92,25 @@ fn constraint_to_proto<'a>(
         Constraint::TooFewNodes(groups) => ConstraintKind::Nodes(v1::GroupNumbersList {
             groups: groups.iter().map(group_numbers_to_proto).collect(),
         }),
-        Constraint::JobsAhead(jobs) => claims(jobs, is_visible),
-        Constraint::UsedBy(jobs) => holding_jobs(jobs, is_visible),
+        Constraint::JobsAhead(jobs) => jobs_ahead_constraint(jobs, is_visible),
+        Constraint::UsedBy(jobs) => occupying_jobs_constraint(jobs, is_visible),
         Constraint::InDoubt { unreachable, unreaped } => {
             ConstraintKind::InDoubt(v1::InDoubt { silent: *unreachable, unreaped: *unreaped })
         }
-        Constraint::Cordoned(nodes) => cordoned_nodes(state, nodes),
+        Constraint::Cordoned(nodes) => cordoned_nodes_constraint(state, nodes),
         Constraint::MissingCapabilities(incapable_sets) => {
             let nodes_with_capability_name = |incapable: &'a IncapableNodes| {
                 incapable.nodes.iter().map(|id| (*id, &*incapable.capability))
             };
-            lacking_nodes(state, incapable_sets.iter().flat_map(nodes_with_capability_name))
+            lacking_nodes_constraint(
+                state,
+                incapable_sets.iter().flat_map(nodes_with_capability_name),
+            )
         }
         Constraint::MissingPaths(nodes) => {
-            lacking_nodes(state, nodes.iter().map(|(id, missing)| (*id, &*missing.path)))
+            lacking_nodes_constraint(state, nodes.iter().map(|(id, missing)| (*id, &*missing.path)))
         }
-        Constraint::AvoidedNodes(nodes) => avoided_nodes(state, nodes),
+        Constraint::AvoidedNodes(nodes) => avoided_nodes_constraint(state, nodes),
         Constraint::Repair(repair) => ConstraintKind::Repair(v1::Repair {
             cause: Some(repair.cause.into()),
             needed: repair.nodes_needed,
@@ -136,27 +139,32 @@ fn constraint_text(
 ) -> String {
     match (constraint, kind) {
         (Constraint::MissingCapabilities(incapable_sets), _) => {
-            incapable_text(state, incapable_sets)
+            missing_capabilities_text(state, incapable_sets)
         }
-        (Constraint::MissingPaths(nodes), _) => wording::missing(
+        (Constraint::MissingPaths(nodes), _) => wording::describe_missing_paths(
             nodes.iter().map(|(id, missing)| (node_name(state, *id), missing.to_string())),
         ),
         (Constraint::AvoidedNodes(nodes), ConstraintKind::Avoided(list)) => {
             let excluded = nodes.iter().find(|avoided_node| avoided_node.is_excluded);
             let excluded = excluded.map(|avoided_node| node_name(state, avoided_node.node));
-            wording::avoided(&list.nodes, excluded.as_deref())
+            wording::describe_avoided_nodes(&list.nodes, excluded.as_deref())
         }
-        (Constraint::Repair(repair), ConstraintKind::Repair(message)) => {
-            wording::repair(message, repair.shrink_option.map(|(_, nodes_min)| nodes_min), now_ms)
-        }
+        (Constraint::Repair(repair), ConstraintKind::Repair(message)) => wording::describe_repair(
+            message,
+            repair.shrink_option.map(|(_, nodes_min)| nodes_min),
+            now_ms,
+        ),
         _ => wording::describe(kind, now_ms),
     }
 }
 
 /// One line for each set of nodes that lack a capability.
-pub(crate) fn incapable_text(state: &State, incapable_sets: &[IncapableNodes]) -> String {
+pub(crate) fn missing_capabilities_text(
+    state: &State,
+    incapable_sets: &[IncapableNodes],
+) -> String {
     let to_line = |incapable: &IncapableNodes| {
-        wording::missing_capability(&missing_capability(state, incapable))
+        wording::describe_missing_capability(&missing_capability(state, incapable))
     };
     incapable_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
 }
@@ -187,33 +195,39 @@ pub(crate) fn missing_capability<'a>(
 }
 
 /// Converts the jobs ahead of the task, each with the number of nodes that it waits for.
-fn claims(jobs: &[(JobId, u32)], is_visible: &dyn Fn(JobId) -> bool) -> ConstraintKind {
+fn jobs_ahead_constraint(
+    jobs: &[(JobId, u32)],
+    is_visible: &dyn Fn(JobId) -> bool,
+) -> ConstraintKind {
     let (visible, hidden): (Vec<(JobId, u32)>, Vec<_>) =
         jobs.iter().copied().partition(|(job, _)| is_visible(*job));
     let to_claim = |(job, nodes): (JobId, u32)| v1::Claim { job_id: job.0, nodes };
     let claims = visible.into_iter().map(to_claim).collect();
     let gpu_parts = 0;
-    let hidden = hidden_jobs(hidden.into_iter().map(|(_, nodes)| (nodes, gpu_parts)));
+    let hidden = sum_hidden_jobs(hidden.into_iter().map(|(_, nodes)| (nodes, gpu_parts)));
     ConstraintKind::Claimed(v1::Claims { claims, hidden })
 }
 
 /// Converts the jobs that occupy the resources which the task waits for.
-fn holding_jobs(jobs: &[OccupyingJob], is_visible: &dyn Fn(JobId) -> bool) -> ConstraintKind {
+fn occupying_jobs_constraint(
+    jobs: &[OccupyingJob],
+    is_visible: &dyn Fn(JobId) -> bool,
+) -> ConstraintKind {
     let (visible, hidden): (Vec<&OccupyingJob>, Vec<_>) =
         jobs.iter().partition(|occupant| is_visible(occupant.job));
-    let jobs = visible.into_iter().map(holder_message).collect();
+    let jobs = visible.into_iter().map(occupying_job_to_proto).collect();
     let hidden = hidden.into_iter().map(|occupant| (occupant.node_count, occupant.gpu_parts));
-    ConstraintKind::HeldBy(v1::Holders { holders: jobs, hidden: hidden_jobs(hidden) })
+    ConstraintKind::HeldBy(v1::Holders { holders: jobs, hidden: sum_hidden_jobs(hidden) })
 }
 
-fn cordoned_nodes(state: &State, nodes: &[NodeId]) -> ConstraintKind {
+fn cordoned_nodes_constraint(state: &State, nodes: &[NodeId]) -> ConstraintKind {
     let name_of = |id: &NodeId| state.nodes.get(*id).map(|node| node.name.to_string());
     ConstraintKind::Cordoned(v1::CordonedNodes {
         nodes: nodes.iter().filter_map(name_of).collect(),
     })
 }
 
-fn avoided_nodes(state: &State, nodes: &[AvoidedNode]) -> ConstraintKind {
+fn avoided_nodes_constraint(state: &State, nodes: &[AvoidedNode]) -> ConstraintKind {
     let to_message = |avoided: &AvoidedNode| {
         let node = state.nodes.get(avoided.node)?.name.to_string();
         let attempt = avoided.attempt.map(|attempt| attempt.0);
@@ -225,7 +239,7 @@ fn avoided_nodes(state: &State, nodes: &[AvoidedNode]) -> ConstraintKind {
 }
 
 /// Converts pairs of a node and the path or capability that it lacks.
-fn lacking_nodes<'a>(
+fn lacking_nodes_constraint<'a>(
     state: &State,
     nodes: impl Iterator<Item = (NodeId, &'a str)>,
 ) -> ConstraintKind {
@@ -241,7 +255,7 @@ fn saturating_count(len: usize) -> u32 {
 }
 
 /// Sums the `(nodes, gpu_parts)` of the jobs that the user may not see. `None` if there are none.
-fn hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJobs> {
+fn sum_hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJobs> {
     hidden.fold(None, |total, (nodes, gpu_parts)| {
         let total: v1::HiddenJobs = total.unwrap_or_default();
         Some(v1::HiddenJobs {
@@ -285,11 +299,11 @@ pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumber
     }
 }
 
-fn holder_message(occupant: &OccupyingJob) -> v1::Holder {
+fn occupying_job_to_proto(occupant: &OccupyingJob) -> v1::Holder {
     v1::Holder { job_id: occupant.job.0, nodes: occupant.node_count, gpu_parts: occupant.gpu_parts }
 }
 
-fn change_message(suggestion: &SuggestedChange) -> v1::Change {
+fn suggested_change_to_proto(suggestion: &SuggestedChange) -> v1::Change {
     let kind = match suggestion {
         SuggestedChange::FewerNodes(nodes) => change::What::Nodes(*nodes),
         SuggestedChange::FewerGpus(gpus) => change::What::Gpus((*gpus).into()),
@@ -299,13 +313,13 @@ fn change_message(suggestion: &SuggestedChange) -> v1::Change {
         SuggestedChange::Release => change::What::Release(true),
         SuggestedChange::ShorterTimeLimit(time_limit_ms) => {
             return v1::Change {
-                text: yard_present::view::start::shorter_limit(*time_limit_ms),
+                text: yard_present::view::start::shorter_limit_advice(*time_limit_ms),
                 what: None,
             };
         }
         SuggestedChange::OpenQueue => change::What::OpenQueue(true),
     };
-    v1::Change { text: wording::change(&kind), what: Some(kind) }
+    v1::Change { text: wording::describe_change(&kind), what: Some(kind) }
 }
 
 #[cfg(test)]

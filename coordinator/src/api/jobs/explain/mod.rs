@@ -104,7 +104,7 @@ impl Api {
             explanation: Some(explanation),
             job: job_message,
             applied_index: view.applied_index(),
-            now: view.now(),
+            now: view.now_proto(),
         })
     }
 
@@ -168,7 +168,7 @@ impl Api {
         if job.compiled.reports_progress() {
             let details = super::job_details(&view.state, id, job);
             let search_status = details.search.as_ref();
-            remarks.extend(search_status.and_then(|status| search::decision(status, task)));
+            remarks.extend(search_status.and_then(|status| search::explain_decision(status, task)));
             remarks.extend(
                 progress::warnings(&details).iter().map(|warning| format!("warning: {warning}")),
             );
@@ -300,17 +300,8 @@ impl Api {
             ended_attempt.as_ref().and_then(|(_, record)| record.root_failure_of(task).copied());
         let attempt = report.attempt;
         let is_retried = report.next() == v1::NextStep::Retry;
-        let failed_attempt = FailedAttempt {
-            view,
-            id,
-            job,
-            task,
-            status,
-            cause,
-            attempt,
-            is_retried,
-            blame: root_failure,
-        };
+        let failed_attempt =
+            FailedAttempt { view, id, job, task, status, cause, attempt, is_retried, root_failure };
         let failure = failed_attempt.failure();
         report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();
         report.hint = failure.hint();
@@ -424,8 +415,10 @@ fn progress_from_state(allocation: &Allocation, status: &TaskStatus) -> v1::Prog
         deadline_cluster_ms: allocation.deadline_at_ms,
         ready: saturating_u32(ready_assignments.count()),
         shares: saturating_u32(allocation.assignments.len()),
-        checkpoint_until_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_ms),
-        checkpoint_until_max_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_max_ms),
+        checkpoint_until_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.expires_at_ms),
+        checkpoint_until_max_cluster_ms: allocation
+            .checkpoint_wait()
+            .map(|wait| wait.latest_expiry_at_ms),
         stop_cause: allocation.stop_cause.map(Into::into),
         ..v1::ProgressReport::default()
     };

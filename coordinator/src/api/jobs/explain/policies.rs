@@ -61,8 +61,8 @@ pub(super) fn reservation_constraint(
 ) -> v1::Constraint {
     let lines = reservations.iter().filter_map(|(name, nodes)| {
         let request = &state.sharing.reservations.get(name)?.request;
-        let start = text::moment(request.start_wall_ms);
-        let length = text::span(request.duration_ms);
+        let start = text::timestamp(request.start_wall_ms);
+        let length = text::precise_duration(request.duration_ms);
         let nodes = text::count((*nodes).into(), "node");
         Some(format!("another workspace has reserved {nodes} from {start} for {length}"))
     });
@@ -79,7 +79,7 @@ pub(super) fn policy_remarks(
 ) -> Vec<String> {
     let state = &view.state;
     let mut remarks = Vec::new();
-    if let Some(eviction) = &job.last_eviction {
+    if let Some(eviction) = &job.last_preemption {
         let subject = if eviction.task == task { "" } else { "the array was " };
         let cause = match &eviction.preemptor {
             Preemptor::Job(id) if view.can_see_job(*id) => format!("job {id}"),
@@ -105,7 +105,10 @@ pub(super) fn policy_remarks(
         let idle_policy = state.queues[job.queue].settings.policy().idle_gpus;
         let idle_duration = text::duration(view.now_ms().saturating_sub(idle_since_at_ms));
         let stop_notice = (idle_policy.stop_timeout_ms > 0).then(|| {
-            format!("; the queue stops it after {}", text::span(idle_policy.stop_timeout_ms))
+            format!(
+                "; the queue stops it after {}",
+                text::precise_duration(idle_policy.stop_timeout_ms)
+            )
         });
         let percent = idle_policy.threshold_percent;
         let stop_notice = stop_notice.unwrap_or_default();
@@ -129,7 +132,7 @@ pub(super) fn policy_remarks(
     if let Some(start) = overlapping_reservations
         .map(|reservation| reservation.request.start_wall_ms)
         .min()
-        .map(text::moment)
+        .map(text::timestamp)
     {
         remarks
             .push(format!("warning: the attempt will be preempted at {start} for a reservation"));
@@ -148,7 +151,7 @@ pub(super) fn policy_remarks(
 fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
     let preemptor = job.preemption_profile();
     let queue = &state.queues[job.queue];
-    let usage_of = |workspace| state.holdings.get(QuotaKey::Workspace(workspace));
+    let usage_of = |workspace| state.quota_table.get(QuotaKey::Workspace(workspace));
     let is_within_guarantee = |profile: PreemptionProfile, usage: &QuotaUsage| {
         state.sharing.entitlement(profile.workspace).covers(usage, profile.uses_gpus)
     };

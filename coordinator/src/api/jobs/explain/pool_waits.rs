@@ -38,7 +38,7 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
             Kind::Measuring
         }
         WaitCause::AtMax => {
-            message.machines = message.max - state.orderable_machines(*pool);
+            message.machines = message.max - state.orderable_machine_count(*pool);
             Kind::AtMax
         }
         WaitCause::GangTooLarge(node_count) => {
@@ -75,7 +75,7 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
         }
         WaitCause::Unfit(mismatch) => {
             message.shape = mismatch.shape.to_string();
-            message.misfit = Some(misfit_to_proto(state, *pool, mismatch));
+            message.misfit = Some(shape_mismatch_to_proto(state, *pool, mismatch));
             Kind::Unfit
         }
         WaitCause::CapacityTypeMismatch if is_spot_pool => Kind::SpotOnly,
@@ -87,19 +87,23 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
 }
 
 /// Describes why a pool's shape does not fit a job, and on which machine the shape was measured.
-fn misfit_to_proto(state: &State, pool: PoolId, mismatch: &ShapeMismatch) -> v1::ShapeMisfit {
+fn shape_mismatch_to_proto(
+    state: &State,
+    pool: PoolId,
+    mismatch: &ShapeMismatch,
+) -> v1::ShapeMisfit {
     let managed_pool = &state.managed_pools[pool];
     let shape =
         managed_pool.shape_index(&mismatch.shape).map(|index| &managed_pool.shape_infos[index]);
     let measured_on =
-        shape.and_then(|shape| shape.source.as_ref()).filter(|_| mismatch.is_measured);
+        shape.and_then(|shape| shape.measurement_source.as_ref()).filter(|_| mismatch.is_measured);
     let mut missing_capabilities =
         measured_on.into_iter().flat_map(|measured_on| &measured_on.missing_capabilities);
     let advice = missing_capabilities
         .find(|(name, _)| *name == mismatch.missing_requirement)
         .map(|(_, advice)| advice);
     let missing_gpus = state.missing_gpus(pool, &mismatch.shape).filter(|missing| {
-        let expected_parts = u64::from(missing.expected) * u64::from(GPU_PARTS);
+        let expected_parts = u64::from(missing.expected_count) * u64::from(GPU_PARTS);
         matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpusEver)
             && mismatch.requested_gpu_parts <= expected_parts
     });

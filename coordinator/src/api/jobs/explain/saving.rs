@@ -52,7 +52,7 @@ impl Api {
         } else {
             // Check only a successful attempt, since a failure report already quotes the log. Skip
             // the first node, which `final_notices` covers.
-            let journal_entry = self.attempts.find(id, task, status.attempt);
+            let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
             let journal_entry = journal_entry.filter(|_| status.phase == TaskPhase::Succeeded);
             let Some((ended_id, record)) = journal_entry else { return remarks };
             let pool_uploads_writes = |node| {

@@ -31,7 +31,7 @@ impl Api {
         attempt: u32,
     ) -> Bytes {
         let attempt = AttemptNumber(attempt);
-        let journal_entry = self.attempts.find(job, task, attempt);
+        let journal_entry = self.attempts.find_attempt(job, task, attempt);
         let failure = journal_entry
             .and_then(|(id, record)| Some((id, *record.most_relevant_failure_of(task)?)));
         let Some((allocation, failure)) = failure.filter(|_| attempt.0 > 0) else {
@@ -42,7 +42,7 @@ impl Api {
         let Some(local_rank) = failure.local_rank.or(is_prepare_log.then_some(0)) else {
             return Bytes::new();
         };
-        let node_and_group = (failure.node, failure.group);
+        let node_and_group = (failure.node, failure.group_index);
         self.read_stderr_tail(
             (job, task, attempt),
             allocation,
@@ -61,7 +61,7 @@ impl Api {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Vec<String> {
-        let journal_entry = self.attempts.find(job, task, attempt);
+        let journal_entry = self.attempts.find_attempt(job, task, attempt);
         let first_assignment =
             journal_entry.and_then(|(id, record)| Some((id, *record.assignments.first()?)));
         let Some((allocation, node_and_group)) = first_assignment else { return Vec::new() };
@@ -137,7 +137,7 @@ impl Api {
         request: &LogWant,
     ) -> Option<Vec<u8>> {
         let (_, state) = self.raft.state();
-        let (allocation, journal_record) = self.attempts.find(job, task, attempt)?;
+        let (allocation, journal_record) = self.attempts.find_attempt(job, task, attempt)?;
         let job_record = state.jobs.get(job)?;
         let locations = assignment_locations(
             job_record,

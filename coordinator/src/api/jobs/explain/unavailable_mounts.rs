@@ -15,7 +15,9 @@ impl Api {
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
         let mut unavailable: Vec<MountFacts> = Vec::new();
-        for mount in reports.flat_map(|report| unhealthy_mounts(report.mounts, id.0)) {
+        for mount in
+            reports.flat_map(|report| unavailable_mounts_of_allocation(report.mounts, id.0))
+        {
             // Several groups of one gang may be on the same node, which yields duplicates.
             if unavailable.len() < REPORTED_STUCK_ASSIGNMENTS_MAX && !unavailable.contains(&mount) {
                 unavailable.push(mount);
@@ -27,7 +29,7 @@ impl Api {
 
 /// The mounts that have a problem and that the allocation uses. Other allocations are removed from
 /// the `uses` of each mount.
-fn unhealthy_mounts(
+fn unavailable_mounts_of_allocation(
     mounts: Vec<MountFacts>,
     allocation_id: u64,
 ) -> impl Iterator<Item = MountFacts> {
@@ -45,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unhealthy_mounts_of_the_allocation_are_reported() {
+    fn only_unavailable_mounts_of_the_allocation_are_reported() {
         let used_by = |allocation_id| MountUse { allocation_id, ..MountUse::default() };
         let mount = |source: &str, problem: &str, uses| MountFacts {
             source: source.into(),
@@ -58,7 +60,7 @@ mod tests {
             mount("b", "", vec![used_by(7)]),
             mount("c", "does not answer", vec![used_by(8)]),
         ];
-        let unavailable: Vec<MountFacts> = unhealthy_mounts(mounts, 7).collect();
+        let unavailable: Vec<MountFacts> = unavailable_mounts_of_allocation(mounts, 7).collect();
         assert_eq!(unavailable, [mount("a", "does not answer", vec![used_by(7)])]);
     }
 }

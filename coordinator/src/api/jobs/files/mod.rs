@@ -75,7 +75,7 @@ impl Api {
         let list = if is_job_code(&place) {
             to_page(self.list_stored(&StoredPath::in_code_bundle(view, &place)?).await?)
         } else {
-            let target = self.file_target(view, &place).await?;
+            let target = self.resolve_file_target(view, &place).await?;
             let (assignment, volume) = target.request_fields();
             let request = FileListWant {
                 assignment,
@@ -90,7 +90,7 @@ impl Api {
                     to_page(self.list_stored(&path).await?)
                 }
                 copy => match (self.list_on_node(view, &target, request).await, copy) {
-                    (Err(refusal), Some(StoredCopy { path, .. })) if may_have_copy(&refusal) => {
+                    (Err(refusal), Some(StoredCopy { path, .. })) if should_try_copy(&refusal) => {
                         to_page(self.list_stored(&path).await.map_err(|_| refusal)?)
                     }
                     (result, _) => result?,
@@ -130,7 +130,7 @@ impl Api {
         if is_job_code(&place) {
             return self.read_stored(&StoredPath::in_code_bundle(view, &place)?, offset, len).await;
         }
-        let target = self.file_target(view, &place).await?;
+        let target = self.resolve_file_target(view, &place).await?;
         let copy = match self.stored_copy_of(view, &target, &place) {
             Some(StoredCopy { path, is_node_gone: true }) => {
                 return self.read_stored(&path, offset, len).await;
@@ -194,7 +194,7 @@ fn is_job_code(place: &v1::FilePlace) -> bool {
 
 /// Whether to try the coordinators' copy after this error from a node: the node may be restarting,
 /// or its own files may have expired.
-fn may_have_copy(refusal: &Refusal) -> bool {
+fn should_try_copy(refusal: &Refusal) -> bool {
     refusal.is_unavailable() || refusal.is_not_found()
 }
 

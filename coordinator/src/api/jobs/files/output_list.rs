@@ -136,8 +136,10 @@ impl Api {
             let is_last_attempt =
                 job.tasks.get(row.task).is_some_and(|task| task.attempt == attempt);
             let is_empty_everywhere = || {
-                let assignments =
-                    self.attempts.find(id, row.task, attempt).map(|(_, record)| record.assignments);
+                let assignments = self
+                    .attempts
+                    .find_attempt(id, row.task, attempt)
+                    .map(|(_, record)| record.assignments);
                 let nodes: BTreeSet<_> =
                     assignments.iter().flatten().map(|(node, _)| *node).collect();
                 empty_node_counts.get(&output_key(row)) == Some(&nodes.len())

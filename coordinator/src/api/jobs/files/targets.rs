@@ -106,7 +106,7 @@ impl Api {
     /// Authorizes access to `place`, and finds its nodes. Files are more sensitive than logs:
     /// access to a job's files needs the right to change the job, and access to a volume's files
     /// needs the right to use the volume in jobs.
-    pub(crate) async fn file_target(
+    pub(crate) async fn resolve_file_target(
         &self,
         view: &View,
         place: &v1::FilePlace,
@@ -119,7 +119,7 @@ impl Api {
             return Err(Refusal::invalid("place.path", &problem));
         }
         if !place.volume.is_empty() {
-            return self.volume_target(view, place).await;
+            return self.resolve_volume_target(view, place).await;
         }
         self.check_not_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
@@ -140,7 +140,7 @@ impl Api {
         })
     }
 
-    async fn volume_target(
+    async fn resolve_volume_target(
         &self,
         view: &View,
         place: &v1::FilePlace,
@@ -159,7 +159,7 @@ impl Api {
                 let key = SecretName { workspace, name: name.clone() };
                 let secret = state.secrets.get(&key);
                 let secret = secret.ok_or_else(|| Refusal::no_such("secret", name))?;
-                let value = secrets::open(self, &key, secret).await?;
+                let value = secrets::unseal(self, &key, secret).await?;
                 Some(v1::SecretValue { data: value.to_vec().into() })
             }
         };

@@ -3,7 +3,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::interactive::first_message;
+use crate::api::interactive::receive_first_message;
 use crate::api::jobs::files::response_stream;
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::ResponseStream;
@@ -25,16 +25,16 @@ impl Api {
         caller: &ApiCaller,
         mut inputs: Streaming<v1::WriteFilesRequest>,
     ) -> Result<ResponseStream<v1::WriteFilesResponse>, Refusal> {
-        let Some(Input::Directory(place)) = first_message(&mut inputs).await?.what else {
+        let Some(Input::Directory(place)) = receive_first_message(&mut inputs).await?.what else {
             return Err(Refusal::invalid("directory", "must be the first message"));
         };
         let view = self.view(caller, None).await?;
-        let target = self.file_target(&view, &place).await?;
+        let target = self.resolve_file_target(&view, &place).await?;
         target.check_agent_supports_files(&view.state)?;
         let job = target.job();
         let required_role = view.role_for_files(&place)?;
         if let Some((id, (_, assignment))) = job.zip(target.node_and_assignment()) {
-            view.authorise_session(id)?;
+            view.authorize_session(id)?;
             self.audit_session(caller, id, assignment.task_index, Interaction::Exec).await?;
         }
         let (assignment, volume) = target.request_fields();

@@ -30,19 +30,19 @@ use yard_proto::v1::{self, LogsResponse, logs_response};
 /// The maximum number of a node's streams that are probed to find out whether replicas exist.
 const REPLICA_PROBES_MAX: usize = 16;
 /// The reason for the gap in the middle of an unreachable node's replica.
-const UNREACHABLE_MIDDLE_GAP: &str =
+const UNREACHABLE_MIDDLE_GAP_REASON: &str =
     "the node is unreachable, and the replica has only the beginning and the end of the log";
 /// The reason for a possible gap at the end of an unreachable node's replica.
-const UNREACHABLE_END_GAP: &str =
+const UNREACHABLE_END_GAP_REASON: &str =
     "the node is unreachable; this is a replica, which may lack the last seconds of the log";
 /// The reason for the gap in the middle of a removed node's replica.
-const REMOVED_MIDDLE_GAP: &str =
+const REMOVED_MIDDLE_GAP_REASON: &str =
     "the node was removed, and the replica has only the beginning and the end of the log";
 /// The reason for a possible gap at the end of a removed node's replica.
-const REMOVED_END_GAP: &str = "the node was removed, and no coordinator has its full log; this is \
+const REMOVED_END_GAP_REASON: &str = "the node was removed, and no coordinator has its full log; this is \
                                a replica, which may lack the last seconds of the log";
 /// The reason why a removed node has no logs at all.
-const REMOVED_NO_COPY: &str = "the node was removed, and no coordinator that is up has a copy: \
+const REMOVED_NO_COPY_REASON: &str = "the node was removed, and no coordinator that is up has a copy: \
                                the log has expired, or the node was lost before it was copied";
 /// How often to check whether a node that sends nothing is lost or removed.
 const NODE_LOSS_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ pub(crate) struct NodeLogs {
     /// The reader of the replicas, if the node is lost or removed and they exist.
     replicas: Option<ReplicaReader>,
     /// The full logs, if the node is lost or removed and has evacuated them.
-    evacuated: Option<EvacuatedLogs>,
+    evacuated_logs: Option<EvacuatedLogs>,
     /// Whether the client was notified of the node's current outage. Reset by the node's next
     /// message.
     has_reported_outage: bool,
@@ -94,7 +94,7 @@ impl NodeLogs {
             is_only_node,
             agent_stream: None,
             replicas: None,
-            evacuated: None,
+            evacuated_logs: None,
             has_reported_outage: false,
             outgoing: VecDeque::new(),
             is_finished: false,
@@ -121,7 +121,7 @@ impl NodeLogs {
             if self.is_finished {
                 return Ok(None);
             }
-            if let Some(logs) = &mut self.evacuated {
+            if let Some(logs) = &mut self.evacuated_logs {
                 match logs.next().await? {
                     Some(message) => self.handle_agent_message(message)?,
                     None => self.is_finished = true,
@@ -198,14 +198,14 @@ impl NodeLogs {
         if !is_lost_or_removed(&self.api, self.node) {
             return;
         }
-        self.evacuated =
+        self.evacuated_logs =
             EvacuatedLogs::open(&self.api, self.node, self.first_rank, &self.request).await;
         // The prepare log has no replicas.
-        if self.evacuated.is_none() && !self.request.prepare {
+        if self.evacuated_logs.is_none() && !self.request.prepare {
             self.open_replicas().await;
         }
         if !self.can_serve_without_node() && self.is_node_removed() {
-            self.end_streams_as_incomplete(REMOVED_NO_COPY);
+            self.end_streams_as_incomplete(REMOVED_NO_COPY_REASON);
         }
     }
 
@@ -236,16 +236,16 @@ impl NodeLogs {
     /// Whether the response no longer depends on the node: it comes from copies, or is already
     /// complete.
     pub(crate) fn can_serve_without_node(&self) -> bool {
-        self.replicas.is_some() || self.evacuated.is_some() || self.is_finished
+        self.replicas.is_some() || self.evacuated_logs.is_some() || self.is_finished
     }
 
     /// Queues the next chunk of the first unfinished stream from its replica, or the end of that
     /// stream.
     async fn queue_next_replica_chunk(&mut self) {
         let (middle_gap_reason, end_gap_reason) = if self.is_node_removed() {
-            (REMOVED_MIDDLE_GAP, REMOVED_END_GAP)
+            (REMOVED_MIDDLE_GAP_REASON, REMOVED_END_GAP_REASON)
         } else {
-            (UNREACHABLE_MIDDLE_GAP, UNREACHABLE_END_GAP)
+            (UNREACHABLE_MIDDLE_GAP_REASON, UNREACHABLE_END_GAP_REASON)
         };
         let Some(reader) = &mut self.replicas else { return };
         let Some(source) = self.request.sources.first_mut() else {

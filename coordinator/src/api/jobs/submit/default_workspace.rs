@@ -39,5 +39,5 @@ impl Api {
 
 /// The fix to suggest for an unknown workspace. `None` if the user can submit to all workspaces.
 pub(super) fn unknown_workspace_fix(view: &View) -> Option<String> {
-    (!view.has_cluster_role(Role::User)).then(|| access::choose_workspace(&view.grants()))
+    (!view.has_cluster_role(Role::User)).then(|| access::choose_workspace_hint(&view.grants()))
 }

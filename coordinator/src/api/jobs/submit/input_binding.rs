@@ -11,7 +11,7 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_common::spec::policy::After;
-use yard_common::spec::producer::{Producer, ProducerJob, output_and_path};
+use yard_common::spec::producer::{Producer, ProducerJob, split_output_and_path};
 use yard_common::spec::storage::Input;
 use yard_common::spec::text::AnyPath;
 use yard_common::spec::{JobFields, JobSpec};
@@ -23,7 +23,7 @@ use yard_proto::convert;
 
 /// Whether a job file is submitted as a new job or as a replacement.
 #[derive(Clone, Copy)]
-pub(crate) enum Submission<'a> {
+pub(crate) enum SubmissionKind<'a> {
     /// A new job, with the request id.
     New(&'a [u8]),
     /// A replacement for the job with this id.
@@ -36,12 +36,12 @@ impl Api {
         &self,
         caller: &ApiCaller,
         (spec, code): (&JobSpec, Option<&CodeRef>),
-        submission: Submission<'_>,
+        submission: SubmissionKind<'_>,
     ) -> Result<Option<JobSpec>, Refusal> {
         let may_refer_to_job = |input: &Input| {
             let path = input.path.as_str();
             let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));
-            let (first_component, _) = output_and_path(path);
+            let (first_component, _) = split_output_and_path(path);
             input.job.is_some() || (first_component.contains(':') && !is_mounted)
         };
         if !spec.inputs.values().any(may_refer_to_job) {
@@ -65,7 +65,7 @@ impl Api {
         for (input_name, input) in
             fields.inputs.iter_mut().filter(|(_, input)| may_refer_to_job(input))
         {
-            let (first_component, _) = output_and_path(input.path.as_str());
+            let (first_component, _) = split_output_and_path(input.path.as_str());
             // An uploaded file with a colon in its name is not a reference to a job.
             let is_uploaded = uploaded_manifest
                 .entries()
@@ -90,14 +90,14 @@ impl Api {
     fn owner_view_and_job_id(
         &self,
         view: View,
-        submission: Submission<'_>,
+        submission: SubmissionKind<'_>,
     ) -> Result<(View, Option<JobId>), Refusal> {
         match submission {
-            Submission::Replace(job) => {
+            SubmissionKind::Replace(job) => {
                 let (id, owner) = view.job(job).map(|(id, job)| (id, job.owner))?;
                 Ok((self.view_of(view.state, owner), Some(id)))
             }
-            Submission::New(request_id) => {
+            SubmissionKind::New(request_id) => {
                 let request_id = convert::request_id(request_id).ok();
                 let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
@@ -151,7 +151,7 @@ impl InputBinder<'_> {
                 self.invalid(&format!("job {id} is not a search; name a task, as in {id}[0]"))
             );
         }
-        let (output_name, _) = output_and_path(path);
+        let (output_name, _) = split_output_and_path(path);
         self.check_output(id, job, producer.task, output_name)?;
         if dependencies.each.contains(&id) {
             let problem = format!("job {id} is in after.each, and an input needs the whole job");

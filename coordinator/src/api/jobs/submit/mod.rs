@@ -21,7 +21,7 @@ use crate::env::run_blocking;
 use crate::limits::JOB_FILE_SMALL_BYTES;
 use crate::member::user_limits::UserPermit;
 use crate::volumes;
-use input_binding::Submission;
+use input_binding::SubmissionKind;
 use std::io;
 use std::sync::Arc;
 use unknown_names::ProblemCollector;
@@ -153,7 +153,7 @@ impl Api {
         let request_id = request.request_id.clone();
         let workspace = self.default_workspace(caller).await?;
         let mut parsed = self.parse_job(request, large_file_permit.as_ref(), workspace).await?;
-        self.bind_job_inputs(caller, &mut parsed, Submission::New(&request_id)).await?;
+        self.bind_job_inputs(caller, &mut parsed, SubmissionKind::New(&request_id)).await?;
         parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parse_warnings = match format {
             // A client that sends canonical JSON has parsed the user's file, and shown these
@@ -187,7 +187,7 @@ impl Api {
         &self,
         caller: &ApiCaller,
         parsed: &mut ParsedJob,
-        submission: Submission<'_>,
+        submission: SubmissionKind<'_>,
     ) -> Result<(), Refusal> {
         if let Some(spec) =
             self.bind_inputs(caller, (&parsed.spec, parsed.code.as_ref()), submission).await?
@@ -246,7 +246,7 @@ impl Api {
         let workspace = self.workspace_of_job(caller, request.job_id).await?;
         let mut parsed =
             self.parse_job(submit_request, large_file_permit.as_ref(), workspace).await?;
-        self.bind_job_inputs(caller, &mut parsed, Submission::Replace(request.job_id)).await?;
+        self.bind_job_inputs(caller, &mut parsed, SubmissionKind::Replace(request.job_id)).await?;
         parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parsed_request_id = convert::request_id(&request_id)?;
         let job_id = request.job_id;
@@ -460,7 +460,7 @@ impl Api {
             packages_sha256,
             level,
         };
-        let mut compiled = old_agents::avoid_if_possible(
+        let mut compiled = old_agents::avoid_old_agents_if_possible(
             state,
             queue,
             compile(spec, &context).restricted_to_level(level),
@@ -506,7 +506,8 @@ impl Api {
             let _permit = permit;
             let mut simulated_state = Arc::unwrap_or_clone(state);
             let command = Command::Job(JobCommand::Submit(Box::new(submission)));
-            let reply = simulated_state.apply(simulated_state.applied, &envelope, &command).reply;
+            let reply =
+                simulated_state.apply(simulated_state.applied_index, &envelope, &command).reply;
             Ok(reply.map(|reply| match reply {
                 Reply::Job(job) => {
                     let first_task = simulated_state.jobs[job].tasks.range().first;
@@ -605,7 +606,7 @@ fn submit_response(
     parsed: &ParsedJob,
 ) -> SubmitResponse {
     let mut warnings = spec_warnings(state, submission, &parsed.spec);
-    warnings.extend(quota_warning::warning(state, owner, submission));
+    warnings.extend(quota_warning::exceeded_quota_warning(state, owner, submission));
     warnings.extend(unsatisfiable::topology_warning(state, submission));
     warnings.extend(vm_paths::missing_workdir_warning(
         state,
@@ -722,7 +723,7 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
     }
     warnings.extend(crate::api::volumes::checkpoint_warnings(state, submission.workspace, spec));
     warnings.extend(secret_in_env_warning(spec));
-    warnings.extend(super::checkpoint_notes::warnings(spec, &submission.compiled));
+    warnings.extend(super::checkpoint_notes::submission_warnings(spec, &submission.compiled));
     let shapes =
         std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
     let mut groups = shapes.flat_map(|shape| &shape.groups);

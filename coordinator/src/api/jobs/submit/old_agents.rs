@@ -12,7 +12,7 @@ use yard_core::job::CompiledJob;
 use yard_core::state::{Node, State};
 
 /// Restricts a job with an image to nodes with the `IMAGE_USER` capability, if those could run it.
-pub(super) fn avoid_if_possible(
+pub(super) fn avoid_old_agents_if_possible(
     state: &State,
     queue: QueueId,
     compiled: CompiledJob,

@@ -13,7 +13,7 @@ pub(super) fn vm_prices(state: &State, compiled: &CompiledJob, queue: QueueId) -
     let to_price = |CandidateShape { pool, choice, has_fallback, machines_max }| v1::VmPrice {
         pool: state.pools[pool].name.to_string(),
         shape: choice.name.to_string(),
-        capacity: state.purchase_option_of_pool(pool).to_proto().into(),
+        capacity: state.capacity_type_of_pool(pool).to_proto().into(),
         price_micros: choice.hourly_price_micros,
         fallback: has_fallback,
         fallback_price_micros: choice.fallback_price_micros.filter(|_| has_fallback),

@@ -12,14 +12,14 @@ pub(super) const FIELD: &str = "quota";
 
 /// A warning if each of the job's alternative shapes exceeds a quota on its own, even at its
 /// smallest size.
-pub(super) fn warning(
+pub(super) fn exceeded_quota_warning(
     state: &State,
     owner: PrincipalId,
     submission: &JobSubmission,
 ) -> Option<v1::Warning> {
     let quota_subjects =
         QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
-    let quotas_without_usage = state.holdings.without_usage();
+    let quotas_without_usage = state.quota_table.without_usage();
     let excess_of = |shape: &TaskShape| {
         quotas_without_usage.first_excess(&quota_subjects, &minimum_resources(shape))
     };

@@ -4,7 +4,7 @@ use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::spec::nearest;
-use yard_common::spec::problem::shown;
+use yard_common::spec::problem::escaped_excerpt;
 use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 
@@ -32,7 +32,7 @@ impl ProblemCollector {
             self.problems.push(v1::Problem {
                 code: ErrorCode::NotFound.to_string(),
                 field: field.into(),
-                value: shown(name),
+                value: escaped_excerpt(name),
                 message: format!("there is no {field} of this name, or none that you may use"),
                 nearest: nearest.unwrap_or_default().to_string(),
                 fix: format!("name a {field} that exists"),

@@ -38,7 +38,7 @@ pub(super) fn dry_run_warning(state: &State, explanation: &Explanation) -> Optio
     let missing_capabilities =
         explanation.constraints.iter().find_map(|constraint| match constraint {
             Constraint::MissingCapabilities(incapable_sets) => {
-                Some(message::incapable_text(state, incapable_sets))
+                Some(message::missing_capabilities_text(state, incapable_sets))
             }
             _ => None,
         });
@@ -143,7 +143,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
             current_nodes().filter(|node| !node.inventory.devices.is_empty()),
         ),
     };
-    let incapable_nodes = incapable_node(state, queue, shape, group);
+    let incapable_nodes = find_incapable_node(state, queue, shape, group);
     let missing_capability = incapable_nodes
         .as_ref()
         .map(|incapable_set| message::missing_capability(state, incapable_set));
@@ -243,7 +243,7 @@ fn saturating_count(items: impl Iterator) -> u32 {
 }
 
 /// A node that is large enough for a group, but lacks a capability.
-fn incapable_node(
+fn find_incapable_node(
     state: &State,
     queue: &Queue,
     shape: &TaskShape,

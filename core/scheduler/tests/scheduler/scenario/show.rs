@@ -21,7 +21,7 @@ fn format_grant(gpus: &GpuGrant) -> String {
 fn format_placement(state: &State, placement: &Placement) -> String {
     let job = &state.jobs[placement.job];
     let tasks: Vec<_> = placement.tasks.iter().map(|range| range.to_string()).collect();
-    let shape = state.shapes.get(job.request_shape);
+    let shape = state.request_shapes.get(job.request_shape);
     let assignments = placement.assignments.iter().map(|assignment| {
         let group_prefix = match shape.groups.len() {
             1 => String::new(),

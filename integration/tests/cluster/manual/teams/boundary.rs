@@ -54,7 +54,7 @@ async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
     for (case, missing_case) in cases(&foreign_target).into_iter().zip(cases(&missing_target)) {
         let Case { method, expected, request } = case;
         let outcome = ann.call(&method, request.clone()).await;
-        let description = describe(&outcome);
+        let description = describe_outcome(&outcome);
         let has_no_foreign_name = !FOREIGN_NAMES.iter().any(|name| description.contains(name));
         let is_as_expected = match expected {
             ExpectedOutcome::Denied => {
@@ -64,8 +64,8 @@ async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
             ExpectedOutcome::Unrelated => has_no_foreign_name,
             ExpectedOutcome::Hidden | ExpectedOutcome::Unusable => {
                 let description_if_missing =
-                    describe(&ann.call(&method, missing_case.request).await);
-                let description_for_viewer = describe(&guest.call(&method, request).await);
+                    describe_outcome(&ann.call(&method, missing_case.request).await);
+                let description_for_viewer = describe_outcome(&guest.call(&method, request).await);
                 outcome.is_err()
                     && normalize_target(&description) == normalize_target(&description_if_missing)
                     && (expected == ExpectedOutcome::Unusable
@@ -80,7 +80,7 @@ async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
 }
 
 /// Returns, as text, everything that the caller learns from a call.
-fn describe(outcome: &Result<Vec<Vec<u8>>, Status>) -> String {
+fn describe_outcome(outcome: &Result<Vec<Vec<u8>>, Status>) -> String {
     match outcome {
         Ok(responses) => String::from_utf8_lossy(&responses.concat()).into_owned(),
         Err(status) => format!("{:?}", Refused::read(status)),

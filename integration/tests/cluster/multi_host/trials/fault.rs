@@ -151,8 +151,8 @@ impl FaultTrial {
         let await_new_attempt =
             |job: &u64| fleet.witness.await_later_attempt(*job, 1, node_count)[0].attempt;
         let new_attempts: Vec<u32> = jobs.iter().map(await_new_attempt).collect();
-        self.play_out_old_attempts(fleet, &jobs);
-        self.repair_fault(fleet, &failed_hosts, leader);
+        self.exercise_old_attempts(fleet, &jobs);
+        self.revert_fault(fleet, &failed_hosts, leader);
         // Once the failed hosts are free, they have sent all reports about the old attempts. A
         // rebooted host may already run a new attempt, so it is not awaited.
         let new_ranks = jobs
@@ -281,7 +281,7 @@ impl FaultTrial {
 
     /// Makes the old attempts try to affect their jobs, and waits for those that exit before the
     /// fault is reverted.
-    fn play_out_old_attempts(&self, fleet: &Fleet, jobs: &[u64]) {
+    fn exercise_old_attempts(&self, fleet: &Fleet, jobs: &[u64]) {
         let is_partition = !matches!(self.fault, Fault::PowerOff | Fault::Reboot | Fault::Freeze);
         let is_old_attempt_running = is_partition
             && self.isolation == "fenced"
@@ -304,7 +304,7 @@ impl FaultTrial {
     }
 
     /// Reverts the fault and the extra failure.
-    fn repair_fault(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8) {
+    fn revert_fault(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8) {
         let hosts = &mut fleet.hosts;
         match self.fault {
             Fault::PowerOff => failed_hosts.iter().for_each(|host| hosts.switch_on(*host)),

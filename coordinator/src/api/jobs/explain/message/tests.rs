@@ -21,7 +21,7 @@ const ADMIN: Actor = Actor::User(PrincipalId(0));
 fn apply(state: &mut State, actor: Actor, command: &Command) -> Reply {
     let leader = LeaderId { term: 1, member: MemberId(1) };
     let stamp = Stamp { cluster_ms: NOW_MS, wall_ms: 1_800_000_000_000 };
-    let index = LogIndex(state.applied.0 + 1);
+    let index = LogIndex(state.applied_index.0 + 1);
     let request_id = Some(RequestId::from_u128(index.0.into()));
     state.apply(index, &Envelope { actor, leader, stamp, request_id }, command).reply.unwrap()
 }

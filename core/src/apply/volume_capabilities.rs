@@ -20,7 +20,7 @@ impl State {
         if self.feature_level < feature::OPERATIONS {
             return;
         }
-        let volume_record = &self.mounts[id];
+        let volume_record = &self.volumes[id];
         let Some(volume) = parse_stored_volume(volume_record.workspace, &volume_record.definition)
         else {
             return;
@@ -39,10 +39,10 @@ impl State {
             let has_added_options_capability = volume.has_tuning_options()
                 && compiled.require_capability(capability::BUCKET_OPTIONS);
             if has_added_mount_capability || has_added_options_capability {
-                let shape_id = self.shapes.acquire(&compiled.shape);
+                let shape_id = self.request_shapes.acquire(&compiled.shape);
                 let job = &mut self.jobs[id];
                 job.compiled = Shared::from(compiled);
-                self.shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
+                self.request_shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
                 context.emit_changed(Object::Job(id));
                 changed_jobs.insert(id);
             }
@@ -57,8 +57,8 @@ impl State {
         for id in affected_allocations {
             let allocation = &mut self.allocations[id];
             let shape_id = self.jobs[allocation.job].request_shape;
-            self.shapes.add_reference(shape_id);
-            self.shapes.release(std::mem::replace(&mut allocation.request_shape, shape_id));
+            self.request_shapes.add_reference(shape_id);
+            self.request_shapes.release(std::mem::replace(&mut allocation.request_shape, shape_id));
         }
     }
 }

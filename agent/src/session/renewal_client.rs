@@ -8,16 +8,16 @@ use tonic::{Code, Status, Streaming};
 use yard_proto::internal::{RenewRequest, RenewResponse};
 
 /// The renewal client for one connection. It must be dropped after an error or a cancelled call.
-pub(super) struct RenewalCall {
+pub(super) struct RenewalClient {
     client: Client,
     stream: Option<(mpsc::Sender<RenewRequest>, Streaming<RenewResponse>)>,
     /// Whether the coordinator has rejected the stream as unimplemented.
     is_unary: bool,
 }
 
-impl RenewalCall {
-    pub(super) fn new(client: Client) -> RenewalCall {
-        RenewalCall { client, stream: None, is_unary: false }
+impl RenewalClient {
+    pub(super) fn new(client: Client) -> RenewalClient {
+        RenewalClient { client, stream: None, is_unary: false }
     }
 
     /// Sends one renewal. With `should_reopen`, a closed stream is reopened immediately, in case

@@ -88,7 +88,7 @@ impl LogConverter {
                         index,
                         LogEvent::Exited {
                             attempt_key: allocation.0,
-                            result: attempt_end_for(*cause),
+                            result: attempt_result_for(*cause),
                         },
                     );
                 }
@@ -124,7 +124,7 @@ impl LogConverter {
     }
 }
 
-fn attempt_end_for(cause: ExitCause) -> AttemptResult {
+fn attempt_result_for(cause: ExitCause) -> AttemptResult {
     match cause {
         ExitCause::Exited(0) => AttemptResult::Succeeded,
         ExitCause::Exited(_) => AttemptResult::Failed,
