@@ -33,7 +33,8 @@ const WITHOUT_REQUEST_ID: [&str; 14] = [
     "/yard.v1.ClusterService/SaveBackup",
     "/yard.v1.ClusterService/SaveSnapshot",
 ];
-/// The name prefixes of read-only RPCs. Renewing a certificate leaves the old one unchanged.
+/// The name prefixes of read-only RPCs. `RenewCertificate` counts as one, since it leaves the old
+/// certificate unchanged.
 const READ_ONLY_PREFIXES: [&str; 16] = [
     "CheckPool",
     "List",
@@ -115,7 +116,8 @@ fn add_enum(scope: &str, enum_type: &EnumDescriptorProto, lines: &mut BTreeSet<S
     }
 }
 
-/// Returns the added lines, or as an error the published lines that were removed.
+/// Returns the lines of `current` that are not published yet. If published lines are missing from
+/// `current`, returns those as the error.
 fn added_lines(
     published: &BTreeSet<String>,
     current: &BTreeSet<String>,

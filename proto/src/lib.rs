@@ -53,18 +53,18 @@ pub mod internal {
     }
 }
 
-/// A header of every response: the log index of the membership list, as the responding coordinator
-/// knows it.
+/// The name of a header in every response. Its value is the log index of the latest membership
+/// change that the responding coordinator knows of.
 pub const MEMBERS_INDEX: &str = "yard-members-index";
 
-/// A header of every response, including errors: the incarnation of the responding coordinator's
-/// cluster. A caller that has seen a later incarnation ignores responses of earlier ones, because a
-/// backup was restored since. Coordinators also send the header in their requests to each other,
-/// and serve only coordinators of their own incarnation.
+/// The name of a header in every response, including errors. Its value is the incarnation of the
+/// responding coordinator's cluster. A caller that has seen a later incarnation ignores responses
+/// of earlier ones, because a backup was restored since. Coordinators also send the header in their
+/// requests to each other, and serve only coordinators of their own incarnation.
 pub const INCARNATION: &str = "yard-life";
 
-/// A header of a `Relay` request: the id of the target coordinator. Without it, the target is the
-/// leader.
+/// The name of a header in a `Relay` request. Its value is the id of the target coordinator.
+/// Without the header, the target is the leader.
 pub const RELAY_TO: &str = "yard-relay-to";
 
 /// The output name under which an agent evacuates the logs of an attempt. No real output can have

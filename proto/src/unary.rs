@@ -23,7 +23,7 @@ pub trait UnaryRequest: Message {
 
 include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
 
-/// Passes messages through unchanged.
+/// A codec for messages that are already encoded: it passes their bytes through unchanged.
 pub struct BytesCodec;
 
 /// Calls a unary method as a client: encodes the request, and decodes the response.
@@ -41,21 +41,21 @@ where
     Ok(Response::from_parts(metadata, decode(bytes)?, extensions))
 }
 
-/// A server's method, with its message types erased.
+/// The handler of one RPC on a server, with its message types erased.
 pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture<Bytes> + Send>);
 
 type ResponseFuture<T> = BoxFuture<Response<T>, Status>;
 
 impl Method {
     pub(crate) fn new<Input: Message + Default, Output: Message + 'static>(
-        mut typed_method: impl UnaryService<Input, Response = Output, Future = ResponseFuture<Output>>
+        mut handler: impl UnaryService<Input, Response = Output, Future = ResponseFuture<Output>>
         + Send
         + 'static,
     ) -> Method {
         Method(Box::new(move |request| {
             let (metadata, extensions, bytes) = request.into_parts();
             let call_method =
-                |message| typed_method.call(Request::from_parts(metadata, extensions, message));
+                |message| handler.call(Request::from_parts(metadata, extensions, message));
             let response_future = decode(bytes).map(call_method);
             Box::pin(async { Ok(response_future?.await?.map(encode)) })
         }))

@@ -1,8 +1,8 @@
 //! Converts the enums of `yard-common` that have the same variants as their protobuf enums.
 //!
 //! Both directions are exhaustive matches, so a new variant does not compile until both sides have
-//! it. The conversions reject zero (unspecified) and the numbers of later versions; code that only
-//! displays a message keeps such numbers.
+//! it. The conversions reject zero (unspecified), and numbers that only later versions define. Code
+//! that merely displays a message does not convert it, and so tolerates such numbers.
 
 use super::ConvertError;
 use crate::v1;

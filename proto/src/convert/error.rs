@@ -17,8 +17,8 @@ use yard_common::spec::Problems;
 /// The `ErrorInfo` domain of Trainyard's error codes.
 pub const DOMAIN: &str = "trainyard";
 
-/// The metadata key, in the refusal of a revoked certificate, for the Unix time in milliseconds
-/// from which newly issued certificates of that user are valid.
+/// The metadata key that the refusal of a revoked certificate carries. Its value is a Unix time in
+/// milliseconds: the user's certificates are accepted only if they were issued from then on.
 pub const VALID_FROM: &str = "valid_from_wall_ms";
 
 const ERROR_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
@@ -30,10 +30,11 @@ const PROBLEM_LIST_TYPE_URL: &str = "type.googleapis.com/yard.v1.ProblemList";
 const MESSAGE_BYTES_MAX: usize = STATUS_BYTES_MAX / 3;
 /// The suffix of a truncated message.
 const TRUNCATION_SUFFIX: &str = " ...";
-/// An upper bound for the protobuf tags and lengths around one detail or problem.
+/// The most bytes that protobuf's tags and lengths add to one detail or problem.
 const FRAMING_BYTES: usize = 16;
 
-/// The error of a call, as plain data that converts to and from a gRPC [`Status`].
+/// The error with which a server refused a call, as plain data that converts to and from a gRPC
+/// [`Status`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Refused {
     /// The gRPC status code.
@@ -168,8 +169,8 @@ impl DetailsBuilder {
     }
 }
 
-/// An upper bound for the size of `text` in a header: assumes that every byte other than a letter
-/// or digit is percent-encoded.
+/// The largest size that `text` can have in a header, which assumes that every byte other than a
+/// letter or digit is percent-encoded.
 fn percent_encoded_len(text: &str) -> usize {
     text.bytes().map(|byte| if byte.is_ascii_alphanumeric() { 1 } else { 3 }).sum()
 }
@@ -180,11 +181,11 @@ fn truncate_message(message: String) -> String {
         return message;
     }
     let mut total_bytes = percent_encoded_len(TRUNCATION_SUFFIX);
-    let fits = |character: &char| {
+    let add_and_check_fit = |character: &char| {
         total_bytes += percent_encoded_len(character.encode_utf8(&mut [0; 4]));
         total_bytes <= MESSAGE_BYTES_MAX
     };
-    message.chars().take_while(fits).chain(TRUNCATION_SUFFIX.chars()).collect()
+    message.chars().take_while(add_and_check_fit).chain(TRUNCATION_SUFFIX.chars()).collect()
 }
 
 /// Keeps the problems that fit into `free_bytes`, in their order, and counts the others. The first
@@ -244,7 +245,8 @@ impl From<&ConvertError> for Refused {
 impl From<&Problems> for Refused {
     /// The message is only the summary line, with the number of problems. The details list them.
     fn from(problems: &Problems) -> Refused {
-        let code = problems.list().first().map_or(ErrorCode::InvalidArgument, |first| first.code);
+        let code =
+            problems.list().first().map_or(ErrorCode::InvalidArgument, |problem| problem.code);
         let text = problems.to_string();
         let message = text.lines().next().unwrap_or_default();
         let refused = Refused::new(Code::InvalidArgument, code, message);

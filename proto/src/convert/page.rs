@@ -10,8 +10,8 @@ use yard_common::limits::PAGE_ROWS_MAX;
 /// also the default.
 #[must_use]
 pub fn rows_max(page: Option<&v1::Page>) -> usize {
-    let requested = page.map_or(0, |page| usize::try_from(page.size).unwrap_or(usize::MAX));
-    if requested == 0 { PAGE_ROWS_MAX } else { requested.min(PAGE_ROWS_MAX) }
+    let requested_rows = page.map_or(0, |page| usize::try_from(page.size).unwrap_or(usize::MAX));
+    if requested_rows == 0 { PAGE_ROWS_MAX } else { requested_rows.min(PAGE_ROWS_MAX) }
 }
 
 /// The log index that must be applied before the page is read; 0 if there is no minimum.

@@ -24,20 +24,18 @@ impl From<&Problem> for v1::Problem {
             // `FILE:LINE`.
             Origin::Rows(file) => (ProblemOrigin::Flag, format!("{file}:{}", problem.at.line)),
         };
-        let mut message = v1::Problem {
+        v1::Problem {
             code: problem.code.to_string(),
             line: problem.at.line,
             column: problem.at.column,
-            origin: 0,
+            origin: origin.into(),
             flag,
             field: problem.field.clone(),
             value: problem.value.clone(),
             message: problem.message.clone(),
             nearest: problem.nearest.clone().unwrap_or_default(),
             fix: problem.fix.clone(),
-        };
-        message.set_origin(origin);
-        message
+        }
     }
 }
 
