@@ -28,7 +28,8 @@ impl Backoff {
         let step_ms = self.first_step_ms.saturating_mul(factor).min(self.step_ms_max);
         self.retry_count = self.retry_count.saturating_add(1);
         let half_step_ms = step_ms / 2;
-        // The upper 64 bits of the product are uniform over `0..=step_ms - half_step_ms`.
+        // The upper 64 bits of the product scale `random` to the range `0..=step_ms -
+        // half_step_ms`.
         let jitter_ms = (u128::from(random) * u128::from(step_ms - half_step_ms + 1)) >> 64;
         Duration::from_millis(half_step_ms + u64::try_from(jitter_ms).unwrap_or(0))
     }

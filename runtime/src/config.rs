@@ -1,8 +1,9 @@
 //! Configuration files of the daemons: TOML, read key by key.
 //!
 //! The caller requests each key with its type, default and range. All problems in a file are
-//! reported together, each with its position, value and fix. A key that was never requested is
-//! rejected, with the most similar valid key: a misspelled setting must not be silently ignored.
+//! reported together, each with its position, value and fix. A key that the caller never requested
+//! is rejected, and the most similar valid key is suggested: a misspelled setting must not be
+//! silently ignored.
 //!
 //! ```
 //! let text = "listen = \"127.0.0.1:7100\"\n[lease]\nretries = 4\n";
@@ -163,7 +164,8 @@ pub fn settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
         settings: &mut settings,
         problems: &mut problems,
     };
-    // Only the requests matter here, not the result or the problems about missing keys.
+    // Calling `build` records the settings. Its result, and the problems about missing keys, are
+    // not needed.
     let _ = build(&mut root);
     settings
 }
@@ -375,36 +377,36 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a duration within `range`: a string such as `"30s"`, or an integer of milliseconds.
-    /// Returns `default` if the key is absent.
+    /// Returns `default_ms` if the key is absent.
     pub fn duration_ms(
         &mut self,
         key: &'static str,
-        default: u64,
+        default_ms: u64,
         range: RangeInclusive<u64>,
     ) -> u64 {
         let min = format_duration(*range.start());
         let max = format_duration(*range.end());
         let expected =
             format!("a duration from \"{min}\" to \"{max}\", or a number of milliseconds");
-        self.record_setting(key, &expected, Some(default.to_string()));
-        let Some(value) = self.request_key(key) else { return default };
-        let (text, parsed) = if let Some(number) = value.get_ref().as_integer() {
+        self.record_setting(key, &expected, Some(default_ms.to_string()));
+        let Some(value) = self.request_key(key) else { return default_ms };
+        let (text, parsed_ms) = if let Some(number) = value.get_ref().as_integer() {
             (number.as_str(), u64::from_str_radix(number.as_str(), number.radix()).ok())
         } else if let Some(text) = value.get_ref().as_str() {
             let Some(duration) = self.parse_string::<DurationMs>(key, value, &expected) else {
-                return default;
+                return default_ms;
             };
             (text, Some(duration.ms()))
         } else {
             self.report_wrong_type(key, value, &expected);
-            return default;
+            return default_ms;
         };
-        parsed.filter(|ms| range.contains(ms)).unwrap_or_else(|| {
-            let at = position_of(self.file_text, value.span().start);
+        parsed_ms.filter(|duration_ms| range.contains(duration_ms)).unwrap_or_else(|| {
+            let position = position_of(self.file_text, value.span().start);
             let message = "the value is out of range";
             let fix = format!("write {expected}");
-            self.report_problem(ErrorCode::OutOfRange, at, key, text, message, &fix);
-            default
+            self.report_problem(ErrorCode::OutOfRange, position, key, text, message, &fix);
+            default_ms
         })
     }
 
@@ -465,14 +467,14 @@ impl<'a> Section<'a> {
             table
         });
         let start_offset = value.map_or(self.start_offset, |value| value.span().start);
-        let mut nested = self.subsection(key, table, start_offset);
-        let result = build(&mut nested);
-        nested.reject_unknown_keys();
+        let mut nested_section = self.subsection(key, table, start_offset);
+        let result = build(&mut nested_section);
+        nested_section.reject_unknown_keys();
         result
     }
 
-    /// Accepts a key without reading it. Use this if its meaning depends on a value that was
-    /// rejected.
+    /// Accepts a key without reading it. Use this if the key's meaning depends on another setting
+    /// whose value was rejected.
     pub fn ignore_key(&mut self, key: &'static str) {
         self.requested_keys.push(key);
     }
@@ -505,9 +507,10 @@ impl<'a> Section<'a> {
                 continue;
             };
             let start_offset = value.span().start;
-            let mut nested = self.subsection(&format!("{key}.{name}"), Some(table), start_offset);
-            results.push(build(name, &mut nested));
-            nested.reject_unknown_keys();
+            let mut nested_section =
+                self.subsection(&format!("{key}.{name}"), Some(table), start_offset);
+            results.push(build(name, &mut nested_section));
+            nested_section.reject_unknown_keys();
         }
         if tables.len() > count_max {
             let position = position_of(self.file_text, value.span().start);
@@ -655,15 +658,15 @@ mod tests {
 
     #[test]
     fn a_duration_is_a_string_or_a_number_of_milliseconds() {
-        let read = |value: &str| {
+        let parse_duration = |value: &str| {
             let text = format!("wait_ms = {value}");
             parse(&text, "yard.toml", |root| Some(root.duration_ms("wait_ms", 5, 100..=120_000)))
         };
         for value in ["90_000", "'90s'", "'1m30s'"] {
-            assert_eq!(read(value).unwrap(), 90_000, "{value}");
+            assert_eq!(parse_duration(value).unwrap(), 90_000, "{value}");
         }
         for value in ["90", "-1", "'3m'", "'90'", "'soon'", "1.5"] {
-            let error = read(value).unwrap_err().to_string();
+            let error = parse_duration(value).unwrap_err().to_string();
             assert!(error.contains("from \"100ms\" to \"2m\""), "{error}");
         }
     }

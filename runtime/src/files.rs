@@ -39,7 +39,8 @@ pub enum FileError {
     /// The group or other users have access to the file or directory, whose mode is given.
     #[error("{} has mode {:03o}: others can access it; run chmod go= on it", .0.display(), .1)]
     NotPrivate(PathBuf, u32),
-    /// The directory belongs to another user. Holds the owner's uid, then the uid of this process.
+    /// The directory belongs to another user. The numbers are the owner's uid and the uid of this
+    /// process.
     #[error("{} belongs to uid {}, but this process runs as uid {}", .0.display(), .1, .2)]
     WrongOwner(PathBuf, u32, u32),
     /// The path has no file name.
@@ -57,8 +58,8 @@ pub enum FileError {
     /// The directory could not be created.
     #[error("cannot create the directory {}", .0.display())]
     CreateDirectory(PathBuf, #[source] io::Error),
-    /// Another process holds the lock on the directory. Holds its pid, or an empty string if the
-    /// pid is unknown.
+    /// Another process holds the lock on the directory. The string is that process's pid, or empty
+    /// if the pid is unknown.
     #[error("{} is in use by another process{}", .0.display(), pid_suffix(.1))]
     Locked(PathBuf, String),
 }
@@ -228,9 +229,9 @@ impl DirectoryLock {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let holder_pid =
+                let holder_pid_bytes =
                     read_from_file(&path, &file, PID_TEXT_BYTES_MAX).unwrap_or_default();
-                let holder_pid = String::from_utf8_lossy(&holder_pid).trim().to_string();
+                let holder_pid = String::from_utf8_lossy(&holder_pid_bytes).trim().to_string();
                 return Err(FileError::Locked(directory.to_path_buf(), holder_pid));
             }
             Err(TryLockError::Error(error)) => return Err(open_error(error)),

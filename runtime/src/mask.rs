@@ -24,7 +24,8 @@ pub struct Masker {
 /// Masks a stream that arrives in chunks, which may split a value.
 pub struct MaskedStream {
     masker: Arc<Masker>,
-    /// The end of the stream so far, if it could be the beginning of a value.
+    /// The bytes at the end of the stream that are held back, because they could begin a secret
+    /// value.
     pending: Vec<u8>,
 }
 
@@ -43,14 +44,14 @@ impl Masker {
     /// Masks an excerpt, which may begin in the middle of a value.
     #[must_use]
     pub fn mask_excerpt(&self, text: &[u8]) -> Vec<u8> {
-        // The longest start of `text` that is the end of a secret value.
+        // The length of the longest prefix of `text` that is a suffix of the pattern.
         let overlap_len = |pattern: &Vec<u8>| {
             let mut candidate_lens = (LINE_BYTES_MIN..=pattern.len().min(text.len())).rev();
             candidate_lens.find(|len| pattern.ends_with(&text[..*len]))
         };
-        let partial_len = self.patterns.iter().filter_map(overlap_len).max().unwrap_or(0);
-        let mut masked = if partial_len > 0 { MASK.to_vec() } else { Vec::new() };
-        self.mask_before(&text[partial_len..], text.len() - partial_len, &mut masked);
+        let partial_secret_len = self.patterns.iter().filter_map(overlap_len).max().unwrap_or(0);
+        let mut masked = if partial_secret_len > 0 { MASK.to_vec() } else { Vec::new() };
+        self.mask_before(&text[partial_secret_len..], text.len() - partial_secret_len, &mut masked);
         masked
     }
 

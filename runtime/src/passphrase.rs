@@ -112,9 +112,9 @@ mod tests {
         for (invalid_text, case) in [
             (format!("argon2id 4294967295 3 4 {salt}"), "memory"),
             (format!("argon2id 65536 4000000 4 {salt}"), "passes"),
-            (format!("scrypt 65536 3 4 {salt}"), "another way"),
+            (format!("scrypt 65536 3 4 {salt}"), "algorithm"),
             ("argon2id 65536 3 4 00".to_string(), "salt"),
-            (String::new(), "nothing"),
+            (String::new(), "empty"),
         ] {
             assert_eq!(invalid_text.parse::<KdfParams>(), Err(KdfParamsError), "{case}");
         }

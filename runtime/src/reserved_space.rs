@@ -1,9 +1,9 @@
 //! Disk space that is reserved for small files while the disk is full.
 //!
-//! A few zero-filled spare files ("spares") are created in a directory while there is free space.
-//! To replace a file, a spare is overwritten and exchanged with that file, and the old file becomes
-//! a spare. So a replacement needs neither new blocks nor a new inode. Unlike free space, the
-//! spares cannot be used up by other processes.
+//! A few zero-filled spare files ("spares", unrelated to spare nodes) are created in a directory
+//! while there is free space. To replace a file, a spare is overwritten and exchanged with that
+//! file, and the old file becomes a spare. So a replacement needs neither new blocks nor a new
+//! inode. Unlike free space, the spares cannot be used up by other processes.
 //!
 //! A spare that comes from an exchange is only as large as the old file. So each replacement takes
 //! the smallest spare that fits; otherwise small files would use up the spares that large files
@@ -25,8 +25,8 @@ const SPARE_COUNT: usize = 8;
 /// The size of a regular spare: more than a certificate with its key, or a node's inventory.
 const SPARE_BYTES: usize = 16 * 1024;
 /// How many of the spares are large enough for a pool's setup script and its variables. Two are
-/// needed: the first replacement turns a large spare into a small one, and the second replacement
-/// needs a large spare too.
+/// needed: if a large file replaces a small one, the large spare is exchanged for a small one, and
+/// the next replacement needs another large spare.
 const LARGE_SPARE_COUNT: usize = 2;
 /// The size of a large spare.
 const LARGE_SPARE_BYTES: usize = 64 * 1024;

@@ -44,8 +44,8 @@ impl ServiceManager {
         own_pid: u32,
     ) -> io::Result<ServiceManager> {
         let socket_name = get_variable("NOTIFY_SOCKET").filter(|name| !name.is_empty());
-        let Some(name) = socket_name else { return Ok(ServiceManager::default()) };
-        let address = parse_socket_address(&name)?;
+        let Some(socket_name) = socket_name else { return Ok(ServiceManager::default()) };
+        let address = parse_socket_address(&socket_name)?;
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         let numeric_variable = |name: &str| get_variable(name)?.to_str()?.parse::<u64>().ok();

@@ -169,10 +169,10 @@ fn fixed_nonce() -> Nonce {
 /// # Errors
 /// If the data is not in a format that this version knows.
 pub fn sealing_key_id_of(sealed: &[u8]) -> Result<u64, SealError> {
-    let id = sealed.get(1..=KEY_ID_BYTES).and_then(|id| id.try_into().ok());
-    match (sealed.first(), id) {
-        (Some(&FORMAT_VERSION), Some(id)) if sealed.len() >= SEAL_OVERHEAD_BYTES => {
-            Ok(u64::from_be_bytes(id))
+    let key_id = sealed.get(1..=KEY_ID_BYTES).and_then(|key_id| key_id.try_into().ok());
+    match (sealed.first(), key_id) {
+        (Some(&FORMAT_VERSION), Some(key_id)) if sealed.len() >= SEAL_OVERHEAD_BYTES => {
+            Ok(u64::from_be_bytes(key_id))
         }
         _ => Err(SealError::UnknownFormat),
     }

@@ -125,13 +125,13 @@ impl TokioTasks {
     pub async fn stop(mut self, grace: Duration) -> Vec<FinishedTask> {
         self.stop_token.cancel();
         let mut failed_tasks = Vec::new();
-        let deadline = tokio::time::sleep(grace);
-        tokio::pin!(deadline);
+        let grace_timer = tokio::time::sleep(grace);
+        tokio::pin!(grace_timer);
         let mut is_grace_over = false;
         loop {
             let finished_task = tokio::select! {
                 finished_task = self.next_finished() => finished_task,
-                () = &mut deadline, if !is_grace_over => {
+                () = &mut grace_timer, if !is_grace_over => {
                     is_grace_over = true;
                     self.running.abort_all();
                     continue;

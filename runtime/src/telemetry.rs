@@ -1,6 +1,6 @@
 //! Logging to standard error, as human-readable text or as JSON lines.
 //!
-//! This module does not redact secrets. Their types keep them out of `Debug` output instead.
+//! This module does not redact secrets: the types that hold them hide them in `Debug` output.
 
 use std::io::IsTerminal;
 use tracing_subscriber::filter::ParseError;

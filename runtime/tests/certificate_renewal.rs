@@ -2,8 +2,9 @@
 //! weeks, and their clocks are sometimes wrong, individually or all together.
 //!
 //! The certificates, CA keys and verification are real; clocks and randomness come from a seed. The
-//! documented ways to access a cluster must always work: root on a running coordinator uses the CA
-//! keys, and any principal that connected often enough uses its own certificate.
+//! two documented ways to access a cluster must always work: the root user on a running coordinator
+//! can issue itself a certificate with the CA keys, and any principal that has connected often
+//! enough can use its own certificate.
 //!
 //! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock.
 
@@ -20,8 +21,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const STEP_MS: u64 = 12 * HOUR_MS;
 /// The start of the simulation, as Unix time: midnight of an arbitrary day.
 const START_WALL_MS: u64 = 20_500 * DAY_MS;
-/// A principal that reaches a coordinator at least this often never lets its certificate expire:
-/// renewal is due after two thirds of the lifetime, plus up to a tenth.
+/// A principal that reaches a coordinator at least this often never lets its certificate expire.
+/// Renewal is due after at most 2/3 + 1/10 of the lifetime, which leaves more than a fifth.
 const SAFE_ABSENCE_MS: u64 = CERTIFICATE_LIFETIME_MS / 5;
 
 /// The number of simulated runs.
@@ -134,17 +135,17 @@ struct Simulation {
 
 fn issue(
     authority: &Authority,
-    key: &KeyRequest,
+    key_request: &KeyRequest,
     principal: Principal,
     clock_ms: u64,
 ) -> IssuedCertificate {
     authority
-        .issue(key.der(), principal, &[], clock_ms, CERTIFICATE_LIFETIME_MS)
+        .issue(key_request.der(), principal, &[], clock_ms, CERTIFICATE_LIFETIME_MS)
         .expect("the CSR is valid")
 }
 
-/// Whether a connection succeeds. Each side is a certificate and the time on its machine's clock,
-/// by which it verifies the other side.
+/// Whether a connection succeeds. Each side is given as its certificate and the time on its
+/// machine's clock, against which it verifies the other side's certificate.
 fn can_connect(
     trust: &Trust,
     (client, client_clock_ms): (&IssuedCertificate, u64),
@@ -162,17 +163,18 @@ impl Simulation {
         let mut rng = Rng(seed);
         let authority =
             Authority::create(ClusterId::from_u128(7), START_WALL_MS).expect("the CAs are created");
-        let key = KeyRequest::new().expect("a key is generated");
+        let key_request = KeyRequest::new().expect("a key is generated");
         let mut new_participant = |principal, period_steps| Participant {
             principal,
             machine: Machine::default(),
-            certificate: issue(&authority, &key, principal, START_WALL_MS),
+            certificate: issue(&authority, &key_request, principal, START_WALL_MS),
             renewal_random: rng.next_u64(),
             period_steps,
             last_contact_at_ms: START_WALL_MS,
         };
         let coordinators =
             (1..=3).map(|id| new_participant(Principal::Member(MemberId(id)), 1)).collect();
+        // The agents are active daily, which is every second step.
         let agents = (0..4).map(|id| (Principal::Node(NodeId(id)), 2));
         // The users are active daily, weekly, and every 25 days.
         let user_periods_steps = [2, 14, 50];
@@ -184,7 +186,7 @@ impl Simulation {
             .chain(users)
             .map(|(principal, period_steps)| new_participant(principal, period_steps))
             .collect();
-        Simulation { rng, authority, key, coordinators, clients, token_recoveries: 0 }
+        Simulation { rng, authority, key: key_request, coordinators, clients, token_recoveries: 0 }
     }
 
     fn step(&mut self, step_number: u64) {
@@ -221,22 +223,24 @@ impl Simulation {
         }
     }
 
-    /// A coordinator renews its certificate if that is due, and root on its machine must be able to
-    /// log in.
+    /// Lets a coordinator renew its certificate if that is due, and checks that the root user on
+    /// its machine can log in.
     fn step_coordinator(&mut self, index: usize, now_ms: u64) {
-        let Simulation { rng, authority, key, coordinators, .. } = self;
+        let Simulation { rng, authority, key: key_request, coordinators, .. } = self;
         let coordinator = &mut coordinators[index];
         if !coordinator.machine.is_on(now_ms) {
             return;
         }
         let clock_ms = coordinator.machine.clock_ms(now_ms);
         if coordinator.certificate.peer.should_reissue(clock_ms, coordinator.renewal_random) {
-            coordinator.certificate = issue(authority, key, coordinator.principal, clock_ms);
+            coordinator.certificate =
+                issue(authority, key_request, coordinator.principal, clock_ms);
         } else if coordinator.machine.has_correct_clock(now_ms) && !rng.one_in(10) {
             // Nothing has changed, so the login is checked only occasionally.
             return;
         }
-        let root_certificate = issue(authority, key, Principal::User(PrincipalId(0)), clock_ms);
+        let root_certificate =
+            issue(authority, key_request, Principal::User(PrincipalId(0)), clock_ms);
         let can_log_in = can_connect(
             authority.trust(),
             (&root_certificate, clock_ms),
@@ -245,9 +249,10 @@ impl Simulation {
         assert!(can_log_in, "root is locked out of {} at {clock_ms}", coordinator.principal);
     }
 
-    /// An agent checks its certificate, or a user runs a command.
+    /// Simulates one action of a client: an agent checks its certificate, or a user runs a command.
+    /// A client that cannot connect must have been absent for longer than `SAFE_ABSENCE_MS`.
     fn step_client(&mut self, index: usize, now_ms: u64) {
-        let Simulation { authority, key, coordinators, clients, .. } = self;
+        let Simulation { authority, key: key_request, coordinators, clients, .. } = self;
         let client = &mut clients[index];
         let clock_ms = client.machine.clock_ms(now_ms);
         let mut is_served = false;
@@ -268,7 +273,8 @@ impl Simulation {
             }
             is_served = true;
             if should_renew {
-                let renewed_certificate = issue(authority, key, client.principal, server_clock_ms);
+                let renewed_certificate =
+                    issue(authority, key_request, client.principal, server_clock_ms);
                 if renewed_certificate.peer.may_replace(&client.certificate.peer, clock_ms) {
                     client.certificate = renewed_certificate;
                 }
@@ -286,9 +292,9 @@ impl Simulation {
                 "{principal} is locked out after {} h",
                 absence_ms / HOUR_MS
             );
-            // Recover with a token from a user who still has access, as root on a coordinator
-            // always does.
-            client.certificate = issue(authority, key, client.principal, now_ms);
+            // Recover with a token from a user who still has access. The root user on a coordinator
+            // always has access.
+            client.certificate = issue(authority, key_request, client.principal, now_ms);
             self.token_recoveries += 1;
         }
     }

@@ -96,25 +96,25 @@ pub fn write_contents_with_overrides(
     should_write: impl Fn(&Content) -> bool,
     writer: &mut dyn Write,
 ) -> Result<(), ArchiveError> {
-    let mut path_by_content: HashMap<Content, &Path> = HashMap::new();
-    for (entry, content) in manifest.files() {
-        path_by_content
-            .entry(content)
+    let mut path_by_content_id: HashMap<Content, &Path> = HashMap::new();
+    for (entry, content_id) in manifest.files() {
+        path_by_content_id
+            .entry(content_id)
             .or_insert(Path::new(std::ffi::OsStr::from_bytes(&entry.path)));
     }
-    for content in manifest.contents().into_iter().filter(should_write) {
-        let Some(path) = path_by_content.get(&content) else { continue };
-        if let Some(bytes) = overrides.get(*path) {
+    for content_id in manifest.contents().into_iter().filter(should_write) {
+        let Some(relative_path) = path_by_content_id.get(&content_id) else { continue };
+        if let Some(bytes) = overrides.get(*relative_path) {
             writer.write_all(bytes).map_err(ArchiveError::Stream)?;
             continue;
         }
-        let path = root.join(path);
+        let path = root.join(relative_path);
         let mut file =
             File::open(&path).map_err(|error| ArchiveError::File(path.clone(), error))?;
         // A file that has grown since the manifest was built must not shift the offsets of later
         // contents.
-        let mut file = (&mut file).take(content.len);
-        if copy_hashed(&mut file, writer).map_err(ArchiveError::Stream)? != content {
+        let mut limited_file = (&mut file).take(content_id.len);
+        if copy_hashed(&mut limited_file, writer).map_err(ArchiveError::Stream)? != content_id {
             return Err(ArchiveError::Changed(path));
         }
     }

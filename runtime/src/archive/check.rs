@@ -13,10 +13,10 @@ pub struct StreamChecker {
     manifest_bytes_max: usize,
     /// The bytes of the header and manifest received so far. Cleared once the manifest is parsed.
     prefix: Vec<u8>,
-    /// The contents that are not verified yet, the current one first. `None` until the manifest is
-    /// parsed.
+    /// The ids of the file contents that are not verified yet, the current one first. `None` until
+    /// the manifest is parsed.
     remaining_contents: Option<std::vec::IntoIter<Content>>,
-    /// Hashes the current content.
+    /// Hashes the file content that is being received.
     content_hasher: Sha256,
     /// How many bytes of the current content have been received.
     received_len: u64,
@@ -78,7 +78,8 @@ impl StreamChecker {
         }
     }
 
-    /// Consumes the missing bytes of the header and manifest. Returns the rest of the chunk.
+    /// Takes the bytes that the header and manifest still lack from the start of `chunk`. Returns
+    /// the rest of the chunk.
     fn consume_prefix<'a>(&mut self, mut chunk: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
         while self.remaining_contents.is_none() {
             let manifest_range = manifest_byte_range(&self.prefix, self.manifest_bytes_max)?;

@@ -140,7 +140,7 @@ impl Manifest {
         })
     }
 
-    /// The ids of the distinct contents, in stream order.
+    /// The ids of the distinct file contents, in the order in which the stream holds them.
     #[must_use]
     pub fn contents(&self) -> Vec<Content> {
         let mut seen_hashes = HashSet::new();

@@ -1,4 +1,5 @@
-//! Archives: a directory as one byte stream. They transfer the code and the outputs of a job.
+//! Archives: a directory encoded as one byte stream. They transfer the code and the outputs of a
+//! job. The manifest lists the entries, and files with equal bytes share one "content".
 //!
 //! ```text
 //!   magic | length of the manifest | manifest | each content once, in the order of the manifest
@@ -45,7 +46,7 @@ pub enum ArchiveError {
     /// The manifest is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// A content or the manifest does not have the expected hash.
+    /// A file's content, or the manifest, does not match the expected hash that this variant holds.
     #[error("a received file is corrupt: its SHA-256 is not {}", crate::digest::hex(.0))]
     Damaged(Hash),
     /// A file has changed since the manifest was built.

@@ -1,4 +1,4 @@
-//! Reads an archive stream, and verifies the hash of each content.
+//! Reads an archive stream, and verifies the hash of each file's content.
 
 use super::build::copy_hashed;
 use super::manifest::{Content, Manifest};
@@ -48,12 +48,12 @@ impl<R: Read> StreamReader<R> {
         let mut manifest_bytes = vec![0; manifest_range.len()];
         reader.read_exact(&mut manifest_bytes).map_err(ArchiveError::Stream)?;
         let manifest = Manifest::from_bytes(&manifest_bytes)?;
-        let contents = manifest.contents().into_iter();
+        let remaining_contents = manifest.contents().into_iter();
         Ok(StreamReader {
             reader,
             manifest_hash: Manifest::hash_of(&manifest_bytes),
             manifest,
-            remaining_contents: contents,
+            remaining_contents,
         })
     }
 
@@ -79,16 +79,16 @@ impl<R: Read> StreamReader<R> {
         &mut self,
         writer: &mut dyn Write,
     ) -> Result<Option<Content>, ArchiveError> {
-        let Some(expected) = self.remaining_contents.next() else { return Ok(None) };
-        let mut content_reader = (&mut self.reader).take(expected.len);
-        let actual = copy_hashed(&mut content_reader, writer).map_err(ArchiveError::Stream)?;
-        if actual.len < expected.len {
+        let Some(expected_id) = self.remaining_contents.next() else { return Ok(None) };
+        let mut content_reader = (&mut self.reader).take(expected_id.len);
+        let actual_id = copy_hashed(&mut content_reader, writer).map_err(ArchiveError::Stream)?;
+        if actual_id.len < expected_id.len {
             return Err(ArchiveError::Stream(std::io::ErrorKind::UnexpectedEof.into()));
         }
-        if actual != expected {
-            return Err(ArchiveError::Damaged(expected.sha256));
+        if actual_id != expected_id {
+            return Err(ArchiveError::Damaged(expected_id.sha256));
         }
-        Ok(Some(expected))
+        Ok(Some(expected_id))
     }
 
     /// Reads the rest of the stream only to verify its hashes, and returns the manifest.

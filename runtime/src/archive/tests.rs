@@ -48,6 +48,7 @@ fn unpacking_reproduces_the_directory() {
     let parent = tempfile::tempdir().unwrap();
     let destination = parent.path().join("code");
     let manifest = unpack(&bytes[..], &destination, MANIFEST_BYTES_MAX).unwrap();
+    // Six files, the directories `lib`, `lib/b` and `empty`, and the symlink.
     assert_eq!(manifest.entries().len(), 10);
     // The two files named `a.py` have the same content, which the stream holds once.
     assert_eq!(manifest.contents().len(), 5);
@@ -68,15 +69,15 @@ fn a_truncated_or_corrupt_stream_is_rejected() {
     verify(&bytes).unwrap();
     for offset in 0..bytes.len() {
         assert!(verify(&bytes[..offset]).is_err(), "truncated at {offset}");
-        let mut corrupt = bytes.clone();
-        corrupt[offset] ^= 1;
+        let mut corrupt_bytes = bytes.clone();
+        corrupt_bytes[offset] ^= 1;
         // A corrupt manifest may still be valid, but then its hash differs.
-        let corrupt_hash = StreamReader::open(&corrupt[..], MANIFEST_BYTES_MAX)
+        let corrupt_hash = StreamReader::open(&corrupt_bytes[..], MANIFEST_BYTES_MAX)
             .map(|stream| stream.manifest_hash());
         let original_hash =
             StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().manifest_hash();
         assert!(
-            verify(&corrupt).is_err() || corrupt_hash.is_ok_and(|hash| hash != original_hash),
+            verify(&corrupt_bytes).is_err() || corrupt_hash.is_ok_and(|hash| hash != original_hash),
             "{offset}"
         );
     }
@@ -98,15 +99,15 @@ fn a_stream_is_verified_incrementally() {
     }
     for offset in 0..bytes.len() {
         assert!(!verify_in_chunks(&bytes[..offset], 5).unwrap(), "truncated at {offset}");
-        let mut corrupt = bytes.clone();
-        corrupt[offset] ^= 1;
+        let mut corrupt_bytes = bytes.clone();
+        corrupt_bytes[offset] ^= 1;
         assert!(
-            !verify_in_chunks(&corrupt, 5).is_ok_and(|is_complete| is_complete),
+            !verify_in_chunks(&corrupt_bytes, 5).is_ok_and(|is_complete| is_complete),
             "changed at {offset}"
         );
     }
-    let too_long = [&bytes[..], b"x"].concat();
-    assert!(matches!(verify_in_chunks(&too_long, 5), Err(ArchiveError::TooMuch(_))));
+    let with_trailing_byte = [&bytes[..], b"x"].concat();
+    assert!(matches!(verify_in_chunks(&with_trailing_byte, 5), Err(ArchiveError::TooMuch(_))));
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub fn unpack(
         move |error| ArchiveError::File(path, error)
     };
     DirBuilder::new().recursive(true).create(directory).map_err(file_error(directory))?;
-    // Each file is a path, and whether the file is executable.
+    // For each content: the path of every file that has it, and whether that file is executable.
     let mut files_by_content: HashMap<Content, Vec<(PathBuf, bool)>> = HashMap::new();
     for entry in manifest.entries() {
         match entry.kind {

@@ -73,6 +73,7 @@ mod tests {
     use crate::config::{Section, parse, settings};
     use std::path::{Path, PathBuf};
 
+    /// The values of `name`, `path`, `number`, `flag`, `none` and `part.size`.
     type Values = (String, PathBuf, u64, bool, Option<String>, u64);
 
     fn read_values(root: &mut Section<'_>) -> Option<Values> {
@@ -80,10 +81,11 @@ mod tests {
         let path = root.describe("Where it lies").path("path", Path::new("/var/x"));
         let number = root.describe("How many").number("number", 7, 1..=9);
         let flag = root.describe("Whether it does").flag("flag", true);
-        let optional = root.describe("Who it is; nobody if not set").optional("none", "a name");
+        let optional_name =
+            root.describe("Who it is; nobody if not set").optional("none", "a name");
         let nested_size =
             root.section("part", |part| part.describe("Of a part").number("size", 3, 0..=5));
-        Some((name, path, number, flag, optional, nested_size))
+        Some((name, path, number, flag, optional_name, nested_size))
     }
 
     #[test]
@@ -128,8 +130,8 @@ mod tests {
     fn an_override_is_written_uncommented() {
         let text = template("x", &settings(read_values), &[("none", "ann")]);
         assert!(text.contains("\nnone = \"ann\"\n"), "{text}");
-        let (_, _, _, _, optional, _) = parse(&text, "x", read_values).unwrap();
-        assert_eq!(optional.as_deref(), Some("ann"));
+        let (_, _, _, _, optional_name, _) = parse(&text, "x", read_values).unwrap();
+        assert_eq!(optional_name.as_deref(), Some("ann"));
     }
 
     #[test]

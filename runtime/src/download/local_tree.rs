@@ -19,8 +19,8 @@ pub(super) const PARTIAL_SUFFIX: &str = ".part";
 /// download resumes.
 const COMPARED_TAIL_BYTES: u64 = 64 * 1024;
 
-/// Downloads one file from the first node that has it. Returns its size, and how many of these
-/// bytes an interrupted download had already stored.
+/// Downloads one file from the first node that has it. Returns the file's size, and the number of
+/// its bytes that an earlier, interrupted download had already stored.
 ///
 /// # Errors
 /// If the remote file cannot be read, or the local disk cannot be written.
@@ -34,6 +34,7 @@ pub async fn download_file<R: RemoteDirectory>(
         check_space(len, options)?;
     }
     let is_executable = matches!(file.kind, Kind::File { executable: Some(true), .. });
+    // A download reads to the end of the file, so it does not use `len`.
     let remote_file =
         RemoteFile { node: file.nodes[0], path: file.path.clone(), len: 0, is_executable };
     fetch_resumable(remote, &remote_file, local_path, options).await
@@ -118,15 +119,20 @@ impl LocalTree {
     }
 
     /// Hard-links a downloaded file, or copies it if the file system has no hard links.
-    pub(super) fn link_or_copy<E>(&self, from: &str, to: &str) -> Result<(), DownloadError<E>> {
-        let from = self.local_path(from);
-        let to = self.local_path(to);
-        remove_if_exists(&to).map_err(local_error(&to))?;
-        fs::hard_link(&from, &to)
-            .or_else(|_| fs::copy(&from, &to).map(drop))
-            .map_err(local_error(&to))
+    pub(super) fn link_or_copy<E>(
+        &self,
+        source_path: &str,
+        destination_path: &str,
+    ) -> Result<(), DownloadError<E>> {
+        let source_path = self.local_path(source_path);
+        let destination_path = self.local_path(destination_path);
+        remove_if_exists(&destination_path).map_err(local_error(&destination_path))?;
+        fs::hard_link(&source_path, &destination_path)
+            .or_else(|_| fs::copy(&source_path, &destination_path).map(drop))
+            .map_err(local_error(&destination_path))
     }
 
+    /// Makes a directory world-readable if the download is a job's input.
     fn make_readable_for_job(&self, directory: &Path) -> io::Result<()> {
         if self.options.is_job_input {
             fs::set_permissions(directory, Permissions::from_mode(0o755))
@@ -219,16 +225,17 @@ fn set_mode_and_flush(
     if options.is_job_input { Ok(()) } else { file.sync_all() }
 }
 
-/// How many bytes of a partial file can be kept: all if its end matches the remote file, else none.
+/// How many bytes of a partial file can be kept: all of them if its end matches the remote file,
+/// otherwise none.
 async fn resumable_len<R: RemoteDirectory>(
     remote: &R,
     file: &RemoteFile,
     partial_file: &File,
 ) -> u64 {
-    let len = partial_file.metadata().map_or(0, |metadata| metadata.len());
-    let tail_offset = len.saturating_sub(COMPARED_TAIL_BYTES);
-    let mut local_tail = vec![0; usize::try_from(len - tail_offset).unwrap_or(0)];
-    if len == 0 || partial_file.read_exact_at(&mut local_tail, tail_offset).is_err() {
+    let partial_len = partial_file.metadata().map_or(0, |metadata| metadata.len());
+    let tail_offset = partial_len.saturating_sub(COMPARED_TAIL_BYTES);
+    let mut local_tail = vec![0; usize::try_from(partial_len - tail_offset).unwrap_or(0)];
+    if partial_len == 0 || partial_file.read_exact_at(&mut local_tail, tail_offset).is_err() {
         return 0;
     }
     let mut chunks = remote.read(file.node, &file.path, tail_offset);
@@ -238,7 +245,7 @@ async fn resumable_len<R: RemoteDirectory>(
     {
         remote_tail.extend_from_slice(&chunk);
     }
-    if remote_tail.starts_with(&local_tail) { len } else { 0 }
+    if remote_tail.starts_with(&local_tail) { partial_len } else { 0 }
 }
 
 fn remove_if_symlink(path: &Path) -> io::Result<()> {

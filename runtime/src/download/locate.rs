@@ -1,4 +1,5 @@
-//! Finds a path on the nodes. Agents never follow a job's symlinks, so they are followed here.
+//! Finds a path on the nodes. Agents never follow a job's symlinks, so this module resolves them,
+//! one component at a time.
 
 use super::links::components;
 use super::{DownloadError, Kind, RemoteDirectory, RemoteError, join_relative, split_parent};
@@ -104,7 +105,7 @@ struct PathSearch<'a, R> {
     remote: &'a R,
     /// The indexes of the nodes that have answered every call so far.
     responsive_nodes: Vec<usize>,
-    /// One message for each node that failed.
+    /// One message for each node that failed to answer.
     missing: Vec<String>,
 }
 
@@ -136,10 +137,9 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
         let kinds_by_node: Vec<_> =
             answers.into_iter().filter_map(|(node, kind)| Some((node, kind?))).collect();
         if kinds_by_node.is_empty() {
-            let unsearched =
-                self.missing.iter().map(|message| format!("; not searched: {message}"));
-            let unsearched: String = unsearched.collect();
-            return Err(DownloadError::NotFound(format!("there is no {path}{unsearched}")));
+            let notes = self.missing.iter().map(|message| format!("; not searched: {message}"));
+            let unsearched_suffix: String = notes.collect();
+            return Err(DownloadError::NotFound(format!("there is no {path}{unsearched_suffix}")));
         }
         Ok(kinds_by_node)
     }
@@ -177,7 +177,8 @@ pub(super) async fn entry_kind<R: RemoteDirectory>(
     path: &str,
 ) -> Result<Option<Kind>, R::Error> {
     let (directory, name) = split_parent(path);
-    // Start the listing at a prefix of the name, which sorts shortly before the name.
+    // A listing starts after a given name. The name without its last character sorts shortly before
+    // the entry.
     let mut start_after = name.to_string();
     start_after.pop();
     loop {

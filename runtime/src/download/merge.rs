@@ -20,7 +20,8 @@ use yard_common::limits::FILES_COPIED_MAX;
 /// one user.
 const CONCURRENT_FILES_MAX: usize = 4;
 
-/// For each path, the index and the version of each node that has it, in rank order.
+/// For each path, the nodes that have it, in rank order: each node's index, and its version of the
+/// entry.
 type VersionsByPath = BTreeMap<String, Vec<(usize, DownloadItem)>>;
 
 /// Downloads a directory into `local_directory`, which is created if necessary. Existing files with
@@ -50,9 +51,8 @@ pub async fn download<R: RemoteDirectory>(
         |item: &DownloadItem| if let DownloadItem::File(file) = item { file.len } else { 0 };
     let total_bytes = merged.values().map(file_len).fold(0, u64::saturating_add);
     check_space(total_bytes, options)?;
-    let target = LocalTree::create(local_directory, options)?;
-    let mut writer =
-        TreeWriter { remote, local_tree: target, report, downloaded_paths: BTreeSet::new() };
+    let local_tree = LocalTree::create(local_directory, options)?;
+    let mut writer = TreeWriter { remote, local_tree, report, downloaded_paths: BTreeSet::new() };
     writer.write_items(&merged).await?;
     let mut collisions = Vec::new();
     for (path, path_versions) in &versions {
@@ -165,14 +165,15 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             let is_equal = match (first_version, other_version) {
                 (DownloadItem::Directory, DownloadItem::Directory) => true,
                 (
-                    DownloadItem::Link { resolved_path: first, .. },
-                    DownloadItem::Link { resolved_path: second, .. },
-                ) => first == second,
-                (DownloadItem::File(first), DownloadItem::File(second)) => {
-                    (first.len, first.is_executable) == (second.len, second.is_executable)
+                    DownloadItem::Link { resolved_path: first_target, .. },
+                    DownloadItem::Link { resolved_path: other_target, .. },
+                ) => first_target == other_target,
+                (DownloadItem::File(first_file), DownloadItem::File(other_file)) => {
+                    let local_path = self.local_tree.local_path(path);
+                    first_file.len == other_file.len
+                        && first_file.is_executable == other_file.is_executable
                         && self.downloaded_paths.contains(path)
-                        && has_same_content(self.remote, second, &self.local_tree.local_path(path))
-                            .await?
+                        && has_same_content(self.remote, other_file, &local_path).await?
                 }
                 _ => false,
             };
@@ -191,7 +192,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         collisions: &[&String],
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let node_path = |node: usize, path: &str| {
+        let path_in_node_directory = |node: usize, path: &str| {
             join_relative(&node_directory(&remote.node_names()[node], versions), path)
         };
         let colliding_versions = collisions.iter().flat_map(|path| {
@@ -201,7 +202,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             colliding_versions.collect();
         let mut remaining_items = BTreeMap::new();
         for (&(node, path), &item) in &colliding_versions {
-            let per_node_path = node_path(node, path);
+            let per_node_path = path_in_node_directory(node, path);
             let (parent, _) = split_parent(&per_node_path);
             self.local_tree.create_directory(parent)?;
             let (first_node, _) = versions[path][0];
@@ -218,7 +219,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                     // target.
                     let resolved_path =
                         if colliding_versions.contains_key(&(node, resolved_path.as_str())) {
-                            node_path(node, resolved_path)
+                            path_in_node_directory(node, resolved_path)
                         } else {
                             resolved_path.clone()
                         };
@@ -242,7 +243,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                 "{path} differs between nodes: {path} is the version of {}, and each node's \
                  version is in its own directory, such as {}",
                 remote.node_names()[first_node],
-                node_path(last_node, path)
+                path_in_node_directory(last_node, path)
             ));
         }
         Ok(())

@@ -112,7 +112,7 @@ pub struct Report {
     pub files: u64,
     /// The total size of the downloaded files, in bytes.
     pub bytes: u64,
-    /// The name of each node, and the number of files and symlinks on it.
+    /// The name of each node, and the number of files and symlinks that it has in the directory.
     pub by_node: Vec<(String, u64)>,
     /// Warnings that do not involve missing data. One line each.
     pub notes: Vec<String>,

@@ -56,7 +56,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
     for (path, kind) in &entries {
         let full_path = join_relative(base_directory, path);
         let display_path = format!("{path}{}", node_suffix(remote, node));
-        let item = match kind {
+        let item_result = match kind {
             Kind::Directory => Ok(DownloadItem::Directory),
             Kind::File { len, executable } => Ok(file_item(node, full_path, *len, *executable)),
             Kind::NotUtf8 => Err("its name or symlink target is not valid UTF-8".to_string()),
@@ -78,7 +78,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
                 }
             },
         };
-        match item {
+        match item_result {
             Ok(item) => drop(items.insert(path.clone(), item)),
             Err(reason) => report.missing.push(format!("{display_path}: {reason}")),
         }

@@ -41,14 +41,14 @@ fn fake_nodes(lines: &[&'static str]) -> FakeNodes {
 }
 
 /// Returns the path, the type and the content of an entry.
-fn parse_entry(entry: &str) -> (&str, Kind, &str) {
-    if let Some((path, content)) = entry.split_once('=') {
+fn parse_entry(entry_text: &str) -> (&str, Kind, &str) {
+    if let Some((path, content)) = entry_text.split_once('=') {
         let kind = Kind::File { len: content.len() as u64, executable: Some(path.ends_with('*')) };
         return (path.trim_end_matches('*'), kind, content);
     }
-    match entry.split_once('>') {
+    match entry_text.split_once('>') {
         Some((path, target)) => (path, Kind::Link(target.into()), ""),
-        None => (entry.trim_end_matches('/'), Kind::Directory, ""),
+        None => (entry_text.trim_end_matches('/'), Kind::Directory, ""),
     }
 }
 
@@ -152,7 +152,9 @@ async fn every_version_of_a_colliding_name_is_kept() {
     let expected = "l>log log=a n1/l>log n1/log=a n1/x=file n2=job's n2_/l>../s n2_/log=b \
                     n2_/x/in=c s=d x=file";
     assert_eq!(describe_tree(destination.path()), expected);
-    assert_eq!((report.files, report.notes.len(), report.missing.len()), (8, 3, 0));
+    assert_eq!(report.files, 8);
+    assert_eq!(report.notes.len(), 3, "`l`, `log` and `x` collide");
+    assert!(report.missing.is_empty());
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ const SERIAL_BYTES: usize = 16;
 /// not renewable.
 pub(super) const CREDENTIAL_SERIAL_BYTES: usize = 17;
 
-/// The CAs with their keys.
+/// The three CAs of a cluster, with their private keys.
 pub struct Authority {
     trust: Trust,
     /// In the order of [`PrincipalKind::ALL`].
@@ -89,6 +89,7 @@ impl Authority {
         }
         let Ok(issuers) = issuers.try_into() else { unreachable!("one issuer for each kind") };
         let issuers: [Issuer<'static, KeyPair>; 3] = issuers;
+        // Tokens are derived from the key of the coordinators' CA.
         let token_key = derive_token_key(issuers[PrincipalKind::Member as usize].key());
         Ok(Authority { trust, issuers, token_key })
     }

@@ -25,18 +25,18 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// Returns the credential as text: the prefix, followed by the addresses, the CAs, the
-    /// certificate and the private key. Each part is in URL-safe Base64, and dots separate the
-    /// parts.
+    /// Returns the credential as text, including its private key: the prefix, followed by the
+    /// addresses, the CAs, the certificate and the key. Each part is in URL-safe Base64, and dots
+    /// separate the parts.
     #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
         let addresses = self.addresses.join(",");
         let key = self.identity.key();
-        let authorities = self.identity.trust().certificates().iter().map(|der| &der[..]);
+        let ca_certificates = self.identity.trust().certificates().iter().map(|der| &der[..]);
         let certificate_and_key = [&self.identity.certificate()[..], key.secret_der()];
         let mut text = Zeroizing::new(PREFIX.to_string());
         BASE64URL_NOPAD.encode_append(addresses.as_bytes(), &mut text);
-        for part in authorities.chain(certificate_and_key) {
+        for part in ca_certificates.chain(certificate_and_key) {
             text.push('.');
             BASE64URL_NOPAD.encode_append(part, &mut text);
         }
@@ -54,13 +54,13 @@ impl Credential {
         let parts: Result<Vec<Vec<u8>>, _> =
             parts.map(|part| BASE64URL_NOPAD.decode(part.as_bytes())).collect();
         let parts = Zeroizing::new(parts.map_err(|_| IdentityError::BadCredential)?);
-        let [addresses, authorities @ .., certificate, key] = parts.as_slice() else {
+        let [addresses, ca_certificates @ .., certificate, key] = parts.as_slice() else {
             return Err(IdentityError::BadCredential);
         };
         let addresses = std::str::from_utf8(addresses).map_err(|_| IdentityError::BadCredential)?;
-        let authorities: Vec<CertificateDer<'_>> =
-            authorities.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
-        let trust = Trust::from_certificates(&authorities);
+        let ca_certificates: Vec<CertificateDer<'_>> =
+            ca_certificates.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
+        let trust = Trust::from_certificates(&ca_certificates);
         let trust = trust.map_err(|_| IdentityError::BadCredential)?;
         let key = PrivateKeyDer::try_from(key.clone()).map_err(|_| IdentityError::BadCredential)?;
         let identity = Identity::from_parts(trust, CertificateDer::from(certificate.clone()), key);
@@ -89,10 +89,12 @@ mod tests {
 
     fn new_credential() -> Credential {
         let authority = Authority::create(ClusterId::from_u128(1), NOW_WALL_MS).unwrap();
-        let key = KeyRequest::new().unwrap();
-        let issued =
-            authority.issue_credential(key.der(), PrincipalId(3), NOW_WALL_MS, 60_000).unwrap();
-        let identity = key.complete(&issued.certificate, authority.trust().clone()).unwrap();
+        let key_request = KeyRequest::new().unwrap();
+        let issued = authority
+            .issue_credential(key_request.der(), PrincipalId(3), NOW_WALL_MS, 60_000)
+            .unwrap();
+        let identity =
+            key_request.complete(&issued.certificate, authority.trust().clone()).unwrap();
         Credential { addresses: vec!["head.example:7100".into(), "[::1]:7100".into()], identity }
     }
 

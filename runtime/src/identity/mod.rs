@@ -48,14 +48,14 @@ pub enum IdentityError {
     /// The certificate signing request (CSR) could not be created.
     #[error("cannot create the certificate signing request")]
     WriteRequest(#[source] rcgen::Error),
-    /// The CSR is too large.
+    /// The CSR is too large. The number is its size in bytes.
     #[error("the certificate signing request has {0} bytes, and the limit is {limit}",
         limit = yard_common::limits::CSR_BYTES_MAX)]
     LargeRequest(usize),
     /// The CSR is malformed, or is not signed by its key.
     #[error("the certificate signing request is not valid")]
     ReadRequest(#[source] rcgen::Error),
-    /// The key in the CSR has an unsupported type.
+    /// The key in the CSR has an unsupported type, even if that type is a strong one.
     #[error("the key in the request is neither ECDSA P-256 nor Ed25519")]
     WeakKey,
     /// A server name is not a valid DNS name.
@@ -67,7 +67,7 @@ pub enum IdentityError {
     /// The text is not a credential, or a part of it is missing.
     #[error("the text is not a complete credential from `yard user credential`")]
     BadCredential,
-    /// The named item is not valid PEM.
+    /// The item that the string names, such as "the private key", is not valid PEM.
     #[error("{0} is not valid PEM")]
     BadPem(&'static str),
     /// The CA bundle, the list of a cluster's CA certificates, does not have exactly one CA per
@@ -88,7 +88,7 @@ pub enum IdentityError {
     /// The certificate is invalid.
     #[error("the certificate is not valid")]
     Peer(#[from] PeerError),
-    /// The CAs already exist.
+    /// The directory already has CAs. The path is one of their key files.
     #[error("{} exists, and every certificate of its cluster depends on it; to replace it, \
          remove the directory manually", .0.display())]
     Exists(std::path::PathBuf),

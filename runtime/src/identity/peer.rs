@@ -207,10 +207,10 @@ impl Peer {
         self.not_before_wall_ms <= now_wall_ms && self.is_unexpired(now_wall_ms)
     }
 
-    /// Whether this certificate may replace `old`. A certificate that is not valid yet was issued
-    /// by a clock that was ahead, and must not replace a valid one. A certificate that expires
-    /// before `old` was issued by a clock that was behind, and may have expired once all clocks are
-    /// correct.
+    /// Whether this certificate may replace `old`. There are two cases in which it may not:
+    /// - It is not valid now, while `old` is. The issuer's clock was probably ahead.
+    /// - It expires before `old`. The issuer's clock was behind, so the certificate may turn out to
+    ///   have expired once all clocks are correct.
     #[must_use]
     pub fn may_replace(&self, old: &Peer, now_wall_ms: u64) -> bool {
         self.not_after_wall_ms >= old.not_after_wall_ms

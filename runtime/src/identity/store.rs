@@ -27,6 +27,7 @@ pub const IDENTITY_FILE: &str = "identity.pem";
 /// A private key and its certificate signing request (CSR), before the certificate is issued.
 pub struct KeyRequest {
     key: KeyPair,
+    /// The CSR in DER.
     der: Vec<u8>,
 }
 
@@ -39,7 +40,7 @@ impl KeyRequest {
         KeyRequest::from_key(generate_key()?)
     }
 
-    /// Loads a key that an earlier try saved with [`KeyRequest::save`], and creates its CSR.
+    /// Loads a key that [`KeyRequest::save`] wrote before an earlier request, and creates its CSR.
     ///
     /// # Errors
     /// If the file cannot be read, or others may read it.
@@ -70,7 +71,7 @@ impl KeyRequest {
         &self.der
     }
 
-    /// Combines the key with its issued certificate, in DER.
+    /// Builds the identity from this key and the certificate, in DER, that was issued for it.
     ///
     /// # Errors
     /// If the certificate does not match this key, or the CAs did not issue it.

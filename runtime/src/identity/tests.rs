@@ -153,12 +153,12 @@ fn a_ca_cannot_issue_for_another_principal_kind() {
 fn saved_authorities_load_and_are_never_overwritten() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("ca");
-    let created = new_authority();
-    created.save(&path).unwrap();
-    let loaded = Authority::load(&path).unwrap();
-    assert_eq!(loaded.trust().fingerprint(), created.trust().fingerprint());
-    let leaf = issue_certificate(&loaded, NODE);
-    assert!(created.trust().verify_client(&leaf, unix_time(NOW_WALL_MS)).is_ok());
+    let created_authority = new_authority();
+    created_authority.save(&path).unwrap();
+    let loaded_authority = Authority::load(&path).unwrap();
+    assert_eq!(loaded_authority.trust().fingerprint(), created_authority.trust().fingerprint());
+    let leaf = issue_certificate(&loaded_authority, NODE);
+    assert!(created_authority.trust().verify_client(&leaf, unix_time(NOW_WALL_MS)).is_ok());
     assert!(matches!(new_authority().save(&path), Err(IdentityError::Exists(_))));
     // Replace one key with the key of a different CA.
     let other_path = directory.path().join("other");
@@ -172,21 +172,22 @@ fn a_ca_bundle_is_three_cas_of_one_cluster() {
     let own_authority = new_authority();
     let foreign_authority = Authority::create(cluster_id(2), NOW_WALL_MS).unwrap();
     let trust = own_authority.trust();
-    let [member_ca, node_ca, user_ca] = trust.certificates() else { panic!("three CAs") };
-    let shuffled =
-        Trust::from_certificates(&[user_ca.clone(), member_ca.clone(), node_ca.clone()]).unwrap();
-    assert_eq!(shuffled.fingerprint(), trust.fingerprint());
+    let [coordinator_ca, node_ca, user_ca] = trust.certificates() else { panic!("three CAs") };
+    let reordered_trust =
+        Trust::from_certificates(&[user_ca.clone(), coordinator_ca.clone(), node_ca.clone()])
+            .unwrap();
+    assert_eq!(reordered_trust.fingerprint(), trust.fingerprint());
     assert_eq!(Trust::from_pem(&trust.to_pem()).unwrap().fingerprint(), trust.fingerprint());
     let foreign_ca = foreign_authority.trust().certificates()[PrincipalKind::User as usize].clone();
     let leaf = issue_certificate(&own_authority, NODE);
     for invalid_bundle in [
         vec![],
-        vec![member_ca.clone(), node_ca.clone()],
-        vec![member_ca.clone(), node_ca.clone(), user_ca.clone(), user_ca.clone()],
-        vec![member_ca.clone(), member_ca.clone(), node_ca.clone()],
-        vec![member_ca.clone(), node_ca.clone(), foreign_ca],
-        vec![member_ca.clone(), node_ca.clone(), leaf],
-        vec![member_ca.clone(), node_ca.clone(), CertificateDer::from(vec![1, 2, 3])],
+        vec![coordinator_ca.clone(), node_ca.clone()],
+        vec![coordinator_ca.clone(), node_ca.clone(), user_ca.clone(), user_ca.clone()],
+        vec![coordinator_ca.clone(), coordinator_ca.clone(), node_ca.clone()],
+        vec![coordinator_ca.clone(), node_ca.clone(), foreign_ca],
+        vec![coordinator_ca.clone(), node_ca.clone(), leaf],
+        vec![coordinator_ca.clone(), node_ca.clone(), CertificateDer::from(vec![1, 2, 3])],
     ] {
         assert!(matches!(
             Trust::from_certificates(&invalid_bundle),
@@ -245,20 +246,20 @@ fn extreme_clock_values_do_not_break_issuing() {
 
 #[test]
 fn the_token_of_a_request_is_always_the_same() {
-    let original = new_authority();
+    let original_authority = new_authority();
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path().join("authority");
-    original.save(&directory).unwrap();
-    let loaded = Authority::load(&directory).unwrap();
-    let token = original.derive_token(TokenKind::Join, b"ada.1");
+    original_authority.save(&directory).unwrap();
+    let loaded_authority = Authority::load(&directory).unwrap();
+    let token = original_authority.derive_token(TokenKind::Join, b"ada.1");
     assert_eq!(
         token,
-        loaded.derive_token(TokenKind::Join, b"ada.1"),
+        loaded_authority.derive_token(TokenKind::Join, b"ada.1"),
         "the token survives a restart"
     );
     let other_tokens = [
-        original.derive_token(TokenKind::Join, b"ada.2"),
-        original.derive_token(TokenKind::Login, b"ada.1"),
+        original_authority.derive_token(TokenKind::Join, b"ada.2"),
+        original_authority.derive_token(TokenKind::Login, b"ada.1"),
         new_authority().derive_token(TokenKind::Join, b"ada.1"),
     ];
     for other_token in other_tokens {

@@ -121,26 +121,27 @@ impl Token {
         token
     }
 
-    /// Derives a token from `request_key`, which identifies a request, and the secret `key`.
-    /// Without `key`, the result is indistinguishable from a random token. A retried request gets
-    /// the same token, although the cluster stores no secret.
+    /// Derives a token from `request_key`, which identifies a request, and the secret `token_key`.
+    /// Without `token_key`, the result is indistinguishable from a random token. A retried request
+    /// gets the same token, although the cluster stores no secret.
     #[must_use]
     pub(super) fn derive(
         kind: TokenKind,
         fingerprint: Fingerprint,
-        key: &hmac::Key,
+        token_key: &hmac::Key,
         request_key: &[u8],
     ) -> Token {
-        let derive_part = |label: &[u8]| {
-            let mut context = hmac::Context::with_key(key);
-            // The input is unambiguous: only the last part can contain the separator.
+        let derive_mac = |label: &[u8]| {
+            let mut context = hmac::Context::with_key(token_key);
+            // The concatenation is unambiguous, because only `request_key`, which comes last, can
+            // contain a dot.
             for part in [label, b".", kind.name().as_bytes(), b".", request_key] {
                 context.update(part);
             }
             context.sign()
         };
-        let id_mac = derive_part(b"id");
-        let secret_mac = derive_part(b"secret");
+        let id_mac = derive_mac(b"id");
+        let secret_mac = derive_mac(b"secret");
         let mut id_bytes = [0; ID_BYTES];
         let mut secret_bytes = [0; SECRET_BYTES];
         id_bytes.copy_from_slice(&id_mac.as_ref()[..ID_BYTES]);
@@ -175,10 +176,10 @@ pub enum TokenError {
          yard-renew- or yard-sso-"
     )]
     NotAToken,
-    /// The token has this number of parts instead of three.
+    /// The token does not have three dot-separated parts. The number is how many it has.
     #[error("the token has {0} dot-separated parts, not 3; check that you copied all of it")]
     Parts(usize),
-    /// The named part is damaged.
+    /// The part of the token that the string names is damaged.
     #[error("the {0} of the token is damaged; check that you copied all of it")]
     Damaged(&'static str),
     /// The token is for another purpose.
@@ -227,7 +228,7 @@ impl FromStr for Token {
         };
         let kind_and_rest = TokenKind::ALL.iter().find_map(strip_kind);
         let (kind, rest) = kind_and_rest.ok_or(TokenError::NotAToken)?;
-        // The limit keeps the vector small for any input.
+        // Five parts are enough to detect too many, and keep the vector small for any input.
         let parts: Vec<&str> = rest.split('.').take(5).collect();
         let [id, secret, fingerprint] = parts[..] else {
             return Err(TokenError::Parts(parts.len()));

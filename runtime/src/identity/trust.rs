@@ -75,20 +75,20 @@ impl Trust {
         if ca_certificates.len() != PrincipalKind::ALL.len() {
             return Err(IdentityError::BadBundle("expected three certificates"));
         }
-        let mut by_kind: [Option<CertificateDer<'static>>; 3] = [None, None, None];
+        let mut certificates_by_kind: [Option<CertificateDer<'static>>; 3] = [None, None, None];
         let mut clusters = Vec::new();
         for der in ca_certificates {
             let (cluster, kind) = parse_authority_certificate(der)?;
             clusters.push(cluster);
-            by_kind[kind as usize] = Some(der.clone().into_owned());
+            certificates_by_kind[kind as usize] = Some(der.clone().into_owned());
         }
         if clusters.iter().any(|cluster| *cluster != clusters[0]) {
             return Err(IdentityError::BadBundle("the certificates belong to different clusters"));
         }
-        let [Some(member_ca), Some(node_ca), Some(user_ca)] = by_kind else {
+        let [Some(coordinator_ca), Some(node_ca), Some(user_ca)] = certificates_by_kind else {
             return Err(IdentityError::BadBundle("the user, node or coordinator CA is missing"));
         };
-        let certificates = [member_ca, node_ca, user_ca];
+        let certificates = [coordinator_ca, node_ca, user_ca];
         let root_stores = [
             root_store(&certificates[0])?,
             root_store(&certificates[1])?,
@@ -108,7 +108,7 @@ impl Trust {
     /// If the text is not valid PEM, or not a valid CA bundle.
     pub fn from_pem(text: &str) -> Result<Trust, IdentityError> {
         let pem_error = |_| IdentityError::BadPem("the CA bundle");
-        // Read one certificate too many, so that a longer bundle is rejected.
+        // Read up to one certificate more than expected, so that a longer bundle is rejected.
         let certificates: Result<Vec<CertificateDer<'_>>, _> =
             CertificateDer::pem_slice_iter(text.as_bytes())
                 .take(PrincipalKind::ALL.len() + 1)

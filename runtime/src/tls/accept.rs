@@ -1,8 +1,8 @@
 //! The accept loop, which runs TLS handshakes concurrently and limits their number and duration.
 //!
 //! A connection is passed to the server only after its handshake, so the server gets no unverified
-//! connections. When too many handshakes are in progress, the loop aborts the oldest handshake of
-//! the address that has the most: a legitimate handshake takes milliseconds, so an old one has
+//! connections. When too many handshakes are in progress, the loop aborts the oldest one from the
+//! address with the most handshakes: a legitimate handshake takes milliseconds, so an old one has
 //! stalled. No error terminates the loop.
 
 use super::connection_limits::{ConnectionLimiter, ConnectionPermit, LimitReached};
@@ -58,7 +58,8 @@ pub struct ListenerLimits {
 }
 
 impl ListenerLimits {
-    /// Raises the descriptor limit, and returns the limits for a process with a single listener.
+    /// Raises the process's descriptor limit, and returns connection limits that fit the new value.
+    /// Use this in a process with a single listener.
     #[must_use]
     pub fn raise_fd_limit_and_derive() -> ListenerLimits {
         ListenerLimits::for_descriptor_limit(fd_limit::raise_soft_limit())
@@ -160,6 +161,7 @@ pub struct Incoming<S, IO> {
     /// The source address and abort handle of each handshake, oldest first. Some may have finished.
     in_progress: VecDeque<(IpAddr, AbortHandle)>,
     limiter: ConnectionLimiter,
+    /// Set after a failed accept. No connection is accepted until it expires.
     retry_delay: Option<Pin<Box<Sleep>>>,
 }
 
@@ -257,7 +259,8 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
         }
     };
     let (_, connection) = stream.get_ref();
-    // HTTP/1.1 has no pings, so it is allowed only on connections that have a time limit.
+    // HTTP/1.1 has no pings that detect a dead peer. So only clients without a certificate may use
+    // it, since their connections have a time limit.
     if connection.alpn_protocol() != Some(ALPN_HTTP2) && connection.peer_certificates().is_some() {
         debug!(%address, "a peer with a certificate does not support HTTP/2");
         return None;
@@ -283,9 +286,9 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     Some(AcceptedConnection::new(stream, Caller::new(peer, address), expiry_timer, permit))
 }
 
-/// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one, since most
-/// user connections are short, and since closing the connection would not report the reason to the
-/// client.
+/// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one: most user
+/// connections are short, so a permit is soon free, and a client whose connection is closed would
+/// not learn the reason.
 async fn acquire_permit(
     limiter: &ConnectionLimiter,
     peer: Option<&Peer>,
@@ -321,8 +324,8 @@ where
             if this.is_listener_closed {
                 return Poll::Pending;
             }
-            if let Some(retry_delay) = &mut this.retry_delay {
-                ready!(retry_delay.as_mut().poll(cx));
+            if let Some(retry_timer) = &mut this.retry_delay {
+                ready!(retry_timer.as_mut().poll(cx));
                 this.retry_delay = None;
             }
             match ready!(this.sockets.poll_next_unpin(cx)) {

@@ -80,7 +80,8 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
 }
 
 /// Copies an error, since tonic exposes its cause only by reference and `ConnectError` is not
-/// `Clone`. Only the variants for an untrusted server are copied faithfully.
+/// `Clone`. Only the variants for an untrusted server are copied faithfully; any other becomes an
+/// `InvalidAddress` with the original message.
 fn clone_error(error: &ConnectError) -> ConnectError {
     match error {
         ConnectError::OtherPeer { address, found, expected } => {
@@ -89,10 +90,11 @@ fn clone_error(error: &ConnectError) -> ConnectError {
         ConnectError::Distrusted(address, reason) => {
             ConnectError::Distrusted(address.clone(), reason.clone())
         }
-        ConnectError::Handshake(address, inner) => {
-            let message = inner.get_ref().map_or_else(|| inner.to_string(), ToString::to_string);
-            ConnectError::Handshake(address.clone(), io::Error::new(inner.kind(), message))
+        ConnectError::Handshake(address, io_error) => {
+            let message =
+                io_error.get_ref().map_or_else(|| io_error.to_string(), ToString::to_string);
+            ConnectError::Handshake(address.clone(), io::Error::new(io_error.kind(), message))
         }
-        other => ConnectError::Address(other.to_string()),
+        other_error => ConnectError::Address(other_error.to_string()),
     }
 }

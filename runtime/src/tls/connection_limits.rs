@@ -39,8 +39,9 @@ struct LimiterState {
 pub(super) struct ConnectionPermit {
     limiter: ConnectionLimiter,
     peer_key: PeerKey,
-    /// The permits of the limits that the peer shares with others: first the limit for all users,
-    /// then the limit for all authenticated or all unauthenticated connections.
+    /// The permits of the limits that the peer shares with others. The first is for the limit on
+    /// all users, and is `None` for other peers. The second is for the limit on all authenticated,
+    /// or all unauthenticated, connections.
     shared_permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
@@ -107,9 +108,9 @@ impl ConnectionLimiter {
             .ok_or(LimitReached::PerPeer(per_peer_max))?;
         for (permit, shared_limit) in connection_permit.shared_permits.iter_mut().zip(shared_limits)
         {
-            let Some((semaphore, max)) = shared_limit else { continue };
+            let Some((semaphore, shared_max)) = shared_limit else { continue };
             let acquire_result = Arc::clone(semaphore).try_acquire_owned();
-            *permit = Some(acquire_result.map_err(|_| LimitReached::Shared(max))?);
+            *permit = Some(acquire_result.map_err(|_| LimitReached::Shared(shared_max))?);
         }
         Ok(connection_permit)
     }
@@ -131,7 +132,8 @@ impl ConnectionLimiter {
     }
 }
 
-/// The limit for all users together. A quarter is reserved for agents and coordinators.
+/// The connection limit for all users together. The remaining quarter of the authenticated
+/// connections is reserved for agents and coordinators.
 fn users_max(limits: &ListenerLimits) -> usize {
     limits.connections_max - limits.connections_max / 4
 }

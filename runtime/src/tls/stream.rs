@@ -30,7 +30,7 @@ impl Caller {
     }
 
     /// Keeps a connection without a certificate open until `deadline`, even beyond its usual time
-    /// limit. Use this for a caller that has proved in another way that it may use the connection.
+    /// limit. Use this for a caller that has authenticated in another way, such as with a token.
     pub fn extend_deadline(&self, deadline: Instant) {
         let mut extended_deadline =
             self.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);

@@ -223,7 +223,8 @@ async fn an_unauthenticated_connection_times_out() {
     let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
     let mut stream =
         connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
-    // The greeting may or may not arrive before the server closes the connection.
+    // The line with the caller's name may or may not arrive before the server closes the
+    // connection.
     while read_line(&mut stream).await.is_some() {}
 }
 
@@ -419,7 +420,6 @@ async fn a_peer_with_a_certificate_must_use_http2() {
     let coordinator = issue_identity(&authority, COORDINATOR);
     let server_tls = ServerTls::new(&coordinator, ClientPolicy::AllowUnauthenticated).unwrap();
     let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
-    let verifier = verify::ClusterServerVerifier { trust: authority.trust().clone() };
     let user = issue_identity(&authority, USER);
     for alpn_protocols in [vec![], vec![b"http/1.1".to_vec()], vec![b"h3".to_vec()]] {
         let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
@@ -427,7 +427,7 @@ async fn a_peer_with_a_certificate_must_use_http2() {
             .unwrap()
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verify::ClusterServerVerifier {
-                trust: verifier.trust.clone(),
+                trust: authority.trust().clone(),
             }))
             .with_client_auth_cert(vec![user.certificate().clone()], user.key())
             .unwrap();

@@ -132,14 +132,15 @@ impl ServerCertVerifier for PinnedServerVerifier {
         let unknown_issuer = Error::InvalidCertificate(CertificateError::UnknownIssuer);
         let Ok(trust) = Trust::from_certificates(intermediates) else { return Err(unknown_issuer) };
         if trust.fingerprint() != self.fingerprint {
-            let actual = trust.fingerprint();
+            let found = trust.fingerprint();
             let expected = self.fingerprint;
-            let mismatch = crate::identity::IdentityError::Fingerprint { found: actual, expected };
+            let mismatch = crate::identity::IdentityError::Fingerprint { found, expected };
             let mismatch = OtherError(Arc::new(mismatch));
             return Err(Error::InvalidCertificate(CertificateError::Other(mismatch)));
         }
         trust.verify_server(leaf, now).map_err(certificate_error)?;
-        // If the value is already set, it holds the same CAs.
+        // `set` fails if an earlier handshake has pinned the CAs. They have the same fingerprint,
+        // so the error can be ignored.
         let _ = self.pinned_trust.set(trust);
         Ok(ServerCertVerified::assertion())
     }
