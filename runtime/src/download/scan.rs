@@ -58,7 +58,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
     for (path, kind) in &entries {
         let full_path = join_relative(base_directory, path);
         let display_path = format!("{path}{}", node_suffix(remote, node));
-        let item = match kind {
+        let item_result = match kind {
             RemoteEntryKind::Directory => Ok(DownloadItem::Directory),
             RemoteEntryKind::File { len, executable } => {
                 Ok(file_item(node, full_path, *len, *executable))
@@ -86,7 +86,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
                 }
             },
         };
-        match item {
+        match item_result {
             Ok(item) => drop(items.insert(path.clone(), item)),
             Err(reason) => report.missing.push(format!("{display_path}: {reason}")),
         }

@@ -63,7 +63,6 @@ pub(super) type ReleaseCallback = Option<extern "C" fn(*mut c_void)>;
 /// The callback through which this server passes data to the library; `None` for a null pointer.
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
 pub(super) type OptionalReplyCallback = Option<ReplyCallback>;
-// SAFETY: callers must meet the requirements above.
 type ReplyCallback =
     unsafe extern "C" fn(Status, *const c_char, usize, Context, ReleaseCallback, Context);
 /// An opaque pointer that is passed back unchanged.
