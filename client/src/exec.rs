@@ -236,7 +236,3 @@ impl Forward {
         }
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{InteractiveStream as Visit, StreamClosed as VisitOver};

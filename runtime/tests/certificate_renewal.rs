@@ -186,7 +186,7 @@ impl Simulation {
             .chain(users)
             .map(|(principal, period_steps)| new_participant(principal, period_steps))
             .collect();
-        Simulation { rng, authority, key_request: key: key_request, coordinators, clients, token_recoveries: 0 }
+        Simulation { rng, authority, key_request, coordinators, clients, token_recoveries: 0 }
     }
 
     fn step(&mut self, step_number: u64) {
@@ -226,7 +226,7 @@ impl Simulation {
     /// Lets a coordinator renew its certificate if that is due, and checks that the root user on
     /// its machine can log in.
     fn step_coordinator(&mut self, index: usize, now_ms: u64) {
-        let Simulation { rng, authority, key_request: key: key_request, coordinators, .. } = self;
+        let Simulation { rng, authority, key_request, coordinators, .. } = self;
         let coordinator = &mut coordinators[index];
         if !coordinator.machine.is_on(now_ms) {
             return;
@@ -252,7 +252,7 @@ impl Simulation {
     /// Simulates one action of a client: an agent checks its certificate, or a user runs a command.
     /// A client that cannot connect must have been absent for longer than `SAFE_ABSENCE_MS`.
     fn step_client(&mut self, index: usize, now_ms: u64) {
-        let Simulation { authority, key_request: key: key_request, coordinators, clients, .. } = self;
+        let Simulation { authority, key_request, coordinators, clients, .. } = self;
         let client = &mut clients[index];
         let clock_ms = client.machine.clock_ms(now_ms);
         let mut is_served = false;
@@ -294,7 +294,8 @@ impl Simulation {
             );
             // Recover with a token from a user who still has access. The root user on a coordinator
             // always has access.
-            client.certificate = issue_certificate(authority, key_request, client.principal, now_ms);
+            client.certificate =
+                issue_certificate(authority, key_request, client.principal, now_ms);
             self.token_recoveries += 1;
         }
     }

@@ -67,7 +67,7 @@ pub(crate) async fn connect(global: &GlobalArgs) -> Result<Cluster, Error> {
         context: global.context.clone(),
         address: global.address.clone(),
         on_notice: Arc::new(print_notice),
-        on_wait,
+        on_wait: note_coordinator_wait,
         job_list: read_stdin_text,
     };
     Cluster::connect_with(options).await

@@ -16,7 +16,7 @@ const BATCH_AI_SHARED_TEMP_VARIABLE: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
 
 /// Whether the job cannot run without the directory.
 pub(crate) fn needs_shared_directory(spec: &JobSpec) -> bool {
-    let placeholder = format!("${{{SHARED_TEMP}}}");
+    let placeholder = format!("${{{SHARED_TEMP_VARIABLE}}}");
     let mut arguments = all_commands(spec).flat_map(|command| match command {
         Command::Exec(arguments) => arguments.as_slice(),
         Command::Shell(_) => &[],

@@ -191,7 +191,3 @@ impl Manifest {
         Ok(())
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{ContentId as Content, EntryKind as Kind};

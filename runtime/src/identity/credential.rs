@@ -79,10 +79,6 @@ impl Credential {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS;
-
 #[cfg(test)]
 mod tests {
     use super::*;

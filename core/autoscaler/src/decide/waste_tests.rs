@@ -90,7 +90,7 @@ impl World {
     }
 
     fn ordered_count(&self) -> u64 {
-        self.cluster.state.machine_last
+        self.cluster.state.last_machine_id
     }
 
     fn is_placed(&self, job: JobId) -> bool {
@@ -106,7 +106,7 @@ impl World {
     ) {
         let end_at_ms = self.cluster.now_ms + duration_ms;
         while self.cluster.now_ms < end_at_ms {
-            let applied_before = self.cluster.state.applied;
+            let applied_before = self.cluster.state.applied_index;
             let decisions = decide(&self.cluster.state, self.cluster.now_ms);
             decisions
                 .commands
@@ -126,7 +126,7 @@ impl World {
             if !outcome.plan.is_empty() {
                 self.cluster.apply_ok(Actor::Leader, Command::Plan(outcome.plan));
             }
-            if self.cluster.state.applied == applied_before {
+            if self.cluster.state.applied_index == applied_before {
                 let shutdown_times_ms = self.shutdowns.iter().map(|shutdown| shutdown.at_ms);
                 let next_timer_at_ms = self.cluster.state.timers.next_due_at_ms();
                 let next_event_at_ms = shutdown_times_ms

@@ -78,7 +78,7 @@ impl Fixture {
     /// Orders the requested machines, checks that they satisfy the demand, and returns them.
     #[track_caller]
     fn order_requested_machines(&mut self) -> Vec<MachineId> {
-        let last_machine_before = self.cluster.state.machine_last;
+        let last_machine_before = self.cluster.state.last_machine_id;
         for OrderRequest { pool, offering, count, gang_job: gang, .. } in self.demand().requests {
             let order = Order {
                 offering,
@@ -88,7 +88,7 @@ impl Fixture {
             self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         }
         assert_eq!(self.requests(), [""; 0], "ordered machines count as supply");
-        (last_machine_before + 1..=self.cluster.state.machine_last).map(MachineId).collect()
+        (last_machine_before + 1..=self.cluster.state.last_machine_id).map(MachineId).collect()
     }
 
     fn boot(&mut self, machines: &[MachineId]) -> Vec<NodeId> {
@@ -580,7 +580,7 @@ proptest! {
             prop_assert!(!fixture.cluster.state.nodes[node].is_idle(), "node {node} is unused");
         }
         if max.is_none() && cpu_quota.is_none() {
-            prop_assert!(fixture.cluster.state.pending.is_empty(), "jobs still wait");
+            prop_assert!(fixture.cluster.state.pending_jobs.is_empty(), "jobs still wait");
         }
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn measure() {
     (0..JOB_COUNT).for_each(|index| submit(&mut cluster, index, 0));
     print_median_and_max("fill_cold", cold_times_ms(&cluster));
     schedule_until_stable(&mut cluster, &mut cache);
-    (cluster.state.pending.len() as u32..JOB_COUNT)
+    (cluster.state.pending_jobs.len() as u32..JOB_COUNT)
         .for_each(|index| submit(&mut cluster, index, 0));
     // Let the running jobs pass their minimum run time, so that they can be preempted.
     cluster.advance_time(11 * 60_000);
@@ -58,7 +58,7 @@ pub(crate) fn measure() {
         });
         print_median_and_max(&format!("after_{event}"), times_ms.collect());
     }
-    let preempted_jobs = cluster.state.jobs.iter().filter(|(_, job)| job.last_eviction.is_some());
+    let preempted_jobs = cluster.state.jobs.iter().filter(|(_, job)| job.last_preemption.is_some());
     println!("plan_policies_preempted {} jobs", preempted_jobs.count());
 }
 

@@ -129,7 +129,7 @@ impl Simulation {
     /// Adds the waits of the jobs that are still pending at the end of the day to the totals.
     fn add_pending_waits(&mut self) {
         let state = &self.script.cluster.state;
-        for (key, ()) in state.pending.iter() {
+        for (key, ()) in state.pending_jobs.iter() {
             self.totals.add_wait(&JobInfo::parse(&state.jobs[key.job].compiled.name), DAY_MINUTES);
         }
     }

@@ -106,7 +106,7 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     report_path_checks(&mut cluster, busy, &[]);
     assert_eq!(task_state(&cluster, job), "Queued", "another node has the path");
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
-    assert_eq!((status.tries.user, status.tries.infra), (0, 0));
+    assert_eq!((status.retry_counts.user, status.retry_counts.infra), (0, 0));
 
     // No job of any user runs on that node if it needs the file share; other jobs do.
     let second_job = cluster.submit(job_in_directory("/share/bob"));
@@ -125,7 +125,7 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     report_path_checks(&mut cluster, unmounted, &[]);
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!((node, cluster.state.allocations[allocation].job), (unmounted, job));
-    assert!(cluster.state.missing.is_empty() && cluster.state.path_checks(busy).is_empty());
+    assert!(cluster.state.missing_paths.is_empty() && cluster.state.path_checks(busy).is_empty());
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
     assert!(nodes.iter().all(|id| cluster.state.common_paths_missing_on(*id).next().is_none()));
     // The record expires.
     cluster.advance_time(MISSING_PATH_RETENTION_MS);
-    assert!(cluster.state.missing.is_empty());
+    assert!(cluster.state.missing_paths.is_empty());
 }
 
 /// Of several inputs, other nodes check only the missing one.
@@ -196,7 +196,7 @@ fn a_missing_path_record_expires_after_a_day() {
     cluster.advance_time(PARTLY_MISSING_PATH_RETENTION_MS - 1);
     assert_eq!(cluster.state.path_checks(node_a).len(), 2);
     cluster.advance_time(1);
-    assert!(cluster.state.missing.is_empty() && cluster.state.path_checks(node_b).is_empty());
+    assert!(cluster.state.missing_paths.is_empty() && cluster.state.path_checks(node_b).is_empty());
 }
 
 #[test]
@@ -283,8 +283,8 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
         report_path_checks(&mut cluster, id, &["/share/tpyo"]);
     }
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
-    assert_eq!((task_state(&cluster, job).as_str(), status.tries.user), ("Backoff", 1));
-    assert_eq!(status.tries.relocations, None, "the node is not blamed");
+    assert_eq!((task_state(&cluster, job).as_str(), status.retry_counts.user), ("Backoff", 1));
+    assert_eq!(status.retry_counts.relocations, None, "the node is not blamed");
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
     cluster.advance_time(RETRY_RESET_RUNTIME_MS + 1);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
-    assert_eq!((task_state(&cluster, job).as_str(), status.tries.infra), ("Succeeded", 1));
+    assert_eq!((task_state(&cluster, job).as_str(), status.retry_counts.infra), ("Succeeded", 1));
 }
 
 #[test]

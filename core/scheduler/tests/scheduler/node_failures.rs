@@ -157,7 +157,8 @@ fn a_full_disk_cordons_no_node_once_nodes_report_disk_pressure() {
             let job = cluster.submit(single_task_job());
             let allocation = cluster.place(job, TaskRange::one(0), &[node]);
             cluster.run_to_end(node, allocation, ExitCause::PrepareFailed(PrepareStep::Disk));
-            let user_retries = cluster.state.jobs[job].tasks.get(0).map(|task| task.tries.user);
+            let user_retries =
+                cluster.state.jobs[job].tasks.get(0).map(|task| task.retry_counts.user);
             assert_eq!(user_retries, Some(0), "no user retry is spent");
             if cluster.state.nodes[node].is_cordoned {
                 break;
@@ -431,10 +432,10 @@ fn alternating_boot_ids_reveal_a_cloned_machine() {
             if index % 2 == 0 { (clone_boot, "copy") } else { (original_boot, "n0") };
         report_boot(&mut cluster, node, boot.with_alias(index), address);
     }
-    assert_eq!(cluster.state.nodes[node].health_check_requested, 0);
+    assert_eq!(cluster.state.nodes[node].requested_health_check, 0);
     cluster.advance_time(CORDON_DURATION_MS);
     assert_eq!(
-        cluster.state.nodes[node].health_check_requested, 1,
+        cluster.state.nodes[node].requested_health_check, 1,
         "the cordon ends with a health check, as usual"
     );
 }

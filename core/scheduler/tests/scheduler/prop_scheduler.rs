@@ -616,7 +616,7 @@ impl ReasonOracle<'_> {
     fn quota_usage_after_plan(&self) -> QuotaTable {
         let mut cluster = support::TestCluster::from_state(self.state.clone(), self.now_ms);
         cluster.apply_ok(Actor::Leader, Command::Plan(self.result.plan.clone()));
-        cluster.state.holdings
+        cluster.state.quota_table
     }
 }
 

@@ -75,7 +75,7 @@ fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
     let record = &cluster.state.jobs[job];
     let status = record.tasks.get(0).expect("it has a task");
     assert_eq!((status.phase, status.cause), (TaskPhase::Queued, Some(ExitCause::NodeLost)));
-    assert_eq!((status.tries.user, status.tries.infra), (0, 1));
+    assert_eq!((status.retry_counts.user, status.retry_counts.infra), (0, 1));
     let blamed_nodes =
         record.failures.iter().flat_map(|failures| failures.records()).map(|failure| failure.node);
     assert_eq!(blamed_nodes.collect::<Vec<_>>(), [c], "only the lost node is blamed");
@@ -187,7 +187,7 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     let (mut cluster, [.., c, _, _], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), job_with_spare());
     let used_cpu_milli = |cluster: &TestCluster| {
-        cluster.state.holdings.get(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
+        cluster.state.quota_table.get(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
     };
     assert!(cluster.state.desired_set(c).expect("it has joined").assignments.is_empty());
     assert_eq!(used_cpu_milli(&cluster), 12_000);
