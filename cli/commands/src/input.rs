@@ -96,7 +96,8 @@ pub fn read_passphrase(
     Ok(line)
 }
 
-/// Asks for confirmation before `verb` is applied to more than [`UNCONFIRMED_JOBS_MAX`] jobs.
+/// Asks for confirmation before `verb` is applied to more than [`JOBS_WITHOUT_CONFIRMATION_MAX`]
+/// jobs.
 pub(crate) fn confirm_if_many_jobs(
     verb: &str,
     job_count: usize,

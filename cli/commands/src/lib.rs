@@ -6,7 +6,8 @@
 //! - [`input`] and [`output`] use the standard streams; `output_writer` writes the logs of ranks.
 //! - [`failure`] is an error with its exit code.
 //!
-//! Results go to standard output, messages to standard error or to `message_file`.
+//! Results go to standard output. Messages go to standard error, or to the file that
+//! `YARD_MESSAGE_FILE` names (`message_file`).
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

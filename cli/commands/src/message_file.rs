@@ -1,6 +1,7 @@
 //! `YARD_MESSAGE_FILE`: writes the messages of `yard` to a file as JSON lines.
 //!
-//! On standard error, a program that runs `yard` could not distinguish them from a job's logs.
+//! A program that runs `yard` needs this, because on standard error it could not distinguish the
+//! messages from a job's logs.
 
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -35,8 +35,12 @@ pub(crate) fn exit_code(job: &v1::Job) -> u8 {
 mod tests {
     use super::*;
 
-    fn job(state: v1::JobState, kind: v1::ExitKind, number: i64) -> v1::Job {
-        let cause = v1::ExitCause { kind: kind.into(), number, ..v1::ExitCause::default() };
+    fn job(state: v1::JobState, kind: v1::ExitKind, status_or_signal: i64) -> v1::Job {
+        let cause = v1::ExitCause {
+            kind: kind.into(),
+            number: status_or_signal,
+            ..v1::ExitCause::default()
+        };
         v1::Job { state: state.into(), cause: Some(cause), ..v1::Job::default() }
     }
 

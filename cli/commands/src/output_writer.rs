@@ -15,10 +15,11 @@ use tokio::sync::watch;
 
 /// The number of queued bytes at which [`OutputWriter::ready`] starts to wait.
 const QUEUE_BYTES_MAX: u64 = 1 << 20;
-/// The pause before a write to a full pipe is retried, if another program made it non-blocking.
+/// The pause before a write to a full pipe is retried. Such a write fails only if another program
+/// has made the pipe non-blocking.
 const WOULD_BLOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Selects standard output or standard error, whether that is a pipe, a file or a terminal.
+/// Standard output or standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pipe {
     /// Standard output.
@@ -32,7 +33,7 @@ pub(crate) enum Pipe {
 struct WriteProgress {
     /// The bytes that were written, or discarded because their stream is closed.
     processed_bytes: u64,
-    /// For each [`Pipe`], whether its reader has exited or a write has failed.
+    /// For each [`StdStream`], whether its reader has exited or a write has failed.
     is_closed: [bool; 2],
     /// The last write error. A reader that has exited is not an error.
     failure: Option<Failure>,
@@ -59,7 +60,7 @@ impl OutputWriter {
         files.and_then(OutputWriter::with_files).map_err(|error| Failure::local(&error, ""))
     }
 
-    /// Starts a writer for `files`, which are indexed by [`Pipe`].
+    /// Starts a writer for `files`, which are indexed by [`StdStream`].
     fn with_files(files: [File; 2]) -> io::Result<OutputWriter> {
         let (queue, queue_rx) = mpsc::channel();
         let (progress_tx, progress_rx) = watch::channel(WriteProgress::default());
@@ -71,20 +72,21 @@ impl OutputWriter {
     }
 
     /// Queues bytes without blocking. Call [`OutputWriter::ready`] to limit the queue's size.
-    pub(crate) fn push(&mut self, pipe: Pipe, bytes: impl Into<Bytes>) {
+    pub(crate) fn push(&mut self, stream: Pipe, bytes: impl Into<Bytes>) {
         let bytes = bytes.into();
         if !bytes.is_empty() {
             self.pushed_bytes += bytes.len() as u64;
             // Sending cannot fail: the thread runs until this sender is dropped.
-            let _ = self.queue.send((pipe, bytes));
+            let _ = self.queue.send((stream, bytes));
         }
     }
 
     /// Waits until the queue has space for more bytes. Cancel-safe.
     pub(crate) async fn ready(&mut self) {
-        let pushed_bytes = self.pushed_bytes;
-        let has_space =
-            |progress: &WriteProgress| pushed_bytes - progress.processed_bytes < QUEUE_BYTES_MAX;
+        let queued_bytes_total = self.pushed_bytes;
+        let has_space = |progress: &WriteProgress| {
+            queued_bytes_total - progress.processed_bytes < QUEUE_BYTES_MAX
+        };
         let _ = self.progress_rx.wait_for(has_space).await;
     }
 
@@ -93,9 +95,11 @@ impl OutputWriter {
     /// # Errors
     /// If a write has failed.
     pub(crate) async fn flush(&mut self) -> Result<(), Failure> {
-        let pushed_bytes = self.pushed_bytes;
-        let _ =
-            self.progress_rx.wait_for(|progress| progress.processed_bytes == pushed_bytes).await;
+        let queued_bytes_total = self.pushed_bytes;
+        let _ = self
+            .progress_rx
+            .wait_for(|progress| progress.processed_bytes == queued_bytes_total)
+            .await;
         self.check_write_errors()
     }
 
@@ -108,8 +112,8 @@ impl OutputWriter {
     }
 
     /// Whether a stream's reader has exited, or a write to it has failed.
-    pub(crate) fn is_closed(&self, pipe: Pipe) -> bool {
-        self.progress_rx.borrow().is_closed[pipe as usize]
+    pub(crate) fn is_closed(&self, stream: Pipe) -> bool {
+        self.progress_rx.borrow().is_closed[stream as usize]
     }
 }
 
@@ -119,15 +123,15 @@ fn run_writer_thread(
     queue_rx: &mpsc::Receiver<(Pipe, Bytes)>,
     progress_tx: &watch::Sender<WriteProgress>,
 ) {
-    for (pipe, bytes) in queue_rx {
-        let pipe_index = pipe as usize;
+    for (stream, bytes) in queue_rx {
+        let stream_index = stream as usize;
         // Copy the flag, so that the watch channel's lock is not held during a blocking write.
-        let is_closed = progress_tx.borrow().is_closed[pipe_index];
-        let result = if is_closed { Ok(()) } else { write_all(&files[pipe_index], &bytes) };
+        let is_closed = progress_tx.borrow().is_closed[stream_index];
+        let result = if is_closed { Ok(()) } else { write_all(&files[stream_index], &bytes) };
         progress_tx.send_modify(|progress| {
             progress.processed_bytes += bytes.len() as u64;
             if let Err(error) = result {
-                progress.is_closed[pipe_index] = true;
+                progress.is_closed[stream_index] = true;
                 if error.kind() != io::ErrorKind::BrokenPipe {
                     progress.failure = Some(Failure::local(&error, "is the disk full?"));
                 }

@@ -5,16 +5,17 @@ use yard_common::decode;
 /// Invisible characters that are not white space: zero-width space and byte-order mark.
 const INVISIBLE_CHARS: [char; 2] = ['\u{200b}', '\u{feff}'];
 
-/// A cleaned value, with notes for the user on changes and likely mistakes. Notes never quote the
-/// value.
+/// A cleaned value, with notes for the user about the changes made and about likely mistakes. Notes
+/// never quote the value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct CleanedValue {
     pub(crate) value: Vec<u8>,
     pub(crate) notes: Vec<&'static str>,
 }
 
-/// Decodes text, and trims it if it has one line. Binary data is returned unchanged. Text of
-/// several lines keeps its line endings, because SSH keys need the final newline.
+/// Decodes a text value, and trims white space around it if it has only one line. Binary data is
+/// returned unchanged. Text of several lines keeps its line endings, because SSH keys need the
+/// final newline.
 pub(crate) fn clean(bytes: Vec<u8>) -> CleanedValue {
     let mut notes = Vec::new();
     let text = match (std::str::from_utf8(&bytes), decode::text(&bytes)) {

@@ -68,15 +68,17 @@ pub(crate) async fn connect(global: &GlobalArgs) -> Result<Cluster, Error> {
         address: global.address.clone(),
         on_notice: Arc::new(print_notice),
         on_wait: note_coordinator_wait,
+        // This callback reads the list of jobs for the selector `-`.
         job_list: read_stdin_text,
     };
     Cluster::connect_with(options).await
 }
 
-/// Prints a notice of the SDK on standard error.
-pub(crate) fn print_notice(notice: Notice) {
-    if !matches!(notice, Notice::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
-        print_message(&notice.to_string());
+/// Prints a [`Notice`], the SDK's message for the user, on standard error. Omits the message about
+/// a small upload.
+pub(crate) fn print_notice(message: Notice) {
+    if !matches!(message, Notice::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
+        print_message(&message.to_string());
     }
 }
 

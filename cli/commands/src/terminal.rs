@@ -16,7 +16,7 @@ use yard_proto::v1::TerminalSize;
 
 /// The most bytes that are read from standard input at a time.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// The pause before the next check, while terminal input belongs to another process.
+/// The pause before the next check, while another process is reading from the terminal.
 const INPUT_OWNER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most chunks that may be read but not yet sent. Reading pauses while the queue is full.
 const QUEUE_LEN_MAX: usize = 8;
@@ -131,14 +131,14 @@ impl SignalListener {
     /// # Errors
     /// If a signal handler cannot be installed.
     pub(crate) fn new() -> Result<SignalListener, Failure> {
-        let terminating = |kind: SignalKind| {
+        let with_terminate_action = |kind: SignalKind| {
             (kind, TerminalSignal::Terminate(kind.as_raw_value().cast_unsigned() as u8))
         };
         let actions = [
-            terminating(SignalKind::hangup()),
-            terminating(SignalKind::interrupt()),
-            terminating(SignalKind::quit()),
-            terminating(SignalKind::terminate()),
+            with_terminate_action(SignalKind::hangup()),
+            with_terminate_action(SignalKind::interrupt()),
+            with_terminate_action(SignalKind::quit()),
+            with_terminate_action(SignalKind::terminate()),
             (SignalKind::window_change(), TerminalSignal::Resize),
             (SignalKind::from_raw(SystemSignal::TSTP.as_raw()), TerminalSignal::Suspend),
             (SignalKind::from_raw(SystemSignal::CONT.as_raw()), TerminalSignal::Resume),
@@ -179,8 +179,8 @@ pub(crate) fn spawn_stdin_reader(is_raw_mode: bool) -> mpsc::Receiver<Vec<u8>> {
 }
 
 /// Passes chunks of standard input to `on_chunk`, until end of file or until it returns false.
-/// Unless this process has set raw mode (`is_raw_mode`), another process may be using the terminal.
-/// That process's input is left unread.
+/// `is_raw_mode` says whether this process has put the terminal into raw mode. If not, another
+/// process may be using the terminal, and its input is left unread.
 pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool) {
     let is_shared_terminal = io::stdin().is_terminal() && !is_raw_mode;
     let mut buffer = [0; CHUNK_BYTES];
@@ -201,8 +201,9 @@ pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<
     }
 }
 
-/// Waits for terminal input, and returns whether this process may read it. It may not while it is
-/// in the background, or while a pager such as `less` has left line mode to read single keys.
+/// Waits for terminal input, and returns whether this process may read it. Returns false while this
+/// process is in the background, or while a pager such as `less` has turned off line mode to read
+/// single keys.
 fn wait_for_input_and_check_owner() -> bool {
     let stdin = io::stdin();
     let mut fds = [PollFd::new(&stdin, PollFlags::IN)];

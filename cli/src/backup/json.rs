@@ -1,4 +1,5 @@
-//! The JSON form of a verified backup, as `yard cluster snapshot show` prints it.
+//! The JSON form of a verified backup, as `yard cluster snapshot show` prints it. The field names
+//! are released JSON keys.
 
 use schemars::JsonSchema;
 use serde::Serialize;

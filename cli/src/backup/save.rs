@@ -94,8 +94,9 @@ pub(super) async fn save(
     Ok(0)
 }
 
-/// Builds the request. To encrypt the sealing keys in the backup, it contains a key derived from
-/// the passphrase and the parameters of that derivation, never the passphrase itself.
+/// Builds the request. With a passphrase, the request contains a key that is derived from it, and
+/// the parameters of that derivation, but never the passphrase itself. The coordinator uses that
+/// key to encrypt the sealing keys in the backup.
 fn build_request(
     args: &SnapshotSaveArgs,
     passphrase: Option<&[u8]>,

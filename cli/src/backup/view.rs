@@ -72,6 +72,7 @@ pub(crate) fn stored_item_counts(report: &Report) -> String {
 
 /// A warning for each kind of data that was left out on purpose.
 pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
+    // A report without a file format describes a data directory that was read like a backup.
     let source_kind = if report.format.is_some() { "backup" } else { "data directory" };
     report.omitted.iter().map(|loss| format!("warning: not in the {source_kind}: {loss}")).collect()
 }

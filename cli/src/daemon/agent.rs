@@ -15,17 +15,17 @@ use yard_sdk::error::format_error_chain;
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/agent.toml";
 
-/// The path of this executable, which is also the program of shims and daemons.
+/// The path of this executable. Shims and daemons are started from the same file.
 pub(crate) fn current_executable() -> Result<PathBuf, Failure> {
     std::env::current_exe().map_err(|error| Failure::local(&error, ""))
 }
 
-/// Loads the agent's configuration. `directory` overrides its data directory.
+/// Loads the agent's configuration. `data_dir` overrides its data directory.
 fn load_options(
-    config: Option<&Path>,
-    directory: Option<&Path>,
+    config_path: Option<&Path>,
+    data_dir: Option<&Path>,
 ) -> Result<service::Options, Failure> {
-    let mut options = match find_config_file(config, DEFAULT_CONFIG_PATH) {
+    let mut options = match find_config_file(config_path, DEFAULT_CONFIG_PATH) {
         Some(file) => service::Options::read(&file, current_executable()?)
             .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?,
         None => service::Options::new(
@@ -33,8 +33,8 @@ fn load_options(
             current_executable()?,
         ),
     };
-    if let Some(directory) = directory {
-        options.data_dir = absolute_path(directory)?;
+    if let Some(data_dir) = data_dir {
+        options.data_dir = absolute_path(data_dir)?;
     }
     Ok(options)
 }

@@ -161,9 +161,10 @@ pub(crate) async fn join_cluster(
     retry_timeout: Duration,
     build: Build,
 ) -> Result<JoinOutcome, Failure> {
-    let hint = "ask an administrator for a new token: yard cluster token";
+    let new_token_hint = "ask an administrator for a new token: yard cluster token";
     let token = Token::parse_for(TokenKind::Member, token);
-    let token = token.map_err(|error| Failure::usage(format_error_chain(&error), hint))?;
+    let token =
+        token.map_err(|error| Failure::usage(format_error_chain(&error), new_token_hint))?;
     create_parent_directory(data_dir)?;
     let address = address.to_string();
     let data_dir = data_dir.to_path_buf();
@@ -188,7 +189,7 @@ pub(crate) async fn join_cluster(
             {
                 (exit::DENIED, "then join again; the token is still valid")
             }
-            JoinError::Refused(_) => (exit::DENIED, hint),
+            JoinError::Refused(_) => (exit::DENIED, new_token_hint),
             JoinError::Foreign(_) => (
                 exit::DENIED,
                 "check the address: a token is valid only for the cluster that issued it",
@@ -341,7 +342,8 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
     let handle = service.handle();
     let service_exit = service.wait();
     tokio::pin!(service_exit);
-    // The listener is open, so report readiness. An election would depend on other machines.
+    // The listener is open, so report readiness now. Waiting for a leader would make the startup
+    // depend on other machines.
     service_manager.notify_ready();
     let mut watchdog = service_manager.watchdog_timer();
     loop {

@@ -83,7 +83,8 @@ async fn find_administrator(
         let mut identity = issue_identity(data_dir, user_id, VALID_FROM_NOW)?;
         let mut result = call_who_am_i(address, &identity).await;
         // If the user's certificates were revoked while a clock was ahead, the revocation is dated
-        // in the future, and covers new ones too. Issue one that is dated after it.
+        // in the future, and so also covers new certificates. Issue one that is dated after the
+        // revocation.
         if matches!(result, Err(ClientError::Denied(_)))
             && let Some(valid_from_wall_ms) = fetch_valid_from_wall_ms(address, &identity).await
         {
@@ -93,7 +94,7 @@ async fn find_administrator(
         let user = match result {
             Ok(response) => response.user.unwrap_or_default(),
             Err(ClientError::Unreachable(_) | ClientError::TimedOut(_)) => return Ok(None),
-            // This user is disabled, or does not exist.
+            // The cluster rejects this user id: the user is disabled, or does not exist.
             Err(ClientError::Denied(_) | ClientError::Refused(_)) => continue,
             Err(error) => return Err(error.into()),
         };
@@ -126,6 +127,7 @@ async fn fetch_valid_from_wall_ms(address: &str, identity: &Identity) -> Option<
     let tls = ClientTls::new(identity).ok()?;
     let channel = channel(address, &tls, ExpectedServer::Any(PrincipalKind::Member)).ok()?;
     let status = UserServiceClient::new(channel).who_am_i(v1::WhoAmIRequest {}).await.err()?;
+    // The error's metadata has that time under the key `VALID_FROM`.
     Refused::read(&status).metadata.get(VALID_FROM)?.parse().ok()
 }
 

@@ -94,7 +94,8 @@ async fn run_until_signal(
 pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
     let config = Config::read(file)
         .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?;
-    // The provider crate does not depend on the agent, so `agent_toml` can be validated only here.
+    // The provider crate does not depend on the agent, so the agent configuration for new VMs
+    // (`agent_toml`) can be validated only here.
     if let Err(error) = Options::parse(&config.first_boot.agent_toml, "agent_toml") {
         let message = format!(
             "{}: no VM could join, because its agent would refuse first_boot.agent_toml\n{}",

@@ -36,9 +36,9 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         killed_attempt_count += kill_result.map_err(|error| Failure::local(&error, ""))?;
     }
     // Stop the coordinators concurrently. None remains, so no leadership transfer is needed.
-    let components = layout.coordinators();
+    let coordinator_names = layout.coordinators();
     let coordinators =
-        components.iter().filter_map(|component| process::find(&layout.pid_file(component)));
+        coordinator_names.iter().filter_map(|component| process::find(&layout.pid_file(component)));
     try_join_all(coordinators.map(|daemon| async move { daemon.stop(STOP_TIMEOUT).await })).await?;
     if killed_attempt_count > 0 {
         let attempts = yard_present::text::count(killed_attempt_count as u64, "running attempt");

@@ -124,6 +124,7 @@ impl Layout {
     /// The last `line_count` lines of a component's log, indented.
     pub(super) fn log_tail(&self, component: &str, line_count: usize) -> String {
         let bytes = std::fs::read(self.log_file(component)).unwrap_or_default();
+        // Decode only the end of the log. Any moderate limit would do.
         let start_offset = bytes.len().saturating_sub(CONFIG_FILE_BYTES_MAX);
         let text = String::from_utf8_lossy(&bytes[start_offset..]).into_owned();
         let lines: Vec<&str> = text.lines().collect();

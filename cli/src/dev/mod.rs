@@ -79,11 +79,11 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
         "try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster",
     );
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
-    let mut reported_exits = Vec::new();
+    let mut exited_components = Vec::new();
     loop {
         tokio::select! {
             signal = signals.next() => if signal == Signal::Stop { break },
-            () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut reported_exits),
+            () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut exited_components),
         }
         if !layout.exists() || list_components(layout).iter().all(|(_, daemon)| daemon.is_none()) {
             print_message("the cluster was stopped");
@@ -95,23 +95,26 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
     Ok(0)
 }
 
-/// Reports each daemon that has exited. `reported_exits` lists those already reported.
-fn report_exited_daemons(layout: &Layout, reported_exits: &mut Vec<String>) {
+/// Reports each daemon that has exited. `exited_components` lists those already reported.
+fn report_exited_daemons(layout: &Layout, exited_components: &mut Vec<String>) {
     for (component, daemon) in list_components(layout) {
         match daemon {
-            Some(_) => reported_exits.retain(|reported_component| *reported_component != component),
-            None if reported_exits.contains(&component) => {}
+            Some(_) => {
+                exited_components.retain(|reported_component| *reported_component != component)
+            }
+            None if exited_components.contains(&component) => {}
             None => {
                 let log_path = layout.log_file(&component);
                 let fix = format!("see {}; `yard dev` starts it again", log_path.display());
                 print_message(&format!("the {component} process exited: {fix}"));
-                reported_exits.push(component);
+                exited_components.push(component);
             }
         }
     }
 }
 
-/// The name of every component, with its process if it is running.
+/// The name of every component (a coordinator, a node's agent or a provider), with its process if
+/// it is running.
 fn list_components(layout: &Layout) -> Vec<(String, Option<process::DaemonProcess>)> {
     let names = layout.coordinators().into_iter().chain(layout.nodes()).chain(layout.providers());
     let components = names.map(|name| {

@@ -23,7 +23,7 @@ const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The time between two checks of whether a process has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A daemon process that was running when it was started or found.
+/// The identity of a daemon's process. The process may have exited since it was started or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DaemonProcess {
     pub(super) pid: i32,

@@ -71,9 +71,10 @@ pub(crate) async fn start_for_pool(global: &GlobalArgs, name: &str) -> Result<()
     let session = Session::open(global).await?;
     let _lock = wait_for_lock(&layout).await?;
     let service = find_service(&session.client, name).await?;
-    // The user may run a service of this name without `yard dev`.
-    let is_managed_here = service.is_none() || layout.config_file(&component_name(name)).exists();
-    if is_managed_here && service.as_ref().is_none_or(|service| service.active.is_none()) {
+    // The user may also run a service of this name manually. Leave such a service alone.
+    let is_run_by_yard_dev =
+        service.is_none() || layout.config_file(&component_name(name)).exists();
+    if is_run_by_yard_dev && service.as_ref().is_none_or(|service| service.active.is_none()) {
         let should_register = service.is_none();
         start(&layout, &session.client, name, should_register).await?;
     }
@@ -223,8 +224,8 @@ fn open_vm_store(layout: &Layout, name: &str) -> Result<Option<(VmStore, Vec<VmK
     directory.exists().then(open).transpose().map_err(|error| provider_failure(&error.message))
 }
 
-/// Calls `cleanup` with the agent configuration of a machine that is a local agent process. Does
-/// nothing for other machines.
+/// If a machine belongs to the `local` driver, calls `cleanup` with the path of its agent's
+/// configuration file. Does nothing for other machines.
 fn clean_up_local_agent(
     machine_dir: &Path,
     cleanup: fn(&Path) -> Result<(), String>,

@@ -43,7 +43,8 @@ struct CoordinatorConfig {
     #[serde(rename = "folder")]
     data_dir: PathBuf,
     listen: String,
-    /// The longest lease duration, which must be the same on all coordinators; `None`: the default.
+    /// The longest lease duration, which must be the same on all coordinators. `None` selects the
+    /// default.
     longest_lease_ms: Option<u64>,
 }
 
@@ -86,9 +87,9 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
         contexts.save(&config_dir)?;
     }
     let context = contexts.contexts[CONTEXT_NAME].clone();
-    let addresses_only = false;
+    let skips_cached_addresses = false;
     let client_options =
-        context.options(context.load_identity()?, addresses_only, note_coordinator_wait);
+        context.options(context.load_identity()?, skips_cached_addresses, note_coordinator_wait);
     let client = Client::connect(&client_options)?;
     wait_for_leader(layout, &client).await?;
     add_coordinators(layout, args.coordinators.unwrap_or(1), &client, build).await?;
@@ -100,10 +101,11 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
         contexts.save(&config_dir)?;
     }
     let existing_nodes = layout.nodes();
-    let node_count =
+    let requested_node_count =
         args.nodes.unwrap_or(if existing_nodes.is_empty() { DEFAULT_NODE_COUNT } else { 0 });
-    let names = (1..=node_count).map(|number| format!("n{number}"));
-    let new_nodes: Vec<String> = names.filter(|name| !existing_nodes.contains(name)).collect();
+    let requested_nodes = (1..=requested_node_count).map(|number| format!("n{number}"));
+    let new_nodes: Vec<String> =
+        requested_nodes.filter(|name| !existing_nodes.contains(name)).collect();
     let mut already_running_count = 0;
     for node in existing_nodes.iter().chain(&new_nodes) {
         let is_running = process::find(&layout.pid_file(node)).is_some();
@@ -128,14 +130,14 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
 }
 
 /// Prints a note for each flag that cannot be applied to the existing cluster.
-fn note_ignored_flags(args: &DevArgs, node_count: usize, running_count: usize) {
+fn note_ignored_flags(args: &DevArgs, node_count: usize, already_running_count: usize) {
     if args.nodes.is_some_and(|requested| usize::from(requested) < node_count) {
         print_message(&format!(
             "note: the cluster already has {node_count} nodes; to have fewer, run `yard dev \
              reset` first"
         ));
     }
-    if args.gpus_fake.is_some() && running_count > 0 {
+    if args.gpus_fake.is_some() && already_running_count > 0 {
         print_message(
             "note: running nodes keep their GPUs; to change them, run `yard dev stop` first",
         );
@@ -238,7 +240,7 @@ async fn create_cluster(layout: &Layout, config_dir: &Path) -> Result<(), Failur
         &layout.data_dir(FIRST_COORDINATOR),
         &listen_address,
         &admin,
-        None,
+        /* unix_login */ None,
         &mut save_context,
     )
     .await
@@ -320,7 +322,7 @@ async fn wait_for_leader(layout: &Layout, client: &Client) -> Result<(), Failure
 /// Waits until the nodes are up, and prints the resources of each.
 async fn wait_for_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Result<(), Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
-    let mut first_up_at = None;
+    let mut first_node_up_at = None;
     for name in nodes {
         loop {
             let request = v1::GetNodeRequest { node: name.clone() };
@@ -331,7 +333,8 @@ async fn wait_for_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> R
                 .is_some_and(|heartbeat_age_ms| heartbeat_age_ms < HEARTBEAT_AGE_MS_MAX);
             let is_up = node.state() == v1::NodeState::Up && has_recent_heartbeat;
             let is_capabilities_wait_over = is_up
-                && first_up_at.get_or_insert_with(Instant::now).elapsed() > CAPABILITIES_TIMEOUT;
+                && first_node_up_at.get_or_insert_with(Instant::now).elapsed()
+                    > CAPABILITIES_TIMEOUT;
             if is_up && (is_capabilities_wait_over || !node.capabilities.is_empty()) {
                 let gpus = match node.gpus.first() {
                     None => String::new(),
@@ -374,7 +377,7 @@ pub(super) fn fail_if_exited_or_timed_out(
     ))
 }
 
-/// Finds a free loopback port that is not in `reserved_addresses`. The search starts at an offset
+/// Finds a free loopback port that is not in `reserved_addresses`. The scan starts at an offset
 /// given by `seed`, so that different clusters rarely choose the same port, even while one is
 /// stopped.
 fn reserve_free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketAddr, Failure> {

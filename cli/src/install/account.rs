@@ -105,7 +105,6 @@ pub(crate) fn chown_private_directory(directory: &Path, owner: Account) -> io::R
 /// The account can change the directory concurrently. So each file is checked and changed through
 /// its open descriptor. A file with a second hard link is skipped: it could be any file that root
 /// owns.
-/// its open descriptor. A file with a second hard link is skipped: it could be any file of root.
 pub(crate) fn chown_files(directory: &Path, owner: Account) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let mut options = OpenOptions::new();

@@ -74,8 +74,8 @@ fn changes_this_machine(args: &InstallArgs) -> bool {
 
 /// The text of the nftables rule file.
 fn rules_text(endpoint_host: Option<&str>, user: &str) -> String {
-    // Skip a configured host name, which resolves to one of the standard addresses, and a loopback
-    // address, which belongs to a mock or a proxy.
+    // Skip the configured endpoint if it is a host name or a loopback address. A host name resolves
+    // to one of the standard addresses, and a loopback address belongs to a mock or a proxy.
     let addresses =
         METADATA_ADDRESSES.into_iter().chain(endpoint_host).filter_map(|text| text.parse().ok());
     let addresses: BTreeSet<IpAddr> =

@@ -145,9 +145,9 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
         },
         enable_step(Daemon::Agent),
     ];
-    let has_joined =
+    let has_identity =
         yard_agent::join::read_joined_node(&options.data_dir).is_ok_and(|node| node.is_some());
-    install(args, Daemon::Agent, paths, steps, has_joined)
+    install(args, Daemon::Agent, paths, steps, has_identity)
 }
 
 /// Installs a coordinator.
@@ -190,8 +190,8 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
         Step::File { path: Daemon::Coordinator.unit_file(), text: unit_text, keep_existing: false },
         enable_step(Daemon::Coordinator),
     ];
-    let has_joined = options.data_dir.join("data").exists();
-    let exit_code = install(args, Daemon::Coordinator, paths, steps, has_joined)?;
+    let has_identity = options.data_dir.join("data").exists();
+    let exit_code = install(args, Daemon::Coordinator, paths, steps, has_identity)?;
     if !is_new_config && options.user.is_none() {
         let config_path = config_path.display();
         print_message(&format!(
@@ -235,17 +235,17 @@ fn apply_or_print_steps(
 }
 
 /// Applies the steps. Then starts the daemon if `--start` is given, or prints the next command.
-/// `has_joined` is whether the daemon has the credentials that it needs to start.
+/// `has_identity` is whether the daemon has the credentials that it needs to start.
 fn install(
     args: &InstallArgs,
     daemon: Daemon,
     paths: UnitPaths<'_>,
     steps: Vec<Step>,
-    has_joined: bool,
+    has_identity: bool,
 ) -> Result<u8, Failure> {
     let Some(has_changed) = apply_or_print_steps(args, paths, steps)? else { return Ok(0) };
     let unit_name = daemon.unit_name();
-    if !has_joined {
+    if !has_identity {
         print_message(&format!(
             "next: {}; then systemctl start {unit_name}",
             daemon.join_command()
@@ -347,7 +347,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dry_run_args = InstallArgs { dry_run: true, ..install_args(root.path()) };
         install_agent(&dry_run_args).unwrap();
-        install_coordinator(&dry_run_args, None).unwrap();
+        install_coordinator(&dry_run_args, /* user */ None).unwrap();
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
     }
 

@@ -1,7 +1,7 @@
 //! An installation as a list of steps, which are printed for a dry run, or applied.
 //!
-//! **Invariants.** Steps are idempotent. A file that users edit is written once, and later only
-//! gains a setting that it lacks. Files are written atomically.
+//! **Invariants.** Steps are idempotent. A file that users edit is written once; later
+//! installations only add missing settings to it. Files are written atomically.
 
 use super::account;
 use std::fmt::Write as _;
@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 /// The mode of the installed executable.
 const EXECUTABLE_MODE: u32 = 0o755;
-/// The number of bytes that are compared at a time.
+/// The number of bytes that are read at a time when two executables are compared.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// One step of an installation. Its paths are those on the target machine.

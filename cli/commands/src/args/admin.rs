@@ -1,5 +1,8 @@
 //! Arguments of the administrative commands: nodes, pools, queues, workspaces, volumes (`yard
 //! mount`), file servers, secrets, the cluster and its contexts.
+//!
+//! Clap derives flags and arguments from the field names, so these keep their released spelling:
+//! `life` is a lifetime, `member` a coordinator's id, and `needs` a list of required mount points.
 
 use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};

@@ -1,7 +1,7 @@
 //! Arguments of `yard files`, which accesses the files of jobs and volumes.
 //!
-//! A *place* is a remote path, as `JOB:PATH` or `mount:VOLUME/PATH`. Each command's `spot` holds
-//! the flags that select the attempt, node and workspace of that path; it is unrelated to spot VMs.
+//! In the help and in the fields `place`, a *place* is a remote path: `JOB:PATH` or
+//! `mount:VOLUME/PATH`.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The parts of the help that clap does not derive: the first page, command groups and examples.
+//! The parts of the help that clap does not derive: the short first page (`yard -h`), the overview
+//! of all commands by category (`yard --help`), and the examples.
 
 use clap::Command;
 use std::ffi::OsString;
@@ -14,8 +15,8 @@ Example: yard run --gpus 1 --code . -- python3 train.py
 `yard --help` lists all commands and the global options.
 `yard help COMMAND` shows the flags and examples of a command.";
 
-/// The most subcommands from which a command group without examples of its own borrows one example
-/// each.
+/// A command group without examples of its own shows one example from each of its subcommands, up
+/// to this many.
 const GROUP_EXAMPLES_MAX: usize = 3;
 
 /// The headings of `yard --help` in order, each with the space-separated names of its commands.
@@ -164,6 +165,7 @@ mod tests {
 
     /// Parses a command line that must fail. Clap also returns the help text as an error.
     fn parse_error(line: &str) -> clap::Error {
+        // The two versions do not matter here.
         Cli::parse_arguments("1", "1", line.split(' ').map(OsString::from)).unwrap_err()
     }
 

@@ -1,6 +1,8 @@
-//! The command line: commands, flags, and their help.
-//!
 //! This module only parses the arguments. The module `command` interprets them.
+//!
+//! Clap derives the names of commands and flags from those of variants and fields, so these keep
+//! their released spelling: `Share` is fair share, `Mount` manages volumes, and a job's `words` are
+//! its command line after `--`.
 #![expect(missing_docs, reason = "clap turns doc comments into help text")]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "help text")]
 
@@ -351,9 +353,13 @@ mod tests {
             "yard submit",
         ] {
             let arguments = line.split(' ').map(OsString::from);
-            let fast_result = Cli::parse_arguments("1", "1", arguments).ok();
+            let result_with_fast_path = Cli::parse_arguments("1", "1", arguments).ok();
             let complete_result = parse(line).ok();
-            assert_eq!(format!("{fast_result:?}"), format!("{complete_result:?}"), "{line}");
+            assert_eq!(
+                format!("{result_with_fast_path:?}"),
+                format!("{complete_result:?}"),
+                "{line}"
+            );
         }
     }
 

@@ -1,4 +1,5 @@
-//! The arguments of `yard ui` and `yard portal`.
+//! The arguments of `yard ui` and `yard portal`. The field `life` is a lifetime, named after its
+//! flag.
 
 use super::{ServiceInstallArgs, UninstallArgs};
 use clap::{Args, Subcommand};

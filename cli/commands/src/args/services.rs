@@ -1,4 +1,4 @@
-//! The arguments of `yard service`.
+//! The arguments of `yard service`. The field `life` is a lifetime, named after its flag.
 
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;

@@ -46,7 +46,8 @@ const FOREIGN_FLAGS: [(&str, &str); 29] = [
     ("--requirements", "--python"),
     ("--pip", "--python"),
 ];
-/// Foreign flags that count per job or per process, while their `yard` equivalents count per node.
+/// Foreign flags whose value applies to the whole job or to one process. The values of their `yard`
+/// equivalents apply to one node.
 const FLAGS_WITH_PER_NODE_EQUIVALENT: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
 /// Subcommands and flags that users expect but that do not exist. Each entry has the parent
 /// command, the unknown argument, and the hint to print.
@@ -150,11 +151,11 @@ pub fn check_dashes(arguments: &[String]) -> Result<(), Failure> {
     let mut first_correction = None;
     for (argument, kind) in corrected.iter_mut().zip(kinds) {
         let flag_name = argument.trim_start_matches(is_dash);
-        let is_flag =
+        let looks_like_flag =
             flag_name.is_empty() || flag_name.starts_with(|c: char| c.is_ascii_alphabetic());
         let dashes = &argument[..argument.len() - flag_name.len()];
         if matches!(kind, ArgumentKind::Command | ArgumentKind::Value)
-            || !is_flag
+            || !looks_like_flag
             || !dashes.contains(TYPOGRAPHIC_DASHES)
         {
             continue;
@@ -194,13 +195,13 @@ pub fn suggest_correction(
         return None;
     };
     let (kinds, subcommand) = classify_arguments(&command_with_global_flags(), arguments);
-    let is_submission = matches!(subcommand.as_str(), "run" | "submit");
+    let is_run_or_submit = matches!(subcommand.as_str(), "run" | "submit");
     let index_if_positional = |(index, kind): (usize, &ArgumentKind)| {
         (*kind == ArgumentKind::Positional).then_some(index)
     };
     let mut positional_indices = kinds.iter().enumerate().filter_map(index_if_positional);
     let first_positional_index = positional_indices.next();
-    let is_rejected = |argument: &String| match argument.strip_prefix("--") {
+    let is_rejected_argument = |argument: &String| match argument.strip_prefix("--") {
         Some(_) => normalize_flag_name(argument).split('=').next() == Some(unknown_argument),
         // For combined short flags such as `-la`, clap reports only the unknown one, `-l`.
         None => {
@@ -208,7 +209,7 @@ pub fn suggest_correction(
                 || (unknown_argument.len() == 2 && argument.starts_with(unknown_argument))
         }
     };
-    let rejected_index = arguments.iter().position(is_rejected);
+    let rejected_index = arguments.iter().position(is_rejected_argument);
     // `kinds` covers only the arguments before `--`.
     let has_separator = kinds.len() != arguments.len();
     // A flag after a program's name belongs to that program, even if Slurm has the same flag.
@@ -217,7 +218,7 @@ pub fn suggest_correction(
         && first_positional_index.is_some_and(|index| {
             looks_like_program(&arguments[index]) && !is_file(&arguments[index])
         });
-    if is_submission
+    if is_run_or_submit
         && !belongs_to_program
         && let Some(failure) = suggest_for_foreign_flag(arguments, &kinds, unknown_argument)
     {
@@ -226,19 +227,19 @@ pub fn suggest_correction(
     // An unknown flag before any program or file cannot belong to the job's command.
     let precedes_positionals =
         |index: usize| first_positional_index.is_none_or(|first_index| index < first_index);
-    if is_submission && rejected_index.is_some_and(precedes_positionals) {
+    if is_run_or_submit && rejected_index.is_some_and(precedes_positionals) {
         return suggest_set_flag(unknown_argument);
     }
     let has_clap_suggestion = error.get(ContextKind::SuggestedArg).is_some();
-    if has_separator || (!is_submission && subcommand != "exec") {
+    if has_separator || (!is_run_or_submit && subcommand != "exec") {
         return None;
     }
     let first_positional_index = first_positional_index?;
     let rejected_index = rejected_index?;
-    let has_job_file = is_submission && is_file(&arguments[first_positional_index]);
+    let has_job_file = is_run_or_submit && is_file(&arguments[first_positional_index]);
     let (separator_index, message) = if has_job_file {
         (rejected_index, "put arguments for the command after --")
-    } else if is_submission {
+    } else if is_run_or_submit {
         (first_positional_index, "put the command after --")
     } else {
         // The first positional argument of `yard exec` is the job, and the second is the program.
@@ -274,14 +275,14 @@ fn suggest_for_common_mistake(arguments: &[String], error: &clap::Error) -> Opti
 fn suggest_outputs_flag(arguments: &[String], error: &clap::Error) -> Option<Failure> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let value = error.get(ContextKind::InvalidValue)?.to_string();
-    let is_submission = || {
+    let is_run_or_submit = || {
         let (_, subcommand) = classify_arguments(&command_with_global_flags(), arguments);
         matches!(subcommand.as_str(), "run" | "submit")
     };
     let message = format!("--output selects a format, such as json or yaml, not {value}");
     let hint =
         format!("write --outputs {}, or put the program's flags after --", shell_quote(&value));
-    (flag.starts_with("--output ") && is_submission()).then(|| Failure::usage(message, hint))
+    (flag.starts_with("--output ") && is_run_or_submit()).then(|| Failure::usage(message, hint))
 }
 
 /// Suggests `--set` for an unknown flag that is named after a field of the job file.
@@ -289,6 +290,7 @@ fn suggest_set_flag(flag: &str) -> Option<Failure> {
     let field = flag.strip_prefix("--")?.replace('-', "_");
     // Validation reports whether the field exists; the value does not matter.
     let mut draft = Draft::empty();
+    // The last argument names the origin of the value in error messages.
     draft.set(&field, "x", flag);
     let problems = draft.validate(&Features::all()).err().unwrap_or_default();
     let is_field = problems.list().iter().all(|problem| problem.code != ErrorCode::UnknownField);

@@ -1,4 +1,5 @@
-//! Arguments of `yard user`, which manages users, their roles and their credentials.
+//! Arguments of `yard user`, which manages users, their roles and their credentials. The fields
+//! `life` are lifetimes, named after their flag.
 
 use super::QuotaArgs;
 use clap::builder::NonEmptyStringValueParser;

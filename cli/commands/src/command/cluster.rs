@@ -50,7 +50,8 @@ async fn show_status(session: &Session) -> Result<(), Failure> {
     let replication =
         match session.client.replication_status(v1::ReplicationStatusRequest::default()).await {
             Ok(replication) => Some(replication),
-            // The call fails for a user without a cluster-wide role, and on an old coordinator.
+            // The call is denied to a user without a cluster-wide role, and an old coordinator does
+            // not implement it.
             Err(ClientError::Denied(_)) => None,
             Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => None,
             Err(error) => {
@@ -86,7 +87,7 @@ async fn remove_coordinator(
     );
     confirm(&question, skip_confirmation)?;
     let request = v1::DecommissionMemberRequest { member_id: coordinator_id, force };
-    let mut last_progress = String::new();
+    let mut last_progress_line = String::new();
     // Repeat the request until the data is moved. Each response reports the progress.
     let removal = loop {
         let removal = match session.client.decommission_member(request).await {
@@ -98,10 +99,10 @@ async fn remove_coordinator(
         if removal.is_removed {
             break removal;
         }
-        let progress = view::replication::removal_progress(coordinator_id, &removal);
-        if progress != last_progress {
-            print_message(&progress);
-            last_progress = progress;
+        let progress_line = view::replication::removal_progress(coordinator_id, &removal);
+        if progress_line != last_progress_line {
+            print_message(&progress_line);
+            last_progress_line = progress_line;
         }
     };
     for lost_item in &removal.lost {

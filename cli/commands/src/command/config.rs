@@ -1,6 +1,6 @@
-//! `yard config ls`, `set` and `unset`: the deprecated cluster settings. None has an effect in this
-//! version, so the program passes `set` an empty list of valid names. Values that earlier versions
-//! stored can still be listed and removed.
+//! `yard config ls`, `set` and `unset`: the deprecated cluster settings. No setting has an effect
+//! in this version, so `set` is given an empty list of valid names, and rejects every name. Values
+//! that earlier versions stored can still be listed and removed.
 
 use crate::args::ConfigCommand;
 use crate::failure::Failure;

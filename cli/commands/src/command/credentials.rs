@@ -114,8 +114,9 @@ async fn issue(session: &Session, user: &str, lifetime_ms: u64) -> Result<Creden
         ..Default::default()
     };
     let response = session.client.create_credential(request).await?;
-    let authorities: Vec<_> = response.trust_der.iter().map(|der| der.to_vec().into()).collect();
-    let trust = Trust::from_certificates(&authorities).map_err(ClientError::from)?;
+    let ca_certificates: Vec<_> =
+        response.trust_der.iter().map(|der| der.to_vec().into()).collect();
+    let trust = Trust::from_certificates(&ca_certificates).map_err(ClientError::from)?;
     let certificate = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
     let identity = key_request.complete(certificate, trust).map_err(ClientError::from)?;
     Ok(Credential { addresses, identity })

@@ -24,9 +24,9 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
         [read_diff_side(session, &args.first).await?, read_diff_side(session, &args.second).await?];
     let mut differences = diff::compare(&sides);
     let [first, second] = &sides;
-    let code_bundles = first.details.code.as_ref().zip(second.details.code.as_ref());
+    let both_code_refs = first.details.code.as_ref().zip(second.details.code.as_ref());
     let has_different_code =
-        code_bundles.is_some_and(|(first_code, second_code)| first_code.tree != second_code.tree);
+        both_code_refs.is_some_and(|(first_code, second_code)| first_code.tree != second_code.tree);
     if !args.no_code && has_different_code {
         match compare_code(session, &sides).await {
             Ok(file_differences) => differences.extend(file_differences),

@@ -73,9 +73,9 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
     }
     // Check last, so that the warning includes the files of the jobs that `--wait` waited for.
     for node in args.nodes.iter().filter(|_| args.gpu.is_none()) {
-        if let Some(file_list) = describe_unreplicated_files(session, node).await {
+        if let Some(summary) = describe_unreplicated_files(session, node).await {
             print_message(&format!(
-                "warning: {file_list}. Before you remove the node, download them with `yard files \
+                "warning: {summary}. Before you remove the node, download them with `yard files \
                  get` or `yard logs`"
             ));
         }
@@ -98,6 +98,7 @@ pub(super) async fn undrain(
         let conditions = response.node.unwrap_or_default().conditions;
         let has_cloud_notice = conditions.contains(&v1::NodeCondition::Notice.into());
         if has_cloud_notice {
+            // `leaving` has the lines that describe the node's drain and the cloud's notice.
             let notice_text = view::sanitized_lines(&response.leaving);
             print_message(&format!("{node}: undrained, but {}", notice_text.trim()))
         } else {

@@ -33,6 +33,7 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
             WatchItem::Event(event) => {
                 print_to_stdout(&view::event::item(&event).render(format))?;
             }
+            // All events up to this log index have been delivered.
             WatchItem::Progress(index) if index >= last_index => return Ok(0),
             WatchItem::Progress(_) => {}
             // Without `--from`, restart at the oldest event that is still retained.

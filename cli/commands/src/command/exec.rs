@@ -24,16 +24,17 @@ const CHUNK_BYTES: usize = 32 * 1024;
 const SIGPIPE: u8 = 13;
 /// As in a shell, a process that a signal killed has this exit code plus the signal's number.
 const SIGNAL_EXIT_BASE: u8 = 128;
-/// The times, from the start of the wait for a port, at which `forward` prints why the port is not
-/// available yet, such as the other ports that the job has opened.
+/// `forward` prints why a port is not available yet after it has waited for each of these
+/// durations. The reason may name other ports that the job has opened.
 const PORT_NOTE_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
 /// How long `run --pty` waits for its job to finish after the terminal session is over.
 const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The command of a `run --pty` job: a placeholder that keeps the allocation while the user's
-/// program runs in an exec session. It reads the program's exit code from a FIFO, and exits with
-/// that code. If the session is killed, the FIFO closes, and it exits with 129 (SIGHUP). It also
-/// exits if no session attaches within 5 minutes, for example because the terminal was closed.
+/// program runs in an exec session. The script reads the program's exit code from a FIFO, and exits
+/// with that code. If the session is killed, the FIFO closes, and the script exits with 129
+/// (SIGHUP). The script also exits if no session attaches within 5 minutes, for example because the
+/// terminal was closed.
 const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
     mkfifo -m 600 \"$f\" || exit 1; \
     (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
@@ -77,6 +78,7 @@ pub(super) async fn resolve_rank(
     let task = selected.only_task()?;
     let task_index = task.unwrap_or(0);
     let attempt = attempt.unwrap_or(0);
+    // `task` is `None` if the selector names no task, which `task_index` cannot express.
     Ok(v1::RankPlace { job_id: selected.job, task_index, attempt, rank, task })
 }
 
@@ -167,8 +169,8 @@ async fn receive_output(
     }
 }
 
-/// Handles a signal that this process receives while it relays a terminal. After a resize or a
-/// resume, sends the terminal's size to the remote program.
+/// Handles a signal that this process receives while it connects the local terminal to the remote
+/// program. After a resize or a resume, sends the terminal's size to that program.
 async fn handle_terminal_signal(
     signal: TerminalSignal,
     exec: &Exec,
@@ -292,8 +294,8 @@ async fn prepare_placeholder_job(
         ));
     }
     let (None, [program, ..]) = (&args.file, &args.words[..]) else {
-        // The command comes from a job file. `hold_terminal` replaces it by the placeholder, and
-        // the original becomes `on_terminal`.
+        // The command comes from a job file. `hold_terminal` replaces that command by the
+        // placeholder, and keeps the original in `on_terminal`.
         let mut unchecked_job = super::submit::read_job(args)?;
         unchecked_job.hold_terminal(&placeholder_command);
         let prepared = super::submit::validate_job(global, unchecked_job).await?;
@@ -318,20 +320,20 @@ fn job_name_from_program(program: &str) -> Option<String> {
     Some(name).filter(|name| yard_common::name::is_name(name))
 }
 
-/// Waits until a job is running, and prints each change of its phase. Returns false if the job has
+/// Waits until a job is running, and prints each change of its status. Returns false if the job has
 /// finished instead.
 pub(super) async fn wait_until_running(session: &Session, job_id: u64) -> Result<bool, Failure> {
-    let mut last_phase = String::new();
+    let mut last_status = String::new();
     loop {
         let response = session.client.job(v1::GetJobRequest { job_id }).await?;
         let job = response.job.unwrap_or_default();
         let is_running = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
-        let phase = yard_present::view::job::summary(&job);
+        let status = yard_present::view::job::summary(&job);
         // Print nothing if the job was already running at the first check.
-        if phase != last_phase && !(last_phase.is_empty() && is_running) {
-            print_message(&format!("job {job_id} is {phase}"));
+        if status != last_status && !(last_status.is_empty() && is_running) {
+            print_message(&format!("job {job_id} is {status}"));
         }
-        last_phase = phase;
+        last_status = status;
         if yard_present::view::state::has_ended(&job) {
             return Ok(false);
         }
@@ -347,7 +349,7 @@ pub(super) async fn wait_until_running(session: &Session, job_id: u64) -> Result
 /// Runs `yard forward`: forwards local ports to ports of a job, until it is interrupted.
 pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8, Failure> {
     let target = resolve_rank(session, &args.job, args.rank, args.attempt).await?;
-    // Ignore the result: for a finished job, the forward request fails with the reason.
+    // If the job has finished instead, continue: the forward request then fails with the reason.
     wait_until_running(session, target.job_id).await?;
     let mut listeners = Vec::new();
     for port_pair in &args.ports {

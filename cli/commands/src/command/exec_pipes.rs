@@ -3,8 +3,9 @@
 //!
 //! Ctrl-Z can suspend the parent indefinitely, as in `yard exec 8 -- cat big | less`. A suspended
 //! process would not answer keepalive pings, and would lose its connection. The child is in its own
-//! process group, so the terminal does not suspend it. It pauses while its output is not read, and
-//! it exits with the parent.
+//! process group, so the terminal does not suspend it. The child blocks while its output is not
+//! read, and exits with the parent. The hidden flag `--behind` marks the child, and carries the
+//! parent's PID.
 
 use crate::args::ExecArgs;
 use crate::failure::Failure;

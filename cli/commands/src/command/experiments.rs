@@ -14,7 +14,8 @@ use yard_proto::v1;
 
 /// The most experiments that `experiment ls` lists.
 const EXPERIMENTS_MAX: usize = 200_000;
-/// The most runs (tasks of all its jobs) that `experiment show` accepts.
+/// The most runs that `experiment show` accepts. A *run* is one task of one of the experiment's
+/// jobs.
 const RUNS_MAX: u64 = 200_000;
 /// The most jobs that `experiment rm` passes to one call of [`remove::rm`].
 const REMOVAL_BATCH_LEN: usize = 1_000;
@@ -46,8 +47,8 @@ pub(crate) async fn experiment(
     }
 }
 
-/// Returns the current and archived jobs of the experiment `name`. An empty `workspace` searches
-/// all workspaces.
+/// Returns the current and archived jobs of the experiment `name`. An empty `workspace` selects all
+/// workspaces.
 pub(super) async fn list_experiment_jobs(
     session: &Session,
     name: &str,

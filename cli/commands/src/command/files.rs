@@ -59,7 +59,7 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
 
 /// Lists the top-level directories of a job: its outputs and its code.
 async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
-    // Resolving the path `logs` yields the nodes that the job's first selected task ran on.
+    // Every task that has run has the path `logs`, so resolving it yields the task's nodes.
     let logs_path = Place::Job { job: job.into(), path: "logs".into() };
     let all_tasks_by_default = false;
     let scope = args.spot.scope();

@@ -104,8 +104,8 @@ impl FileFollower<'_> {
         loop {
             match self.stream_file(remote_file, tail_lines).await {
                 Err(failure) if failure.exit_code == exit::NOT_FOUND && should_retry => {
-                    // Even if the attempt is over, retry once more: it may have created the file
-                    // just before it finished.
+                    // Even if the attempt is over, retry once more: the job may have created the
+                    // file just before it finished.
                     should_retry = self.may_still_be_created(remote_file).await?;
                     if should_retry {
                         if !std::mem::replace(&mut self.has_reported_missing_file, true) {

@@ -13,8 +13,8 @@ use yard_sdk::select::resolve_one;
 /// The most jobs that are listed without `--limit`.
 const JOBS_MAX: usize = 200_000;
 
-/// Converts `--since` and `--until` to milliseconds since the Unix epoch, and checks their order.
-/// Without `--since`, the period starts at 0.
+/// Converts `--since` and `--until` to milliseconds since the Unix epoch, and checks that `--until`
+/// is later. Without `--since`, the period starts at 0.
 pub(super) fn resolve_period(
     since: Option<PastTime>,
     until: Option<PastTime>,
@@ -119,6 +119,7 @@ pub(super) async fn collect_pages<T>(
     let mut page_info = v1::PageInfo::default();
     loop {
         // Request one extra row, to detect whether more than `limit` rows match.
+        // A size of 0 requests the coordinator's default page size.
         let page_size = u32::try_from(limit + 1 - rows.len()).unwrap_or(0);
         let page = fetch_page(v1::Page {
             size: page_size,

@@ -115,8 +115,8 @@ async fn select_nodes(
 }
 
 /// Runs `call` for the nodes concurrently, and passes each success to `on_success`, in the order of
-/// `nodes`. A failure does not stop the other calls: the last one is returned, and earlier ones are
-/// printed.
+/// `nodes`. A failed call does not stop the others. The last failure is returned, and earlier
+/// failures are printed.
 async fn call_each_node<T>(
     nodes: &[String],
     call: impl AsyncFn(&str) -> Result<T, Failure>,

@@ -63,7 +63,7 @@ async fn list_matching_jobs(session: &Session, args: &LsArgs) -> Result<Rows<v1:
         args.state.iter().map(|name| inspect::parse_job_state(name)).collect();
     let (since_wall_ms, ended_until_wall_ms) = history::resolve_period(args.since, args.until)?;
     let includes_history = args.all || args.since.is_some() || args.until.is_some();
-    // Send a duration as such, so that the cluster counts back from its own clock.
+    // Send a relative `--since` as a duration, so that the cluster counts back from its own clock.
     let (ended_within_ms, ended_since_wall_ms) = match args.since {
         Some(PastTime::Ago(age_ms)) => (Some(age_ms), 0),
         Some(PastTime::At(_)) | None => {
@@ -112,7 +112,8 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
     let task_index = selected.only_task()?;
     let request = v1::ExplainRequest { job_id: selected.job, task_index };
     let mut response = session.client.explain(request).await?;
-    // This adds a hint to a failure report, or returns a line on the files that the job uses.
+    // `add_failure_hint` adds a hint to the response's failure report. It may also return a note
+    // about the files that the job uses.
     let files_note =
         yard_sdk::hints::add_failure_hint(session, &mut response).await.map(|line| line + "\n");
     let value = view::explain::value(&response);
@@ -165,7 +166,7 @@ pub(super) async fn print_results(
     Ok(())
 }
 
-/// Prints a row for each trial of a search.
+/// Prints a row for each trial of a hyperparameter search.
 async fn print_trials(
     session: &Session,
     mut search: v1::SearchStatus,

@@ -35,9 +35,9 @@ fn task_ranges(selected: &SelectedJob) -> Vec<Option<v1::TaskRange>> {
     }
 }
 
-/// Runs `action` on each job, and returns the last nonzero exit code, or 0. Prints each failure,
-/// and continues with the remaining jobs. Returns a failure instead if only one job is selected, or
-/// if the cluster is unreachable.
+/// Runs `action` on each job, and returns the last nonzero exit code, or 0. If `action` fails for a
+/// job, prints the failure and continues with the remaining jobs. Exceptions: the failure is
+/// returned if only one job is selected, or if the cluster is unreachable.
 async fn for_each_job(
     jobs: Vec<SelectedJob>,
     action: impl AsyncFn(&SelectedJob) -> Result<u8, Failure>,
@@ -257,9 +257,9 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
     Ok(0)
 }
 
-/// Parses `--time-limit`, which is absolute (`2d`) or relative to `current_ms` (`+12h`, `-1h`).
-/// Returns the new limit in milliseconds; 0 means no limit.
-fn resolve_time_limit_ms(text: &str, current_ms: Option<u64>) -> Result<u64, Failure> {
+/// Parses `--time-limit`, which is absolute (`2d`) or relative to `current_limit_ms` (`+12h`,
+/// `-1h`). Returns the new limit in milliseconds; 0 means no limit.
+fn resolve_time_limit_ms(text: &str, current_limit_ms: Option<u64>) -> Result<u64, Failure> {
     if text == "none" {
         return Ok(0);
     }
@@ -271,15 +271,15 @@ fn resolve_time_limit_ms(text: &str, current_ms: Option<u64>) -> Result<u64, Fai
     let Some(sign) = sign else { return Ok(parse_duration(text)?.ms()) };
     let change_ms = parse_duration(&text[1..])?.ms();
     let hint = "give an absolute limit, such as 2d";
-    let current_ms =
-        current_ms.ok_or_else(|| Failure::usage("the job has no time limit to change", hint))?;
+    let current_limit_ms = current_limit_ms
+        .ok_or_else(|| Failure::usage("the job has no time limit to change", hint))?;
     let limit_ms = if sign == '+' {
-        current_ms.checked_add(change_ms)
+        current_limit_ms.checked_add(change_ms)
     } else {
-        current_ms.checked_sub(change_ms)
+        current_limit_ms.checked_sub(change_ms)
     };
     let limit_ms = limit_ms.filter(|ms| *ms > 0 && DurationMs::new(*ms).is_some());
-    let message = format!("{} {text} is not a valid time limit", text::duration(current_ms));
+    let message = format!("{} {text} is not a valid time limit", text::duration(current_limit_ms));
     limit_ms.ok_or_else(|| Failure::usage(message, hint))
 }
 
@@ -322,7 +322,7 @@ mod tests {
         assert_eq!(resolve_time_limit_ms("+12h", Some(hour_ms)), Ok(13 * hour_ms));
         assert_eq!(resolve_time_limit_ms("-30m", Some(hour_ms)), Ok(hour_ms / 2));
         assert_eq!(resolve_time_limit_ms("none", Some(hour_ms)), Ok(0));
-        for (text, current_ms) in [
+        for (text, current_limit_ms) in [
             ("+1h", None),
             ("-1h", Some(hour_ms)),
             ("-2h", Some(hour_ms)),
@@ -330,7 +330,7 @@ mod tests {
             ("+", None),
         ] {
             assert_eq!(
-                resolve_time_limit_ms(text, current_ms).unwrap_err().exit_code,
+                resolve_time_limit_ms(text, current_limit_ms).unwrap_err().exit_code,
                 exit::USAGE,
                 "{text}"
             );

@@ -1,4 +1,5 @@
-//! The warnings that `wait` prints about finished jobs: lost writes, and problems with outputs.
+//! The warnings that `yard wait` prints about finished jobs: lost writes to volumes, and problems
+//! with outputs.
 
 use super::output_report;
 use crate::output::print_message;
@@ -61,8 +62,9 @@ async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
     lines
 }
 
-/// Extracts the warnings and the notes about volumes from a job's explanation: from its remarks,
-/// and from the lines that `yard` itself wrote to the failed rank's stderr.
+/// Extracts the warnings from a job's explanation; a note about a volume counts as a warning too.
+/// They come from the explanation's remarks, and from the lines that `yard` itself wrote to the
+/// failed rank's stderr.
 fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
     let stderr_tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
     let stderr_tail = String::from_utf8_lossy(stderr_tail.unwrap_or_default());

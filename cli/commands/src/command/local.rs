@@ -191,8 +191,8 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
         print_message("note: the remaining checks did not run, because they need a quorum");
         return Ok(());
     }
-    let now_local_wall_ms = now_wall_ms();
-    findings.extend(cluster_findings(&status, now_local_wall_ms));
+    let local_now_wall_ms = now_wall_ms();
+    findings.extend(cluster_findings(&status, local_now_wall_ms));
     findings.extend(coordinator_findings(&status));
     findings.extend(version_mismatch_finding(&status.members));
     findings.extend(status.alarms.iter().map(finding_from_alarm));
@@ -249,7 +249,8 @@ async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<
 }
 
 /// Returns the data that a check needs. If fetching it failed, adds a finding that `subject` could
-/// not be checked. A missing role is not a problem of the cluster, so it only prints a note.
+/// not be checked. If the user lacks permission, prints a note instead, because that is not a
+/// problem of the cluster.
 fn unwrap_or_add_finding<T>(
     subject: &str,
     result: Result<T, Failure>,
@@ -268,8 +269,8 @@ fn unwrap_or_add_finding<T>(
 }
 
 /// Checks for the risk of losing all administrative access. Returns a finding if the caller is the
-/// only administrator, and their certificate expires soon. For any other sole administrator, only
-/// prints a note, because that is usual on a one-person cluster.
+/// only administrator, and their certificate expires soon. In all other cases with a single
+/// administrator, only prints a note, because that is usual on a one-person cluster.
 fn check_sole_administrator(
     users: &[v1::User],
     own_user_id: u64,

@@ -48,7 +48,7 @@ fn resolve_time_of_day(
 ) -> Option<ZonedDateTime> {
     let at_clock_time =
         |date: Date| date.to_datetime(clock_time).to_zoned_datetime(now.time_zone().clone()).ok();
-    // Eight days, because today's weekday means next week once the time has passed.
+    // Try eight days: if the weekday is today's and its time has passed, the result is in a week.
     let candidate_dates =
         std::iter::successors(Some(now.date()), |date| date.tomorrow().ok()).take(8);
     let mut upcoming_instants =

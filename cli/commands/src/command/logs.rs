@@ -14,7 +14,7 @@ use yard_sdk::now_wall_ms;
 use yard_sdk::select::{SelectedJob, resolve_one};
 use yard_sdk::tasks::{self, Task};
 
-/// By default, all ranks are shown only for gangs of up to this many ranks.
+/// Without `--rank`, the logs of all ranks are shown only if the gang has at most this many.
 const SHOW_ALL_RANKS_MAX: u32 = 8;
 /// The most ranks that `--rank` may list.
 const RANK_LIST_LEN_MAX: usize = 1_024;
@@ -70,7 +70,8 @@ async fn print_logs_of_tasks(
             Err(failure) => {
                 if failure.exit_code == exit::UNREACHABLE {
                     // Probe the coordinators. If they respond, only a node is down. That node may
-                    // have run thousands of these tasks, so disable the retries for the others.
+                    // have run thousands of the selected tasks, so do not retry for the remaining
+                    // tasks.
                     session.client.job(v1::GetJobRequest { job_id }).await?;
                     if !args.follow {
                         retries = Retries::Disabled;
@@ -221,7 +222,7 @@ async fn print_attempt(
     retries: Retries,
 ) -> Result<Option<u32>, Failure> {
     let mut attempt = request.attempt;
-    let main_pipe = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
+    let main_stream = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
     let mut logs = session.client.logs(request).on_wait(note_stream_wait);
     if retries == Retries::Disabled {
         logs = logs.without_retries();
@@ -232,7 +233,7 @@ async fn print_attempt(
         }
         printer.print(&item);
         printer.ready().await?;
-        if printer.is_closed(main_pipe) {
+        if printer.is_closed(main_stream) {
             return Ok(None);
         }
     }

@@ -118,12 +118,12 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
     }
     let should_wait = args.wait.wait;
     if should_wait {
-        let mut progress = WaitProgress::new(&args.wait);
+        let mut wait_status = WaitProgress::new(&args.wait);
         for machine in &machines {
-            wait_until_deleted(session, &machine.name, &mut progress).await?;
+            wait_until_deleted(session, &machine.name, &mut wait_status).await?;
         }
         for vm in &unknown_vm_list {
-            unknown_vms::wait_until_deleted(session, vm, &mut progress).await?;
+            unknown_vms::wait_until_deleted(session, vm, &mut wait_status).await?;
         }
     }
     Ok(())
@@ -185,7 +185,7 @@ async fn note_replacements(session: &Session, pool_name: &str) -> Result<(), Fai
 async fn wait_until_deleted(
     session: &Session,
     name: &str,
-    progress: &mut WaitProgress,
+    wait_status: &mut WaitProgress,
 ) -> Result<(), Failure> {
     loop {
         let machine = get_machine(session, name).await?;
@@ -203,7 +203,7 @@ async fn wait_until_deleted(
         let error = machine.retrying.as_ref().map(vm::provider_error);
         let retry_suffix = error.map(|error| format!("; retrying: {error}")).unwrap_or_default();
         let state = text::machine_state(machine.state).to_lowercase();
-        progress
+        wait_status
             .print_and_sleep(format!("{name}: waiting while it is {state}{retry_suffix}"))
             .await?;
     }

@@ -21,7 +21,8 @@ use yard_sdk::select::{SelectedJob, resolve_one};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two redraws of the charts with `--follow`.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
-/// Enough points for every column of a chart to show its extremes.
+/// The most points that are requested for a chart: enough for each terminal column to show its
+/// minimum and maximum.
 const CHART_POINTS: u32 = 2_000;
 /// The most points in a JSON or YAML document, which is built in memory.
 const DOCUMENT_POINTS_MAX: usize = 1_000_000;
@@ -94,7 +95,7 @@ async fn draw_charts(
 ) -> Result<BTreeSet<String>, Failure> {
     let filter = v1::ReadMetricsRequest { points_max: CHART_POINTS, ..filter };
     loop {
-        let job_status = session.client.job(v1::GetJobRequest { job_id: job.job }).await?.job;
+        let current_job = session.client.job(v1::GetJobRequest { job_id: job.job }).await?.job;
         let mut reader = MetricReader::new(session, job.clone(), filter.clone());
         let mut all_series = Vec::new();
         let mut task_indices = BTreeSet::new();
@@ -109,12 +110,14 @@ async fn draw_charts(
         all_series
             .retain(|series| first_hidden_task.is_none_or(|hidden_task| series.task < hidden_task));
         let names: BTreeSet<String> = all_series.iter().map(|series| series.name.clone()).collect();
-        let screen = terminal::size();
-        let rows_per_metric = screen.rows as usize / names.len().max(1);
-        let rows =
+        let terminal_size = terminal::size();
+        let rows_per_metric = terminal_size.rows as usize / names.len().max(1);
+        let chart_rows =
             rows_per_metric.saturating_sub(CHART_MARGIN_ROWS).clamp(CHART_ROWS_MIN, CHART_ROWS_MAX);
-        let charts =
-            chart::render(&all_series, chart::Size { columns: screen.columns as usize, rows });
+        let charts = chart::render(
+            &all_series,
+            chart::Size { columns: terminal_size.columns as usize, rows: chart_rows },
+        );
         print_to_stdout(&format!(
             "{}{charts}",
             if should_follow { super::top::CLEAR_SCREEN } else { "" }
@@ -126,7 +129,7 @@ async fn draw_charts(
             ));
         }
         print_warnings(&reader.warnings);
-        if !should_follow || job_status.is_none_or(|job| job.ended.is_some()) {
+        if !should_follow || current_job.is_none_or(|job| job.ended.is_some()) {
             return Ok(names);
         }
         sleep(REDRAW_INTERVAL).await;
@@ -188,14 +191,14 @@ async fn print_points(
 }
 
 /// Prints `listing` with a column for each metric, inserted at `insert_index`. `row_metrics` has an
-/// entry for each row. `existing_column` names a metric that `listing` already shows.
+/// entry for each row. `already_shown_metric` gets no column, because `listing` has one for it.
 pub(super) fn print_with_metric_columns(
     session: &Session,
     mut listing: Listing,
     insert_index: usize,
     row_metrics: &[Option<&v1::TaskMetrics>],
     sort_args: &SortArgs,
-    existing_column: Option<&str>,
+    already_shown_metric: Option<&str>,
 ) -> Result<(), Failure> {
     let mut names = view::metrics::metric_names(row_metrics);
     let sort_metric = sort_args.sort.as_deref();
@@ -208,7 +211,7 @@ pub(super) fn print_with_metric_columns(
         };
         return Err(Failure::usage(format!("--sort: no task has the metric {name:?}"), hint));
     }
-    names.retain(|name| Some(*name) != existing_column);
+    names.retain(|name| Some(*name) != already_shown_metric);
     // Move the sort metric to the first column.
     names.sort_by_key(|name| Some(*name) != sort_metric);
     let (column_count_max, wider_format) = match session.format {

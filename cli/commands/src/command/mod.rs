@@ -106,13 +106,14 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         Command::Config(crate::args::ConfigCommand::Use { context }) => {
             return local::use_context(context);
         }
-        Command::Run(RunArgs { submit, .. }) | Command::Submit(SubmitArgs { submit, .. })
-            if submit.dry_run =>
+        Command::Run(RunArgs { submit: source_args, .. })
+        | Command::Submit(SubmitArgs { submit: source_args, .. })
+            if source_args.dry_run =>
         {
-            return submit::dry_run(&global, submit).await;
+            return submit::dry_run(&global, source_args).await;
         }
-        Command::Run(RunArgs { submit, pty: true, .. }) => {
-            return exec::run_on_terminal(&global, submit).await;
+        Command::Run(RunArgs { submit: source_args, pty: true, .. }) => {
+            return exec::run_on_terminal(&global, source_args).await;
         }
         // Prepare the job before connecting, so that errors in the job file are reported even
         // without a cluster.

@@ -1,4 +1,4 @@
-//! `yard mount`: the named volumes of workspaces.
+//! `yard mount`: manages the named volumes of workspaces. The command mounts nothing itself.
 
 use super::references;
 use crate::args::{MountArgs, MountCommand};

@@ -1,6 +1,7 @@
 //! `yard notebook`: runs JupyterLab as a job, and forwards a local port to it.
 //!
-//! **Invariant:** the token is created on the node, and is in no job spec, log or argument list.
+//! **Invariant:** Jupyter's access token is created on the node, and appears in no job spec, log or
+//! argument list.
 
 use super::exec::{resolve_rank, serve_connections, wait_for_port, wait_until_running};
 use super::notebook_idle::{self, IdlePolicy};
@@ -54,8 +55,8 @@ pub(super) async fn notebook(
         Some(job) => job.clone(),
         None => submit_notebook_job(session, global, args).await?.to_string(),
     };
-    let rank = 0;
-    let target = resolve_rank(session, &job, rank, None).await?;
+    let first_rank = 0;
+    let target = resolve_rank(session, &job, first_rank, /* attempt */ None).await?;
     let mut interrupts = run::listen_for_interrupts()?;
     let job_id = target.job_id;
     let request = v1::GetJobRequest { job_id };

@@ -23,8 +23,8 @@ fi
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct IdlePolicy {
     limit: DurationMs,
-    /// Whether the limit applies only on the nodes of managed pools. This is the case for the
-    /// default limit if the job could also run on a manually installed node.
+    /// Whether the limit applies only on the nodes of managed pools. True for the default limit if
+    /// the job could also run on a node of an unmanaged pool.
     is_only_on_managed_nodes: bool,
 }
 
@@ -69,8 +69,8 @@ impl IdlePolicy {
 mod tests {
     use super::*;
 
-    /// Returns the script's arguments for the seconds and the node scope, joined by a space.
-    /// `pool_is_managed` has one entry for each pool of the cluster.
+    /// Returns two of the script's arguments, joined by a space: the limit in seconds, and the
+    /// nodes on which it applies. `pool_is_managed` has one entry for each pool of the cluster.
     fn limit_and_scope(flag: Option<&str>, pool_is_managed: &[bool]) -> Option<String> {
         let flag = flag.map(|text| text.parse().unwrap());
         let pool = |is_managed: &bool| v1::Pool {

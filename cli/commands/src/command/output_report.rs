@@ -16,7 +16,7 @@ const COLLECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Prints the warnings about the files of a finished job. They do not change the exit code.
 pub(super) async fn print_warnings(session: &Session, job_id: u64) -> Result<(), Failure> {
     let mut interrupts = listen_for_interrupts()?;
-    // The requests themselves may take as long as the wait for the nodes.
+    // Allow one timeout for the nodes to finish collecting, and another for the requests.
     let total_timeout = 2 * COLLECTION_TIMEOUT;
     let text = tokio::select! {
         result = timeout(total_timeout, fetch_warnings(session, job_id)) => result.ok().flatten(),

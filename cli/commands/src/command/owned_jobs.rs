@@ -1,4 +1,5 @@
-//! Holds and reports the unfinished jobs of a user whose access has changed.
+//! Puts the unfinished jobs of a user whose access has changed on hold, as `yard hold` does, and
+//! reports them.
 
 use crate::failure::{Failure, exit};
 use crate::input::UNCONFIRMED_JOBS_MAX;
@@ -107,8 +108,8 @@ fn summarize_jobs(jobs: &[&v1::Job]) -> String {
     format!("{count} ({})", abbreviated_list(jobs.iter().map(|job| job.id)))
 }
 
-/// Returns a command line that cancels `jobs`. A few jobs are listed by id. Many are selected by
-/// owner, workspace and `states`, the comma-separated states that they are in.
+/// Returns a command line that cancels `jobs`. If they are few, it lists their ids. Otherwise it
+/// selects them by owner, workspace and `states`, a comma-separated list of their states.
 fn cancel_command(owner: &str, jobs: &[&v1::Job], states: &str) -> String {
     if jobs.len() <= UNCONFIRMED_JOBS_MAX {
         let ids: Vec<String> = jobs.iter().map(|job| job.id.to_string()).collect();

@@ -16,7 +16,8 @@ use yard_proto::v1;
 
 /// How long to wait for a connected provider to describe the shapes.
 const SHAPE_DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait instead if no provider is connected, since one may just be starting.
+/// Replaces [`SHAPE_DESCRIPTION_TIMEOUT`] while no provider is connected, since one may be
+/// starting.
 const PROVIDER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the first node's check of a new default image.
 const IMAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -104,8 +105,8 @@ pub(super) async fn set_provisioning(
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
     let mut pool = get_pool(session, name).await?;
     let row = view::admin::pools(std::slice::from_ref(&pool)).rows.pop().unwrap_or_default();
-    // For a managed pool, detailed lines below the table replace the provisioning columns. Taking
-    // `managed` out of the pool removes those columns.
+    // For a managed pool, the text has detailed lines below the table instead of the provisioning
+    // columns. So take `managed` out of the pool before the table is built.
     let managed_lines = pool.managed.take().map(|managed| managed_pool::describe(name, &managed));
     let listing = view::admin::pools(std::slice::from_ref(&pool));
     let text = listing.render(Format::Wide)
@@ -252,7 +253,7 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     }
     setup::update_setup(session, args).await?;
     // A new setup script may fix the failures that opened the circuit breaker. So send the
-    // provisioning again even if it is unchanged, which makes the pool order machines again.
+    // provisioning settings even if they are unchanged, which makes the pool order machines again.
     let may_fix_failures =
         has_setup_flag && managed.as_ref().is_some_and(has_provisioning_failures);
     let Some(new_provisioning) =
@@ -268,12 +269,12 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         }
         None => Vec::new(),
     };
-    let pending_initial_count =
+    let unordered_initial_count =
         managed.as_ref().map_or(0, |managed| managed.initial.min(new_provisioning.max));
     let request = v1::ConfigurePoolRequest {
         pool: pool.clone(),
         provisioning: Some(new_provisioning.clone()),
-        initial: args.provisioning.initial.unwrap_or(pending_initial_count),
+        initial: args.provisioning.initial.unwrap_or(unordered_initial_count),
         remeasure: args.provisioning.reset_backoff,
         ..v1::ConfigurePoolRequest::default()
     };

@@ -36,12 +36,13 @@ pub(crate) struct PrintOptions {
 pub(crate) struct LogPrinter {
     options: PrintOptions,
     writer: OutputWriter,
-    /// The format of stdout and of stderr, indexed by `Pipe`.
+    /// The formats of stdout and stderr, indexed by [`StdStream`].
     formats: [StreamFormat; 2],
     cursor: CursorState,
     /// The progress text that is currently shown at the bottom of the terminal.
     progress_text: String,
-    /// The messages and progress phases that must not be printed a second time.
+    /// The texts of `print_message_once` and the phases of `show_progress` that have been printed,
+    /// and must not be printed again.
     printed_keys: BTreeSet<String>,
     /// Whether bytes of stdout are missing from the logs of the latest attempt.
     has_stdout_gap: bool,
@@ -75,8 +76,8 @@ enum StreamFormat {
 struct CursorState {
     /// The stream whose last line is unfinished, if any.
     mid_line_pipe: Option<Pipe>,
-    /// For each stream, indexed by `Pipe`: whether a newline was inserted to end its line, so that
-    /// other text could be printed.
+    /// For each [`StdStream`]: whether a newline was inserted to end its line, so that other text
+    /// could be printed.
     has_inserted_newline: [bool; 2],
 }
 
@@ -110,14 +111,14 @@ impl LogPrinter {
             LogItem::Head(head) => {
                 self.has_stdout_gap = false;
                 self.reported_interruptions.clear();
-                self.formats = BOTH_PIPES.map(|pipe| self.choose_format(pipe, head.ranks));
+                self.formats = BOTH_PIPES.map(|stream| self.choose_format(stream, head.ranks));
             }
             LogItem::Chunk(chunk) => self.print_chunk(chunk),
             LogItem::Gap(gap) => self.report_gap(gap),
             LogItem::End(end) => {
-                let pipe = pipe_for_stream(end.stream);
-                self.has_stdout_gap |= pipe == Pipe::Out && !end.complete;
-                self.write_formatted(pipe, |format, buffer| {
+                let stream = pipe_for_stream(end.stream);
+                self.has_stdout_gap |= stream == Pipe::Out && !end.complete;
+                self.write_formatted(stream, |format, buffer| {
                     if let StreamFormat::Lines(lines) = format {
                         lines.end(Some(end.rank), buffer);
                     }
@@ -127,13 +128,13 @@ impl LogPrinter {
     }
 
     /// Chooses the format of one stream, for an attempt with `rank_count` ranks.
-    fn choose_format(&self, pipe: Pipe, rank_count: u32) -> StreamFormat {
+    fn choose_format(&self, stream: Pipe, rank_count: u32) -> StreamFormat {
         let PrintOptions { is_raw, shows_timestamps, is_single_rank } = self.options;
-        let is_on_terminal = is_terminal(pipe);
+        let is_on_terminal = is_terminal(stream);
         // On stderr and on a terminal, the logs mix with messages from `yard`, so even a single
         // selected rank keeps its prefix.
         let is_rank_implied =
-            rank_count <= 1 || (is_single_rank && pipe == Pipe::Out && !is_on_terminal);
+            rank_count <= 1 || (is_single_rank && stream == Pipe::Out && !is_on_terminal);
         if is_raw {
             StreamFormat::Exact { is_mid_line: false }
         } else if is_rank_implied && !shows_timestamps {
@@ -154,19 +155,19 @@ impl LogPrinter {
 
     fn print_chunk(&mut self, chunk: &v1::LogChunk) {
         let v1::LogChunk { rank, data, written_wall_ms, .. } = chunk;
-        let pipe = pipe_for_stream(chunk.stream);
+        let stream = pipe_for_stream(chunk.stream);
         let mut is_line_split = false;
-        match &mut self.formats[pipe as usize] {
+        match &mut self.formats[stream as usize] {
             StreamFormat::Exact { is_mid_line } => {
                 *is_mid_line = !data.ends_with(b"\n");
-                self.writer.push(pipe, data.clone());
+                self.writer.push(stream, data.clone());
             }
             StreamFormat::Text(escapes) => {
                 let text = escapes.filter(data);
-                let text = self.cursor.render_text(pipe, &text);
-                self.writer.push(pipe, text);
+                let text = self.cursor.render_text(stream, &text);
+                self.writer.push(stream, text);
             }
-            StreamFormat::Lines(_) => self.write_formatted(pipe, |format, buffer| {
+            StreamFormat::Lines(_) => self.write_formatted(stream, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {
                     is_line_split = lines.take(*rank, *written_wall_ms, data, buffer);
                 }
@@ -180,7 +181,7 @@ impl LogPrinter {
     }
 
     fn report_gap(&mut self, gap: &v1::LogGap) {
-        let pipe = pipe_for_stream(gap.stream);
+        let stream = pipe_for_stream(gap.stream);
         let is_raw = self.options.is_raw;
         let rank = gap.rank;
         let missing_bytes = gap.len;
@@ -188,7 +189,7 @@ impl LogPrinter {
         if missing_bytes == 0 {
             // The gap's length is unknown. Both streams of a rank are interrupted together, so skip
             // the note if it was printed for the other stream.
-            let is_stderr = pipe == Pipe::Err;
+            let is_stderr = stream == Pipe::Err;
             let other_stream_interruption =
                 Interruption { rank, is_stderr: !is_stderr, reason: reason.clone() };
             if !self.reported_interruptions.contains(&other_stream_interruption) {
@@ -199,9 +200,9 @@ impl LogPrinter {
             }
             return;
         }
-        self.has_stdout_gap |= pipe == Pipe::Out;
+        self.has_stdout_gap |= stream == Pipe::Out;
         // End the current line, because the bytes before and after a gap do not form one line.
-        self.write_formatted(pipe, |format, buffer| match format {
+        self.write_formatted(stream, |format, buffer| match format {
             StreamFormat::Exact { is_mid_line } if *is_mid_line && !is_raw => {
                 buffer.push(b'\n');
                 *is_mid_line = false;
@@ -214,35 +215,35 @@ impl LogPrinter {
         ));
     }
 
-    /// Writes the bytes that `render` produces to `pipe`. Both streams may share a terminal, so the
-    /// other stream's unfinished line, such as a progress bar, is erased first and redrawn
+    /// Writes the bytes that `render` produces to `stream`. Both streams may share a terminal, so
+    /// the other stream's unfinished line, such as a progress bar, is erased first and redrawn
     /// afterwards.
     fn write_formatted(
         &mut self,
-        pipe: Pipe,
+        stream: Pipe,
         render: impl FnOnce(&mut StreamFormat, &mut Vec<u8>),
     ) {
-        let other_pipe = if pipe == Pipe::Out { Pipe::Err } else { Pipe::Out };
-        self.hide_unfinished_line(other_pipe);
+        let other_stream = if stream == Pipe::Out { Pipe::Err } else { Pipe::Out };
+        self.hide_unfinished_line(other_stream);
         let mut buffer = Vec::new();
-        render(&mut self.formats[pipe as usize], &mut buffer);
-        self.writer.push(pipe, buffer);
-        self.restore_unfinished_line(other_pipe);
+        render(&mut self.formats[stream as usize], &mut buffer);
+        self.writer.push(stream, buffer);
+        self.restore_unfinished_line(other_stream);
     }
 
-    fn hide_unfinished_line(&mut self, pipe: Pipe) {
-        if let StreamFormat::Lines(lines) = &self.formats[pipe as usize] {
+    fn hide_unfinished_line(&mut self, stream: Pipe) {
+        if let StreamFormat::Lines(lines) = &self.formats[stream as usize] {
             let mut buffer = Vec::new();
             lines.hide(&mut buffer);
-            self.writer.push(pipe, buffer);
+            self.writer.push(stream, buffer);
         }
     }
 
-    fn restore_unfinished_line(&mut self, pipe: Pipe) {
-        if let StreamFormat::Lines(lines) = &mut self.formats[pipe as usize] {
+    fn restore_unfinished_line(&mut self, stream: Pipe) {
+        if let StreamFormat::Lines(lines) = &mut self.formats[stream as usize] {
             let mut buffer = Vec::new();
             lines.show(&mut buffer);
-            self.writer.push(pipe, buffer);
+            self.writer.push(stream, buffer);
         }
     }
 
@@ -251,7 +252,7 @@ impl LogPrinter {
         if message_file::append_messages(text) {
             return;
         }
-        BOTH_PIPES.into_iter().for_each(|pipe| self.hide_unfinished_line(pipe));
+        BOTH_PIPES.into_iter().for_each(|stream| self.hide_unfinished_line(stream));
         if is_terminal(Pipe::Err) {
             let line_end = self.cursor.end_line();
             self.writer.push(Pipe::Err, line_end);
@@ -259,7 +260,7 @@ impl LogPrinter {
         self.erase_progress();
         self.writer.push(Pipe::Err, text::sanitize(text) + "\n");
         self.writer.push(Pipe::Err, self.progress_text.clone());
-        BOTH_PIPES.into_iter().for_each(|pipe| self.restore_unfinished_line(pipe));
+        BOTH_PIPES.into_iter().for_each(|stream| self.restore_unfinished_line(stream));
     }
 
     /// Prints a message, unless this method has printed the same text before.
@@ -269,7 +270,8 @@ impl LogPrinter {
         }
     }
 
-    /// Shows progress. A terminal updates it in place; elsewhere it is printed once per `phase`.
+    /// Shows a progress text. On a terminal, it replaces the previous one. Otherwise it is printed
+    /// only the first time that this `phase` is passed.
     pub(crate) fn show_progress(&mut self, text: &str, phase: &str) {
         if is_terminal(Pipe::Err) {
             // Text that wraps or scrolls would be erased only in part.
@@ -298,8 +300,8 @@ impl LogPrinter {
 
     /// Finishes an attempt's logs: writes all unfinished lines, and erases the progress text.
     pub(crate) fn finish(&mut self) {
-        for pipe in BOTH_PIPES {
-            self.write_formatted(pipe, |format, buffer| {
+        for stream in BOTH_PIPES {
+            self.write_formatted(stream, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {
                     lines.end(None, buffer);
                 }
@@ -307,10 +309,10 @@ impl LogPrinter {
         }
         self.erase_progress();
         self.progress_text.clear();
-        if let Some(pipe) = self.cursor.mid_line_pipe {
+        if let Some(stream) = self.cursor.mid_line_pipe {
             // End the line, so that later output on the terminal starts on a new one.
             let line_end = self.cursor.end_line();
-            self.writer.push(pipe, line_end);
+            self.writer.push(stream, line_end);
         }
     }
 
@@ -331,9 +333,9 @@ impl LogPrinter {
         self.writer.flush().await
     }
 
-    /// Returns whether the reader of `pipe` has closed it.
-    pub(crate) fn is_closed(&self, pipe: Pipe) -> bool {
-        self.writer.is_closed(pipe)
+    /// Returns whether the reader of `stream` has closed it.
+    pub(crate) fn is_closed(&self, stream: Pipe) -> bool {
+        self.writer.is_closed(stream)
     }
 
     /// Returns whether stdout is redirected to a file or an open pipe, and is missing bytes of the
@@ -344,43 +346,44 @@ impl LogPrinter {
 }
 
 impl CursorState {
-    /// Returns the bytes to write for `text` on `pipe`, preceded by a newline if the other stream's
-    /// line is unfinished.
-    fn render_text(&mut self, pipe: Pipe, text: &[u8]) -> Vec<u8> {
+    /// Returns the bytes to write for `text` on `stream`, preceded by a newline if the other
+    /// stream's line is unfinished.
+    fn render_text(&mut self, stream: Pipe, text: &[u8]) -> Vec<u8> {
         if text.is_empty() {
             return Vec::new();
         }
         let mut rendered = match self.mid_line_pipe {
-            Some(other_pipe) if other_pipe != pipe => self.end_line(),
+            Some(other_stream) if other_stream != stream => self.end_line(),
             Some(_) | None => Vec::new(),
         };
-        // If a newline was already inserted for this stream, drop its own, to avoid a blank line.
-        let text = if std::mem::take(&mut self.has_inserted_newline[pipe as usize]) {
+        // If a newline was already inserted for this stream, drop the newline at the start of
+        // `text`, to avoid a blank line.
+        let text = if std::mem::take(&mut self.has_inserted_newline[stream as usize]) {
             text.strip_prefix(b"\r\n").or(text.strip_prefix(b"\n")).unwrap_or(text)
         } else {
             text
         };
         rendered.extend_from_slice(text);
         if let Some(last_byte) = rendered.last() {
-            self.mid_line_pipe = (*last_byte != b'\n').then_some(pipe);
+            self.mid_line_pipe = (*last_byte != b'\n').then_some(stream);
         }
         rendered
     }
 
     /// Returns a newline if a stream's line is unfinished, and records that it was inserted.
     fn end_line(&mut self) -> Vec<u8> {
-        let Some(pipe) = self.mid_line_pipe.take() else { return Vec::new() };
-        self.has_inserted_newline[pipe as usize] = true;
+        let Some(stream) = self.mid_line_pipe.take() else { return Vec::new() };
+        self.has_inserted_newline[stream as usize] = true;
         b"\n".to_vec()
     }
 }
 
-fn pipe_for_stream(stream: i32) -> Pipe {
-    if stream == i32::from(v1::LogStream::Stderr) { Pipe::Err } else { Pipe::Out }
+fn pipe_for_stream(log_stream: i32) -> Pipe {
+    if log_stream == i32::from(v1::LogStream::Stderr) { Pipe::Err } else { Pipe::Out }
 }
 
-fn is_terminal(pipe: Pipe) -> bool {
-    match pipe {
+fn is_terminal(stream: Pipe) -> bool {
+    match stream {
         Pipe::Out => io::stdout().is_terminal(),
         Pipe::Err => io::stderr().is_terminal(),
     }
@@ -394,7 +397,7 @@ mod tests {
     fn stdout_and_stderr_never_share_a_terminal_line() {
         let mut cursor = CursorState::default();
         let mut rendered = Vec::new();
-        for (pipe, text) in [
+        for (stream, text) in [
             (Pipe::Out, "epoch 1"),
             (Pipe::Err, "warning\n"),
             // The newline that ends "epoch 1" arrives after the warning.
@@ -403,7 +406,7 @@ mod tests {
             (Pipe::Out, "epoch 3\n"),
             (Pipe::Err, "\r20%\n"),
         ] {
-            rendered.extend(cursor.render_text(pipe, text.as_bytes()));
+            rendered.extend(cursor.render_text(stream, text.as_bytes()));
         }
         let rendered = String::from_utf8(rendered).unwrap();
         assert_eq!(rendered, "epoch 1\nwarning\nepoch 2\n\r10%\nepoch 3\n\r20%\n");

@@ -7,9 +7,10 @@ use tokio::time::Instant;
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// The time between two requests for the job's metrics.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The progress that `yard run` shows for a search or a batch scoring job.
+/// The status display that `yard run` shows for a search or a batch scoring job.
 #[derive(Default)]
 pub(super) struct LiveProgress {
     /// When to fetch the metrics again. `None` for other kinds of jobs, and once the job has
@@ -31,11 +32,13 @@ impl LiveProgress {
         printer: &mut LogPrinter,
         details: &mut v1::GetJobResponse,
     ) {
-        let (Some(progress), Some(job)) = (view::progress::summary(details), &details.job) else {
+        let (Some(counts_text), Some(job)) = (view::progress::summary(details), &details.job)
+        else {
             return;
         };
         // Show any started, unfinished job as "Running", without an exit cause. The cause would be
-        // that of a single trial, and trials stop routinely.
+        // that of a single trial, and trials stop routinely. A job that is queued only because of
+        // its limit on concurrent tasks counts as started.
         let state = match job.state() {
             v1::JobState::Queued if job.reason() != v1::PendingReason::ArrayThrottle => {
                 view::job::state_with_reason(job, None)
@@ -44,7 +47,7 @@ impl LiveProgress {
             _ => text::job_state(job.state),
         };
         self.result_line = view::progress::result_line(details);
-        let summary = self.summary.insert(format!("{state}: {progress}"));
+        let summary = self.summary.insert(format!("{state}: {counts_text}"));
         let mut text = format!("job {} is {summary}", job.id);
         if job.ended.is_some() {
             self.refresh_at = None;
@@ -59,7 +62,8 @@ impl LiveProgress {
                 }
             }
         }
-        // Without a terminal, each tenth of the items and each new best trial is printed once.
+        // Without a terminal, the text is printed whenever this key changes: at the job's start,
+        // after each tenth of the items, and for each new best trial.
         let tenths_done =
             details.batch.map(|batch| u64::from(batch.done) * 10 / u64::from(batch.items.max(1)));
         let phase_key = format!("{:?}", (tenths_done, &self.result_line, job.attempt > 0));

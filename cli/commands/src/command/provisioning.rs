@@ -15,7 +15,8 @@ use yard_proto::v1;
 const POOL_SIZE_MAX_DEFAULT: u32 = 4;
 /// The idle time after which a new pool removes a machine.
 const IDLE_TIMEOUT_MS_DEFAULT: u64 = 10 * 60_000;
-/// The boot timeout of a new pool: five minutes to boot, and the setup script's default time limit.
+/// The boot timeout of a new pool: five minutes to boot, plus the setup script's default time
+/// limit.
 const BOOT_TIMEOUT_MS_DEFAULT: u64 = 20 * 60_000;
 /// The boot timeouts that coordinators accept: one second to one day.
 const BOOT_TIMEOUT_MS_RANGE: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
@@ -310,24 +311,26 @@ fn split_prices(text: &str) -> Vec<(Option<&str>, &str)> {
 
 /// Parses an hourly price such as `3.06`, `$3.06` or `3.06 EUR/h` into millionths.
 fn parse_hourly_price_micros(flag: &str, text: &str) -> Result<u64, Failure> {
-    let invalid =
+    let invalid_price =
         |reason: &str, fix: &str| Failure::usage(format!("{flag} {text:?}: {reason}"), fix);
     let (amount, period) = text.split_once('/').unwrap_or((text, "h"));
     if !["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()) {
-        return Err(invalid("not a price per hour", "give the price of one machine-hour"));
+        return Err(invalid_price("not a price per hour", "give the price of one machine-hour"));
     }
     money::parse_micros(amount).map_err(|error| match error {
-        money::Error::Comma => invalid(
+        money::Error::Comma => invalid_price(
             "not a price",
             "write one price with a decimal point, such as 3.06, or SHAPE=PRICE for each shape",
         ),
         // An unquoted `$3.06` arrives as `.06`, and `$0.50` as `bash.50`.
-        money::Error::Malformed => invalid(
+        money::Error::Malformed => invalid_price(
             "not a price",
             "write a price such as 3.06 or 0.50; omit the $, which your shell expands",
         ),
-        money::Error::TooPrecise => invalid("more than six decimal places", "round the price"),
-        money::Error::TooLarge => invalid("too large", "give the price of one machine-hour"),
+        money::Error::TooPrecise => {
+            invalid_price("more than six decimal places", "round the price")
+        }
+        money::Error::TooLarge => invalid_price("too large", "give the price of one machine-hour"),
     })
 }
 
@@ -337,22 +340,28 @@ fn parse_resources(list: &str) -> Result<v1::ShapeResources, Failure> {
     let mut resources = v1::ShapeResources::default();
     let mut amounts = v1::ResourceAmounts::default();
     for entry in list.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let invalid = |reason: &dyn std::fmt::Display| {
+        let invalid_entry = |reason: &dyn std::fmt::Display| {
             Failure::usage(format!("--resources {entry:?}: {reason}"), example)
         };
-        let (key, value) = entry.split_once('=').ok_or_else(|| invalid(&"missing ="))?;
+        let (key, value) = entry.split_once('=').ok_or_else(|| invalid_entry(&"missing ="))?;
         let value = value.trim();
-        let parse_bytes =
-            || value.parse::<Bytes>().map(|Bytes(bytes)| bytes).map_err(|reason| invalid(&reason));
+        let parse_bytes = || {
+            value
+                .parse::<Bytes>()
+                .map(|Bytes(bytes)| bytes)
+                .map_err(|reason| invalid_entry(&reason))
+        };
         match key.trim().replace('_', "-").as_str() {
             "cpus" => {
-                let Cpus(cpu_milli) = value.parse::<Cpus>().map_err(|reason| invalid(&reason))?;
+                let Cpus(cpu_milli) =
+                    value.parse::<Cpus>().map_err(|reason| invalid_entry(&reason))?;
                 amounts.cpu_milli = cpu_milli.into();
             }
             "memory" => amounts.memory_bytes = parse_bytes()?,
             "disk" => amounts.disk_bytes = parse_bytes()?,
             "gpus" => {
-                resources.gpus = value.parse::<u16>().map_err(|reason| invalid(&reason))?.into()
+                resources.gpus =
+                    value.parse::<u16>().map_err(|reason| invalid_entry(&reason))?.into()
             }
             "gpu-model" => resources.gpu_model = model_name(value),
             "gpu-memory" => resources.gpu_memory_bytes = parse_bytes()?,
@@ -369,13 +378,13 @@ fn parse_resources(list: &str) -> Result<v1::ShapeResources, Failure> {
         }
     }
     let describes_gpus = !resources.gpu_model.is_empty() || resources.gpu_memory_bytes > 0;
-    let required_keys = [
+    let missing_key_checks = [
         (amounts.cpu_milli == 0, "cpus"),
         (amounts.memory_bytes == 0, "memory"),
         (resources.gpus == 0 && describes_gpus, "gpus"),
         (resources.gpus > 0 && resources.gpu_model.is_empty(), "gpu-model"),
     ];
-    match required_keys.into_iter().find(|(is_missing, _)| *is_missing) {
+    match missing_key_checks.into_iter().find(|(is_missing, _)| *is_missing) {
         Some((_, key)) => Err(Failure::usage(format!("--resources {list:?} lacks {key}"), example)),
         None => Ok(v1::ShapeResources { amounts: Some(amounts), ..resources }),
     }

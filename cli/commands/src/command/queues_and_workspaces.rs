@@ -187,7 +187,7 @@ pub(crate) async fn workspace(
     Ok(0)
 }
 
-/// Applies `--prefer`, if it is given.
+/// Applies `--prefer`, if it is given: whether the queue's jobs use spot or dedicated pools first.
 async fn set_capacity_order(session: &Session, args: &QueueArgs) -> Result<(), Failure> {
     let order = match args.prefer.as_deref() {
         None => return Ok(()),
@@ -235,8 +235,8 @@ fn apply_queue_flags(
         Some(pools) if pools.iter().any(|pool| pool == "any") => Vec::new(),
         Some(pools) => pools.clone(),
     };
-    let default_limit_flag = &args.time_limit_default;
-    let max_limit_flag = &args.time_limit_max;
+    let time_limit_default_flag = &args.time_limit_default;
+    let time_limit_max_flag = &args.time_limit_max;
     Ok(v1::QueueSettings {
         priority: args.priority.unwrap_or(current.priority),
         pools,
@@ -244,11 +244,11 @@ fn apply_queue_flags(
         starts: args.starts.unwrap_or(current.starts),
         job_priority_max: args.job_priority_max.unwrap_or(current.job_priority_max),
         time_limit_default_ms: apply_time_limit_flag(
-            default_limit_flag.as_deref(),
+            time_limit_default_flag.as_deref(),
             current.time_limit_default_ms,
         )?,
         time_limit_max_ms: apply_time_limit_flag(
-            max_limit_flag.as_deref(),
+            time_limit_max_flag.as_deref(),
             current.time_limit_max_ms,
         )?,
         preemptible: args.policy.preemptible.unwrap_or(current.preemptible),

@@ -45,6 +45,7 @@ fn apply_quota_flags(current: Quota, args: &QuotaArgs) -> Result<Quota, Failure>
         Ok(Bytes(size_bytes)) => Ok(size_bytes),
         Err(error) => Err(error.to_string()),
     };
+    // Quotas count fractions of a GPU; one whole GPU has `GPU_PARTS` of them.
     let parse_gpu_parts = |text: &str| Ok(parse_count(text)?.saturating_mul(GPU_PARTS.into()));
     Ok(Quota {
         jobs: apply_limit_flag("--jobs-max", args.jobs_max.as_deref(), current.jobs, parse_count)?,

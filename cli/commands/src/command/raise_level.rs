@@ -49,8 +49,8 @@ pub(super) async fn raise_level(
     Ok(())
 }
 
-/// The levels to request, in order. An unsupported level is requested without the levels below it,
-/// so that the leader rejects it with an explanation and nothing changes.
+/// The levels to request, in ascending order. If the target level is unsupported, it is the only
+/// one requested, so that the leader rejects it with an explanation and nothing changes.
 fn levels_to_request(
     current_level: u32,
     highest_supported: u32,

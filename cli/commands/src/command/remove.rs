@@ -86,7 +86,7 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
     let has_several_jobs = selected_jobs.len() > 1;
     let mut jobs = Vec::new();
     let mut exit_code = 0;
-    let mut report_failure = |failure: Failure, job_label: &dyn std::fmt::Display| {
+    let mut report_or_return_failure = |failure: Failure, job_label: &dyn std::fmt::Display| {
         // If no coordinator is reachable, the remaining jobs would fail too.
         if !has_several_jobs || failure.exit_code == exit::UNREACHABLE {
             return Err(failure);
@@ -99,7 +99,7 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
     for selected in &selected_jobs {
         match fetch_finished_job(session, selected).await {
             Ok(job) => jobs.push(job),
-            Err(failure) => report_failure(failure, selected)?,
+            Err(failure) => report_or_return_failure(failure, selected)?,
         }
     }
     if let Some(question) = confirmation_question(&jobs) {
@@ -109,7 +109,7 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
         let request = v1::RemoveJobRequest { job_id: job.id, ..v1::RemoveJobRequest::default() };
         match session.client.remove_job(request).await {
             Ok(response) => report_removal(job, &response),
-            Err(error) => report_failure(error.into(), &job.id)?,
+            Err(error) => report_or_return_failure(error.into(), &job.id)?,
         }
     }
     Ok(exit_code)

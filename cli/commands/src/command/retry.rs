@@ -9,7 +9,7 @@ use yard_sdk::retry::{self, RetryOptions, SubmittedRetry};
 
 /// Runs `yard retry`, and prints each job that it submits.
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Failure> {
-    let request = RetryOptions {
+    let options = RetryOptions {
         job: args.job.clone(),
         failed: args.failed,
         after: args.after.clone(),
@@ -17,11 +17,12 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         trials: args.trials,
     };
     let mut print_result = Ok(());
-    let on_retried = |retried: SubmittedRetry| {
-        print_message(&retried.summary);
-        let original_job_id = retried.of;
-        print_result = session.print_item(&submission::retried(&retried.response, original_job_id));
+    let on_submitted = |submitted_retry: SubmittedRetry| {
+        print_message(&submitted_retry.summary);
+        let original_job_id = submitted_retry.of;
+        print_result =
+            session.print_item(&submission::retried(&submitted_retry.response, original_job_id));
     };
-    retry::retry(session, &request, on_retried).await?;
+    retry::retry(session, &options, on_submitted).await?;
     print_result.map(|()| 0)
 }

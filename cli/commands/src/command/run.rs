@@ -1,9 +1,10 @@
 //! `yard run`: submits a job, shows its phases and its logs, and exits with the job's exit code.
 //!
-//! Phases, including the end of every attempt, are printed on standard error. Ctrl-C asks whether
-//! to detach, cancel the job, or keep watching. The job keeps running if this process dies. While
-//! no coordinator is reachable, the command waits for one. For an array, the command shows a
-//! progress line instead of logs, and a table of results at the end.
+//! A *phase* is a summary of the job's state, such as queued or running. Each new phase, and the
+//! end of each attempt, is printed on standard error. Ctrl-C asks whether to detach, cancel the
+//! job, or keep watching. The job keeps running if this process dies. While no coordinator is
+//! reachable, the command waits for one. For an array, the command shows a progress line instead of
+//! logs, and a table of results at the end.
 
 use super::download;
 use super::inspect::print_results;
@@ -33,8 +34,8 @@ use yard_sdk::submit::send;
 /// How long to wait for the remaining logs of a finished attempt before its end is reported. Its
 /// node may be unreachable.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a job without uploaded code may wait for its placement before the *live files note* is
-/// printed: the job runs the files of its working directory as they are when it starts.
+/// The *live files note* says that a job without uploaded code runs the files of its working
+/// directory as they are when it starts. It is printed if the job is not placed after this time.
 const LIVE_FILES_NOTE_DELAY: Duration = Duration::from_secs(2);
 /// How long a job may be `Preparing` before its current prepare step is shown.
 const STEP_REPORT_DELAY: Duration = Duration::from_secs(3);
@@ -44,7 +45,7 @@ const STATUS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for queued logs to be written before the Ctrl-C prompt is shown.
 const PROMPT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the image notes of a failed job. Its node may be busy.
+/// How long to wait for the [`image_notes`] of a failed job. Its node may be busy.
 const IMAGE_NOTES_TIMEOUT: Duration = Duration::from_secs(8);
 /// The most tasks that an array may have for its table of results to be printed.
 const RESULT_ROWS_MAX: u32 = 200;
@@ -129,9 +130,11 @@ struct JobFollower<'a> {
     live_files_note_at: Option<Instant>,
     /// When to show the current prepare step next; `None` unless the job is `Preparing`.
     step_report_at: Option<Instant>,
-    /// When to refresh the reason why the job waits in a managed pool; `None` if it does not.
+    /// When to fetch the reason for the job's wait in a managed pool again; `None` if it is not
+    /// waiting in one.
     pool_wait_refresh_at: Option<Instant>,
-    /// When to note that outputs are being saved. Set when the logs end, until the attempt ends.
+    /// When to note that outputs are being saved. Set when the logs end, and cleared when the
+    /// attempt ends.
     saving_note_at: Option<Instant>,
     progress: LiveProgress,
     printer: LogPrinter,
@@ -157,7 +160,7 @@ enum FollowerInput {
     Interrupt,
 }
 
-/// Whether a log stream was read to its end when it is closed.
+/// Whether a log stream had been read to its end before it was closed.
 #[derive(Clone, Copy)]
 enum LogCompleteness {
     Complete,
@@ -264,9 +267,10 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    /// Returns the exit code for a job that succeeded, but whose logs are incomplete. On a terminal
-    /// the user has seen the gaps, and a closed pipe needs no more logs. Otherwise this prints an
-    /// error, so that a script does not mistake a partial file for a complete one.
+    /// Returns the exit code for a job that succeeded, but whose logs are incomplete. The code is 0
+    /// on a terminal, where the user has seen the gaps, and if the reader has closed the pipe.
+    /// Otherwise this prints an error, so that a script does not mistake a partial file for a
+    /// complete one.
     fn report_incomplete_logs(&mut self) -> u8 {
         if io::stdout().is_terminal() || self.printer.is_closed(Pipe::Out) {
             return 0;
@@ -304,7 +308,8 @@ impl<'a> JobFollower<'a> {
             _ => {}
         }
         let (job, _) = self.refresh().await?;
-        // The fetched job may be newer than the event, so the event itself must report the end.
+        // The fetched job may be newer than the event. Treat the job as finished only if this event
+        // says so too, so that no earlier event is skipped.
         let job_at_event = match &event.what {
             Some(EventKind::Job(transition)) => {
                 v1::Job { state: transition.state, ..v1::Job::default() }
@@ -318,7 +323,7 @@ impl<'a> JobFollower<'a> {
     async fn next_input(&mut self) -> Result<FollowerInput, StopReason> {
         loop {
             let live_files_note_at = self.live_files_note_at;
-            let step_report_at = self.step_report_at;
+            let show_prepare_step_at = self.step_report_at;
             let saving_note_at = self.saving_note_at;
             let refresh_at = self.progress.refresh_at.or(self.pool_wait_refresh_at);
             let next_log_item = async {
@@ -351,7 +356,7 @@ impl<'a> JobFollower<'a> {
                     self.note_live_files();
                     continue;
                 }
-                () = sleep_until_or_forever(step_report_at) => {
+                () = sleep_until_or_forever(show_prepare_step_at) => {
                     self.report_step().await?;
                     continue;
                 }
@@ -370,7 +375,7 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    /// Notes that a waiting job runs live files, so that edits before its start affect it.
+    /// Prints the live files note ([`LIVE_FILES_NOTE_DELAY`]) if the job has not been placed yet.
     fn note_live_files(&mut self) {
         self.live_files_note_at = None;
         if self.last_placed_attempt == 0
@@ -390,9 +395,11 @@ impl<'a> JobFollower<'a> {
         let request = v1::ExplainRequest { job_id: self.job_id, task_index: None };
         let response =
             self.retry_call(async |session| Ok(session.client.explain(request).await?)).await?;
-        let progress =
+        let attempt_status =
             response.explanation.as_ref().and_then(|explanation| explanation.progress.as_ref());
-        if let Some(preparing) = progress.and_then(|progress| progress.preparing.first()) {
+        if let Some(preparing) =
+            attempt_status.and_then(|attempt_status| attempt_status.preparing.first())
+        {
             let text =
                 view::explain::describe_slow_step(preparing, response.now.unwrap_or_default());
             self.printer.show_progress(&text, &preparing.step);
@@ -463,7 +470,7 @@ impl<'a> JobFollower<'a> {
         }
         self.pool_wait_refresh_at =
             job.pool_wait.as_ref().map(|_| Instant::now() + STATUS_REFRESH_INTERVAL);
-        // An array's progress line counts its tasks.
+        // Skip this for an array, whose progress line shows the counts of its tasks instead.
         if let Some(pool_wait) = job.pool_wait.as_ref().filter(|_| !self.is_array) {
             let text =
                 view::pool_wait::cause(pool_wait, response.now.unwrap_or_default().cluster_ms);
@@ -473,9 +480,9 @@ impl<'a> JobFollower<'a> {
             );
         }
         let is_preparing = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
-        let first_report_at = || Instant::now() + STEP_REPORT_DELAY;
+        let first_display_at = || Instant::now() + STEP_REPORT_DELAY;
         self.step_report_at = (is_preparing && !self.is_array)
-            .then(|| self.step_report_at.unwrap_or_else(first_report_at));
+            .then(|| self.step_report_at.unwrap_or_else(first_display_at));
         let is_running = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
         if is_running {
             self.open_logs(job.attempt).await?;
@@ -510,7 +517,8 @@ impl<'a> JobFollower<'a> {
 
     /// Skips the logs of an attempt whose ranks never started: its node may have no record of it.
     async fn skip_logs_if_unstarted(&mut self, attempt: u32) -> Result<(), StopReason> {
-        // A record with neither a placement time nor a start time proves nothing.
+        // Only a record with a placement time (`granted`) proves that the ranks never started:
+        // without it, the coordinator may have lost both times.
         let is_unstarted =
             |record: v1::Attempt| record.granted.is_some() && record.started.is_none();
         if attempt > self.last_logs_attempt

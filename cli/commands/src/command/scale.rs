@@ -73,14 +73,16 @@ pub(super) fn count_staying_machines(pool: &v1::ManagedPool) -> u32 {
     managed_pool::count_machines(pool, |state| !vm::is_being_removed(state))
 }
 
-/// The machines whose jobs a new maximum can affect; empty if the pool is within that maximum.
+/// The machines that a new maximum may remove, or whose jobs it may stop; empty if the pool is
+/// within that maximum.
 pub(super) async fn removal_candidates(
     session: &Session,
     name: &str,
     pool: &v1::ManagedPool,
     max: u32,
 ) -> Result<Vec<v1::Machine>, Failure> {
-    // The jobs of a draining machine are already being stopped, unless they were left to finish.
+    // A draining machine is a candidate only if its jobs were allowed to finish. Otherwise they are
+    // already being stopped.
     let lets_jobs_finish =
         pool.settings.as_ref().is_some_and(|settings| settings.running() == v1::RunningJobs::Wait);
     let is_candidate = |state| {
@@ -163,11 +165,12 @@ fn removed_by_resize<'a>(
 ) -> Vec<&'a v1::Machine> {
     let current_by_name: BTreeMap<&str, &v1::Machine> =
         machines_after.iter().map(|machine| (&*machine.name, machine)).collect();
-    let is_removed = |old: &&v1::Machine| match current_by_name.get(&*old.name) {
-        Some(current) => {
-            vm::is_being_removed(current.state()) && current.reason() == v1::MachineReason::Resized
+    let is_removed = |old_machine: &&v1::Machine| match current_by_name.get(&*old_machine.name) {
+        Some(current_machine) => {
+            vm::is_being_removed(current_machine.state())
+                && current_machine.reason() == v1::MachineReason::Resized
         }
-        None => !vm::is_being_removed(old.state()),
+        None => !vm::is_being_removed(old_machine.state()),
     };
     machines_before.iter().filter(is_removed).collect()
 }
@@ -201,9 +204,9 @@ async fn wait_for_size(
 ) -> Result<(), Failure> {
     let name = &args.pool;
     let count = args.count;
-    let mut progress = WaitProgress::new(&args.wait);
+    let mut wait_status = WaitProgress::new(&args.wait);
     let mut known_errors = pool_before.errors.clone();
-    let mut last_progress_at = Instant::now();
+    let mut last_unstuck_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
         let is_known = |error: &v1::MachineError| {
@@ -227,21 +230,23 @@ async fn wait_for_size(
         }
         // The pool is stuck if it is too large, and none of its machines is being removed.
         if machine_count <= count || count_staying_machines(&pool) < machine_count {
-            last_progress_at = Instant::now();
-        } else if last_progress_at.elapsed() >= STUCK_TIMEOUT {
+            last_unstuck_at = Instant::now();
+        } else if last_unstuck_at.elapsed() >= STUCK_TIMEOUT {
+            // `stuck` lists machines that are kept for their data, or whose provider calls keep
+            // failing.
             let kept_machine_problem = pool.stuck.iter().find_map(vm::kept_machine_problem);
             return Err(to_failure(kept_machine_problem.unwrap_or_else(|| {
                 let problem = format!("pool {name} keeps {machine_count} of its machines");
                 (problem, "a file server's node is never removed; see `yard fileserver ls`".into())
             })));
         }
-        let note =
+        let suffix =
             managed_pool::no_provider_problem(&pool).map(|(problem, _)| format!("; {problem}"));
         let retried_error = pool.stuck.iter().find_map(|machine| machine.retrying.as_ref());
-        let note =
-            note.or_else(|| Some(format!("; retrying: {}", vm::provider_error(retried_error?))));
-        let summary = managed_pool::describe_machines(&pool) + &note.unwrap_or_default();
-        progress.print_and_sleep(format!("pool {name}: {summary}")).await?;
+        let suffix =
+            suffix.or_else(|| Some(format!("; retrying: {}", vm::provider_error(retried_error?))));
+        let summary = managed_pool::describe_machines(&pool) + &suffix.unwrap_or_default();
+        wait_status.print_and_sleep(format!("pool {name}: {summary}")).await?;
     }
 }
 

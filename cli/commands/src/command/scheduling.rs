@@ -17,7 +17,8 @@ fn print_warnings(warnings: impl IntoIterator<Item = String>) {
     warnings.into_iter().for_each(|text| print_message(&format!("warning: {text}")));
 }
 
-/// The policy in the scheduling flags of `queue create` and `queue set`; `None` without such flags.
+/// The queue policy that the scheduling flags of `queue create` or `queue set` specify; `None` if
+/// no such flag is given.
 pub(super) fn policy_from_flags(queue_args: &QueueArgs) -> Option<v1::QueuePolicy> {
     let args = &queue_args.policy;
     let backfill = match args.backfill.as_deref() {
@@ -52,7 +53,7 @@ pub(super) async fn set_policy(session: &Session, queue_args: &QueueArgs) -> Res
     Ok(())
 }
 
-/// Runs a subcommand of `yard share`.
+/// Runs a subcommand of `yard share`, which manages fair share.
 pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u8, Failure> {
     if let ShareCommand::Set { workspace, weight, gpus, cpus } = command {
         let request = v1::SetShareRequest {
@@ -143,9 +144,9 @@ pub(super) async fn scheduler(
     let scheduling = get_scheduling(session).await?;
     session.print_item(&view::settings(&scheduling))?;
     if let SchedulerCommand::Set { topology: Some(_), .. } = command {
-        let unused_levels = scheduling.topology.iter().filter(|level| level.nodes == 0);
+        let levels_without_nodes = scheduling.topology.iter().filter(|level| level.nodes == 0);
         print_warnings(
-            unused_levels
+            levels_without_nodes
                 .map(|level| format!("no node has a label with the key {:?}", level.label)),
         );
     }

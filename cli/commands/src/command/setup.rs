@@ -44,8 +44,8 @@ pub(super) fn has_setup_flags(args: &SetupArgs) -> bool {
         || !args.setup_env.is_empty()
 }
 
-/// A pool's setup after the flags are applied; `None` means no setup. If `had_setup` is true
-/// although `current` is `None`, the caller is not allowed to read the setup.
+/// A pool's setup after the flags are applied; `None` means no setup. `current` is also `None` if
+/// the user is not allowed to read the setup, so `had_setup` says whether the pool has one.
 fn apply_flags(
     current: Option<v1::Setup>,
     had_setup: bool,
@@ -64,7 +64,8 @@ fn apply_flags(
     let mut setup = match (current, &new_script) {
         (Some(setup), _) => setup,
         (None, Some(_)) => v1::Setup::default(),
-        // The coordinator sends the setup only to operators, so the flags have no base to change.
+        // The coordinator sends the setup only to operators, so there is no script to apply the
+        // other flags to.
         (None, None) if had_setup => {
             let message = "cannot change part of the pool's setup: only operators can read it";
             return Err(Failure::usage(message, "give the complete setup with --setup"));

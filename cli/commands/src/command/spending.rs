@@ -94,10 +94,10 @@ async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failu
         ));
     }
     // Report on both periods of the scope, because the other budget may still be exhausted.
-    let has_scope =
+    let has_same_scope =
         |other: &v1::BudgetKey| *other == v1::BudgetKey { period: other.period, ..key.clone() };
     for budget in
-        response.budgets.iter().filter(|budget| budget.key.as_ref().is_some_and(has_scope))
+        response.budgets.iter().filter(|budget| budget.key.as_ref().is_some_and(has_same_scope))
     {
         print_findings(budget, &response);
     }
@@ -150,7 +150,7 @@ pub(super) async fn has_budget(session: &Session, pool: &str) -> Result<bool, Fa
     Ok(budgets.iter().any(|budget| budget.key.as_ref().is_some_and(|key| key.pool == pool)))
 }
 
-/// The note about the budget of a removed pool, if any, given the result of [`has_budget`].
+/// The note about the budget of a removed pool, if any, given the result of [`pool_has_budget`].
 pub(super) fn removed_budget_note(had_budget: Result<bool, Failure>) -> Option<String> {
     match had_budget {
         Ok(had_budget) => had_budget
@@ -233,27 +233,35 @@ fn missing_price_warnings(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String
 
 /// Parses a limit such as `5000/month` into millionths of the currency unit, and a period.
 fn parse_limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
-    let invalid =
+    let invalid_limit =
         |reason: &str, fix: &str| Failure::usage(format!("budget {text:?}: {reason}"), fix);
     let example = "write for example 200/day or 5000/month";
     let parts = text.split_once('/').or_else(|| text.split_once(" per "));
-    let (amount, period) = parts.ok_or_else(|| invalid("the period is missing", example))?;
+    let (amount, period) = parts.ok_or_else(|| invalid_limit("the period is missing", example))?;
     let period = match period.trim().to_lowercase().as_str() {
         "d" | "day" | "daily" => BudgetPeriod::Day,
         "mo" | "month" | "monthly" => BudgetPeriod::Month,
-        _ => return Err(invalid("the period must be day or month", example)),
+        _ => return Err(invalid_limit("the period must be day or month", example)),
     };
     let micros = money::parse_micros(amount).map_err(|error| match error {
-        money::Error::Comma => invalid("not an amount", "omit the comma, or use a decimal point"),
-        money::Error::Malformed => {
-            invalid("not an amount", &format!("{example}; omit the $, which your shell expands"))
+        money::Error::Comma => {
+            invalid_limit("not an amount", "omit the comma, or use a decimal point")
         }
-        money::Error::TooPrecise => invalid("more than six decimal places", "round the amount"),
-        money::Error::TooLarge => invalid("too large", "give a smaller amount"),
+        money::Error::Malformed => invalid_limit(
+            "not an amount",
+            &format!("{example}; omit the $, which your shell expands"),
+        ),
+        money::Error::TooPrecise => {
+            invalid_limit("more than six decimal places", "round the amount")
+        }
+        money::Error::TooLarge => invalid_limit("too large", "give a smaller amount"),
     })?;
-    // An unquoted `$500/day` arrives as `00/day`, and would stop all spending.
+    // The shell turns an unquoted `$500/day` into `00/day`, which would stop all spending.
     if amount.starts_with('0') && amount.len() > 1 && !amount.starts_with("0.") {
-        return Err(invalid("the amount starts with 0", "omit the $, which your shell expands"));
+        return Err(invalid_limit(
+            "the amount starts with 0",
+            "omit the $, which your shell expands",
+        ));
     }
     let decimal_places = amount
         .split_once('.')
@@ -261,7 +269,7 @@ fn parse_limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
     // In some locales, `5.000` means five thousand.
     if decimal_places == 3 && micros >= 1_000_000 {
         let fix = "omit the dot if it separates thousands, or write two decimal places";
-        return Err(invalid("the amount is ambiguous", fix));
+        return Err(invalid_limit("the amount is ambiguous", fix));
     }
     Ok((micros, period))
 }

@@ -35,7 +35,7 @@ pub(super) async fn ssh(
         let message = "there is no SSH key in ~/.ssh/*.pub or in ssh-agent";
         return Err(Failure::usage(message, "create one: ssh-keygen -t ed25519"));
     }
-    let target = resolve_rank(session, job, args.rank, None).await?;
+    let target = resolve_rank(session, job, args.rank, /* attempt */ None).await?;
     wait_until_running(session, target.job_id).await?;
     let login = args.login.as_deref().unwrap_or_default();
     let arguments = ["/bin/sh", "-c", SSHD_SCRIPT, "yard-ssh", login];
@@ -70,13 +70,13 @@ fn public_keys() -> Vec<String> {
     let entries = std::env::home_dir().and_then(|home| home.join(".ssh").read_dir().ok());
     let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
     let paths = paths.filter(|path| path.extension().is_some_and(|extension| extension == "pub"));
-    let mut key_lists: Vec<_> =
+    let mut key_texts: Vec<_> =
         paths.filter_map(|path| yard_sdk::input::read(&path, KEY_FILE_BYTES_MAX).ok()).collect();
     let ssh_agent_output = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output();
-    key_lists.extend(ssh_agent_output.ok().map(|output| output.stdout));
+    key_texts.extend(ssh_agent_output.ok().map(|output| output.stdout));
     let is_key =
         |line: &&str| ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| line.starts_with(prefix));
-    String::from_utf8_lossy(&key_lists.join(&b'\n'))
+    String::from_utf8_lossy(&key_texts.join(&b'\n'))
         .lines()
         .filter(is_key)
         .take(KEYS_MAX)

@@ -18,14 +18,14 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         ));
         return Ok(());
     }
-    let (sso_mode, roles_note) = if args.groups {
+    let (role_source, roles_note) = if args.groups {
         (v1::Sso::Groups, "each sign-in replaces their roles by those of their groups")
     } else {
         (v1::Sso::Local, "their groups do not change their roles")
     };
     let request = v1::LinkSsoRequest {
         user: name.clone(),
-        sso: sso_mode.into(),
+        sso: role_source.into(),
         subject: args.subject.clone().unwrap_or_default(),
         issuer: args.issuer.clone().unwrap_or_default(),
         life_ms: args.life.ms(),
@@ -40,7 +40,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
                 && args.subject.is_none()
                 && old_user.sso() != v1::Sso::Unspecified =>
         {
-            set_sso_mode(session, name, sso_mode).await?;
+            set_sso_mode(session, name, role_source).await?;
             print_message(&format!("{name} has single sign-on, and {roles_note}"));
             print_message(
                 "warning: these coordinators let a name claim a user who has not signed in yet; \
@@ -79,9 +79,10 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
     Ok(())
 }
 
-async fn set_sso_mode(session: &Session, name: &str, sso_mode: v1::Sso) -> Result<(), Failure> {
+/// Sets where a user's roles come from at a sign-in. `Unspecified` turns single sign-on off.
+async fn set_sso_mode(session: &Session, name: &str, role_source: v1::Sso) -> Result<(), Failure> {
     let request =
-        v1::SetSsoRequest { user: name.into(), sso: sso_mode.into(), ..Default::default() };
+        v1::SetSsoRequest { user: name.into(), sso: role_source.into(), ..Default::default() };
     session.client.set_sso(request).await?;
     Ok(())
 }

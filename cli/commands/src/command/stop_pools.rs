@@ -1,7 +1,7 @@
 //! `yard pool stop`: empties managed pools, and reports every VM that remains.
 //!
-//! **Invariant:** the command succeeds only if every provider lists no VM of these pools after the
-//! last machine was deleted.
+//! **Invariant:** the command succeeds only if, after the last machine was deleted, no provider
+//! lists a VM of these pools.
 
 use super::{machines, pools, provisioning, scale, unknown_vms};
 use crate::args::StopPoolsArgs;
@@ -110,7 +110,7 @@ fn print_planned_changes(
         );
     } else {
         // A machine is kept if it has the only copy of some data.
-        let (kept_machines, leaving_machines): (Vec<_>, Vec<_>) =
+        let (kept_machines, machines_to_delete): (Vec<_>, Vec<_>) =
             machines.iter().partition(|machine| vm::is_kept(machine));
         for v1::Machine { name, .. } in kept_machines {
             print_message(&format!(
@@ -118,7 +118,7 @@ fn print_planned_changes(
             ));
         }
         let job_ids: BTreeSet<u64> =
-            leaving_machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
+            machines_to_delete.iter().flat_map(|machine| &machine.job_ids).copied().collect();
         if !job_ids.is_empty() {
             print_message(&scale::describe_effect_on_jobs(
                 &Vec::from_iter(job_ids),
@@ -167,8 +167,8 @@ async fn scale_to_zero(
     Ok(previous_size)
 }
 
-/// Waits until no VM remains, progress stalls, or `--timeout` expires. Returns the last survey of
-/// the remaining VMs, and the exit code.
+/// Waits until no VM remains, the deletion stalls, or `--timeout` expires. Returns the last
+/// [`Survey`], which lists the remaining VMs and other obstacles, and the exit code.
 async fn wait_until_empty(
     session: &Session,
     args: &StopPoolsArgs,
@@ -178,7 +178,7 @@ async fn wait_until_empty(
     let mut last_progress_at = started_at;
     let mut poll_interval = POLL_INTERVAL;
     let mut last_line = String::new();
-    let mut reported_vms = BTreeSet::new();
+    let mut warned_vm_names = BTreeSet::new();
     loop {
         let is_timed_out = started_at.elapsed() >= timeout;
         if args.force {
@@ -200,7 +200,7 @@ async fn wait_until_empty(
             }
             let vms = vm_lists.iter().flat_map(|list| &list.vms);
             for other_vm in vms.filter(|vm| vm.unknown && !is_selected(args, vm)) {
-                if reported_vms.insert(other_vm.name.clone()) {
+                if warned_vm_names.insert(other_vm.name.clone()) {
                     let name = text::sanitize(&other_vm.name);
                     print_message(&format!(
                         "warning: unknown VM {name} of another pool still exists"
@@ -231,7 +231,8 @@ async fn wait_until_empty(
     }
 }
 
-/// Whether a VM belongs to a selected pool. An unknown VM has no pool, but is named after one.
+/// Whether a VM belongs to a selected pool. An unknown VM has no recorded pool, so it is matched by
+/// its name.
 fn is_selected(args: &StopPoolsArgs, vm: &v1::Vm) -> bool {
     let is_of_pool = |pool: &String| *pool == vm.pool || (vm.unknown && is_named_after(vm, pool));
     args.all || args.pools.iter().any(is_of_pool)

@@ -23,8 +23,8 @@ pub(crate) async fn prepare(
 ) -> Result<PreparedJob, Failure> {
     let prepared = validate_job(global, read_job(args)?).await?;
     let flags = &args.fields;
-    let size_flags = [&flags.nodes, &flags.gpus, &flags.cpus, &flags.memory];
-    if !prepared.spec.any_of.is_empty() && size_flags.iter().any(|flag| flag.is_some()) {
+    let resource_flags = [&flags.nodes, &flags.gpus, &flags.cpus, &flags.memory];
+    if !prepared.spec.any_of.is_empty() && resource_flags.iter().any(|flag| flag.is_some()) {
         print_message(
             "warning: --nodes, --gpus, --cpus and --memory do not apply to the entries of any_of",
         );
@@ -59,11 +59,11 @@ pub(super) async fn validate_job(
 /// too.
 pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Result<u8, Failure> {
     let mut prepared = prepare(global, args).await?;
-    let code_scan = yard_sdk::submit::scan(&prepared);
+    let bundle_result = yard_sdk::submit::scan(&prepared);
     let remote_check = async {
         let cluster = connect(global).await?;
         let is_dry_run = true;
-        send_request(&cluster, &prepared, code_scan.clone()?.as_ref(), is_dry_run).await
+        send_request(&cluster, &prepared, bundle_result.clone()?.as_ref(), is_dry_run).await
     };
     let result = remote_check.await;
     let warnings = match result {
@@ -96,11 +96,11 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Resul
                 fix: error.fix,
                 ..Default::default()
             };
-            code_scan.clone().err().map(to_warning).into_iter().collect()
+            bundle_result.clone().err().map(to_warning).into_iter().collect()
         }
         Err(error) => return Err(error.into()),
     };
-    let bundle = code_scan.ok().flatten();
+    let bundle = bundle_result.ok().flatten();
     report_warnings(print_notice, &prepared, bundle.as_deref(), &warnings, args.strict)?;
     // The text form is already YAML, with comments on the origin of each value. The generic YAML
     // renderer would lose those comments.
@@ -116,7 +116,7 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Resul
     Ok(0)
 }
 
-/// Shows when and where the scheduler would start a job, without submitting it.
+/// Runs `yard plan`: shows when and where the scheduler would start a job, without submitting it.
 pub(crate) async fn plan(
     session: &Session,
     global: &GlobalArgs,
@@ -160,6 +160,7 @@ pub(crate) async fn submit(
 
 /// On a terminal, prints what happens to the job's ranks on a partitioned node.
 fn print_isolation(response: &v1::SubmitResponse) {
+    // `cut_off_ms` is the longest time that ranks keep running on such a node.
     let description = view::isolation::describe_class(response.isolation, response.cut_off_ms);
     if let Some(description) = description.filter(|_| std::io::stderr().is_terminal()) {
         print_message(&format!("isolation: {description}"));

@@ -20,6 +20,7 @@ use yard_proto::v1;
 use yard_sdk::metrics::MetricReader;
 use yard_sdk::select::{self, JobRef, SelectedJob, Selector};
 
+/// The time between two exports of new points while TensorBoard runs.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const EVENT_FILE_NAME: &str = "events.out.tfevents.0.yard";
 /// The workspace filter that matches every workspace.

@@ -11,7 +11,7 @@ use yard_present::view::doctor::Finding;
 use yard_present::view::teardown::Survey;
 use yard_proto::v1;
 
-/// How long a provider may take to confirm that a listed VM is unknown, and report it as such.
+/// How long a provider may take to report a VM from its cloud's list to the cluster as unknown.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two polls of the unknown VMs that providers have reported to the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,8 +64,8 @@ pub(super) async fn find_leftover_vms(
     provider: &str,
 ) -> Result<LeftoverVms, Failure> {
     let mut vm_lists = list_vms(session, vec![provider.into()]).await?;
-    // That request also makes the provider recheck VMs that are on record, but that the cloud no
-    // longer lists. If there are any, wait for the recheck, and list again.
+    // That request also makes the provider recheck the VMs that the cluster has a record of, but
+    // that the cloud no longer lists. If there are any, wait for the recheck, and list again.
     if vm_lists
         .iter()
         .any(|vm_list| vm_list.error.is_empty() && vm_list.vms.iter().any(|vm| !vm.listed))
@@ -98,8 +98,8 @@ pub(super) fn print_findings(findings: &[Finding]) {
     }
 }
 
-/// Finds the unknown VM with this name. Waits up to [`REPORT_TIMEOUT`] for its provider to report
-/// it, because only a reported VM can be deleted.
+/// Finds the unknown VM with this name. Waits up to [`UNKNOWN_VM_REPORT_TIMEOUT`] for its provider
+/// to report it to the cluster, because only a reported VM can be deleted.
 ///
 /// # Errors
 /// If the VM's name shows that the cluster did not create it.
@@ -146,7 +146,7 @@ pub(super) async fn delete(session: &Session, vm: &UnknownVm) -> Result<(), Fail
 pub(super) async fn wait_until_deleted(
     session: &Session,
     vm: &UnknownVm,
-    progress: &mut WaitProgress,
+    wait_status: &mut WaitProgress,
 ) -> Result<(), Failure> {
     let name = &vm.name;
     let mut status_line = format!("{name}: waiting while it is deleting");
@@ -159,7 +159,7 @@ pub(super) async fn wait_until_deleted(
             status_line = survey.findings().pop().map_or(status_line, |finding| finding.problem);
             last_cloud_poll_at = Instant::now();
         }
-        progress.print_and_sleep(status_line.clone()).await?;
+        wait_status.print_and_sleep(status_line.clone()).await?;
     }
     print_message(&format!("{name}: deleted"));
     Ok(())

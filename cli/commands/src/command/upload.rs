@@ -140,19 +140,19 @@ impl Uploader {
         let file = File::open(source).map_err(to_failure)?;
         let metadata = file.metadata().map_err(to_failure)?;
         let mode = metadata.permissions().mode();
-        let mut size_bytes = 0;
+        let mut bytes_read = 0;
         let mut read_chunk = |offset: u64| {
             let mut chunk = vec![0; LOG_READ_BYTES_MAX];
             let read_len = file.read_at(&mut chunk, offset)?;
             chunk.truncate(read_len);
-            size_bytes = offset + read_len as u64;
+            bytes_read = offset + read_len as u64;
             Ok(Bytes::from(chunk))
         };
         let upload_id = file_version_id(source, &metadata);
         let result = self.writer.write((target, mode), upload_id, &mut read_chunk).await;
         result.map_err(|error| upload_failure(error, source))?;
         self.file_count += 1;
-        self.byte_count += size_bytes;
+        self.byte_count += bytes_read;
         Ok(())
     }
 }

@@ -142,8 +142,8 @@ async fn set(session: &Session, args: &UserArgs, quota_args: &QuotaArgs) -> Resu
     if args.role == Some(RoleName::None) {
         check_role_removal(&old_user, &scopes)?;
     }
-    // Operators may change quotas, but only admins may change roles and Unix accounts. So skip that
-    // call if it is not needed.
+    // Operators may change quotas, but only admins may change roles and Unix accounts. So call
+    // `set_access` only if it is needed.
     if changes_access {
         set_access(session, args, &old_user).await?;
     } else {
@@ -274,7 +274,7 @@ mod tests {
         let cluster_wide_user = grant("", v1::Role::User);
         let team_admin = grant("team", v1::Role::Admin);
         let current_grants = [cluster_wide_user.clone(), team_admin.clone()];
-        let after_setting = |scopes: &[&str], role| {
+        let grants_after_setting = |scopes: &[&str], role| {
             grants_with_role(
                 &current_grants,
                 &scopes.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -282,13 +282,13 @@ mod tests {
             )
         };
         let operator = grant("", v1::Role::Operator);
-        assert_eq!(after_setting(&[""], RoleName::Operator), [operator, team_admin.clone()]);
-        assert_eq!(after_setting(&[""], RoleName::None), [team_admin]);
+        assert_eq!(grants_after_setting(&[""], RoleName::Operator), [operator, team_admin.clone()]);
+        assert_eq!(grants_after_setting(&[""], RoleName::None), [team_admin]);
         let viewer = grant("team", v1::Role::Viewer);
         assert_eq!(
-            after_setting(&["team", "team"], RoleName::Viewer),
+            grants_after_setting(&["team", "team"], RoleName::Viewer),
             [cluster_wide_user.clone(), viewer]
         );
-        assert_eq!(after_setting(&["team"], RoleName::None), [cluster_wide_user]);
+        assert_eq!(grants_after_setting(&["team"], RoleName::None), [cluster_wide_user]);
     }
 }

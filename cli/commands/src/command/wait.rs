@@ -64,7 +64,7 @@ async fn wait_for_jobs(
 }
 
 /// Combines the exit codes of finished jobs, given in the order of the command line. Returns the
-/// first nonzero code, or with `wait_for_any` the first code.
+/// first nonzero code, or 0 if there is none. With `wait_for_any`, returns the first code.
 fn combined_exit_code(codes: impl IntoIterator<Item = u8>, wait_for_any: bool) -> u8 {
     codes.into_iter().find(|code| wait_for_any || *code != 0).unwrap_or(0)
 }
