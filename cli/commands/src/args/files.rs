@@ -1,7 +1,8 @@
 //! Arguments of `yard files`, which accesses the files of jobs and volumes.
 //!
 //! In the help and in the fields `place`, a *place* is a remote path: `JOB:PATH` or
-//! `mount:VOLUME/PATH`.
+//! `mount:VOLUME/PATH`. Each command's `spot` holds the flags that select the attempt, node and
+//! workspace of that path; it is unrelated to spot VMs.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;

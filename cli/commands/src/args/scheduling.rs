@@ -102,7 +102,8 @@ pub enum SchedulerCommand {
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
         /// Time after which past usage counts half [default: 7d]
-        #[arg(long, group = "change", value_name = "DURATION", value_parser = parse_positive_duration)]
+        #[arg(long, group = "change", value_name = "DURATION")]
+        #[arg(value_parser = parse_positive_duration)]
         half_life: Option<DurationMs>,
         /// Up to four node labels, tightest level first, or none [default: nvlink,rack,block]
         #[arg(long, group = "change", value_name = "LABELS", value_delimiter = ',')]
