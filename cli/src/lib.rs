@@ -4,7 +4,7 @@
 //! - `dispatch` runs a command here, or passes it to `yard-cli`.
 //! - `daemon` runs coordinators, agents and providers; `install` makes systemd services of them.
 //! - `dev` runs a local cluster.
-//! - `backup` saves and checks backups; `report` is the command that runs inside a job.
+//! - `backup` saves and checks backups; `report` is `yard report`, which runs inside a job.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
@@ -19,7 +19,7 @@ mod report;
 use std::process::ExitCode;
 use yard_coordinator::Build;
 
-/// Runs the command on the command line, and returns its exit code.
+/// Runs the command that the process's arguments name, and returns its exit code.
 #[must_use]
 pub fn main(build: Build) -> ExitCode {
     main_with_settings(build, &[])

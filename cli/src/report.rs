@@ -14,15 +14,15 @@ pub(crate) fn report(args: &ReportArgs) -> Result<u8, Failure> {
     }
     // Report the checkpoint even if a metric value was rejected.
     if args.checkpoint.is_some() || args.progress {
-        let checkpoint = args.checkpoint.as_deref().zip(args.step);
+        let checkpoint_and_step = args.checkpoint.as_deref().zip(args.step);
         result = call::report(Report {
-            checkpoint,
+            checkpoint: checkpoint_and_step,
             is_making_progress: args.progress,
             wait_for_publish: args.wait,
         })
         .and(result);
     }
     let to_failure =
-        |ReportError { exit_code: exit, message, hint }| Failure::new(exit, message, hint);
+        |ReportError { exit_code, message, hint }| Failure::new(exit_code, message, hint);
     result.map(|()| 0).map_err(to_failure)
 }

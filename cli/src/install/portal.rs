@@ -12,7 +12,8 @@ use yard_runtime::config::template;
 /// Installs the portal as a service.
 pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
-    // The two paths differ when installing into an image: the local one is below `--root`.
+    // With `--root`, the install goes into an image: `target` is the path as the installed machine
+    // will see it, and `local` is the same path below `--root`.
     let InstallPaths { target: config_path, local: local_config_path } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let url = args.url.as_ref().map(ToString::to_string);

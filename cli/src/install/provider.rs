@@ -13,7 +13,8 @@ use yard_runtime::config::template;
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
-    // The two paths differ when installing into an image: the local one is below `--root`.
+    // With `--root`, the install goes into an image: `target` is the path as the installed machine
+    // will see it, and `local` is the same path below `--root`.
     let InstallPaths { target: config_path, local: local_config_path } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let (new_config_text, config) = if local_config_path.exists() {
@@ -29,6 +30,8 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         let config = Config::parse(&text, DEFAULT_CONFIG_PATH).ok();
         (Some(text), config)
     };
+    // The cloud's metadata service issues the provider's credentials. A firewall rule can keep
+    // other accounts on this host from reaching it.
     let metadata_host = config.as_ref().and_then(|config| config.driver_settings.metadata_host());
     let should_restrict_metadata =
         args.restrict_metadata || metadata::is_installed(&install_args.root);

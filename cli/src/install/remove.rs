@@ -19,7 +19,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
         install_paths(Path::new("/"), args.config.as_ref(), agent::DEFAULT_CONFIG_PATH).target;
     let options = agent::load_options_or_defaults(&config_path)?;
     let data_dir = &options.data_dir;
-    let busy_failure = |count: usize| {
+    let assignments_running_failure = |count: usize| {
         let message =
             format!("cannot uninstall the agent: {count} assignments are running on this node");
         let hint = "run yard node drain NAME --wait first, or kill them with --force";
@@ -27,7 +27,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     };
     let running_count = count_running_assignments(data_dir)?;
     if running_count > 0 && !force {
-        return Err(busy_failure(running_count));
+        return Err(assignments_running_failure(running_count));
     }
     let node = yard_agent::join::read_joined_node(data_dir).ok().flatten();
     let unit_path = Daemon::Agent.unit_file();
@@ -61,7 +61,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
         if was_active {
             systemd::systemctl(&["enable", "--now", Daemon::Agent.unit_name()])?;
         }
-        return Err(busy_failure(running_count));
+        return Err(assignments_running_failure(running_count));
     }
     let cgroups = options.detect_all_cgroups(node.as_ref().map(|node| node.name.as_str()));
     if force {

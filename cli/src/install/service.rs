@@ -108,10 +108,10 @@ fn configuration_step(
     for server in servers {
         tls::endpoint(server).map_err(|error| Failure::usage(format_error_chain(&error), ""))?;
     }
-    if let Some(template) = &service.new_config_text {
+    if let Some(new_config_text) = &service.new_config_text {
         return Ok(Step::File {
             path,
-            text: with_coordinators(template, servers),
+            text: with_coordinators(new_config_text, servers),
             keep_existing: true,
         });
     }

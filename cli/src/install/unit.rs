@@ -3,7 +3,7 @@
 use std::path::Path;
 use yard_cli::failure::{Failure, exit};
 
-/// Binding a lower port requires `CAP_NET_BIND_SERVICE`.
+/// The lowest port that a process can bind without `CAP_NET_BIND_SERVICE`.
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
 /// The paths that a unit refers to.
@@ -19,7 +19,8 @@ pub(super) struct UnitPaths<'a> {
     pub(super) keys_dir: Option<&'a Path>,
 }
 
-/// The comment at the top of each unit. The unit's name must follow it.
+/// The comment at the top of each unit. Its last line ends in `systemctl edit `, to which the
+/// caller appends the unit's name.
 const HEADER: &str = "\
 # Written by yard, and overwritten by the next install. To change a setting on this machine, use a
 # drop-in file: systemctl edit ";
@@ -98,8 +99,8 @@ pub(super) fn coordinator_unit(paths: UnitPaths<'_>, user: &str, port: u16) -> S
     let data_dir = directory.display();
     // The `-` prefix makes systemd ignore a path that does not exist.
     let keys_entry = keys_dir.map_or(String::new(), |keys_dir| format!(" -{}", keys_dir.display()));
-    let state_dir = directory.join("data");
-    let state_dir = state_dir.display();
+    let replicated_state_dir = directory.join("data");
+    let replicated_state_dir = replicated_state_dir.display();
     let capabilities = if port < UNPRIVILEGED_PORT_MIN {
         "AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
@@ -117,7 +118,7 @@ Description=Trainyard coordinator: queues and places jobs
 Wants=network-online.target
 After=network-online.target time-sync.target
 # Without a cluster there is nothing to run: yard coordinator init, or join.
-ConditionPathExists={state_dir}
+ConditionPathExists={replicated_state_dir}
 StartLimitIntervalSec=0
 
 [Service]
@@ -176,7 +177,8 @@ pub(super) fn service_unit(
 ) -> String {
     let UnitPaths { program, config_path, directory, .. } = paths;
     let command = unit_name.trim_start_matches("yard-");
-    // `StateDirectory=` makes systemd set the directory's owner, which cannot be done in an image.
+    // `StateDirectory=` makes systemd set the directory's owner when the service starts. An install
+    // into an image cannot set the owner itself.
     let state_settings =
         directory.strip_prefix("/var/lib").map_or(String::new(), |relative_path| {
             format!("StateDirectory={}\nStateDirectoryMode=0700\n", relative_path.display())
