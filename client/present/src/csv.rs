@@ -15,8 +15,9 @@ pub(crate) fn csv_line(cells: &[String]) -> String {
 fn escape_cell(text: &str) -> String {
     let is_unsafe = is_formula(text) || text.starts_with(['\t', '\r', '\n']);
     let prefix = if is_unsafe { "'" } else { "" };
-    // Import dialogs also split cells at semicolons and tabs, unless the cell is quoted. A formula
-    // after such a separator would then start a cell.
+    // A spreadsheet's import dialog may also split an unquoted cell at semicolons and tabs. A
+    // formula after such a separator would then start a cell of its own, so the cell must be
+    // quoted.
     let has_embedded_formula = text.split([';', '\t']).skip(1).any(is_formula);
     if has_embedded_formula || text.contains([',', '"', '\n', '\r']) {
         format!("\"{prefix}{}\"", text.replace('"', "\"\""))
@@ -26,7 +27,8 @@ fn escape_cell(text: &str) -> String {
 }
 
 fn is_formula(text: &str) -> bool {
-    // Importers can remove leading spaces and control characters.
+    // A spreadsheet may trim leading spaces and control characters on import, so they do not hide a
+    // formula.
     let text = text.trim_start_matches(|c: char| c.is_whitespace() || c.is_control());
     text.starts_with(FORMULA_STARTS) && text != NONE && text.parse::<f64>().is_err()
 }

@@ -1,4 +1,4 @@
-//! How Trainyard presents API messages: the stable JSON shapes, tables and explanations.
+//! How Trainyard presents API messages: the stable JSON, tables and explanations.
 //!
 //! Everything here is a pure function of its arguments, with no I/O and no clock, so that the CLI,
 //! the SDKs and the coordinator produce the same text and the same JSON.

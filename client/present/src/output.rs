@@ -1,4 +1,5 @@
-//! Renders results: as tables for people, or as JSON, YAML and CSV for programs.
+//! Renders the results of commands (the `-o` flag): as tables for people, or as JSON, YAML and CSV
+//! for programs.
 
 use crate::csv::csv_line;
 use crate::json;
@@ -253,7 +254,7 @@ fn to_single_line(text: &str) -> String {
     sanitize(text).replace(['\n', '\t'], " ")
 }
 
-/// One object, with its text for people.
+/// A single object that a command prints, with its data for every output format.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Item {
     /// The `kind` of its JSON, such as `Job`.
@@ -397,11 +398,12 @@ mod tests {
     }
 
     fn sample_listing() -> Listing {
+        let state_column_index = 2;
         let row = |id: u64, name: &str, state: &str, tone| Row {
             cells: vec![id.to_string(), name.into(), state.into(), "x,\"y\"".into()],
             value: json!({ "id": id, "name": name, "tags": ["a", { "b": 1 }], "none": [] }),
             name: id.to_string(),
-            tones: vec![(2, tone)],
+            tones: vec![(state_column_index, tone)],
         };
         Listing {
             kind: "Job",

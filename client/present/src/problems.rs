@@ -17,8 +17,8 @@ pub struct Problem {
     pub line: usize,
     /// The column in that line, from 1.
     pub column: usize,
-    /// The flag that set the value. For a problem in a parameter file: that file and the line in
-    /// it.
+    /// The source of the value if it is not the job file: the command-line flag that set it, or a
+    /// parameter file with the line in it.
     pub flag: Option<String>,
     /// The path of the field, such as `resources.memory`.
     pub field: String,

@@ -5,9 +5,9 @@ use yard_common::cause::{PrepareStep, start_error_text};
 use yard_common::spec::time::format_rfc3339;
 use yard_proto::v1;
 
-/// The API counts CPUs in thousandths.
+/// Thousandths per CPU: the API counts CPUs in thousandths.
 const MILLI_PER_CPU: u64 = 1_000;
-/// The API counts GPUs in ten-thousandths, called parts.
+/// Parts per GPU: the API counts GPUs in ten-thousandths, called parts.
 const PARTS_PER_GPU: u64 = yard_common::gpu::GPU_PARTS as u64;
 
 /// The placeholder for an absent value.
@@ -178,11 +178,11 @@ enum_name_functions! {
     budget_level(BudgetLevel, "BUDGET_LEVEL_");
     /// The purchase option of a machine, such as spot or dedicated.
     capacity(Capacity, "CAPACITY_");
-    /// Which pools a queue uses first.
+    /// The sequence in which a queue's jobs try spot, reserved and dedicated pools.
     capacity_order(CapacityOrder, "CAPACITY_ORDER_");
     /// The basis of a start estimate.
     start_basis(StartBasis, "START_BASIS_");
-    /// What happens to the jobs of a machine that is removed.
+    /// The policy for the running jobs of a machine that is removed.
     running_jobs(RunningJobs, "RUNNING_JOBS_");
     /// The class of a provider's error.
     provider_error_kind(ProviderErrorKind, "PROVIDER_ERROR_KIND_");
@@ -241,7 +241,7 @@ pub fn cause_code(cause: &v1::ExitCause) -> String {
     }
 }
 
-/// Describes who is responsible for an exit cause, as the answer to "whose fault".
+/// Describes who is responsible for an exit cause. The text follows the label `whose fault:`.
 pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
     if cause.kind == v1::ExitKind::DependencyFailed as i32 {
         return "a dependency's";

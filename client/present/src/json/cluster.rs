@@ -1,5 +1,8 @@
-//! The cluster, its coordinators, its services and its settings. The released keys call a
-//! coordinator a `member`.
+//! The cluster, its coordinators, its services and its settings.
+//!
+//! The released keys use `member` for a coordinator, `live` for unfinished, and `leaves` for being
+//! removed. `lacks_required` is the data without which jobs cannot start. Plurals such as `nodes`
+//! are counts if their type is a number.
 
 use super::convert_all;
 use crate::text;
@@ -115,6 +118,7 @@ impl From<&v1::Member> for Coordinator {
             id: member.id,
             role: text::member_role(member.role),
             address: member.address.clone(),
+            // The API's `unreachable` is the reason, and is empty for a reachable coordinator.
             reachable: member.unreachable.is_empty(),
             leaves: member.leaves,
             matched_index: member.matched_index,
@@ -174,11 +178,10 @@ impl Replication {
             }
         };
         // For each kind of data: its lost, its unavailable and its under-replicated items.
-        let mut affected_data_by_state =
+        let mut degraded_data =
             status.kinds.iter().flat_map(view::replication::affected_data_by_state);
         Self {
-            healthy: affected_data_by_state
-                .all(|(_, data)| data.is_none_or(|data| data.items == 0)),
+            healthy: degraded_data.all(|(_, data)| data.is_none_or(|data| data.items == 0)),
             kinds: status.kinds.iter().map(|kind| (kind.name.clone(), kind.into())).collect(),
             members: status.members.iter().map(convert_storage).collect(),
             uncopied: affected_data_or_empty(status.uncopied.as_ref()),

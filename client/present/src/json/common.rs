@@ -1,4 +1,5 @@
-//! JSON types that many objects contain, and the envelopes of objects and lists.
+//! JSON types that many objects contain, and the envelopes of objects and lists. A `Finding` here
+//! is a problem that a command such as `yard doctor` reports.
 
 use crate::output::API_VERSION;
 use crate::text;

@@ -1,7 +1,8 @@
 //! Why a task is waiting, running or has failed: `yard why` and `yard plan`.
 //!
 //! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
-//! and `unheard` for unreachable.
+//! `unheard` for unreachable, and `late` for logs whose export is delayed. `Plan` is the output of
+//! `yard plan`, not the scheduler's plan, and `progress` is the status of an unfinished attempt.
 
 use super::{
     Cause, Checkpoint, LateOutput, Mount, PreparingStep, Stamp, StuckProcesses, convert_all,

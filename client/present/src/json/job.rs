@@ -1,7 +1,9 @@
 //! Jobs, tasks and attempts.
 //!
 //! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
-//! and `cut_off` for partitioned.
+//! `cut_off` for partitioned, and `group` for a role. `held` refers to `yard hold`, but the suffix
+//! `_held` means allocated to the job. A `TaskRun` is a range of consecutive tasks, not an
+//! execution.
 
 use super::{Amounts, Cause, Stamp, convert_all};
 use crate::text;

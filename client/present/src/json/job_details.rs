@@ -1,4 +1,6 @@
 //! A job with its spec, timeline and outputs, and the files in those outputs.
+//!
+//! The released keys `files`, `copies` and `items` are counts.
 
 use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, convert_all, none_if_empty};
 use crate::view;

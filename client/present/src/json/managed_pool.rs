@@ -1,4 +1,7 @@
 //! The autoscaling settings and status of a pool that has a provider.
+//!
+//! The released keys use `capacity` for the purchase option, such as spot, `running` for the policy
+//! on running jobs at scale-in, and `for_ms` for a remaining duration.
 
 use super::{Amounts, Budget, Machine, MachineError, MachineTime, ProviderError, convert_all};
 use crate::text;
@@ -105,9 +108,10 @@ fn machine_counts(pool: &v1::ManagedPool) -> BTreeMap<String, u32> {
     let known_states = v1::MachineState::Requested as i32..=v1::MachineState::Deleting as i32;
     let zero_counts = known_states.map(|state| (state, 0));
     let reported_counts = pool.machines.iter().map(|machines| (machines.state, machines.count));
-    let to_entry = |(state, count): (i32, u32)| (text::machine_state(state).to_lowercase(), count);
+    let to_name_and_count =
+        |(state, count): (i32, u32)| (text::machine_state(state).to_lowercase(), count);
     // The reported counts come last, so they overwrite the zeros.
-    zero_counts.chain(reported_counts).map(to_entry).collect()
+    zero_counts.chain(reported_counts).map(to_name_and_count).collect()
 }
 
 /// A VM size that a pool may order.

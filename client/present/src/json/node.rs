@@ -1,7 +1,9 @@
 //! Nodes with their GPUs, health conditions and cached images.
 //!
-//! The released keys use `facts` for the inventory, `told` for reported, and `member` for a
-//! coordinator. `silent_ms` is the age of the last heartbeat.
+//! The released keys use `facts` for the inventory, `told` for reported, `member` for a
+//! coordinator, `held_back` for out of service, `kept` for cached, and `bars` for the scope that a
+//! health condition excludes from scheduling. `silent_ms` is the age of the last heartbeat, and
+//! `check_asked` and `check_done` are sequence numbers.
 
 use super::{Amounts, Machine, NodeFacts, convert_all};
 use crate::text;

@@ -1,7 +1,8 @@
 //! A node's inventory: the hardware, software and problems that its agent reports.
 //!
 //! The released keys and type names use `facts` for the inventory, `told` for reported, and `late`
-//! for logs whose export is delayed.
+//! for logs whose export is delayed. The `Output` of `LateOutput` means logs, not a declared
+//! output.
 
 use super::convert_all;
 use schemars::JsonSchema;

@@ -1,4 +1,7 @@
 //! Pools, with their images and setup scripts.
+//!
+//! The released keys use `needs` for required paths, `floor` for the per-node minimum, and `due`
+//! for pending. A finding here is a problem or a check result that a `yard pool` command reports.
 
 use super::{Amounts, Finding, ManagedPool, convert_all};
 use crate::text;

@@ -1,7 +1,7 @@
 //! Queues, workspaces, users, their quotas, and scheduler settings.
 //!
 //! In the API, `HolderLimit` is a quota, and `Holding` (the field `held`) is the usage that counts
-//! toward it.
+//! toward it. A share here is a workspace's fair share of the cluster.
 
 use super::{Amounts, convert_all, none_if_empty};
 use crate::text;

@@ -46,10 +46,10 @@ fn type_name(schema: &Value) -> String {
 /// `key:type`. A `?` marks a key that may be absent.
 fn current_key_listing() -> String {
     let mut text = String::new();
-    for (name, schema) in schemas() {
-        text += &name;
+    for (schema_name, schema) in schemas() {
+        text += &schema_name;
         for (key, property) in schema["properties"].as_object().into_iter().flatten() {
-            assert!(property["description"].is_string(), "{name}.{key} has no description");
+            assert!(property["description"].is_string(), "{schema_name}.{key} has no description");
             let required_keys = schema["required"].as_array();
             let is_required = required_keys.is_some_and(|required| required.contains(&json!(key)));
             let optional_mark = if is_required { "" } else { "?" };
@@ -66,15 +66,18 @@ fn released_keys_keep_their_names_and_types() {
     let released_listing = std::fs::read_to_string(path).unwrap();
     let current_listing = current_key_listing();
     for released_line in released_listing.lines() {
-        let name = released_line.split(' ').next().unwrap();
+        let schema_name = released_line.split(' ').next().unwrap();
         let current_line =
-            current_listing.lines().find(|line| line.split(' ').next() == Some(name));
+            current_listing.lines().find(|line| line.split(' ').next() == Some(schema_name));
         let current_entries: Vec<&str> = current_line.unwrap_or_default().split(' ').collect();
         for entry in released_line.split(' ') {
-            assert!(current_entries.contains(&entry), "{name} no longer has the released {entry}");
+            assert!(
+                current_entries.contains(&entry),
+                "{schema_name} no longer has the released {entry}"
+            );
         }
     }
-    // With `UPDATE` set, the keys that were added are recorded as released.
+    // With the environment variable `UPDATE` set, the test records new keys in `released_keys.txt`.
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(path, &current_listing).unwrap();
     } else {

@@ -1,4 +1,7 @@
 //! Volumes and file servers.
+//!
+//! The released key `can` has the file operations that a volume supports, and the state `Away`
+//! means unavailable.
 
 use crate::view;
 use schemars::JsonSchema;

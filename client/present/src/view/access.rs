@@ -9,7 +9,8 @@ pub const DEFAULT_WORKSPACE: &str = "default";
 /// The maximum number of names that one message lists. Further names are only counted.
 const NAMES_MAX: usize = 10;
 
-/// The highest role that applies in a workspace. For an empty name, returns the cluster-wide role.
+/// The highest role that applies in a workspace. For an empty workspace name, returns the
+/// cluster-wide role.
 pub fn role_in(grants: &[Grant], workspace: &str) -> Role {
     let applies = |grant: &&Grant| grant.workspace.is_empty() || grant.workspace == workspace;
     grants.iter().filter(applies).map(Grant::role).max().unwrap_or(Role::Unspecified)
@@ -87,8 +88,8 @@ pub fn role_change_warnings(
     }
     let is_cluster_role_changed = changed_workspaces.iter().any(String::is_empty);
     if is_cluster_role_changed {
-        // Removing the cluster-wide role is the way to restrict a user to their workspaces, so the
-        // remaining roles need no warning then.
+        // If the cluster-wide role was removed, the admin meant to restrict the user to their
+        // workspaces, so the remaining roles need no warning.
         if cluster_role != Role::Unspecified {
             for grant in new_grants.iter().filter(|grant| grant.role() > cluster_role) {
                 let role = role_name(grant.role());
@@ -121,7 +122,7 @@ pub fn missing_account_warning(user: &User) -> Option<String> {
     })
 }
 
-/// A warning if a user shares a Unix account with a user of other workspaces.
+/// A warning if `user` shares a Unix account with a user who can submit to different workspaces.
 pub fn shared_account_warning(user: &User, all_users: &[User]) -> Option<String> {
     let allows_submit = |grant: &&Grant| grant.role() >= Role::User;
     let can_submit = |candidate: &User| candidate.grants.iter().any(|grant| allows_submit(&grant));
@@ -148,7 +149,8 @@ pub fn shared_account_warning(user: &User, all_users: &[User]) -> Option<String>
     })
 }
 
-/// A note on the users, other than admins, who can access a new workspace without a role in it.
+/// A note that lists the non-admin users whose cluster-wide role gives them access to a new
+/// workspace.
 pub fn cluster_wide_note(workspace: &str, users: &[User]) -> Option<String> {
     let has_access = |user: &&User| {
         !user.disabled && !matches!(role_in(&user.grants, ""), Role::Unspecified | Role::Admin)
@@ -217,6 +219,8 @@ mod tests {
 
     #[test]
     fn surprising_role_changes_get_a_warning() {
+        // Each case: the old roles, the new roles, the changed workspace, and a part of each
+        // expected warning.
         for (old_roles, new_roles, changed_workspace, expected_parts) in [
             ("", "user", "", &["widens"][..]),
             ("", "user@speech", "speech", &[]),

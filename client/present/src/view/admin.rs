@@ -34,6 +34,7 @@ pub fn queues(queues: &[v1::Queue]) -> Listing {
     ];
     let to_row = |queue: &v1::Queue| {
         let settings = queue.settings.clone().unwrap_or_default();
+        // `held` is the usage that counts toward the quota.
         let usage = queue.held.unwrap_or_default();
         let pools = settings.pools.join(",");
         Row {
@@ -271,7 +272,7 @@ pub fn contexts(contexts: &[ContextSummary<'_>]) -> Listing {
     Listing { kind: "Context", columns, rows: rows.collect() }
 }
 
-/// An invitation token.
+/// The output of a command that creates an invitation token.
 pub fn token(token: &str, expires_wall_ms: u64) -> Item {
     let value = to_value(json::Invitation { token: token.into(), expires_wall_ms });
     Item::new("Token", token.into(), value, format!("{token}\n"))

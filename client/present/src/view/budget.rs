@@ -74,7 +74,8 @@ pub fn summary(budget: &v1::Budget) -> String {
     )
 }
 
-/// The problems of a budget that need an operator's attention. Each finding is an alarm.
+/// The problems of a budget that need an operator's attention. The coordinator raises an alarm for
+/// each.
 pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
     let key = budget.key.clone().unwrap_or_default();
     let mut findings = Vec::new();
@@ -93,7 +94,7 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
     }
     let v1::MachineTime { unpriced_ms, total_ms, .. } = budget.spent.unwrap_or_default();
     // VMs often run briefly before their pool gets a price. That should not raise an alarm for the
-    // rest of the month, so the unpriced time must also exceed 1% of the total.
+    // rest of the budget's period, so the unpriced time must also exceed 1% of the total.
     let has_significant_unpriced_time =
         unpriced_ms > UNPRICED_WARNING_THRESHOLD_MS.max(total_ms / 100);
     if has_significant_unpriced_time && !key.pool.is_empty() {

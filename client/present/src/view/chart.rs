@@ -20,7 +20,7 @@ const PLOT_ROWS_MIN: usize = 2;
 const BRAILLE_BLANK: u32 = 0x2800;
 const DOT_COLUMNS_PER_CELL: usize = 2;
 const DOT_ROWS_PER_CELL: usize = 4;
-/// The bit of each dot in a Braille character, by column and row.
+/// The bit of each dot in a Braille character, indexed by column and then by row.
 const DOT_BITS: [[u8; DOT_ROWS_PER_CELL]; DOT_COLUMNS_PER_CELL] =
     [[0x01, 0x02, 0x04, 0x40], [0x08, 0x10, 0x20, 0x80]];
 
@@ -60,13 +60,13 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
     else {
         return out;
     };
-    let columns = size
+    let plot_columns = size
         .columns
         .saturating_sub(LABEL_WIDTH + AXIS_WIDTH)
         .clamp(PLOT_COLUMNS_MIN, PLOT_COLUMNS_MAX);
-    let rows = size.rows.max(PLOT_ROWS_MIN);
-    let x_max = (DOT_COLUMNS_PER_CELL * columns - 1) as f64;
-    let y_max = (DOT_ROWS_PER_CELL * rows - 1) as f64;
+    let plot_rows = size.rows.max(PLOT_ROWS_MIN);
+    let dot_x_max = (DOT_COLUMNS_PER_CELL * plot_columns - 1) as f64;
+    let dot_y_max = (DOT_ROWS_PER_CELL * plot_rows - 1) as f64;
     let dot_position = |point: &MetricPoint| {
         let x_fraction = (point.step - first_step) as f64 / (last_step - first_step) as f64;
         // The values are halved, so that their differences cannot overflow to infinity.
@@ -75,13 +75,14 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
         } else {
             0.5
         };
-        point.value.is_finite().then_some([x_fraction * x_max, y_fraction * y_max])
+        point.value.is_finite().then_some([x_fraction * dot_x_max, y_fraction * dot_y_max])
     };
-    let mut cells = vec![vec![Cell::default(); columns]; rows];
+    let mut cells = vec![vec![Cell::default(); plot_columns]; plot_rows];
     for (points, color) in curves.values().zip(COLORS) {
         draw_curve(&mut cells, points.iter().map(dot_position), color);
     }
-    // If the range is so narrow that both labels would be equal, they need more digits.
+    // If the value range is so narrow that the top and bottom labels would be equal, they need more
+    // digits.
     let needs_more_digits = !is_system_metric(name)
         && value_min < value_max
         && format_value(name, value_min) == format_value(name, value_max);
@@ -91,7 +92,7 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
     for (row_index, row) in cells.iter().enumerate() {
         let (label, axis) = if row_index == 0 {
             (axis_label(value_max), '┤')
-        } else if row_index == rows - 1 {
+        } else if row_index == plot_rows - 1 {
             (axis_label(value_min), '┤')
         } else {
             (String::new(), '│')
@@ -104,8 +105,8 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
     } else {
         (format!("step {first_step}"), last_step.to_string())
     };
-    let end_label_width = columns.saturating_sub(start_label.len() + 1);
-    let _ = writeln!(out, "{:LABEL_WIDTH$} └{}", "", "─".repeat(columns));
+    let end_label_width = plot_columns.saturating_sub(start_label.len() + 1);
+    let _ = writeln!(out, "{:LABEL_WIDTH$} └{}", "", "─".repeat(plot_columns));
     let _ = writeln!(out, "{:LABEL_WIDTH$}  {start_label} {end_label:>end_label_width$}", "");
     out
 }

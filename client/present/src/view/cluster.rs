@@ -43,7 +43,7 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
         let code = &alarm.code;
         let member_id = alarm.member_id;
         let message = &alarm.message;
-        // An alarm of the whole cluster has the id 0.
+        // The coordinator id is 0 for an alarm about the whole cluster.
         let member_prefix =
             if member_id == 0 { String::new() } else { format!("member {member_id}: ") };
         out.push_str(&format!("alarm[{code}]: {member_prefix}{message}\n"));
@@ -55,8 +55,8 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
     Item::new("Cluster", id, value, out)
 }
 
-/// Like [`cluster`], and adds the replication of stored data. `replication_status` is `None` if it
-/// is unknown.
+/// Like [`status_item`], and adds the replication of stored data. `replication_status` is `None` if
+/// it is unknown.
 pub fn cluster_with_data(
     status: &v1::StatusResponse,
     replication_status: Option<&v1::ReplicationStatusResponse>,
@@ -73,8 +73,8 @@ pub fn cluster_with_data(
     item
 }
 
-/// Describes the incarnation of a restored cluster, whose number is the Unix time of the restore in
-/// seconds. Empty for a cluster that was never restored.
+/// Describes the incarnation of a restored cluster. An incarnation is the Unix time of the restore,
+/// in seconds. A cluster that was never restored has 0 or 1, for which the text is empty.
 fn describe_incarnation(incarnation: u32) -> String {
     match incarnation {
         0 | 1 => String::new(),
@@ -108,6 +108,7 @@ fn member_row(member: &v1::Member, now_wall_ms: u64) -> Row {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     let time_until =
         |expires_wall_ms: u64| text::duration(expires_wall_ms.saturating_sub(now_wall_ms));
+    // `unreachable` is the reason, or empty. `leaves` means that the coordinator is being removed.
     let is_unreachable = !member.unreachable.is_empty();
     let role = if member.leaves {
         "leaving".into()
@@ -160,18 +161,18 @@ pub fn highest_common_level(status: &v1::StatusResponse) -> u32 {
 /// A note that the feature level can be raised. If only some coordinators support the next level,
 /// the note lists the others.
 fn feature_level_note(status: &v1::StatusResponse) -> Option<String> {
-    let staying_members = || status.members.iter().filter(|member| !member.leaves);
+    let remaining_members = || status.members.iter().filter(|member| !member.leaves);
     let next_level = status.feature_level + 1;
     let supports_next_level = |member: &v1::Member| {
         member.feature_level_max.is_some_and(|level_max| level_max >= next_level)
     };
-    let reachable_members = || staying_members().filter(|member| member.unreachable.is_empty());
+    let reachable_members = || remaining_members().filter(|member| member.unreachable.is_empty());
     let outdated_members: Vec<&v1::Member> =
         reachable_members().filter(|member| !supports_next_level(member)).collect();
     let are_all_outdated = outdated_members.len() == reachable_members().count();
     // The levels of an unreachable coordinator are unknown, so the note must not claim that all
     // coordinators support the next one.
-    let has_unreachable_member = reachable_members().count() < staying_members().count();
+    let has_unreachable_member = reachable_members().count() < remaining_members().count();
     if are_all_outdated || (outdated_members.is_empty() && has_unreachable_member) {
         return None;
     }

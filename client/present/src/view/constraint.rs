@@ -2,7 +2,8 @@
 //!
 //! The coordinator fills the API's `text` fields with these functions, and clients print them. In
 //! the API, a `what` field and its type `What` are the kind of a constraint, a change or a quota
-//! scope.
+//! scope. `LimitPassed` is an exceeded quota, `Holder` a job that occupies nodes, and
+//! `GroupNumbers` the request and node counts of one role of a gang.
 
 use crate::text;
 use yard_common::gpu::GPU_PARTS;
@@ -169,8 +170,8 @@ pub fn describe_missing_paths(
     format!("some nodes lack what the job needs; {}", node_problems.join("; "))
 }
 
-/// Describes the nodes that a job avoids because it has failed on them. The job does not use
-/// `excluded_node` even if no other node is free.
+/// Describes the nodes that a job avoids because it has failed on them. The job may still use those
+/// as a last resort, but never `excluded_node`.
 pub fn describe_avoided_nodes(nodes: &[v1::AvoidedNode], excluded_node: Option<&str>) -> String {
     let describe_failure = |entry: &v1::AvoidedNode| match entry.attempt {
         Some(attempt) => format!("{}, where attempt {attempt} failed", entry.node),
@@ -236,7 +237,7 @@ fn describe_exceeded_limit(limit: &v1::LimitPassed) -> String {
     format!("{line}\nthe request alone exceeds the quota, so it can never start under it\n{fix}")
 }
 
-/// The message and the fix of the warning about a new job whose request alone exceeds a quota.
+/// The warning about a new job whose request alone exceeds a quota, as a message and a fix.
 pub fn exceeds_whole_quota(limit: &v1::LimitPassed) -> (String, String) {
     let resource = &limit.what;
     let requested = format_quantity(resource, limit.asked);
@@ -356,8 +357,8 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
         parts.extend((most_free.disk_bytes > 0).then(|| format_disk(most_free.disk_bytes)));
         let free_gpu_parts = u64::from(group.most_free_gpus) * u64::from(GPU_PARTS);
         parts.extend((group.gpu_parts > 0).then(|| format_gpus(free_gpu_parts)));
-        // The maximum is taken over the nodes that could ever run the group. If there are none, it
-        // is taken over the nodes that are merely too small.
+        // `most_free` is the maximum over the nodes that could ever run the group. If there are
+        // none, it is the maximum over the nodes that match except for their size.
         let node_phrase = if suitable_count > 0 { "one matching node" } else { "any one node" };
         out.push_str(&format!("\nat most {} are free on {node_phrase}", parts.join(", ")));
     }
@@ -374,8 +375,8 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
 /// The request of a group, such as `2 nodes with 6 CPUs, 8 GPUs each`.
 pub(super) fn describe_request(group: &v1::GroupNumbers) -> String {
     let amounts = group.amounts.unwrap_or_default();
-    // If no node exists from which to derive a default amount, the default is the smallest valid
-    // one: a thousandth of a CPU and no memory. The user did not request that, so it is omitted.
+    // A default request is derived from the nodes. Without nodes, it is the smallest valid amount:
+    // a thousandth of a CPU and no memory. The user did not request that, so it is omitted.
     let parts = [
         (amounts.cpu_milli > 1).then(|| format_cpus(amounts.cpu_milli)),
         (amounts.memory_bytes > 0).then(|| format_memory(amounts.memory_bytes)),

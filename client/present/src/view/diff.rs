@@ -175,7 +175,7 @@ fn unified_diff(name: &str, [left_text, right_text]: &[String; 2]) -> String {
     diff.unified_diff().header(&format!("a/{name}"), &format!("b/{name}")).to_string()
 }
 
-/// The listing of differences. A table omits long values, which [`patches`] prints instead.
+/// The listing of differences. A table omits long values, which [`render_patches`] prints instead.
 #[must_use]
 pub fn listing(sides: &[ComparisonSide; 2], differences: &[Difference], is_table: bool) -> Listing {
     let to_cell = |value: &Option<String>| match value {

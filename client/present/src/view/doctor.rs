@@ -1,4 +1,5 @@
-//! The findings of `yard doctor`: problems of a cluster, each with its fix.
+//! The findings of `yard doctor`. Here a finding is any problem of a cluster with its fix, not only
+//! one that a node observes.
 
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
@@ -8,10 +9,10 @@ use yard_common::heartbeat;
 use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
-/// A larger clock difference between the client and the coordinator is a finding.
+/// The largest clock difference between the client and the coordinator that is not reported.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
-/// A certificate whose remaining lifetime is shorter than this (three days) is a finding.
+/// A certificate is reported once its remaining lifetime is shorter than this (three days).
 pub const EXPIRY_WARNING_MS: u64 = 3 * 24 * 3_600 * 1_000;
 
 /// The maximum number of findings or notes of one kind, so that the report stays readable.
@@ -73,7 +74,7 @@ pub fn certificate_expiry_finding(expires_wall_ms: u64, now_wall_ms: u64) -> Opt
     }
 }
 
-/// Findings for a missing leader, clock skew, and nodes that are absent or not up.
+/// Findings for a missing leader, clock skew, a cluster without nodes, and nodes that are not up.
 pub fn cluster_findings(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     if status.leader.is_none() {
@@ -88,7 +89,7 @@ pub fn cluster_findings(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Fi
         findings.push(finding(problem, "synchronize both clocks with NTP (chrony, timesyncd)"));
     }
     let counts = status.counts.unwrap_or_default();
-    // Managed pools scale to zero, so a cluster that has one may have no nodes.
+    // Managed pools scale to zero, so having no nodes is normal for a cluster with such a pool.
     if counts.nodes == 0 && counts.managed_pools == 0 {
         let fix = "create a token with yard node invite; then on the machine: yard agent join \
              HOST:PORT TOKEN";
@@ -223,6 +224,7 @@ pub fn version_mismatch_finding(members: &[v1::Member]) -> Option<Finding> {
 /// Converts a coordinator's alarm to a finding, whose fix is to read the error code's page.
 pub fn finding_from_alarm(alarm: &v1::Alarm) -> Finding {
     let problem = match alarm.member_id {
+        // The id 0 stands for the whole cluster.
         0 => alarm.message.clone(),
         member_id => format!("coordinator {member_id}: {}", alarm.message),
     };

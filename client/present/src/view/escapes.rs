@@ -74,9 +74,9 @@ impl EscapeFilter {
                 output.push(C1_LEAD_BYTE);
                 parse_text_byte(byte, output)
             }
-            // After ESC, `[` starts a control sequence, and `]`, `P`, `X`, `^` or `_` a control
-            // string. The bytes from space to `/` continue the escape sequence, and any other byte
-            // ends it.
+            // After ESC, `[` starts a control sequence, and each of `]`, `P`, `X`, `^` and `_`
+            // starts a control string. The bytes from space to `/` continue the escape sequence,
+            // and any other byte ends it.
             (ParserState::AfterEscape | ParserState::ControlStringEscape, b'[') => {
                 ParserState::ControlSequence
             }

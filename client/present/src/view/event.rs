@@ -1,4 +1,7 @@
 //! Formats the cluster's events, one line each.
+//!
+//! In the API, `What` is the kind of an event. `Granted` means that an attempt was scheduled, and
+//! `Silence` that an attempt has stalled or resumed.
 
 use crate::json::{self, to_value};
 use crate::output::Item;

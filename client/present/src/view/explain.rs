@@ -1,4 +1,8 @@
 //! The output of `yard why`: why a task is in its current state, and what to do next.
+//!
+//! In the API, `outlook` says whether a pending task can start, and `progress` is the status of an
+//! unfinished attempt. The API uses `silent` for stalled, `granted` for scheduled, and `shares` for
+//! assignments.
 
 use super::constraint;
 use super::remark::Remark;
@@ -92,7 +96,8 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         });
     }
     blocks.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));
-    // The changes come after the remarks, which would otherwise look like further changes.
+    // The changes come after the remarks. In the other order, the remarks would read as further
+    // changes.
     if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
         blocks.push(Block::Statement("any of these would let it start immediately:".into()));
         for change in &explanation.changes {

@@ -5,7 +5,8 @@ use yard_common::cause::{Fault, PrepareStep, start_error_text};
 use yard_common::spec::time::DurationMs;
 use yard_common::{Amounts, Bytes, ExitCause};
 
-// The Linux `errno` values in `ExitCause::StartFailed`, whatever system this code runs on.
+// The Linux `errno` values in `ExitCause::StartFailed`. They are defined here because the client
+// also runs on other systems.
 const ENOENT: i32 = 2;
 const EACCES: i32 = 13;
 const ENOTDIR: i32 = 20;
@@ -24,7 +25,8 @@ pub struct Failure {
     pub cause: ExitCause,
     /// The task as commands name it: `8`, or `8[6]` in an array.
     pub task: String,
-    /// The failed attempt's number if a later attempt exists, so that hints can pass `--attempt`.
+    /// The failed attempt's number, so that hints can pass `--attempt`; `None` if it is the latest
+    /// attempt.
     pub earlier_attempt: Option<u32>,
     /// The name of the job's owner.
     pub owner: String,
@@ -34,7 +36,7 @@ pub struct Failure {
     pub has_image: bool,
     /// The version of the node's agent, if it is too old to support the `USER` of the job's image.
     pub old_image_agent: Option<String>,
-    /// Set if the job uses its pool's default image, and the node refused that image.
+    /// Set if the job uses its pool's default image, and the node could not use that image.
     pub pool_image: Option<PoolImage>,
     /// The network restrictions of the node's pool.
     pub networks: Option<Box<yard_common::egress::Policy>>,
@@ -310,10 +312,10 @@ impl Failure {
     }
 
     /// The command that shows the attempt's logs. `flag` is empty, or starts with a space.
-    fn logs_command(&self, flag: &str) -> String {
+    fn logs_command(&self, flag_suffix: &str) -> String {
         let attempt_flag = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
         format!(
-            "yard logs {}{flag}{}",
+            "yard logs {}{flag_suffix}{}",
             text::shell_quote(&self.task),
             attempt_flag.unwrap_or_default()
         )

@@ -20,16 +20,16 @@ pub fn listing(servers: &[v1::FileServer]) -> Listing {
 fn server_row(server: &v1::FileServer) -> Row {
     const STATE_COLUMN: usize = 3;
     let (state_name, tone) = state_name_and_tone(server);
-    let or_placeholder = |text: String| if text.is_empty() { NONE.to_string() } else { text };
+    let or_dash = |text: String| if text.is_empty() { NONE.to_string() } else { text };
     Row {
         cells: vec![
             server.name.clone(),
             server.node.clone(),
             server.directory.clone(),
             state_name.into(),
-            or_placeholder(free_space(server)),
-            or_placeholder(mounting_jobs_and_pools(server)),
-            or_placeholder(server.problem.clone()),
+            or_dash(free_space(server)),
+            or_dash(mounting_jobs_and_pools(server)),
+            or_dash(server.problem.clone()),
             server.workspace.clone(),
         ],
         value: to_value(json::FileServer::from(server)),

@@ -6,7 +6,7 @@ use crate::text::{self, NONE};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
-/// The length of the bar of the largest row of a usage report, in characters.
+/// The width of the longest bar of a usage report, in characters.
 const BAR_WIDTH: f64 = 20.0;
 
 /// The listing of audit records.
@@ -72,6 +72,7 @@ pub fn usage(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> 
     let fraction_of = |part: f64, whole: f64| (whole > 0.0).then(|| (part / whole).min(1.0));
     let to_row = |row: &v1::UsageReportRow| {
         let amounts = row.amounts.unwrap_or_default();
+        // Lost hours are those after an attempt's last checkpoint.
         let lost_fraction = fraction_of(amounts.lost_gpu_hours, amounts.gpu_hours)
             .or(fraction_of(amounts.lost_cpu_hours, amounts.cpu_hours));
         let idle_fraction = fraction_of(amounts.idle_gpu_hours, amounts.gpu_hours);

@@ -1,5 +1,5 @@
 //! Describes isolation, which decides what happens to ranks on a partitioned node, and an attempt's
-//! unreachable nodes.
+//! unreachable nodes (`UnheardNodes` in the API).
 
 use super::report::{self, Block};
 use crate::json::{self, to_value};
@@ -8,13 +8,13 @@ use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
-/// Describes an isolation class with its time limit. `cut_off_ms` is how long ranks may keep
-/// running on a partitioned node. Returns `None` if it is 0, which means that the cluster did not
-/// report a limit.
-pub fn describe_class(class: i32, cut_off_ms: u64) -> Option<String> {
+/// Describes an isolation class with its time limit. `partition_time_limit_ms` is how long ranks
+/// may keep running on a partitioned node. Returns `None` if that is 0, which means that the
+/// cluster did not report a limit.
+pub fn describe_class(class: i32, partition_time_limit_ms: u64) -> Option<String> {
     let class_name = text::isolation(class).to_lowercase();
-    let time_limit = text::duration(cut_off_ms);
-    (cut_off_ms > 0).then(|| {
+    let time_limit = text::duration(partition_time_limit_ms);
+    (partition_time_limit_ms > 0).then(|| {
         format!("{class_name}; on a partitioned node, ranks are killed within {time_limit}")
     })
 }

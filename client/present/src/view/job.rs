@@ -1,6 +1,7 @@
 //! The listings and descriptions of jobs, tasks and attempts.
 //!
-//! The API uses `silent` for stalled, `granted` for scheduled, and `shares` for assignments.
+//! The API uses `silent` for stalled, `granted` for scheduled, `shares` for assignments, and the
+//! suffix `_held` for allocated. A `TaskRun` is a range of consecutive tasks in the same state.
 
 use super::format_fields;
 use crate::json::{self, to_value};
@@ -195,7 +196,8 @@ pub fn nodes_cell(job: &v1::Job) -> String {
 /// it holds fewer.
 pub(super) fn describe_spares(job: &v1::Job) -> String {
     let held_count = job.spares_held_count;
-    // `job.spares` is per allocation, so this is 0 while the job has no allocation.
+    // `job.spares` is the number per allocation, so the product is 0 while the job has no
+    // allocation.
     let requested_count = job.spares.saturating_mul(job.allocations);
     let ellipsis = if held_count as usize > job.spares_held.len() { ",..." } else { "" };
     let names = job.spares_held.join(",") + ellipsis;
@@ -334,7 +336,8 @@ fn elide_parameter_rows(spec: &mut Value, job_id: u64) {
     }
 }
 
-/// Masks the values of environment variables whose names suggest a secret, for every viewer.
+/// Masks the values of environment variables whose names suggest a secret, even for the job's
+/// owner.
 pub fn hide_confidential(spec: &mut Value) {
     let env = spec.get_mut("env").and_then(Value::as_object_mut);
     for (_, value) in env.into_iter().flatten().filter(|(name, _)| is_confidential(name)) {
@@ -392,7 +395,8 @@ pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
         column("RANKS").right(),
         column("ON"),
     ];
-    // These two columns appear only if they add information, so other jobs' columns stay unchanged.
+    // The `NODES` and `SPARES` columns appear only if they add information, so that the table of an
+    // ordinary job keeps its columns.
     let has_varying_size =
         attempts.windows(2).any(|pair| pair[0].shares.len() != pair[1].shares.len());
     let has_spares = attempts.iter().any(|attempt| !attempt.spares.is_empty());
@@ -403,7 +407,7 @@ pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
         let age = attempt
             .granted_cluster_ms
             .map(|granted_at_ms| text::duration(now.cluster_ms.saturating_sub(granted_at_ms)));
-        let ranks: u32 = attempt.shares.iter().map(|assignment| assignment.ranks).sum();
+        let rank_count: u32 = attempt.shares.iter().map(|assignment| assignment.ranks).sum();
         let nodes: Vec<&str> =
             attempt.shares.iter().map(|assignment| assignment.node.as_str()).collect();
         let state = text::attempt_state(attempt.state);
@@ -413,7 +417,7 @@ pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
             state,
             attempt.cause.as_ref().map_or(NONE.into(), text::cause_code),
             age.unwrap_or_else(|| NONE.into()),
-            ranks.to_string(),
+            rank_count.to_string(),
             nodes.join(","),
         ];
         let spares = if attempt.spares.is_empty() { NONE.into() } else { attempt.spares.join(",") };

@@ -1,4 +1,5 @@
-//! The output of `yard set`, and that of `yard show` with a job's timeline, outputs and spec.
+//! The output of `yard show` for a job, with its timeline, outputs and spec, and the output of
+//! `yard set`.
 
 use super::{job, outputs, sanitized_lines, timeline};
 use crate::json::{self, to_value};

@@ -5,33 +5,34 @@ use crate::text;
 use yard_common::format_duration;
 use yard_proto::v1;
 
-/// A finding if the `longest_lease_ms` of a coordinator is below the lease of a pool.
+/// A finding if the lease of a pool is longer than the `longest_lease_ms` setting of any
+/// coordinator.
 pub fn excessive_lease_finding(
-    pool: &str,
+    pool_name: &str,
     lease_ms: u64,
     members: &[v1::Member],
 ) -> Option<Finding> {
-    let (member_id, longest_ms) =
-        lease_limits(members).min_by_key(|(_, longest_ms)| *longest_ms)?;
-    if lease_ms <= longest_ms {
+    let (member_id, lease_ms_max) =
+        lease_limits(members).min_by_key(|(_, lease_ms_max)| *lease_ms_max)?;
+    if lease_ms <= lease_ms_max {
         return None;
     }
-    let longest = text::duration(longest_ms);
+    let lease_max = text::duration(lease_ms_max);
     let problem = format!(
-        "pool {pool} has a lease of {}, but coordinator {member_id} grants at most {longest}, so \
-         its nodes may be marked Lost sooner",
+        "pool {pool_name} has a lease of {}, but coordinator {member_id} grants at most \
+         {lease_max}, so its nodes may be marked Lost sooner",
         text::duration(lease_ms)
     );
     let fix = format!(
         "set longest_lease_ms = {lease_ms} or more on every coordinator and restart them in turn, \
-         or run `yard pool set {pool} --lease {}`",
-        format_duration(longest_ms)
+         or run `yard pool set {pool_name} --lease {}`",
+        format_duration(lease_ms_max)
     );
     Some(finding(problem, fix))
 }
 
-/// The findings of `yard doctor`: one per pool whose lease is too long. If there is no such pool,
-/// one if the coordinators' `longest_lease_ms` settings differ.
+/// The findings of `yard doctor`: one for each pool whose lease is too long. If there is no such
+/// pool, the result has a single finding if the coordinators' `longest_lease_ms` settings differ.
 pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
     let check_pool = |pool: &v1::Pool| {
         excessive_lease_finding(&pool.name, pool.settings.as_ref()?.lease_ms, members)

@@ -55,13 +55,14 @@ impl LineMerger {
     }
 
     /// Consumes bytes that a rank wrote at `wall_ms`, and appends the lines that they complete to
-    /// `out`. Returns whether the buffers were full, so that an unfinished line was written too.
+    /// `out`. Returns `true` if the buffer limit was exceeded, in which case the rank's unfinished
+    /// line was written too.
     pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         let mut buffer = self.ranks.remove(&rank).unwrap_or_default();
         self.buffered_bytes -= buffer.unfinished_line.len();
-        let filtered =
+        let filtered_bytes =
             if self.is_terminal() { buffer.escape_filter.filter(bytes) } else { Vec::new() };
-        let bytes = if self.is_terminal() { &filtered } else { bytes };
+        let bytes = if self.is_terminal() { &filtered_bytes } else { bytes };
         // All lines that begin in these bytes share this prefix.
         let prefix = self.line_prefix(rank, wall_ms);
         let mut rest = bytes;
@@ -106,8 +107,8 @@ impl LineMerger {
         is_over_limit
     }
 
-    /// Writes the unfinished line of `rank` with a line break, or those of all ranks if it is
-    /// `None`.
+    /// Flushes the unfinished line of `rank`, with a line break. With `None`, flushes those of all
+    /// ranks.
     pub fn end(&mut self, rank: Option<u32>, out: &mut Vec<u8>) {
         let ranks: Vec<u32> = match rank {
             Some(rank) => vec![rank],
@@ -150,7 +151,7 @@ impl LineMerger {
         self.style.columns > 0
     }
 
-    /// The time and the rank tag that begin a line, as far as the style enables them.
+    /// The prefix of a line: its time and its rank tag, each only if the style enables it.
     fn line_prefix(&self, rank: u32, wall_ms: u64) -> Vec<u8> {
         let mut prefix = String::new();
         if self.style.times {

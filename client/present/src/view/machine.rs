@@ -1,5 +1,8 @@
 //! A node's inventory (`NodeFacts`) as text and JSON: hardware details and problems that do not
 //! affect placement.
+//!
+//! Despite its released name, this module is not about the machines of managed pools; for those,
+//! see [`super::vm`].
 
 use super::format_fields;
 use crate::json::{self, to_value};
@@ -172,8 +175,8 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
     add_if(gpu.processes > 0, format!("{} processes", gpu.processes));
     let foreign_pids: Vec<String> = gpu.foreign_pids.iter().map(u32::to_string).collect();
     add_if(!foreign_pids.is_empty(), format!("processes outside jobs: {}", foreign_pids.join(" ")));
-    let nvlinks = gpu.peers.iter().map(|peer| peer.links).max().unwrap_or(0);
-    add_if(nvlinks > 0, format!("up to {nvlinks} direct links to another GPU"));
+    let nvlink_count_max = gpu.peers.iter().map(|peer| peer.links).max().unwrap_or(0);
+    add_if(nvlink_count_max > 0, format!("up to {nvlink_count_max} direct links to another GPU"));
     format!("{}  {}", parts.join(", "), gpu.uuid)
 }
 

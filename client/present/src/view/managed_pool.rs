@@ -7,7 +7,8 @@ use crate::text::{self, NONE};
 use yard_proto::v1;
 
 const HOUR_MS: u64 = 3_600_000;
-/// The number of recent errors, and of unknown VMs, that the text shows. JSON has all of them.
+/// The maximum number of recent errors, and of unknown VMs, that the text shows. JSON has all of
+/// them.
 const ERRORS_AND_VMS_SHOWN_MAX: usize = 10;
 
 /// The titles of the columns that a list of pools gains if one of them is managed.
@@ -67,6 +68,8 @@ pub fn describe_size(settings: &v1::Provisioning) -> String {
 pub fn shape_lines(pool: &v1::ManagedPool) -> Vec<String> {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
     let shape_line = |(choice, status): (&v1::ShapeChoice, &v1::ShapeStatus)| {
+        // A shape's resources are those that a node measured, or else those that an operator
+        // declared, or else those that the provider described.
         let resources_text = match (&status.measured, &choice.resources, &status.described) {
             (Some(measured), ..) => {
                 format!("{} ({})", describe_resources(measured), describe_measurement(status))
@@ -120,8 +123,8 @@ fn describe_resources(resources: &v1::ShapeResources) -> String {
     parts.join(", ")
 }
 
-/// The lines of `yard pool show` for the managed pool with this name.
-pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
+/// The lines of `yard pool show` for a managed pool.
+pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
     let instance = pool.instance.as_ref().map_or("not connected".into(), |instance| {
         let since = text::timestamp(instance.since_wall_ms);
@@ -156,7 +159,7 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
     fields.extend(pool.budgets.iter().map(|pool_budget| ("budget", budget::summary(pool_budget))));
     fields.push(("avoiding", pool_waste::describe_avoided_offerings(pool)));
     let mut out = format_fields(&fields);
-    for (problem, fix) in obstacles(name, pool) {
+    for (problem, fix) in obstacles(pool_name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");
     }
     out.extend(pool.stuck.iter().map(vm::problem_lines));
@@ -164,7 +167,8 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
         + &recent_error_lines(&pool.errors)
 }
 
-/// How long a machine is kept for data that exists only there; `None` if there is no limit.
+/// How long a machine is kept because it has the only copy of some data; `None` if there is no
+/// limit.
 pub(crate) fn keep_limit_ms(settings: &v1::Provisioning) -> Option<u64> {
     settings.keep_limit?.for_ms
 }
@@ -217,13 +221,13 @@ pub fn no_provider_problem(pool: &v1::ManagedPool) -> Option<(String, String)> {
     Some((problem, "start `yard provider` for this service; see `yard service ls`".into()))
 }
 
-/// The problem and the fix if pool `name` currently orders no machines, because its circuit breaker
-/// is open or its budget is exhausted.
-pub fn pause_problem(name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
+/// The problem and the fix if a pool currently orders no machines, because its circuit breaker is
+/// open or its budget is exhausted.
+pub fn pause_problem(pool_name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
     let is_stopped = pool.waste.as_ref().is_some_and(|waste| waste.stopped);
     let is_breaker_open = is_stopped || pool.paused_for_ms.is_some();
     let breaker_finding =
-        || pool_waste::circuit_breaker_finding(name, pool).filter(|_| is_breaker_open);
+        || pool_waste::circuit_breaker_finding(pool_name, pool).filter(|_| is_breaker_open);
     let Finding { problem, fix } =
         exhausted_budget_findings(pool).next().or_else(breaker_finding)?;
     Some((problem, fix))
@@ -240,8 +244,8 @@ fn exhausted_budget_findings(pool: &v1::ManagedPool) -> impl Iterator<Item = Fin
     })
 }
 
-/// Every problem that prevents pool `name` from getting machines, each with its fix.
-pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
+/// Every problem that prevents a pool from getting machines, each with its fix.
+pub fn obstacles(pool_name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
     let describe_backoff = |backoff: &v1::OfferingBackoff| {
         let error = backoff.error.as_ref().map(vm::provider_error).unwrap_or_default();
         let problem = format!(
@@ -256,11 +260,11 @@ pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
             Some(v1::ProviderErrorKind::Quota) => "raise the cloud's quota, or add a --shape",
             Some(_) | None => "check the settings of the pool and the provider",
         };
-        (problem, format!("{remedy}; `yard pool set {name} --reset-backoff` retries now"))
+        (problem, format!("{remedy}; `yard pool set {pool_name} --reset-backoff` retries now"))
     };
     let findings = exhausted_budget_findings(pool)
-        .chain(pool_waste::findings(name, pool))
-        .chain(pool_waste::image_faults(name, pool));
+        .chain(pool_waste::findings(pool_name, pool))
+        .chain(pool_waste::image_faults(pool_name, pool));
     let findings = findings.map(|Finding { problem, fix }| (problem, fix));
     let pool_problems = no_provider_problem(pool).into_iter().chain(findings);
     pool_problems.chain(pool.backoffs.iter().map(describe_backoff)).collect()

@@ -12,7 +12,7 @@ use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, TaskMetrics};
 pub const COLUMNS_SHOWN: usize = 6;
 /// The limit on the metric columns of any table. JSON has all values.
 pub const COLUMNS_MAX: usize = 1_000;
-/// The number of distinct warnings that are shown.
+/// The maximum number of distinct warnings that are shown.
 const WARNINGS_SHOWN: usize = 8;
 /// The number of metrics in the `METRICS` column of `ls -o wide`.
 const BRIEF_METRICS_SHOWN: usize = 3;
@@ -65,7 +65,8 @@ pub fn points(all_series: &[MetricSeries]) -> Listing {
     }
 }
 
-/// A task's progress, such as `400/1000 (40%)` or `step 400`; empty if it has reported no metrics.
+/// A task's training step, such as `400/1000 (40%)` or `step 400`; empty if it has reported no
+/// metrics.
 #[must_use]
 pub fn progress(task: &TaskMetrics) -> String {
     match (task.step, task.total_steps.filter(|total| *total > 0)) {
@@ -187,7 +188,8 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
         task_count += 1;
     }
     let warning_line = |(warning, affected_tasks): (&String, Vec<&TaskMetrics>)| {
-        // The prefix names the job field. Warnings about batch scoring already begin with theirs.
+        // The prefix names the job-file field that the warning is about. A warning about batch
+        // scoring already begins with its field, `batch`.
         let field_prefix = if warning.starts_with("batch") { "" } else { "metrics: " };
         let TaskMetrics { job_id, task, .. } = affected_tasks[0];
         let scope = match affected_tasks.len() {

@@ -1,4 +1,15 @@
 //! Formats API messages as table rows, JSON and text. The functions do no I/O.
+//!
+//! Module names are released, and some do not show the module's subject:
+//!
+//! - [`lease`]: findings about pools whose lease is too long.
+//! - [`lines`]: merges the logs of several ranks.
+//! - [`machine`]: a node's inventory. The machines of managed pools are in [`vm`].
+//! - [`progress`]: the status of a search or a batch scoring job.
+//! - [`references`]: warnings that a removed secret or volume is still in use.
+//! - [`report`]: the blocks of an explanation.
+//! - [`start`]: the estimated start of a job.
+//! - [`state`]: whether a job has finished.
 
 pub mod access;
 pub mod admin;
@@ -95,7 +106,8 @@ pub fn format_fields(fields: &[(&str, String)]) -> String {
     shown_fields.map(|(name, text)| format!("{name:width$}  {}\n", to_single_line(text))).collect()
 }
 
-/// Joins messages from a server, one per line, without their control characters and line breaks.
+/// Joins messages from a server, one per line. Control characters and line breaks within a message
+/// are replaced.
 pub fn sanitized_lines(lines: &[String]) -> String {
     lines.iter().map(|line| crate::text::sanitize(line).replace('\n', " ") + "\n").collect()
 }

@@ -9,7 +9,7 @@ use yard_proto::v1;
 pub(super) fn volume_lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
     let mut out = String::new();
     for mount in mounts {
-        let state = match mount.problem.as_str() {
+        let status_suffix = match mount.problem.as_str() {
             "" if mount.bytes == 0 => String::new(),
             "" => {
                 format!(", {} of {} free", text::bytes(mount.free_bytes), text::bytes(mount.bytes))
@@ -19,12 +19,12 @@ pub(super) fn volume_lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Strin
         let mut job_ids: Vec<u64> = mount.uses.iter().map(|mount_use| mount_use.job_id).collect();
         job_ids.sort_unstable();
         job_ids.dedup();
-        let jobs = match job_ids[..] {
+        let jobs_suffix = match job_ids[..] {
             [] => ", not in use".into(),
             [job_id] => format!(", job {job_id}"),
             _ => format!(", {} jobs", job_ids.len()),
         };
-        let line = format!("volume  {} {}{state}{jobs}", mount.kind, mount.source);
+        let line = format!("volume  {} {}{status_suffix}{jobs_suffix}", mount.kind, mount.source);
         let _ = writeln!(out, "{}", sanitize(&line));
     }
     out

@@ -1,4 +1,7 @@
 //! Nodes as rows and text.
+//!
+//! The API uses `Unwell` for unhealthy, `held_back` for a GPU that is out of service, and `bars`
+//! for the scope that a health condition excludes from scheduling.
 
 use super::format_fields;
 use crate::json::{self, to_value};
@@ -79,7 +82,7 @@ fn reason_cell(node: &v1::Node) -> String {
         return NONE.into();
     }
     let names = names.join(",");
-    // A cloud's notice is named only if it is the sole condition, since a health problem or the
+    // The cloud's notice is named only if it is the sole condition, since a health problem or the
     // reason for a drain is more informative.
     let has_only_notice = node.conditions == [v1::NodeCondition::Notice as i32];
     match &node.drain {
@@ -204,6 +207,8 @@ pub fn describe(node: &v1::Node) -> String {
     }
     for job_id in &node.reserved_for_job_ids {
         out.push_str(&format!("reserved for job {job_id}, which lost nodes: yard why {job_id}\n"));
+        // A leftover is an assignment of a finished attempt whose processes are not known to have
+        // exited.
     }
     for leftover in &node.leftovers {
         let status = if leftover.in_doubt {
@@ -229,6 +234,7 @@ fn continue_last_field(fields: &str, lines: impl Iterator<Item = String>) -> Str
 fn capability_lines(node: &v1::Node) -> Vec<String> {
     let describe_capability = |capability: &v1::NodeCapability| {
         let name = &capability.name;
+        // `lacks` is why the capability is missing, and `found` names the programs that provide it.
         match (capability.lacks.as_str(), capability.found.as_str()) {
             ("", "") => name.clone(),
             ("", programs) => format!("{name} ({programs})"),
@@ -248,8 +254,8 @@ fn capability_lines(node: &v1::Node) -> Vec<String> {
     lines
 }
 
-/// Breaks a text at spaces into lines of at most [`CAPABILITY_COLUMNS`] characters. A longer word
-/// is not split.
+/// Breaks a text at spaces into lines of at most [`CAPABILITY_LINE_CHARS_MAX`] characters. A longer
+/// word is not split.
 fn wrap(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text::sanitize(text).split_whitespace() {
@@ -264,8 +270,8 @@ fn wrap(text: &str) -> Vec<String> {
     lines
 }
 
-/// Describes the resources of which a node has less than its jobs hold, for example because its
-/// disk shrank or memory was removed. `None` if there are no such resources.
+/// Describes each resource of which more is allocated than the node now has, for example because
+/// its disk shrank or memory was removed. `None` if there is no such resource.
 pub fn shortage(node: &v1::Node) -> Option<String> {
     let total = node.amounts.as_ref()?;
     let allocated = node.used.as_ref()?;

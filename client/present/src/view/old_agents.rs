@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use yard_common::capability::{KNOWN_CAPABILITIES, version_numbers};
 use yard_proto::v1;
 
-/// The most nodes that one finding lists by name.
+/// The maximum number of nodes that one finding lists by name.
 const NAMES_MAX: usize = 16;
 
 /// One finding for each agent version that is older than `coordinator_version`. Patch releases add
-/// no features, so they are not compared.
+/// no features, so only the major and minor numbers are compared.
 #[must_use]
 pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
     let major_minor =
@@ -31,6 +31,7 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
                 && first_release <= coordinator_release
                 && !is_reported(feature.name)
         });
+        // `allows` describes the feature for people.
         let missing_features = missing_features.map(|feature| feature.allows).collect();
         node_names_by_version
             .entry((node.agent_version.as_str(), missing_features))
@@ -76,7 +77,7 @@ mod tests {
         let nodes =
             (1..).zip(versions).map(|(number, version)| node(&format!("n{number}"), version));
         let version_findings = findings(&nodes.collect::<Vec<_>>(), "0.3.1");
-        let [oldest_finding, newer_finding] = &version_findings[..] else {
+        let [oldest_finding, second_oldest_finding] = &version_findings[..] else {
             panic!("{version_findings:?}")
         };
         assert!(
@@ -84,10 +85,14 @@ mod tests {
             "{oldest_finding:?}"
         );
         assert!(oldest_finding.problem.contains("multi-node MPI"), "{oldest_finding:?}");
-        assert!(newer_finding.problem.contains("on 2 nodes: n2, n3."), "{newer_finding:?}");
-        assert!(newer_finding.problem.contains("conda"), "{newer_finding:?}");
         assert!(
-            !newer_finding.problem.contains("MPI") && !newer_finding.problem.contains("restore")
+            second_oldest_finding.problem.contains("on 2 nodes: n2, n3."),
+            "{second_oldest_finding:?}"
+        );
+        assert!(second_oldest_finding.problem.contains("conda"), "{second_oldest_finding:?}");
+        assert!(
+            !second_oldest_finding.problem.contains("MPI")
+                && !second_oldest_finding.problem.contains("restore")
         );
     }
 

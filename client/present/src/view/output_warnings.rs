@@ -17,10 +17,10 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
-/// The most attempts, tasks or nodes that a warning lists; the rest are only counted.
+/// The maximum number of attempts, tasks or nodes that a warning lists; the rest are only counted.
 pub(super) const LISTED_MAX: usize = 3;
-/// The `response_rows` argument of [`abbreviated_list`] for a list that the row limit cannot
-/// truncate.
+/// The value to pass as `response_row_count` to [`abbreviated_list`] if the list is known to be
+/// complete.
 const COMPLETE_LIST: usize = 0;
 
 /// All warnings, for the end of `yard run`; empty if there are none.
@@ -92,22 +92,31 @@ pub(super) fn output_problems(
     problems
 }
 
-/// Joins the first few items, and counts the others. For `response_rows`, see [`format_count`].
-fn abbreviated_list(mut items: Vec<String>, response_rows: usize) -> String {
+/// Joins the first few items, and counts the others. For `response_row_count`, see
+/// [`format_count`].
+fn abbreviated_list(mut items: Vec<String>, response_row_count: usize) -> String {
     let omitted_count = items.len().saturating_sub(LISTED_MAX);
     items.truncate(LISTED_MAX);
     match omitted_count {
         0 => items.join(", "),
         _ => {
-            format!("{} and {} more", items.join(", "), format_count(omitted_count, response_rows))
+            format!(
+                "{} and {} more",
+                items.join(", "),
+                format_count(omitted_count, response_row_count)
+            )
         }
     }
 }
 
-/// Formats a count that was derived from `response_rows` rows of the coordinator's response. If
-/// they reach the row limit, the response may be truncated, and the count is only a lower bound.
-fn format_count(count: usize, response_rows: usize) -> String {
-    if response_rows < OUTPUT_ROWS_MAX { count.to_string() } else { format!("at least {count}") }
+/// Formats a count that was derived from a response with `response_row_count` rows. A response that
+/// reaches the row limit may be truncated, so the count is then only a lower bound.
+fn format_count(count: usize, response_row_count: usize) -> String {
+    if response_row_count < OUTPUT_ROWS_MAX {
+        count.to_string()
+    } else {
+        format!("at least {count}")
+    }
 }
 
 /// One paragraph for each of the first few attempts that left undeclared files, ordered by task and
@@ -184,8 +193,9 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
 }
 
 /// The fix for a job that appears to have saved checkpoints to a relative path instead of to the
-/// absolute `checkpoint.dir`. The evidence is an undeclared entry whose name is the first component
-/// of `checkpoint.dir` below `workdir`, or else its last component.
+/// absolute `checkpoint.dir`. This is suspected if an undeclared entry is named like the checkpoint
+/// directory. The name compared is the directory's first component below `workdir` or, if it is not
+/// below `workdir`, its last component.
 fn misplaced_checkpoints_fix(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<String> {
     let dir = Path::new(spec.checkpoint.as_ref()?.dir.as_str());
     let relative_dir =

@@ -151,8 +151,8 @@ pub(super) fn location_line(row: &v1::JobOutput, has_ended: bool) -> String {
         (Some(_), _) if copies_until < node_until => {
             format!("on {node}{node_until}, and on {coordinators}{copies_until}")
         }
-        // Only the node's date is guaranteed: while the node is up, the coordinators may evict
-        // their copies for newer ones.
+        // Only the node's expiry date is shown, because only that one is guaranteed: while the node
+        // is up, the coordinators may evict their copies to store newer ones.
         (Some(_), _) => format!("on {node} and {coordinators}{node_until}"),
         (None, 0) if row.evacuated && row.copy_problem.is_empty() => {
             format!("moved from {node}, but no coordinator that is up has it")
@@ -176,6 +176,7 @@ pub(super) fn until_date_suffix(wall_ms: Option<u64>) -> String {
 pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
     if row.evacuation_pending {
         "it is copied to the coordinators before its pool removes the node".into()
+    // Output copies are stored as bundles, and have the same size limits as job code.
     } else if row.size_bytes > CODE_BYTES_MAX {
         format!("outputs over {} are not copied to coordinators", text::bytes(CODE_BYTES_MAX))
     } else if row.files as usize > CODE_FILES_MAX {
@@ -188,8 +189,8 @@ pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
 }
 
 /// The outputs of the last attempt as JSON; empty for an array job.
-pub fn value(job: &v1::Job, spec: &str, response: &v1::ListOutputsResponse) -> Value {
-    to_value(json::JobOutput::from_job(job, spec, response))
+pub fn value(job: &v1::Job, spec_json: &str, response: &v1::ListOutputsResponse) -> Value {
+    to_value(json::JobOutput::from_job(job, spec_json, response))
 }
 
 #[cfg(test)]
@@ -239,7 +240,7 @@ mod tests {
         let state = v1::JobState::Succeeded.into();
         let ended = Some(v1::Stamp::default());
         let job = v1::Job { state, ended, ..running_job.clone() };
-        let show = |job, outputs: &[v1::JobOutput], now_wall_ms| {
+        let render_outputs = |job, outputs: &[v1::JobOutput], now_wall_ms| {
             let response =
                 v1::ListOutputsResponse { outputs: outputs.into(), ..Default::default() };
             render(job, &spec, &response, now_wall_ms)
@@ -265,7 +266,7 @@ coordinators
     yard files get 812:model
   runs   /data/runs/default/_/train-812/runs, the path set in the job
 ";
-        assert_eq!(show(&job, &rows, 0), expected);
+        assert_eq!(render_outputs(&job, &rows, 0), expected);
         let evacuated_line = |copies, copy_problem: &str| {
             let evacuated = true;
             let copy_problem = copy_problem.into();
@@ -279,11 +280,11 @@ coordinators
         assert!(evacuated_line(0, "no space").ends_with("lost with n3: no space"));
         let unreachable_node_row =
             v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
-        let text = show(&job, &[unreachable_node_row], 0);
+        let text = render_outputs(&job, &[unreachable_node_row], 0);
         assert!(text.contains("status on n3 unknown: it reboots"), "{text}");
         assert!(!text.contains("not found"), "{text}");
-        assert!(show(&job, &[], 0).contains("not found on any node"));
-        let expired_text = show(&job, &[], 1_800_000_000_000);
+        assert!(render_outputs(&job, &[], 0).contains("not found on any node"));
+        let expired_text = render_outputs(&job, &[], 1_800_000_000_000);
         assert!(
             expired_text.contains("deleted: it expired at 1970-01-15T00:00:00Z"),
             "{expired_text}"
@@ -291,7 +292,8 @@ coordinators
         let spec_without_outputs = JobSpec::from_yaml("command: x").unwrap();
         assert_eq!(render(&job, &spec_without_outputs, &Default::default(), 0), "");
         assert!(
-            show(&running_job, &rows[..1], 0).contains("on n3; copied when the attempt finishes")
+            render_outputs(&running_job, &rows[..1], 0)
+                .contains("on n3; copied when the attempt finishes")
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The findings of `yard pool check`.
+//! The table of `yard pool check`. A finding here is the result of one check, which may be `Ok`.
 
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};

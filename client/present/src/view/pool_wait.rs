@@ -1,4 +1,7 @@
 //! Explains why a job waits in managed pools: its VMs are not ready, or none can be ordered.
+//!
+//! `PoolWait::machines` is a count whose meaning depends on the kind of wait: the VMs that the job
+//! waits for or needs, those that the pool has, or those that failed in a row.
 
 use super::constraint::{
     format_cpus, format_disk, format_gpus, format_memory, format_nodes, relative_time,
@@ -214,6 +217,7 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
     let requested_gpus = format_gpus(misfit.requested_gpu_parts);
     let offered_gpus = format_gpus(u64::from(misfit.gpus) * u64::from(GPU_PARTS));
     match misfit.why() {
+        // The suffix `Ever` means that even an empty VM has too little.
         v1::Unfit::CpusEver => {
             compare(format_cpus(requested.cpu_milli), format_cpus(offered.cpu_milli))
         }

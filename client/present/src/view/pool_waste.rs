@@ -82,7 +82,8 @@ pub(super) fn breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) ->
     }
 }
 
-/// Summarizes a gang's failed orders: their number and cost, and when the pool orders again.
+/// Summarizes a gang's failed orders: their number and cost, and when the pool orders again. An
+/// order is released if only some of the gang's machines arrived, and those are removed again.
 pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
     let mut counts = Vec::new();
     if gang.failed_machines > 0 {

@@ -5,7 +5,8 @@ use crate::text;
 use std::cmp::Reverse;
 use yard_proto::v1;
 
-/// The most shapes that get a note of their own. If there are more, the cheapest are only counted.
+/// The maximum number of shapes that get a note of their own. If there are more, the cheapest are
+/// only counted.
 const NOTES_MAX: usize = 6;
 
 /// A note for each shape that a managed pool may order for a job.
@@ -88,7 +89,7 @@ mod tests {
     #[test]
     fn the_most_expensive_of_many_shapes_are_shown() {
         let prices: Vec<_> = (0..=NOTES_MAX as u64)
-            .map(|whole_price| price("any", Some(whole_price * 1_000_000)))
+            .map(|price_units| price("any", Some(price_units * 1_000_000)))
             .collect();
         assert_eq!(notes(&prices[1..]).len(), NOTES_MAX);
         let shown_notes = notes(&prices);

@@ -1,4 +1,5 @@
-//! The progress of a search or a batch scoring job, for `yard run`, `yard show` and `yard why`.
+//! The status of a search or a batch scoring job as a whole, for `yard run`, `yard show` and
+//! `yard why`.
 
 use super::metrics::format_number;
 use super::search;
@@ -14,18 +15,26 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
     if let Some(status) = &details.search {
         return Some(search::trial_counts(job, status));
     }
-    let BatchStatus { items, done, failed, items_per_second, merged } = details.batch?;
-    if items == 0 {
+    let BatchStatus {
+        items: item_count,
+        done: done_count,
+        failed: failed_count,
+        items_per_second,
+        merged: is_merged,
+    } = details.batch?;
+    if item_count == 0 {
         return Some("the items have not been listed".into());
     }
-    let percent = u64::from(done) * 100 / u64::from(items);
-    let mut parts = vec![format!("{done} of {items} items ({percent}%)")];
-    parts.extend((failed > 0).then(|| format!("{failed} failed")));
-    parts.extend((done > 0).then(|| format!("{} items/s", format_number(items_per_second))));
+    let percent = u64::from(done_count) * 100 / u64::from(item_count);
+    let mut parts = vec![format!("{done_count} of {item_count} items ({percent}%)")];
+    parts.extend((failed_count > 0).then(|| format!("{failed_count} failed")));
+    parts.extend((done_count > 0).then(|| format!("{} items/s", format_number(items_per_second))));
     parts.extend(
         remaining_ms(details).map(|time_left_ms| format!("{} left", text::duration(time_left_ms))),
     );
-    parts.extend((done == items && !merged && job.ended.is_none()).then(|| "merging".into()));
+    parts.extend(
+        (done_count == item_count && !is_merged && job.ended.is_none()).then(|| "merging".into()),
+    );
     Some(parts.join(", "))
 }
 
@@ -38,8 +47,8 @@ pub fn result_line(details: &GetJobResponse) -> Option<String> {
     results_line.or_else(|| search::best_line(details.search.as_ref()?))
 }
 
-/// Warnings about failed or suspicious trials, and about failed items, failed workers and unmerged
-/// results.
+/// The warnings of a search (failed or suspicious trials), or those of a batch scoring job (failed
+/// items, failed workers and unmerged results).
 #[must_use]
 pub fn warnings(details: &GetJobResponse) -> Vec<String> {
     let Some(job) = &details.job else { return Vec::new() };
@@ -47,7 +56,7 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
         let trial_warnings = details.search.iter().flat_map(|status| search::warnings(job, status));
         return trial_warnings.chain(failure_limit_warning(details)).collect();
     };
-    let failed_workers = job.counts.map_or(0, |counts| counts.failed);
+    let failed_worker_count = job.counts.map_or(0, |counts| counts.failed);
     let failure_location = if batch.merged {
         batch_output_path(details, "failed.jsonl")
     } else {
@@ -57,10 +66,10 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
         (batch.failed > 0).then(|| {
             format!("{} failed; see {failure_location}", text::count(batch.failed.into(), "item"))
         }),
-        (failed_workers > 0).then(|| {
+        (failed_worker_count > 0).then(|| {
             format!(
                 "{} failed; see yard logs {}",
-                text::count(failed_workers.into(), "worker"),
+                text::count(failed_worker_count.into(), "worker"),
                 job.id
             )
         }),
@@ -90,9 +99,9 @@ pub(super) fn describe(details: &GetJobResponse) -> String {
 
 fn failure_limit_warning(details: &GetJobResponse) -> Option<String> {
     details.search.as_ref()?;
-    let failed_trials = details.job.as_ref()?.counts?.failed;
+    let failed_trial_count = details.job.as_ref()?.counts?.failed;
     let limit = JobSpec::from_json(&details.spec).ok()?.search.as_ref()?.max_failures?.get();
-    (failed_trials >= limit)
+    (failed_trial_count >= limit)
         .then(|| format!("search.max_failures ({limit}) is reached, so no more trials start"))
 }
 

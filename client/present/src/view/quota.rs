@@ -21,7 +21,8 @@ fn resource_quotas(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> [Res
     let usage = usage.copied().unwrap_or_default();
     let allowed = limit.amounts.unwrap_or_default();
     let used = usage.amounts.unwrap_or_default();
-    // An amount of 0 means no quota; for the other fields, 0 is a quota.
+    // For CPUs, memory and disk, 0 means no quota. The other quotas are optional, and 0 allows
+    // nothing.
     let nonzero_quota = |amount: u64| (amount > 0).then_some(amount);
     let format_count: fn(u64) -> String = |count| count.to_string();
     let resource = |name, key, used, quota: Option<u64>, format_amount: fn(u64) -> String| {

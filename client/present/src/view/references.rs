@@ -31,7 +31,8 @@ pub fn warnings(
     dependents_with_effects.into_iter().filter_map(to_warning).collect()
 }
 
-/// Lists the sampled jobs, such as `waiting jobs 3, 4 and 3 more`; `None` if there are none.
+/// Lists the jobs whose ids are in `sample`, and counts the others: `waiting jobs 3, 4 and 3 more`.
+/// `None` if there are no jobs.
 fn job_list(state: &str, sample: Option<&v1::JobSample>) -> Option<String> {
     let sample = sample.filter(|sample| sample.count > 0)?;
     let ids: Vec<String> = sample.job_ids.iter().map(u64::to_string).collect();

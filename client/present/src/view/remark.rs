@@ -2,7 +2,7 @@
 
 use yard_proto::v1;
 
-/// The API defines that a remark with this prefix is a warning; see `Explanation.remarks`.
+/// The prefix that marks a remark as a warning; see `Explanation.remarks` in the API.
 const WARNING_PREFIX: &str = "warning: ";
 
 /// A remark of a coordinator about a task.

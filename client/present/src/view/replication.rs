@@ -59,8 +59,11 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
         {
             if let Some(affected) = affected.as_ref().filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
-                let owners = affected_text(affected);
-                findings.push(finding(sanitize(&format!("{state}: {items} ({owners})")), fix));
+                let secrets_and_jobs = affected_text(affected);
+                findings.push(finding(
+                    sanitize(&format!("{state}: {items} ({secrets_and_jobs})")),
+                    fix,
+                ));
             }
         }
     }
@@ -97,7 +100,7 @@ pub fn sole_copy_warning(node: &str, status: &v1::ReplicationStatusResponse) -> 
 }
 
 /// The lines of `yard cluster status` about stored data, and about learners that have yet to fetch
-/// required data.
+/// the keys and code that jobs need.
 pub(super) fn status_lines(
     status: &v1::ReplicationStatusResponse,
     members: &[v1::Member],
@@ -107,8 +110,8 @@ pub(super) fn status_lines(
         for (state, affected) in affected_data_by_state(kind) {
             if let Some(affected) = affected.filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
-                let owners = affected_text(affected);
-                lines.push(format!("{}: {items} ({owners})", state.replace('_', "-")));
+                let secrets_and_jobs = affected_text(affected);
+                lines.push(format!("{}: {items} ({secrets_and_jobs})", state.replace('_', "-")));
             }
         }
     }
@@ -144,7 +147,8 @@ pub(super) fn status_lines(
                  they are not counted"
             ));
         }
-        // If the coordinator itself is unreachable, the table of coordinators already shows that.
+        // An unreachable coordinator gets no note here, because the table of coordinators already
+        // marks it.
         if !storage.unreachable.is_empty()
             && member.is_none_or(|member| member.unreachable.is_empty())
         {

@@ -16,11 +16,11 @@ struct AttemptDuration {
     is_upper_bound: bool,
 }
 
-/// A row for each task. Each of `runs` is a range of consecutive tasks in the same state. The
+/// A row for each task. Each of `task_runs` is a range of consecutive tasks in the same state. The
 /// durations come from `attempts`; a task whose last attempt is not among them has none.
 pub fn listing(
     job_id: u64,
-    runs: &[v1::TaskRun],
+    task_runs: &[v1::TaskRun],
     attempts: &[v1::Attempt],
     spec: Option<&JobSpec>,
     format: Format,
@@ -33,9 +33,9 @@ pub fn listing(
     };
     let duration_by_attempt = durations(attempts);
     let tasks = || {
-        runs.iter().flat_map(|run| {
-            let range = run.tasks.unwrap_or_default();
-            (range.first..range.first.saturating_add(range.len)).map(move |task| (task, run))
+        task_runs.iter().flat_map(|task_run| {
+            let range = task_run.tasks.unwrap_or_default();
+            (range.first..range.first.saturating_add(range.len)).map(move |task| (task, task_run))
         })
     };
     let parameters_of = |task: u32| spec.map(|spec| spec.parameters(task)).unwrap_or_default();
@@ -51,9 +51,16 @@ pub fn listing(
         column("DURATION").right(),
         column("OUTPUT"),
     ]);
-    let rows = tasks().map(|(task, run)| {
-        let duration = duration_by_attempt.get(&(task, run.attempt)).copied();
-        row(&task_reference(task), task, run, &parameters_of(task), duration, &first_parameters)
+    let rows = tasks().map(|(task, task_run)| {
+        let duration = duration_by_attempt.get(&(task, task_run.attempt)).copied();
+        row(
+            &task_reference(task),
+            task,
+            task_run,
+            &parameters_of(task),
+            duration,
+            &first_parameters,
+        )
     });
     let rows = rows.collect();
     Listing { kind: "Result", columns, rows }
@@ -89,11 +96,12 @@ fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), AttemptDuration> 
     durations
 }
 
-/// The row of one task. The names in `parameter_columns` give the order of the parameter cells.
+/// The row of one task. Only the names in `parameter_columns` are used: they select and sort the
+/// parameter cells.
 fn row(
     task_reference: &str,
     task: u32,
-    run: &v1::TaskRun,
+    task_run: &v1::TaskRun,
     parameters: &[(&str, String)],
     duration: Option<AttemptDuration>,
     parameter_columns: &[(&str, String)],
@@ -102,13 +110,13 @@ fn row(
         let parameter = parameters.iter().find(|(parameter_name, _)| *parameter_name == name);
         parameter.map_or(String::new(), |(_, value)| value.clone())
     };
-    let state = text::task_state(run.state);
+    let state = text::task_state(task_run.state);
     let duration_cell = duration.map_or(NONE.into(), |duration| {
         let less_than = if duration.is_upper_bound { "<" } else { "" };
         format!("{less_than}{}", text::precise_duration(duration.duration_ms))
     });
     // The `OUTPUT` column has the command that prints the logs, rather than their path on a node.
-    let logs_command = match run.attempt {
+    let logs_command = match task_run.attempt {
         0 => NONE.to_string(),
         _ => format!("yard logs {task_reference}"),
     };
@@ -116,8 +124,8 @@ fn row(
     cells.extend(parameter_columns.iter().map(|(name, _)| value_of(name)));
     cells.extend([
         state.clone(),
-        run.cause.as_ref().map_or(NONE.into(), text::cause_code),
-        run.attempt.to_string(),
+        task_run.cause.as_ref().map_or(NONE.into(), text::cause_code),
+        task_run.attempt.to_string(),
         duration_cell,
         logs_command,
     ]);
@@ -126,8 +134,8 @@ fn row(
         value: to_value(json::TaskResult {
             task,
             state,
-            cause: run.cause.as_ref().map(json::Cause::from),
-            attempt: run.attempt,
+            cause: task_run.cause.as_ref().map(json::Cause::from),
+            attempt: task_run.attempt,
             duration_ms: duration.map(|duration| duration.duration_ms),
             duration_is_bound: duration.is_some_and(|duration| duration.is_upper_bound),
             parameters: parameters

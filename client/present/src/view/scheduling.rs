@@ -70,7 +70,7 @@ pub fn settings(response: &v1::GetSchedulingResponse) -> Item {
 /// The fair-share table of workspaces and their users. The bar shows usage divided by weight; the
 /// workspace with the lowest value is scheduled first.
 #[must_use]
-pub fn shares(shares: &[v1::FairShare]) -> Listing {
+pub fn shares(fair_shares: &[v1::FairShare]) -> Listing {
     let columns = vec![
         column("WORKSPACE"),
         column("USER"),
@@ -80,40 +80,43 @@ pub fn shares(shares: &[v1::FairShare]) -> Listing {
         column("AVERAGE").right(),
         column("USAGE/WEIGHT"),
     ];
-    let usage_per_weight = |share: &v1::FairShare| {
-        (share.running_milli + share.average_milli).checked_div(share.weight.into())
+    let usage_per_weight = |fair_share: &v1::FairShare| {
+        (fair_share.running_milli + fair_share.average_milli).checked_div(fair_share.weight.into())
     };
-    let highest_usage = shares.iter().filter_map(usage_per_weight).max().unwrap_or(0).max(1);
-    let or_none = |text: String| if text.is_empty() { NONE.into() } else { text };
-    let to_row = |share: &v1::FairShare| {
-        let gpus = text::gpus(share.guaranteed_gpu_parts);
-        let cpus = text::cpus(share.guaranteed_cpu_milli);
+    let highest_usage = fair_shares.iter().filter_map(usage_per_weight).max().unwrap_or(0).max(1);
+    let or_dash = |text: String| if text.is_empty() { NONE.into() } else { text };
+    let to_row = |fair_share: &v1::FairShare| {
+        let gpus = text::gpus(fair_share.guaranteed_gpu_parts);
+        let cpus = text::cpus(fair_share.guaranteed_cpu_milli);
         let guarantees = [
-            (share.guaranteed_gpu_parts > 0).then(|| format!("{gpus} GPUs")),
-            (share.guaranteed_cpu_milli > 0).then(|| format!("{cpus} CPUs")),
+            (fair_share.guaranteed_gpu_parts > 0).then(|| format!("{gpus} GPUs")),
+            (fair_share.guaranteed_cpu_milli > 0).then(|| format!("{cpus} CPUs")),
         ];
-        let running_usage = share.running_milli as f64 / 1e3;
-        let average_usage = share.average_milli as f64 / 1e3;
-        let is_workspace_row = share.user.is_empty();
-        let weight_cell = if is_workspace_row { share.weight.to_string() } else { NONE.into() };
+        let running_usage = fair_share.running_milli as f64 / 1e3;
+        let average_usage = fair_share.average_milli as f64 / 1e3;
+        let is_workspace_row = fair_share.user.is_empty();
+        let weight_cell =
+            if is_workspace_row { fair_share.weight.to_string() } else { NONE.into() };
         let bar_length =
-            (usage_per_weight(share).unwrap_or(0) * BAR_WIDTH_MAX).div_ceil(highest_usage);
+            (usage_per_weight(fair_share).unwrap_or(0) * BAR_WIDTH_MAX).div_ceil(highest_usage);
         Row {
             cells: vec![
-                share.workspace.clone(),
-                or_none(share.user.clone()),
+                fair_share.workspace.clone(),
+                or_dash(fair_share.user.clone()),
                 weight_cell,
-                or_none(abbreviated_list(guarantees.into_iter().flatten())),
+                or_dash(abbreviated_list(guarantees.into_iter().flatten())),
                 format!("{running_usage:.2}"),
                 format!("{average_usage:.2}"),
                 "#".repeat(bar_length as usize),
             ],
-            value: to_value(json::FairShare::from(share)),
-            name: format!("{}/{}", share.workspace, share.user).trim_end_matches('/').into(),
+            value: to_value(json::FairShare::from(fair_share)),
+            name: format!("{}/{}", fair_share.workspace, fair_share.user)
+                .trim_end_matches('/')
+                .into(),
             ..Row::default()
         }
     };
-    Listing { kind: "FairShare", columns, rows: shares.iter().map(to_row).collect() }
+    Listing { kind: "FairShare", columns, rows: fair_shares.iter().map(to_row).collect() }
 }
 
 /// The table of reservations. `format_time` formats a time in Unix milliseconds.
@@ -124,11 +127,11 @@ pub fn reservations(
 ) -> Listing {
     let columns = ["NAME", "WORKSPACE", "STATE", "FROM", "FOR", "POOL", "NODES"].map(column).into();
     // The name and the workspace are empty if the caller may not see the workspace.
-    let or_none = |name: &str| if name.is_empty() { NONE.into() } else { name.to_string() };
+    let or_dash = |name: &str| if name.is_empty() { NONE.into() } else { name.to_string() };
     let to_row = |reservation: &v1::Reservation| Row {
         cells: vec![
-            or_none(&reservation.name),
-            or_none(&reservation.workspace),
+            or_dash(&reservation.name),
+            or_dash(&reservation.workspace),
             if reservation.active { "Active" } else { "Planned" }.into(),
             format_time(reservation.from_wall_ms),
             text::precise_duration(

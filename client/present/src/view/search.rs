@@ -7,7 +7,8 @@ use crate::text::{self, NONE};
 use std::collections::BTreeMap;
 use yard_proto::v1::{self, SearchStatus, Trial, TrialState};
 
-/// The number of best trials that a leaderboard shows. It adds at most as many running trials.
+/// The number of best trials that a leaderboard shows, and the maximum number of running trials
+/// that it shows below them.
 const LEADERBOARD_TRIALS: usize = 5;
 /// If at least this many trials have identical results, the program is suspected of ignoring its
 /// parameters.
@@ -28,7 +29,7 @@ pub fn parameters<'a>(search: &'a SearchStatus, trial: &Trial) -> Vec<(&'a str, 
     search.parameters.iter().map(String::as_str).zip(trial.values.iter().cloned()).collect()
 }
 
-/// The trial that `JOB:best` names.
+/// The best trial, which the selector `JOB:best` refers to.
 #[must_use]
 pub fn best_trial(search: &SearchStatus) -> Option<&Trial> {
     search.trials.first().filter(|_| search.has_best)
@@ -131,8 +132,8 @@ pub fn leaderboard(search: &SearchStatus) -> String {
     anstream::adapter::strip_str(&listing.render(Format::Table)).to_string()
 }
 
-/// Explains that the search has stopped or paused a task's trial, or has not sampled its parameters
-/// yet; `None` if the search does not keep the task from running.
+/// Explains why the search keeps a task from running: it has stopped or paused the trial, or has
+/// not sampled its parameters yet. `None` otherwise.
 #[must_use]
 pub fn explain_decision(search: &SearchStatus, task: u32) -> Option<String> {
     let Some(trial) = search.trials.iter().find(|trial| trial.task == task) else {
@@ -184,12 +185,13 @@ pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
     );
     let succeeded_trials =
         search.trials.iter().filter(|trial| trial.state() == TrialState::Succeeded);
-    let values: Vec<f64> = succeeded_trials.filter_map(|trial| trial.value).collect();
-    // Trials that were stopped early count too, but only values of the same step are comparable.
+    let succeeded_values: Vec<f64> = succeeded_trials.filter_map(|trial| trial.value).collect();
+    // The tie must also hold for trials that were stopped early. Two values are comparable only if
+    // they are from the same step.
     let is_tied_or_incomparable =
         |pair: &[Trial]| pair[0].step != pair[1].step || pair[0].value == pair[1].value;
-    if values.len() >= SUSPICIOUS_TIES_MIN
-        && values.iter().all(|value| *value == values[0])
+    if succeeded_values.len() >= SUSPICIOUS_TIES_MIN
+        && succeeded_values.iter().all(|value| *value == succeeded_values[0])
         && search.trials.windows(2).all(is_tied_or_incomparable)
     {
         warnings.push(format!(

@@ -6,7 +6,7 @@ use crate::text::{self, NONE, sanitize};
 use serde_json::Value;
 use yard_proto::v1;
 
-/// The table cell that counts a pool's nodes that have finished the setup, such as `2/4, 1 failed`.
+/// The table cell with the number of a pool's nodes whose setup succeeded, such as `2/4, 1 failed`.
 pub fn cell(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return NONE.into() };
     let failed_suffix = match setup.nodes_failed {

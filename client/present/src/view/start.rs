@@ -6,7 +6,8 @@ use crate::output::Item;
 use crate::text;
 use yard_proto::v1::{self, StartBasis};
 
-/// The most items, such as nodes or preempted jobs, that a text lists. The JSON has all of them.
+/// The maximum number of items, such as nodes or preempted jobs, that a text lists. The JSON has
+/// all of them.
 const LISTED_MAX: usize = 8;
 
 /// The advice to lower a job's time limit to `limit_ms`, so that the job can be backfilled.
@@ -66,10 +67,10 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
         let task = victim.task_index.map(|index| format!("[{index}]")).unwrap_or_default();
         format!("job {}{task} ({} unsaved)", victim.job_id, text::duration(victim.unsaved_ms))
     });
-    let hidden_victims =
+    let hidden_victims_text =
         format!("{} of other workspaces", text::count(start.hidden_victims.into(), "task"));
     let victims =
-        abbreviated_list(victims.chain((start.hidden_victims > 0).then_some(hidden_victims)));
+        abbreviated_list(victims.chain((start.hidden_victims > 0).then_some(hidden_victims_text)));
     if !victims.is_empty() {
         blocks.push(Block::Detail(format!("preempts: {victims}")));
     }
@@ -78,7 +79,7 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
 
 /// The result of `yard plan`: what would happen to the first task of a job that is submitted now.
 #[must_use]
-pub fn plan(name: &str, explanation: v1::Explanation) -> Item {
+pub fn plan(job_name: &str, explanation: v1::Explanation) -> Item {
     let immediate_start =
         explanation.start.as_ref().filter(|start| start.basis() == StartBasis::Free);
     let text = immediate_start.map(|start| report::render(&estimate_blocks(start)));
@@ -86,7 +87,7 @@ pub fn plan(name: &str, explanation: v1::Explanation) -> Item {
     let value = to_value(json::Plan::from(json::Explanation::from(&response)));
     Item::new(
         "Plan",
-        name.into(),
+        job_name.into(),
         value,
         text.unwrap_or_else(|| super::explain::details(&response)),
     )

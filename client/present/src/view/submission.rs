@@ -13,10 +13,14 @@ pub fn submitted(response: &v1::SubmitResponse) -> Item {
     Item::new("Submitted", id.to_string(), value, format!("{id}\n"))
 }
 
-/// The result of submitting the job `retry_of` again: the new job's id.
-pub fn retried(response: &v1::SubmitResponse, retry_of: u64) -> Item {
+/// The result of submitting a job again: the new job's id.
+pub fn retried(response: &v1::SubmitResponse, original_job_id: u64) -> Item {
     let id = response.job_id;
-    let value = to_value(json::Resubmitted { id, applied_index: response.applied_index, retry_of });
+    let value = to_value(json::Resubmitted {
+        id,
+        applied_index: response.applied_index,
+        retry_of: original_job_id,
+    });
     Item::new("Submitted", id.to_string(), value, format!("{id}\n"))
 }
 

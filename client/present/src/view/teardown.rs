@@ -1,4 +1,4 @@
-//! The VMs that still exist when pools are stopped or removed, and why.
+//! The obstacles to a teardown (stopping or removing pools): the VMs that still exist, and why.
 
 use super::doctor::{Finding, finding};
 use super::vm::{self, one_line};
@@ -46,8 +46,8 @@ struct RemainingVm {
     /// Empty if the pool is not known.
     pool: String,
     provider: String,
-    /// One of `Running`, `Kept`, `Draining`, `Deleting` and `Unknown`. These appear in the stable
-    /// JSON, and must not change.
+    /// One of `Running`, `Kept` (for its unsaved data), `Draining`, `Deleting` and `Unknown`. These
+    /// appear in the stable JSON, and must not change.
     status: &'static str,
     price_micros: Option<u64>,
     outlook: Outlook,
@@ -66,7 +66,7 @@ pub struct Survey {
 impl Survey {
     /// The obstacles that the cluster's own records show for these pools and their machines.
     pub fn of_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> Survey {
-        let mut survey = Survey::default();
+        let mut obstacles = Survey::default();
         for v1::Pool { name, managed, .. } in pools {
             let Some(managed) = managed else { continue };
             let max = managed.settings.as_ref().map_or(0, |settings| settings.max);
@@ -74,14 +74,14 @@ impl Survey {
                 let problem =
                     format!("pool {name} can still order {}", text::count(max.into(), "VM"));
                 let fix = format!("yard pool stop {name}");
-                survey.problems.push((Outlook::Blocked, finding(problem, fix)));
+                obstacles.problems.push((Outlook::Blocked, finding(problem, fix)));
             }
             let pool_machines = machines.iter().filter(|machine| machine.pool == *name);
-            survey.vms.extend(
+            obstacles.vms.extend(
                 pool_machines.map(|machine| remaining_machine(machine, managed.instance.is_some())),
             );
         }
-        survey
+        obstacles
     }
 
     /// Adds the VMs that `should_add` selects from the providers' lists, unless they are already
@@ -136,7 +136,7 @@ impl Survey {
         }
     }
 
-    /// The summary, with the obstacle that most needs attention.
+    /// A status line for the wait: the summary, with the obstacle that most needs attention.
     pub fn progress(&self) -> String {
         let problems = self.problems.iter().map(|(outlook, problem)| (*outlook, problem));
         let obstacles = self.vms.iter().map(|vm| (vm.outlook, &vm.finding)).chain(problems);
@@ -181,7 +181,8 @@ impl Survey {
 fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> RemainingVm {
     let v1::Machine { name, provider, .. } = machine;
     let state = machine.state();
-    let (status, outlook, reason) = if let Some((problem, fix)) = vm::kept_machine_problem(machine)
+    let (status, outlook, vm_finding) = if let Some((problem, fix)) =
+        vm::kept_machine_problem(machine)
     {
         ("Kept", Outlook::Blocked, finding(problem, fix))
     } else if state == MachineState::Draining {
@@ -217,7 +218,7 @@ fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> Rema
         status,
         price_micros: machine.price_micros,
         outlook,
-        finding: reason,
+        finding: vm_finding,
     }
 }
 
@@ -225,7 +226,7 @@ fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> Rema
 fn remaining_listed_vm(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> RemainingVm {
     let name = one_line(&listed_vm.name);
     let provider = &list.provider;
-    let (status, outlook, reason) = if listed_vm.deleting {
+    let (status, outlook, vm_finding) = if listed_vm.deleting {
         let outlook = if list.error.is_empty() { Outlook::InProgress } else { Outlook::Doubtful };
         ("Deleting", outlook, pending_deletion(&name, &one_line(&listed_vm.delete_error)))
     } else if listed_vm.unknown {
@@ -255,7 +256,7 @@ fn remaining_listed_vm(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> RemainingV
         status,
         price_micros: None,
         outlook,
-        finding: reason,
+        finding: vm_finding,
     }
 }
 

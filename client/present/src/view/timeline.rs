@@ -8,7 +8,7 @@ use yard_proto::v1;
 
 /// The number of most recent attempts that a timeline shows.
 pub const ATTEMPTS_SHOWN: usize = 5;
-/// The most nodes that one line names.
+/// The maximum number of nodes that one line names.
 const NODES_SHOWN: usize = 8;
 
 /// One event of a timeline.
@@ -18,7 +18,7 @@ struct TimelineEvent {
     kind: &'static str,
     text: String,
     attempt: Option<u32>,
-    /// The first task of the event's attempt, which orders simultaneous events.
+    /// The first task of the event's attempt. Simultaneous events are sorted by it.
     first_task: u32,
 }
 
@@ -39,8 +39,8 @@ fn timeline_events(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<TimelineEvent
     for attempt in shown_attempts(attempts) {
         let label = attempt_label(job, attempt);
         if let Some(cluster_ms) = attempt.granted_cluster_ms {
-            // Older coordinators report only the cluster time of the grant, so its wall time is
-            // estimated from that of the submission.
+            // Older coordinators report only the cluster time at which an attempt was scheduled
+            // (`granted`), so the wall time is estimated from that of the submission.
             let since_submit_ms = cluster_ms.saturating_sub(submitted_at.cluster_ms);
             let wall_ms = submitted_at.wall_ms.saturating_add(since_submit_ms);
             let at = attempt.granted.unwrap_or(v1::Stamp { cluster_ms, wall_ms });

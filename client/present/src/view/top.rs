@@ -8,11 +8,11 @@ use yard_proto::v1::Sample;
 
 /// A task that has been inactive for this long is highlighted. It is the default of `stall.warn`.
 const STALL_WARNING_MS: u64 = 10 * 60 * 1_000;
-/// The percentage of its granted memory at which a task's memory use is highlighted.
+/// The percentage of its allocated (`granted`) memory at which a task's memory use is highlighted.
 const MEMORY_WARNING_PERCENT: u64 = 90;
 /// The index of the `MEMORY` column in [`listing`].
 const MEMORY_COLUMN: usize = 6;
-/// The index of the `SILENT` column in [`listing`].
+/// The index of the `SILENT` column in [`listing`], which shows how long a task has been inactive.
 const SILENT_COLUMN: usize = 15;
 
 /// The usage in one row: the sum of a task's per-node samples, or a single sample.
@@ -40,8 +40,8 @@ struct UsageTotal {
     inactive_ms: u64,
 }
 
-/// A row for each running task, or with `by_node` for each node of a task. A task's samples must be
-/// adjacent in `samples`.
+/// A row for each running task or, if `by_node` is set, for each node of each task. A task's
+/// samples must be adjacent in `samples`.
 pub fn listing(samples: &[Sample], by_node: bool) -> Listing {
     let mut totals: Vec<UsageTotal> = Vec::new();
     for sample in samples {
@@ -107,11 +107,11 @@ impl UsageTotal {
         accumulate(&mut self.log_bytes_per_s, sample.log_bytes_per_s);
         accumulate(&mut self.net_bytes_per_s, sample.net_bytes_per_s);
         accumulate(&mut self.gpu_memory_bytes, sample.gpu_memory_bytes);
-        let gpus = u64::from(sample.gpus);
+        let gpu_count = u64::from(sample.gpus);
         let busy_percent = sample.gpu_busy_percent;
         accumulate(
             &mut self.gpu_busy_percent_sum,
-            busy_percent.map(|percent| u64::from(percent) * gpus),
+            busy_percent.map(|percent| u64::from(percent) * gpu_count),
         );
         self.gpus = self.gpus.saturating_add(sample.gpus);
         self.inactive_ms = self.inactive_ms.min(sample.silent_ms);
@@ -124,9 +124,9 @@ impl UsageTotal {
 
     fn row(&self, by_node: bool) -> Row {
         let sample = &self.first_sample;
-        let used_of_granted = |used: Option<String>, granted: String| match used {
-            Some(used) => format!("{used}/{granted}"),
-            None => format!("{NONE}/{granted}"),
+        let used_of_allocated = |used: Option<String>, allocated: String| match used {
+            Some(used) => format!("{used}/{allocated}"),
+            None => format!("{NONE}/{allocated}"),
         };
         let optional_bytes = |bytes: Option<u64>| bytes.map_or(NONE.into(), text::bytes);
         let name = match sample.task_index {
@@ -144,12 +144,12 @@ impl UsageTotal {
             sample.owner.clone(),
             nodes,
             self.ranks.to_string(),
-            used_of_granted(
+            used_of_allocated(
                 // The CPU use is rounded down to hundredths.
                 self.cpu_milli.map(|milli| text::cpus(milli / 10 * 10)),
                 text::cpus(self.granted_cpu_milli),
             ),
-            used_of_granted(
+            used_of_allocated(
                 self.memory_bytes.map(text::bytes),
                 text::bytes(self.granted_memory_bytes),
             ),

@@ -6,7 +6,7 @@ use yard_proto::v1::constraint::What;
 
 const TOO_FEW_NODES_FIX: &str = "request fewer resources or nodes, or add nodes";
 
-/// The warning for a group (one role of a gang) that too few nodes match. `largest_amounts` has the
+/// The warning that too few nodes match a group (one role of a gang). `largest_amounts` has the
 /// most CPUs, memory and disk of any node that the job may use. `missing_capability` names a node
 /// that would match if it had that capability.
 pub fn too_few_nodes(
@@ -49,7 +49,7 @@ pub fn from_explanation(
     } else {
         TOO_FEW_NODES_FIX.into()
     };
-    let first_constraint = explanation.constraints.first().map(|constraint| {
+    let first_constraint_text = explanation.constraints.first().map(|constraint| {
         // `ever` counts the nodes that could run the group if they were empty, and `wanted` those
         // that the group needs.
         let unsatisfiable_group = match &constraint.what {
@@ -61,7 +61,7 @@ pub fn from_explanation(
             |group| shortage_message(group, None),
         )
     });
-    let message = missing_capabilities.or(first_constraint).unwrap_or_default();
+    let message = missing_capabilities.or(first_constraint_text).unwrap_or_default();
     v1::Warning { field: String::new(), message, fix }
 }
 
@@ -71,8 +71,9 @@ fn shortage_message(
     largest_amounts: Option<v1::ResourceAmounts>,
 ) -> String {
     let requested = group.amounts.unwrap_or_default();
-    // The largest node's amount of the first resource that the request exceeds.
-    let exceeded_amount = largest_amounts.and_then(|largest_amounts| {
+    // For the first resource of which the request exceeds every node: the amount on the largest
+    // node.
+    let largest_node_amount = largest_amounts.and_then(|largest_amounts| {
         if requested.cpu_milli > largest_amounts.cpu_milli {
             Some(constraint::format_cpus(largest_amounts.cpu_milli))
         } else if requested.memory_bytes > largest_amounts.memory_bytes {
@@ -84,7 +85,7 @@ fn shortage_message(
         }
     });
     let suitable_count = group.ever;
-    let reason = match (suitable_count, exceeded_amount) {
+    let reason = match (suitable_count, largest_node_amount) {
         _ if group.nodes == 0 => "the cluster has no nodes".into(),
         _ if group.lacks_gpus => "no node has a GPU".into(),
         (0, Some(amount)) => format!("the largest node has {amount}"),

@@ -5,7 +5,7 @@ use crate::output::Item;
 use crate::text;
 use yard_proto::v1;
 
-/// Adds the comparison to a job's details, for the nodes of the attempt's first role.
+/// Adds the result of [`compare_with_request`] to the text and the JSON of `yard show`.
 pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) {
     let Some(utilization) = compare_with_request(attempt, series) else { return };
     let amounts = attempt.shares.first().and_then(|assignment| assignment.amounts);
@@ -29,12 +29,13 @@ pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::
     item.row.value["utilization"] = to_value(utilization);
 }
 
-/// The comparison for the nodes of the attempt's first role, computed from the recorded system
-/// metrics in `series`; `None` if there are no such metrics.
+/// Compares the request of the attempt's first role with the usage of that role's nodes. The usage
+/// comes from the system metrics in `series`; `None` if there are no such metrics.
 pub fn compare_with_request(
     attempt: &v1::Attempt,
     series: &[v1::MetricSeries],
 ) -> Option<json::Utilization> {
+    // The API uses `shares` for assignments, and `group` for a role.
     let first_assignment = attempt.shares.first()?;
     // A node's system metrics are recorded under the first rank of its assignment.
     let is_in_first_role = |rank| {
@@ -42,7 +43,7 @@ pub fn compare_with_request(
             assignment.first_rank == rank && assignment.group == first_assignment.group
         })
     };
-    let values = |name: &str| -> Vec<f64> {
+    let metric_values = |name: &str| -> Vec<f64> {
         let matching_series =
             series.iter().filter(|series| series.name == name && is_in_first_role(series.rank));
         matching_series.flat_map(|series| &series.points).map(|point| point.value).collect()
@@ -50,11 +51,12 @@ pub fn compare_with_request(
     let mean = |values: Vec<f64>| {
         (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
     };
-    let cpus = mean(values("system/cpus"));
-    let gpu_percent = mean(values("system/gpu_percent"));
+    let cpus = mean(metric_values("system/cpus"));
+    let gpu_percent = mean(metric_values("system/gpu_percent"));
     let peak_memory_bytes =
-        values("system/memory_bytes").into_iter().map(|bytes| bytes as u64).max();
-    // The GPUs of a finished attempt are not known, nor are the amounts on a removed node.
+        metric_values("system/memory_bytes").into_iter().map(|bytes| bytes as u64).max();
+    // The API omits the GPUs of a finished attempt, and the amounts of an assignment on a removed
+    // node.
     let amounts = first_assignment.amounts;
     let requested_gpus = Some(first_assignment.gpu_uuids.len() as u64).filter(|count| *count > 0);
     let is_measured = gpu_percent.is_some() || cpus.is_some() || peak_memory_bytes.is_some();

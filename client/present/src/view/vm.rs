@@ -9,7 +9,7 @@ use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
 /// The index of the `STATE` column in [`listing`].
 const STATE_COLUMN: usize = 2;
-/// The most job ids that [`describe_jobs`] lists.
+/// The maximum number of job ids that [`describe_jobs`] lists.
 const JOBS_LISTED_MAX: usize = 8;
 
 /// The listing of machines. `now` is the coordinator's current time.
@@ -33,7 +33,7 @@ pub fn listing(machines: &[v1::Machine], now: &v1::Stamp) -> Listing {
 }
 
 fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
-    let or_none = |text: String| if text.is_empty() { NONE.into() } else { text };
+    let or_dash = |text: String| if text.is_empty() { NONE.into() } else { text };
     let cost = machine.price_micros.and(machine.time).map(|time| text::cost(time.cost_micros));
     let reason_cell = match (&machine.retrying, &machine.unsaved) {
         (Some(error), _) => format!("retrying: {}", provider_error(error)),
@@ -45,14 +45,14 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
         machine.pool.clone(),
         text::machine_state(machine.state),
         machine.shape.clone(),
-        or_none(machine.zone.clone()),
+        or_dash(machine.zone.clone()),
         text::capacity(machine.capacity).to_lowercase(),
         machine.job_ids.len().to_string(),
         text::duration(now.wall_ms.saturating_sub(machine.ordered_wall_ms)),
         machine.idle_ms.map_or(NONE.into(), text::duration),
         machine.reboots.to_string(),
-        or_none(cost.unwrap_or_default()),
-        or_none(reason_cell),
+        or_dash(cost.unwrap_or_default()),
+        or_dash(reason_cell),
     ];
     let tone = match machine.state() {
         MachineState::Idle | MachineState::Busy => Tone::Good,
@@ -76,7 +76,7 @@ pub fn is_being_removed(state: MachineState) -> bool {
     matches!(state, MachineState::Draining | MachineState::Deleting | MachineState::Deleted)
 }
 
-/// Whether a machine is *kept*: its removal was cancelled because it holds the only copy of data.
+/// Whether a machine's removal was cancelled because it has the only copy of some data.
 pub fn is_kept(machine: &v1::Machine) -> bool {
     machine.unsaved.is_some() && !is_being_removed(machine.state())
 }
@@ -129,7 +129,7 @@ pub fn provider_error(error: &v1::ProviderError) -> String {
     }
 }
 
-/// Removes control characters and line breaks from an untrusted text.
+/// Replaces the control characters and line breaks of an untrusted text.
 pub(super) fn one_line(text: &str) -> String {
     sanitize(text.trim()).replace('\n', " ")
 }
@@ -165,7 +165,8 @@ pub fn describe_unsaved_data(data: &v1::UnsavedData) -> String {
     format!("{} of outputs and logs{jobs_suffix}", text::bytes(data.bytes))
 }
 
-/// The problem and the fix for a machine that [`is_kept`]; `None` for any other machine.
+/// The problem and the fix for a machine that [`is_kept_for_unsaved_data`]; `None` for any other
+/// machine.
 pub fn kept_machine_problem(machine: &v1::Machine) -> Option<(String, String)> {
     let data = machine.unsaved.as_ref().filter(|_| is_kept(machine))?;
     let name = &machine.name;
@@ -247,7 +248,8 @@ fn escape_control_characters(line: &str) -> String {
 }
 
 fn describe(machine: &v1::Machine) -> String {
-    // If only a machine's errors are still on record, its times and capacity type are unknown.
+    // `ordered_wall_ms` is 0 if only the machine's errors are still on record. Its times and
+    // purchase option (`capacity`) are then unknown.
     let ordered_wall_ms = Some(machine.ordered_wall_ms).filter(|wall_ms| *wall_ms > 0);
     let time_with_delay = |wall_ms: Option<u64>| {
         wall_ms.map_or(String::new(), |wall_ms| {

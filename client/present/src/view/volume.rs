@@ -10,11 +10,11 @@ use yard_common::spec::volume::kinds::Abilities;
 use yard_common::spec::volume::{VolumeKind, bucket};
 use yard_proto::v1;
 
-/// The time from closing a small file until a bucket has it.
+/// The time from closing a small file until it is uploaded to its bucket.
 const UPLOAD_DELAY_S: u32 = 2;
-/// The first version whose agents pass a new key to running mounts.
+/// The first version whose agents pass a rotated key to running mounts.
 const KEY_ROTATION_MIN_VERSION: [u32; 3] = [0, 5, 0];
-/// The most nodes with an older agent that one warning names.
+/// The maximum number of nodes with an older agent that one warning names.
 const OLD_NODES_MAX: usize = 16;
 
 /// A volume as `yard mount show` prints it.
@@ -83,9 +83,10 @@ pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) 
 pub fn mounting_jobs_and_pools(volume: &v1::Volume) -> Option<String> {
     let ids = &volume.running_job_ids;
     let mut descriptions: Vec<String> = ids.iter().map(|id| format!("job {id}")).collect();
-    let unlisted_jobs = u64::from(volume.running_jobs).saturating_sub(ids.len() as u64);
-    descriptions
-        .extend((unlisted_jobs > 0).then(|| crate::text::count(unlisted_jobs, "other job")));
+    let unlisted_job_count = u64::from(volume.running_jobs).saturating_sub(ids.len() as u64);
+    descriptions.extend(
+        (unlisted_job_count > 0).then(|| crate::text::count(unlisted_job_count, "other job")),
+    );
     descriptions.extend(volume.pools.iter().map(|pool| format!("the jobs of pool {pool}")));
     (!descriptions.is_empty()).then(|| descriptions.join(", "))
 }
@@ -133,6 +134,7 @@ fn abilities(volume: &Value) -> Option<Abilities> {
         (volume["read_only"] == true).then_some(bucket::READ_ONLY_CACHE_TIME_S);
     let cache_time_s =
         configured_cache_time_s.or(default_cache_time_s).filter(|_| bucket::is_bucket(kind));
+    // The delay until other nodes see a closed file.
     let seen_after_s =
         abilities.seen_after_s.max(cache_time_s.map(|cache_s| cache_s + UPLOAD_DELAY_S));
     Some(Abilities { seen_after_s, ..abilities })

@@ -1,4 +1,5 @@
-//! Tests of the wording of constraints.
+//! Tests of the wording of constraints. In `GroupNumbers`, `wanted` is the number of requested
+//! nodes, and `ever` the number that could run the group if they were empty.
 
 use super::*;
 
@@ -73,9 +74,9 @@ fn coordinator_text_is_preferred_except_for_queue_positions() {
     let position = |jobs_ahead| {
         Some(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead: jobs_ahead }))
     };
-    assert_eq!(text_of(position(0), "sent"), "the job is next in queue gpu");
-    assert_eq!(text_of(position(7), "sent"), "7 jobs are ahead of it in queue gpu");
-    assert_eq!(text_of(Some(What::Held("x".into())), "sent"), "sent");
+    assert_eq!(text_of(position(0), "coordinator's text"), "the job is next in queue gpu");
+    assert_eq!(text_of(position(7), "coordinator's text"), "7 jobs are ahead of it in queue gpu");
+    assert_eq!(text_of(Some(What::Held("x".into())), "coordinator's text"), "coordinator's text");
     assert_eq!(text_of(Some(What::NotBeforeClusterMs(7_200_001)), ""), "not before: in 2h");
     assert_eq!(text_of(Some(What::BackoffClusterMs(now_cluster_ms)), ""), "next attempt: now");
     assert_eq!(text_of(None, ""), "a constraint unknown to this version");

@@ -1,10 +1,12 @@
+//! Tests of the obstacles to a teardown. `Outlook` says whether waiting can resolve one.
+
 use super::*;
 use serde_json::Value;
 
-fn pool(machines_max: u32, is_connected: bool) -> v1::Pool {
+fn pool(machines_max: u32, is_provider_connected: bool) -> v1::Pool {
     let managed = v1::ManagedPool {
         settings: Some(v1::Provisioning { max: machines_max, ..Default::default() }),
-        instance: is_connected.then(Default::default),
+        instance: is_provider_connected.then(Default::default),
         ..Default::default()
     };
     v1::Pool { name: "gpu".into(), managed: Some(managed), ..Default::default() }
@@ -32,28 +34,30 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
         (machine(MachineState::Deleting), false, Outlook::Doubtful, "--forget"),
     ];
     for (machine, is_connected, outlook, expected_fix) in cases {
-        let survey = Survey::of_pools(&[pool(0, is_connected)], &[machine]);
-        assert_eq!(survey.outlook(), Some(outlook), "{survey:?}");
-        assert!(survey.findings()[0].fix.contains(expected_fix), "{survey:?}");
+        let obstacles = Survey::of_pools(&[pool(0, is_connected)], &[machine]);
+        assert_eq!(obstacles.outlook(), Some(outlook), "{obstacles:?}");
+        assert!(obstacles.findings()[0].fix.contains(expected_fix), "{obstacles:?}");
     }
-    let stopped_pool = pool(0, false);
+    let is_connected = true;
+    let stopped_pool = pool(0, !is_connected);
     assert_eq!(Survey::of_pools(&[stopped_pool], &[]).outlook(), None);
-    let pool_that_can_order = pool(2, true);
+    let pool_that_can_order = pool(2, is_connected);
     assert_eq!(Survey::of_pools(&[pool_that_can_order], &[]).outlook(), Some(Outlook::Blocked));
 }
 
 #[test]
 fn report_lists_each_vm_once_and_includes_provider_errors() {
     let is_connected = true;
-    let mut survey = Survey::of_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
+    let mut obstacles =
+        Survey::of_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
     let vm = |name: &str| v1::Vm { name: name.into(), ..Default::default() };
     let list = v1::ProviderVms {
         provider: "cloud".into(),
         vms: vec![vm("gpu-1"), v1::Vm { unknown: true, ..vm("gpu-2") }],
         error: "throttled".into(),
     };
-    survey.add_listed(&[list], |_| true);
-    let item = survey.report(&[PreviousSize { pool: "gpu".into(), min: 1, max: 4 }]);
+    obstacles.add_listed(&[list], |_| true);
+    let item = obstacles.report(&[PreviousSize { pool: "gpu".into(), min: 1, max: 4 }]);
     let summary = "2 VMs left (1 deleting, 1 unknown), and there may be more\n";
     assert!(item.text.starts_with(summary), "{}", item.text);
     let value = item.row.value;
