@@ -18,7 +18,7 @@ use yard_runtime::identity::{Identity, KeyRequest};
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Which cluster to connect to, and the callbacks that the SDK uses. The default uses the current
-/// context and discards notices.
+/// context and discards notices, which here are the SDK's messages to the user.
 #[derive(Clone)]
 pub struct ConnectOptions {
     /// The name of the context. By default, the connection uses the [`credential`] in the
@@ -29,8 +29,8 @@ pub struct ConnectOptions {
     pub address: Option<String>,
     /// Receives progress, notes and warnings.
     pub on_notice: Arc<dyn Fn(Notice) + Send + Sync>,
-    /// Called with the reason when a call has waited a second for a coordinator, at most once per
-    /// call.
+    /// Called with the reason once an API call has waited a second for a coordinator. It runs at
+    /// most once per API call.
     pub on_wait: fn(&str),
     /// Supplies the list of jobs that the selector `-` stands for.
     pub job_list: fn() -> Result<String, Error>,
@@ -65,9 +65,9 @@ pub struct Cluster {
     /// The client, with a method for each call of the API.
     pub client: Client,
     pub(crate) options: ConnectOptions,
-    /// The directory in which the list of coordinators is cached. The list includes coordinators
-    /// that were discovered through an address override, so that a context still works after all of
-    /// its own addresses have become obsolete.
+    /// The directory in which the list of coordinators is cached. Coordinators that were discovered
+    /// through an address override are cached too, so a context keeps working after all its own
+    /// addresses have become obsolete.
     coordinator_cache_dir: Option<PathBuf>,
     /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
     _renewal_task: Arc<JoinSet<()>>,
@@ -102,6 +102,7 @@ impl Cluster {
         }
         let config_dir = environment.folder()?;
         let contexts = Contexts::load(&config_dir)?;
+        // `addresses_only` means that the addresses were overridden, so cached ones are not used.
         let SelectedContext { context, addresses_only, .. } = contexts.choose(
             options.context.as_deref(),
             options.address.as_deref(),
@@ -113,8 +114,8 @@ impl Cluster {
         let coordinator_cache_dir = context.identity.parent().map(Path::to_path_buf);
         let mut renewer = CertificateRenewer { client: client.clone(), context, identity };
         if let Err(error) = renewer.renew_if_due().await {
-            // This is only a note: either the old certificate is still valid, or the next call
-            // reports that it has expired.
+            // The failure is not fatal: either the old certificate is still valid, or the next API
+            // call reports that it has expired.
             let note = format!("cannot renew the certificate: {}", error.message);
             (options.on_notice)(Notice::Note(note));
         }

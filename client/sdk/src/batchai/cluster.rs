@@ -8,7 +8,7 @@ use yard_present::text::shell_quote;
 /// The properties of a Batch AI cluster that the translation of a job depends on.
 #[derive(Default)]
 pub(super) struct ClusterProperties {
-    /// `None` if the number is not known for the VM size.
+    /// `None` if the VM size's GPU count is not known.
     pub(super) gpus_per_node: Option<u32>,
     /// The relative paths of the cluster's volumes.
     pub(super) mount_paths: Vec<String>,
@@ -38,7 +38,8 @@ pub(super) fn translate(
     flags.push(size_flags(&cluster.get("scaleSettings"), import)?);
     flags.push("--create-accounts".into());
     let image = cluster.get("virtualMachineConfiguration.imageReference");
-    if image.mark_read() {
+    let has_image = image.mark_read();
+    if has_image {
         let image_field = |key| image.get(key).read_required();
         let version = image_field("version").unwrap_or("latest".into());
         let name = match image_field("virtualMachineImageId") {
@@ -95,14 +96,17 @@ pub(super) fn translate(
 fn size_flags(settings: &Field<'_>, import: &mut Import) -> Result<String, String> {
     let auto_scale = settings.get("autoScale");
     let manual = settings.get("manual");
+    let lowest_valid_count = 0;
+    let default_count = 0;
     if auto_scale.exists() {
-        let read_node_count = |key| auto_scale.get(key).read_count(0, 0);
+        let read_node_count =
+            |key| auto_scale.get(key).read_count(lowest_valid_count, default_count);
         let min = read_node_count("minimumNodeCount")?;
         let max = read_node_count("maximumNodeCount")?;
         let initial = read_node_count("initialNodeCount")?;
         return Ok(format!("--min {min} --max {max} --initial {initial}"));
     }
-    let count = manual.get("targetNodeCount").read_count(0, 0)?;
+    let count = manual.get("targetNodeCount").read_count(lowest_valid_count, default_count)?;
     if count == 0 {
         import.add_note(settings, "the pool has no nodes until you raise --max");
     }

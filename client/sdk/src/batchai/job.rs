@@ -12,7 +12,8 @@ use yard_common::spec::confidential::is_confidential;
 use yard_common::spec::time::DurationMs;
 use yard_present::text::shell_quote;
 
-/// An output needs an absolute path, so its volume is also mounted below this directory.
+/// The directory below which an output's volume is mounted a second time, because an output needs
+/// an absolute path.
 const OUTPUT_ROOT: &str = "/mnt/outputs";
 
 /// Adds the job's fields to `import`, with the commands and notes that they need.
@@ -48,8 +49,8 @@ pub(super) fn translate(
     if job.get("containerSettings").exists() {
         translate_image(job, import)?;
     } else {
-        // By default, a job runs in the directory from which it was submitted, which does not exist
-        // on a VM.
+        // By default, a job runs in the directory from which it was submitted. That directory does
+        // not exist on a VM, so the job starts in `/` and changes to its temporary directory.
         import.set_field("workdir", "/");
         prelude += "cd \"$AZ_BATCHAI_JOB_TEMP\"; ";
     }
@@ -114,7 +115,7 @@ fn translate_image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
             "apt cannot switch users in a container; install these packages in the image",
         );
     }
-    // Batch AI ran containers as root, which preparation commands rely on.
+    // Batch AI ran containers as root, and its jobs' preparation commands rely on that.
     import.set_field(
         "image",
         json!({"ref": reference, "login": login, "shm_size": shm_size, "root": true}),
@@ -122,8 +123,8 @@ fn translate_image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
     Ok(())
 }
 
-/// Sets `inputs`, `outputs` and `mounts`, and returns the shell statements that they need before a
-/// command.
+/// Sets `inputs`, `outputs` and `mounts`. Returns the shell statements that must precede each
+/// command to define the directories' Batch AI variables.
 fn translate_directories(
     job: &Field<'_>,
     cluster: &ClusterProperties,
@@ -289,16 +290,16 @@ fn translate_docker_size(text: &str) -> Option<String> {
 
 /// Parses a duration: `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
 pub(super) fn parse_duration_s(text: &str) -> Option<u64> {
-    // The job file's parser accepts no `.` after the days, and limits each field of `HH:MM:SS`. So
-    // the last two formats are converted to ISO 8601, for which it has neither restriction.
-    let has_no_fraction = text.rfind('.') < text.find(':');
+    // The job file's parser rejects a `.` after the days, and limits each field of `HH:MM:SS`. Its
+    // ISO 8601 syntax has neither restriction, so the .NET and CLI formats are converted to that.
+    let has_whole_seconds = text.rfind('.') < text.find(':');
     let fields: Vec<&str> =
         text.split([':', '.', ' ']).filter(|field| !field.starts_with("day")).collect();
     let text = match fields[..] {
-        [days, hours, minutes, seconds] if has_no_fraction => {
+        [days, hours, minutes, seconds] if has_whole_seconds => {
             format!("P{days}DT{hours}H{minutes}M{seconds}S")
         }
-        [hours, minutes, seconds] if has_no_fraction => format!("PT{hours}H{minutes}M{seconds}S"),
+        [hours, minutes, seconds] if has_whole_seconds => format!("PT{hours}H{minutes}M{seconds}S"),
         _ => text.into(),
     };
     Some(text.parse::<DurationMs>().ok()?.ms().div_ceil(1_000))

@@ -1,7 +1,7 @@
 //! Translates the job and cluster files of Azure Batch AI. The module does no I/O.
 //!
 //! - `source`: the input, and which of its settings were used
-//! - `job`, `toolkit`: the job file, and its command
+//! - `job`: the job file; `toolkit`: its launcher and command
 //! - `cluster`, `volumes`: the commands that create the pool and the volumes
 //!
 //! **Invariants.** Every setting is either translated or named in a note. The values of credential
@@ -50,7 +50,7 @@ struct ImportedJob {
 /// service that will create the pool's VMs.
 ///
 /// # Errors
-/// Names the setting that is missing or invalid.
+/// Returns a message that names the missing or invalid setting.
 pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Import, String> {
     if !cluster.iter().chain([&job]).all(Value::is_object) {
         return Err("each file must be one JSON object; for a list, use `jq '.[0]'`".into());
@@ -87,11 +87,12 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
 }
 
 impl Import {
-    /// Adds a field to the job file, without its null members. A null or empty field is omitted.
+    /// Adds a field to the job file, unless its value is null or empty. The null entries of an
+    /// object are dropped first.
     fn set_field(&mut self, key: &'static str, value: impl Into<Value>) {
         let mut value = value.into();
         if let Some(object) = value.as_object_mut() {
-            object.retain(|_, member| !member.is_null());
+            object.retain(|_, entry_value| !entry_value.is_null());
         }
         if ![Value::Null, json!({}), json!([])].contains(&value) {
             self.fields.push((key, value));
@@ -176,8 +177,8 @@ fn last_segment(path: &str) -> &str {
     path.trim_end_matches('/').rsplit('/').next().unwrap_or(path)
 }
 
-/// Quotes a text as one shell word in which variables are still expanded, as Batch AI did in paths
-/// and values. Command substitution is escaped.
+/// Quotes a text as one shell word. Variables in it are still expanded, as they were in Batch AI's
+/// paths and values, but command substitution is escaped.
 fn quote_with_expansion(text: &str) -> String {
     let escaped =
         text.replace('\\', "\\\\").replace('"', "\\\"").replace('`', "\\`").replace("$(", "\\$(");

@@ -44,9 +44,9 @@ impl<'a> Field<'a> {
     /// case, and its Python SDK writes `snake_case`.
     pub(super) fn get(&self, path: &str) -> Field<'a> {
         path.split('.').fold(self.clone(), |field, name| {
-            let mut members = field.value.as_object().into_iter().flatten();
-            let member = members.find(|(key, _)| key.replace('_', "").eq_ignore_ascii_case(name));
-            member.map_or(field.child(name, &Value::Null), |(key, value)| field.child(key, value))
+            let mut entries = field.value.as_object().into_iter().flatten();
+            let entry = entries.find(|(key, _)| key.replace('_', "").eq_ignore_ascii_case(name));
+            entry.map_or(field.child(name, &Value::Null), |(key, value)| field.child(key, value))
         })
     }
 
@@ -85,7 +85,7 @@ impl<'a> Field<'a> {
         self.read_text().ok_or_else(|| format!("{} is required", self.path))
     }
 
-    /// Reads a number of at least `min`, or returns `default` if the field is absent.
+    /// Reads a number from `min` to 100,000, or returns `default` if the field is absent.
     pub(super) fn read_count(&self, min: u32, default: u32) -> Result<u32, String> {
         let parse =
             |text: String| text.parse().ok().filter(|count| (min..=100_000).contains(count));

@@ -1,3 +1,5 @@
+//! Tests of the translation of Batch AI job and cluster files.
+
 use super::*;
 
 /// A two-node Batch AI job that runs a Python script with the given toolkit.
@@ -33,6 +35,8 @@ fn tensorflow_master_counts_as_one_of_the_workers() {
     let settings = json!({"masterCommandLineArgs": "m", "parameterServerCommandLineArgs": "p"});
     let job = import_job_fields(python_job("tensorFlowSettings", settings), "Standard_NC6");
     let roles = job["roles"].as_array().unwrap().iter().map(|role| {
+        // Each role as its name, nodes, GPUs, and last argument: `m` from the master's settings, or
+        // `p` from the parameter server's.
         let last_argument = role["command"].as_str().unwrap().rsplit(' ').next();
         json!([role["name"], role["nodes"], role["resources"]["gpus"], last_argument])
     });

@@ -37,7 +37,8 @@ pub(super) fn translate(
         ));
     };
     let toolkit = job.get(key);
-    let nodes = job.get("nodeCount").read_count(1, 1)?;
+    // `read_count` takes the lowest valid value, and then the default.
+    let node_count = job.get("nodeCount").read_count(1, 1)?;
     let program = base_command(&toolkit, launcher)?;
     // The arguments are taken from the first of these keys that is set.
     let build_command = |argument_keys: &[&str]| {
@@ -53,25 +54,23 @@ pub(super) fn translate(
     }
     let count_field =
         toolkit.get(if launcher == "tensorflow" { "workerCount" } else { "processCount" });
-    let processes = if matches!(launcher, "custom" | "caffe2") {
-        nodes
+    let process_count = if matches!(launcher, "custom" | "caffe2") {
+        node_count
     } else {
-        count_field.read_count(1, nodes)?
+        count_field.read_count(1, node_count)?
     };
     if launcher == "tensorflow" {
-        let parameter_servers =
-            toolkit.get("parameterServerCount").read_count(0, u32::from(processes > 1))?;
-        if processes + parameter_servers > 1 {
-            import.set_field(
-                "roles",
-                tensorflow_roles(
-                    nodes,
-                    processes,
-                    parameter_servers,
-                    gpus_per_node,
-                    &build_command,
-                ),
+        let parameter_server_count =
+            toolkit.get("parameterServerCount").read_count(0, u32::from(process_count > 1))?;
+        if process_count + parameter_server_count > 1 {
+            let roles = tensorflow_roles(
+                node_count,
+                process_count,
+                parameter_server_count,
+                gpus_per_node,
+                &build_command,
             );
+            import.set_field("roles", roles);
             import.add_note(
                 &toolkit,
                 "the roles share nodes; fit their nodes and resources to your VMs",
@@ -79,19 +78,21 @@ pub(super) fn translate(
             return Ok(());
         }
     }
-    let used_nodes = largest_divisor(processes, nodes);
-    if used_nodes < nodes {
+    let used_node_count = largest_divisor(process_count, node_count);
+    if used_node_count < node_count {
         import.add_note(
             &count_field,
             &format!(
-                "all nodes run equally many ranks, so the job uses {used_nodes} of {nodes} nodes"
+                "all nodes run equally many ranks, so the job uses {used_node_count} of \
+                 {node_count} nodes"
             ),
         );
     }
-    import.set_field("nodes", used_nodes);
-    import.set_field("ranks_per_node", (launcher != "custom").then_some(processes / used_nodes));
+    import.set_field("nodes", used_node_count);
+    let ranks_per_node = process_count / used_node_count;
+    import.set_field("ranks_per_node", (launcher != "custom").then_some(ranks_per_node));
     import.set_field("exclusive", true);
-    import.set_field("resources", json!({"gpus": gpus_per_node.unwrap_or(processes / used_nodes)}));
+    import.set_field("resources", json!({"gpus": gpus_per_node.unwrap_or(ranks_per_node)}));
     if launcher == "torch" {
         let backend = toolkit
             .get("communicationBackend")
@@ -107,7 +108,8 @@ fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
     let quoted_path =
         |key| toolkit.get(key).read_required().map(|path| quote_with_expansion(&path));
     let has_config = toolkit.get("configFilePath").exists();
-    // The language is implied by which path is set, so this setting needs no note.
+    // The script's language follows from which path is set, so `languageType` is ignored without a
+    // note.
     toolkit.get("languageType").mark_read();
     Ok(match launcher {
         "mpi" | "custom" => toolkit.get("commandLine").read_required()?,
@@ -121,31 +123,31 @@ fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
     })
 }
 
-/// The roles of a distributed TensorFlow job. The master counts as one of the `workers`, and the
-/// job ends when the master exits.
+/// The roles of a distributed TensorFlow job. `worker_count` includes the master, and the job ends
+/// when the master exits.
 fn tensorflow_roles(
     nodes: u32,
-    workers: u32,
-    parameter_servers: u32,
+    worker_count: u32,
+    parameter_server_count: u32,
     gpus_per_node: Option<u32>,
     build_command: &dyn Fn(&[&str]) -> String,
 ) -> Vec<Value> {
-    let workers_per_node = workers.div_ceil(nodes);
+    let workers_per_node = worker_count.div_ceil(nodes);
     // The workers of a node divide its GPUs, but each gets at least one if the node has any.
     let gpus_per_worker =
         gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node).max(gpus.min(1)));
-    let worker_ranks_per_node = largest_divisor(workers - 1, workers_per_node);
+    let worker_ranks_per_node = largest_divisor(worker_count - 1, workers_per_node);
     // Each role's name, nodes, ranks per node, GPUs per rank, and the key of its arguments.
     let roles = [
         ("master", 1, 1, gpus_per_worker, "masterCommandLineArgs"),
         (
             "worker",
-            (workers - 1) / worker_ranks_per_node,
+            (worker_count - 1) / worker_ranks_per_node,
             worker_ranks_per_node,
             gpus_per_worker,
             "workerCommandLineArgs",
         ),
-        ("ps", parameter_servers, 1, 0, "parameterServerCommandLineArgs"),
+        ("ps", parameter_server_count, 1, 0, "parameterServerCommandLineArgs"),
     ];
     let roles = roles.into_iter().filter(|(_, nodes, ..)| *nodes > 0);
     let roles = roles.map(|(name, nodes, ranks_per_node, gpus_per_rank, arguments_key)| {

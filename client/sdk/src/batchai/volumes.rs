@@ -4,7 +4,8 @@ use super::source::Field;
 use super::{Import, last_segment, quote_with_expansion, valid_name};
 use yard_present::text::shell_quote;
 
-/// Azure's CLI replaced this placeholder with the environment variable of the same name.
+/// A placeholder for the storage account's name. Azure's CLI replaced it with the environment
+/// variable of the same name.
 const ACCOUNT_PLACEHOLDER: &str = "<AZURE_BATCHAI_STORAGE_ACCOUNT>";
 
 /// The name of a volume, and the path at which it is mounted.
@@ -57,9 +58,9 @@ fn translate_file_share(entry: &Field<'_>, import: &mut Import) -> Result<String
         let share = share.trim_end_matches('/');
         (!share.contains('/')).then_some((host, account, domain, share))
     };
-    let invalid_url =
+    let invalid_url_message =
         || format!("{} must be like https://ACCOUNT.file.core.windows.net/SHARE", url_field.path);
-    let (host, account, domain, share) = parse_url().ok_or_else(invalid_url)?;
+    let (host, account, domain, share) = parse_url().ok_or_else(invalid_url_message)?;
     let options = if domain == "file.core.windows.net" {
         String::new()
     } else {
@@ -73,12 +74,12 @@ fn quote_with_account_variable(text: &str) -> String {
     quote_with_expansion(&text.replace(ACCOUNT_PLACEHOLDER, "${AZURE_BATCHAI_STORAGE_ACCOUNT:?}"))
 }
 
-/// Adds the commands for a share or container of a storage account, and returns the volume's name.
-/// `kind` is `files` or `blob`.
+/// Adds the commands for a file share or blob container of a storage account, and returns the
+/// volume's name. `kind` is `files` or `blob`.
 fn add_storage_volume(
     entry: &Field<'_>,
     kind: &str,
-    (account, share): (&str, &str),
+    (account, share_or_container): (&str, &str),
     options: &str,
     import: &mut Import,
 ) -> String {
@@ -87,8 +88,8 @@ fn add_storage_volume(
     let account_name = account.replace(ACCOUNT_PLACEHOLDER, "account");
     let secret =
         import.add_secret(&format!("{account_name}-key"), "the key of the storage account");
-    let volume = valid_name(&format!("{account_name}-{kind}-{share}"));
-    let source = quote_with_account_variable(&format!("{account}/{share}"));
+    let volume = valid_name(&format!("{account_name}-{kind}-{share_or_container}"));
+    let source = quote_with_account_variable(&format!("{account}/{share_or_container}"));
     import.add_command(format!(
         "yard mount create {volume} azure-{kind} {source}{options} --secret {secret}"
     ));
