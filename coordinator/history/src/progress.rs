@@ -1,5 +1,5 @@
 //! Tracks which entries of the Raft log have their audit and usage records in the database. The
-//! *checkpoint* here is the last entry that the recorder has processed.
+//! *checkpoint* here is not a job's: it is the last log entry that the recorder has processed.
 //!
 //! **Invariant:** each entry up to the checkpoint is recorded, or is in a gap. A gap shrinks only
 //! by entries whose records were copied from another coordinator.
@@ -10,7 +10,8 @@ use yard_common::id::{Incarnation, LogIndex};
 use yard_core::command::Stamp;
 use yard_proto::internal::LogRange;
 
-/// How many entries the checkpoint of versions before 0.11.0 could lag behind the stored records.
+/// The most log entries by which the checkpoint lagged behind the stored records before version
+/// 0.11.0.
 const LEGACY_CHECKPOINT_LAG: u64 = 256;
 
 /// Raft log entries that were compacted before this coordinator recorded them.
@@ -46,7 +47,7 @@ impl Reader<'_> {
     }
 
     /// The ranges of entries whose audit and usage records are all in this database. A peer that
-    /// has copied all of its changes can remove these ranges from its own gaps.
+    /// has copied all of this database's changes can remove these ranges from its own gaps.
     pub fn recorded_ranges(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
         // A damaged record cannot be traced to its log entry, so no range is known to be complete.
         let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
@@ -62,8 +63,8 @@ impl Reader<'_> {
 impl Writer<'_> {
     /// Sets [`Reader::checkpoint`].
     pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
-        // The reserved id -2 marks that an earlier version wrote the checkpoint. That no longer
-        // applies.
+        // A row with the reserved id -2 marks a checkpoint that an earlier version wrote. This
+        // version now replaces that checkpoint, so the mark is deleted.
         self.execute("DELETE FROM cursors WHERE member = -2", [])?;
         self.execute("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
     }
@@ -72,7 +73,8 @@ impl Writer<'_> {
     pub fn add_gap(&self, incarnation: Incarnation, gap: Gap) -> Result<()> {
         let LogRange { after, through } = gap.entries;
         // Earlier versions stored records without advancing their checkpoint, or had no checkpoint.
-        // So the first gap after an upgrade is ignored if it starts at 0, or is within that lag.
+        // So the first gap after an upgrade is ignored if it starts at 0, or spans at most
+        // `LEGACY_CHECKPOINT_LAG` entries.
         let has_legacy_checkpoint =
             self.query_value::<bool>("SELECT 1 FROM cursors WHERE member = -2", [])?.is_some();
         if has_legacy_checkpoint && (after == 0 || through - after <= LEGACY_CHECKPOINT_LAG) {

@@ -40,8 +40,9 @@ impl Reader<'_> {
         Ok(record)
     }
 
-    /// The first `rows_max` intact records of a query for `body, seq, key`. An SQL `LIMIT` would
-    /// count damaged rows too, and the shorter page would then look like the last one.
+    /// The first `rows_max` intact records of a query for `body, seq, key`. The query should have
+    /// no SQL `LIMIT`: that would count damaged rows too, and the shorter page would then look like
+    /// the last one.
     pub(crate) fn query_records(
         &self,
         sql: &str,
@@ -124,7 +125,8 @@ impl Writer<'_> {
     }
 
     pub(crate) fn put_one(&self, record: &HistoryRecord) -> Result<()> {
-        // Skip a kind of record from a later version. The coordinators that know the kind keep it.
+        // Skip a record whose kind only a later version knows. Coordinators of that version store
+        // it.
         let HistoryRecord { key, version, cluster_ms, what: Some(payload) } = record else {
             return Ok(());
         };
@@ -159,7 +161,7 @@ impl Writer<'_> {
         let seq = self.connection.last_insert_rowid();
         match payload {
             RecordPayload::Job(job) => self.index_job(seq, job),
-            RecordPayload::RemovedJobId(job) => self.delete_metrics(JobId(*job)),
+            RecordPayload::RemovedJobId(job_id) => self.delete_metrics(JobId(*job_id)),
             RecordPayload::Audit(audit) => self.index_audit(seq, key, audit),
             RecordPayload::Usage(usage) => self.update_usage_sums(usage, 1),
             RecordPayload::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
@@ -176,7 +178,7 @@ impl Writer<'_> {
     }
 
     /// Deletes one batch of the records from before the cluster time `cutoff_at_ms`. A job's
-    /// metrics are kept while the job is in the history, or `is_in_state` returns true for it.
+    /// metrics are kept as long as the job is in the history or `is_in_state` returns true for it.
     /// Returns whether more expired records may remain.
     pub fn delete_expired(
         &self,
@@ -184,26 +186,26 @@ impl Writer<'_> {
         is_in_state: impl Fn(JobId) -> bool,
     ) -> Result<bool> {
         let cutoff_and_limit = params![saturating_i64(cutoff_at_ms), EXPIRED_RECORDS_MAX];
-        let keys: Vec<String> = self.query_rows(
+        let expired_keys: Vec<String> = self.query_rows(
             "SELECT key FROM records WHERE cluster_ms < ? LIMIT ?",
             cutoff_and_limit,
             |row| Ok(row.get(0)?),
         )?;
-        keys.iter().try_for_each(|key| self.delete_record(key))?;
+        expired_keys.iter().try_for_each(|key| self.delete_record(key))?;
         let sql = "SELECT DISTINCT job FROM recordings INDEXED BY recordings_age
                    WHERE cluster_ms < ? AND job NOT IN (SELECT id FROM jobs)";
-        let mut jobs =
+        let mut expired_jobs =
             self.query_rows(sql, [saturating_i64(cutoff_at_ms)], |row| Ok(JobId(row.get(0)?)))?;
         // Filter before the limit, or jobs that stay in the state could fill every batch.
-        jobs.retain(|job| !is_in_state(*job));
-        jobs.truncate(EXPIRED_RECORDS_MAX);
-        jobs.iter().try_for_each(|job| self.delete_metrics(*job))?;
+        expired_jobs.retain(|job| !is_in_state(*job));
+        expired_jobs.truncate(EXPIRED_RECORDS_MAX);
+        expired_jobs.iter().try_for_each(|job| self.delete_metrics(*job))?;
         self.execute("DELETE FROM gaps WHERE cluster_ms < ?", [saturating_i64(cutoff_at_ms)])?;
         self.execute(
             "DELETE FROM evicted_periods WHERE cluster_ms < ?",
             [saturating_i64(cutoff_at_ms)],
         )?;
-        Ok(!keys.is_empty() || !jobs.is_empty())
+        Ok(!expired_keys.is_empty() || !expired_jobs.is_empty())
     }
 
     fn delete_record(&self, key: &str) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Tests of whole databases: searches, replication, quotas and retention.
+//! Tests of whole databases: job queries, replication, quotas and retention.
 
 mod damage;
 mod eviction;
@@ -24,7 +24,7 @@ fn database_with(database_id: u64, records: &[HistoryRecord]) -> Database {
 }
 
 /// A finished job whose attributes are derived from its id, so that tests can predict the results
-/// of searches.
+/// of queries.
 fn job_record(id: u64) -> HistoryRecord {
     let job = v1::Job {
         id,
@@ -44,7 +44,7 @@ fn job_record(id: u64) -> HistoryRecord {
 }
 
 /// Metric batches with ten consecutive steps each. Step 77 has the maximum value.
-fn metric_batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
+fn metric_batches(job_id: u64, task: u32, batch_count: u64) -> Vec<HistoryRecord> {
     let mut recorder = Recorder::default();
     let make_record = |batch_index: u64| {
         for step in 10 * batch_index..10 * batch_index + 10 {
@@ -57,7 +57,7 @@ fn metric_batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
             MetricBatch { job_id, task, attempt: 1, recording, owner, ..Default::default() };
         HistoryRecord { what: Some(RecordPayload::Metrics(batch)), ..HistoryRecord::default() }
     };
-    (0..count).map(make_record).collect()
+    (0..batch_count).map(make_record).collect()
 }
 
 fn usage_record(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
@@ -90,17 +90,18 @@ fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetri
     response
 }
 
-fn gpu_hours(database: &Database, running: &[HistoryRecord]) -> Vec<f64> {
-    let rows =
-        database.read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_SCOPES, running));
+fn gpu_hours(database: &Database, running_records: &[HistoryRecord]) -> Vec<f64> {
+    let rows = database
+        .read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_SCOPES, running_records));
     rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
 }
 
 /// Copies one page of changes, and returns how many records were sent.
-fn copy_changes(from: &Database, to: &Database) -> usize {
-    let cursor = to.read(|db| db.peer_cursor(MemberId(1))).unwrap();
-    let page = from.read(|db| db.changes(cursor)).unwrap();
-    to.write(|db| db.put(&page.records).and(db.set_peer_cursor(MemberId(1), page.next.unwrap())))
+fn copy_changes(source: &Database, target: &Database) -> usize {
+    let cursor = target.read(|db| db.peer_cursor(MemberId(1))).unwrap();
+    let page = source.read(|db| db.changes(cursor)).unwrap();
+    target
+        .write(|db| db.put(&page.records).and(db.set_peer_cursor(MemberId(1), page.next.unwrap())))
         .unwrap();
     page.records.len()
 }
@@ -126,10 +127,10 @@ fn every_combination_of_filters_matches_a_full_scan() {
         let scopes = Scopes(has_bit(6).then(|| ["2/w".into(), "3/w".into()].into()));
         let passes_filters = |id: &u64| {
             // Whether the job matches each filter, in the order of the bits.
-            let by_divisor = [2, 3, 5, 7, 4].map(|divisor| id.is_multiple_of(divisor));
+            let divisor_matches = [2, 3, 5, 7, 4].map(|divisor| id.is_multiple_of(divisor));
             let is_in_period = (401..450).contains(&(id ^ 9));
             let is_in_scope = [2, 3].contains(&(id % 11));
-            let matches = by_divisor.into_iter().chain([is_in_period, is_in_scope]);
+            let matches = divisor_matches.into_iter().chain([is_in_period, is_in_scope]);
             matches.enumerate().all(|(bit, is_match)| is_match || !has_bit(bit))
         };
         let mut expected: Vec<u64> = (3..490).filter(passes_filters).collect();
@@ -150,7 +151,7 @@ fn every_combination_of_filters_matches_a_full_scan() {
 #[test]
 fn databases_with_different_records_converge_and_stop_sending() {
     let all_batches = metric_batches(1, 0, 200);
-    let first = database_with(
+    let first_db = database_with(
         1,
         &[
             &all_batches[..90],
@@ -159,15 +160,15 @@ fn databases_with_different_records_converge_and_stop_sending() {
         ]
         .concat(),
     );
-    let second = database_with(
+    let second_db = database_with(
         2,
         &[&all_batches[80..], &[jobs::removal_record(JobId(2), 0), usage_record("u", 2, 3.0)]]
             .concat(),
     );
     let sent_per_round =
-        [(); 3].map(|()| copy_changes(&first, &second) + copy_changes(&second, &first));
+        [(); 3].map(|()| copy_changes(&first_db, &second_db) + copy_changes(&second_db, &first_db));
     assert!(sent_per_round[0] > 0 && sent_per_round[2] == 0, "{sent_per_round:?}");
-    for replica in [first, second] {
+    for replica in [first_db, second_db] {
         assert!(
             read_metrics(&replica, 1, "").series[0]
                 .points
@@ -187,11 +188,11 @@ fn databases_with_different_records_converge_and_stop_sending() {
 #[test]
 fn cursor_skips_known_points_only_in_the_database_that_issued_it() {
     let all_batches = metric_batches(1, 0, 3);
-    let first = database_with(1, &all_batches[..2]);
-    let cursor = read_metrics(&first, 1, "").cursor;
-    first.write(|db| db.put(&all_batches)).unwrap();
+    let first_db = database_with(1, &all_batches[..2]);
+    let cursor = read_metrics(&first_db, 1, "").cursor;
+    first_db.write(|db| db.put(&all_batches)).unwrap();
     let point_count = |database| read_metrics(database, 1, &cursor).series[0].points.len();
-    assert_eq!([point_count(&first), point_count(&database_with(2, &all_batches))], [10, 30]);
+    assert_eq!([point_count(&first_db), point_count(&database_with(2, &all_batches))], [10, 30]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use yard_coordinator_storage::env::Env;
 use yard_present::text::count;
 use yard_proto::internal::{HistoryCursor, HistoryPage};
 
-/// The pages of a running coordinator's database. Iterating over them blocks.
+/// The pages of a running coordinator's database. The iterator does blocking I/O.
 pub fn pages(history: &History) -> DatabasePages {
     let store = Arc::clone(&history.store);
     paginate(move |cursor| store.database()?.read(|db| db.changes(cursor)))
@@ -52,8 +52,10 @@ fn paginate(
 pub fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
     // No quota during the restore: the coordinator applies its configured quota later.
     let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
-    let open = |_| Database::open(env.has_real_files().then_some(&directory), env.random(), quotas);
-    let database = env.open_directory(&directory).map_err(HistoryError::from).and_then(open);
+    let open_database =
+        |_| Database::open(env.has_real_files().then_some(&directory), env.random(), quotas);
+    let database =
+        env.open_directory(&directory).map_err(HistoryError::from).and_then(open_database);
     Box::new(move |bytes| {
         let page = HistoryPage::decode(bytes).map_err(|error| error.to_string())?;
         let database = database.as_ref().map_err(ToString::to_string)?;

@@ -16,7 +16,7 @@ use yard_proto::internal::LogRange;
 pub(super) enum Item {
     Entry(Arc<AppliedEntry>),
     Gap(Gap),
-    /// The step delivered neither an entry nor a gap. More items may follow.
+    /// The step produced neither an entry nor a gap. More items may follow.
     Skipped,
 }
 
@@ -24,8 +24,8 @@ pub(super) enum Item {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Subscription,
-    /// The subscription has dropped entries. They may all have been delivered before a restart, so
-    /// only the next update shows whether a replay is needed.
+    /// The subscription has dropped entries. The recorder may have processed all of them before a
+    /// restart, so only the next update shows whether a replay is needed.
     Overflowed,
     /// A replay of the log up to this index, after which the subscription continues.
     Log(LogIndex),
@@ -82,12 +82,12 @@ impl Feed {
                 return None;
             }
         };
-        let is_continuous = self.source == Source::Subscription;
+        let is_subscription_intact = self.source == Source::Subscription;
         self.source = Source::Subscription;
         match update {
             Update::Replaced(index) if index <= self.delivered_index => {}
             Update::Entry(entry) if entry.index <= self.delivered_index => {}
-            Update::Entry(entry) if is_continuous => {
+            Update::Entry(entry) if is_subscription_intact => {
                 self.delivered_index = entry.index;
                 if let Some(states) = &entry.states {
                     self.replay.seek(entry.index, Arc::clone(&states.after));

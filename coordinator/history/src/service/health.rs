@@ -33,7 +33,7 @@ pub struct Health {
     pub(super) is_oversized: bool,
     /// The configured size limit.
     bytes_max: u64,
-    /// The size limit that applies in addition while the disk is nearly full.
+    /// A second size limit, which applies only while the disk is nearly full.
     pub(super) low_disk_bytes_max: Option<u64>,
 }
 
@@ -42,6 +42,7 @@ impl Health {
         Health { bytes_max, ..Health::default() }
     }
 
+    /// The effective size limit in bytes: the lower of the configured limit and the low-disk limit.
     pub(super) fn size_limit(&self) -> u64 {
         self.bytes_max.min(self.low_disk_bytes_max.unwrap_or(u64::MAX))
     }
@@ -79,10 +80,11 @@ impl Health {
     /// The descriptions of the current concerns. While there are any, recent records may be
     /// missing.
     pub fn failures(&self) -> impl Iterator<Item = String> {
-        let mut failures: Vec<String> = self.concerns.values().cloned().collect();
-        // The recorder usually fails because a write does, and then has the same message.
-        failures.dedup();
-        failures.into_iter()
+        let mut descriptions: Vec<String> = self.concerns.values().cloned().collect();
+        // The recorder usually fails because a write failed. Both concerns then have the same
+        // description.
+        descriptions.dedup();
+        descriptions.into_iter()
     }
 
     /// A warning about the damaged records, if there are any.
@@ -171,9 +173,12 @@ mod tests {
 
     #[test]
     fn an_eviction_is_reported_for_a_week_or_until_the_limit_is_raised() {
-        let evicted = EvictionCounts { jobs: 2, metrics: 1 };
-        let evictions =
-            EvictionTotals { counts: evicted, last_eviction_at_ms: DAY_MS, bytes_max: 1 << 20 };
+        let evicted_counts = EvictionCounts { jobs: 2, metrics: 1 };
+        let evictions = EvictionTotals {
+            counts: evicted_counts,
+            last_eviction_at_ms: DAY_MS,
+            bytes_max: 1 << 20,
+        };
         let problems_on_day = |bytes_max, day: u64| {
             Health { evictions, ..Health::new(bytes_max) }.problems(day * DAY_MS).concat()
         };

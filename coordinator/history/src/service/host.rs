@@ -19,10 +19,11 @@ pub trait Host: Send + Sync {
     /// This coordinator's history.
     fn history(&self) -> &History;
 
-    /// Becomes true once the coordinator has caught up with the cluster after its start.
+    /// Watches a flag that becomes true once the coordinator has caught up with the cluster after
+    /// its start.
     fn caught_up(&self) -> watch::Receiver<bool>;
 
-    /// The log index up to which the attempt journal is written.
+    /// Watches the log index up to which the attempt journal is written.
     fn journal_index(&self) -> watch::Receiver<LogIndex>;
 
     /// The record of a job, or `None` if the job is not in the state or has not finished.
@@ -31,7 +32,7 @@ pub trait Host: Send + Sync {
     /// Reads the page of another coordinator's changes that follows `cursor`.
     fn peer_changes(&self, peer: MemberId, cursor: HistoryCursor) -> PeerResponse<'_, HistoryPage>;
 
-    /// Reads another coordinator's copies of single records.
+    /// Reads another coordinator's copies of the records that `request` names.
     fn peer_records(
         &self,
         peer: MemberId,

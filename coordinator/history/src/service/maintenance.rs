@@ -23,7 +23,7 @@ pub(super) async fn run(history: &History) {
     tokio::join!(expire_records(history), enforce_size_limit(history), scrub(history));
 }
 
-/// Updates the health from the database. Returns whether the database needs to evict records.
+/// Updates `Health` from the database. Returns whether the database needs to evict records.
 pub(super) async fn refresh_health(history: &History) -> bool {
     let store = Arc::clone(&history.store);
     let incarnation = history.incarnation;
@@ -46,7 +46,7 @@ pub(super) async fn refresh_health(history: &History) -> bool {
 
 async fn expire_records(history: &History) {
     loop {
-        // Use the cluster time, so that a wrong wall clock deletes nothing.
+        // Use the cluster time, so that a wrong wall clock cannot expire records early.
         let cutoff_at_ms =
             history.store.raft.local_cluster_ms().saturating_sub(history.days() * DAY_MS);
         let (_, state) = history.store.raft.state();
@@ -71,7 +71,7 @@ async fn enforce_size_limit(history: &History) {
         // clears an earlier write failure.
         let needs_eviction = refresh_health(history).await;
         let needs_write = needs_eviction || history.health().needs_write_probe();
-        let has_written = needs_write && history.write(|_| Ok(())).await.is_ok();
+        let has_write_succeeded = needs_write && history.write(|_| Ok(())).await.is_ok();
         if Instant::now() >= next_log_at {
             let unlogged_evictions =
                 std::mem::take(&mut lock(&history.store.health).unlogged_evictions);
@@ -85,13 +85,14 @@ async fn enforce_size_limit(history: &History) {
                 next_log_at = Instant::now() + EVICTION_LOG_PERIOD;
             }
         }
-        if !(needs_eviction && has_written) {
+        if !(needs_eviction && has_write_succeeded) {
             sleep(SIZE_CHECK_PERIOD).await;
         }
     }
 }
 
-/// Reads and verifies all records in a loop. The read itself records any damage that it finds.
+/// Reads and verifies all records in a loop. Each read registers the damaged rows that it finds for
+/// repair.
 async fn scrub(history: &History) {
     loop {
         let mut last_sequence = 0;

@@ -1,6 +1,6 @@
 //! Runs the history database in a coordinator.
 //!
-//! - `recorder` derives records from the applied log, which `feed` delivers without gaps.
+//! - `recorder` derives records from the applied log entries, which `feed` delivers in order.
 //! - `sync` copies the changes of the other coordinators, and their copies of damaged records.
 //! - `maintenance` expires, evicts and verifies records.
 //! - `health` describes missing records and other problems.
@@ -43,11 +43,11 @@ use yard_proto::internal::HistoryRecord;
 /// The settings of the history database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryOptions {
-    /// The retention period.
+    /// The retention period, in days.
     pub days: u64,
     /// The size at which the database evicts metrics and job records.
     pub bytes_max: u64,
-    /// The quota for the metrics of each user.
+    /// The per-user quota for metrics.
     pub user_metric_bytes: u64,
 }
 
@@ -67,7 +67,7 @@ pub struct History {
     store: Arc<Store>,
     /// Writers queue on this asynchronous lock, so that they occupy no threads while they wait.
     write_lock: tokio::sync::Mutex<()>,
-    /// The recorder's progress.
+    /// How far the recorder has stored the log's records, and how often it has failed.
     progress: watch::Sender<Progress>,
     /// Notified when a reader waits for the recorder.
     flush_requested: Notify,
@@ -126,7 +126,7 @@ impl History {
         }
     }
 
-    /// The retention period.
+    /// The retention period, in days.
     pub fn days(&self) -> u64 {
         self.store.options.days
     }
@@ -224,8 +224,8 @@ impl Store {
             let free_bytes = self.free_bytes()?;
             let value = work(db)?;
             let evictions = db.evict(bytes_max, self.raft.local_cluster_ms())?;
-            // The last free space is reserved for the Raft log, so refuse to grow. A transaction
-            // that only deletes is still allowed.
+            // The disk's remaining free space is reserved for the Raft log, so refuse to grow the
+            // database. A transaction that only deletes is still allowed.
             if free_bytes < HISTORY_FLOOR_BYTES && db.used_bytes()? > previous_used_bytes {
                 let cause =
                     format!("less than {} MiB of the disk are free", HISTORY_FLOOR_BYTES >> 20);
@@ -245,14 +245,14 @@ impl Store {
     }
 
     /// Recomputes and returns the size above which the database evicts records. While the disk is
-    /// nearly full, that size is capped at the size of the file when the shortage began, or at
-    /// `HISTORY_LOW_DISK_BYTES` if that is larger.
+    /// nearly full, the limit is at most the larger of `HISTORY_LOW_DISK_BYTES` and the size that
+    /// the database file had when the disk became nearly full.
     fn update_size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
         let is_disk_low = self.free_bytes()? < HISTORY_EVICT_BELOW_FREE_BYTES;
-        let file_bytes = db.file_bytes()?.max(HISTORY_LOW_DISK_BYTES);
+        let new_low_disk_limit = db.file_bytes()?.max(HISTORY_LOW_DISK_BYTES);
         let mut health = lock(&self.health);
         health.low_disk_bytes_max =
-            if is_disk_low { health.low_disk_bytes_max.or(Some(file_bytes)) } else { None };
+            if is_disk_low { health.low_disk_bytes_max.or(Some(new_low_disk_limit)) } else { None };
         Ok(health.size_limit())
     }
 
@@ -271,12 +271,12 @@ impl Store {
     }
 }
 
-/// Runs the recorder, the synchronization and the maintenance until `stop` is cancelled. `updates`
-/// must have been subscribed before the log was replayed at startup.
+/// Runs the recorder, the synchronization and the maintenance until `stop` is cancelled. The
+/// subscription `updates` must have been created before the log was replayed at startup.
 pub async fn run(host: Arc<dyn Host>, updates: Subscription, stop: CancellationToken) {
     let background = async {
         maintenance::refresh_health(host.history()).await;
-        if host.caught_up().wait_for(|is_done| *is_done).await.is_ok() {
+        if host.caught_up().wait_for(|is_caught_up| *is_caught_up).await.is_ok() {
             tokio::join!(sync::run(&*host), maintenance::run(host.history()));
         }
     };

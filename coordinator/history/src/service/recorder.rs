@@ -1,7 +1,8 @@
 //! Derives the records of finished jobs, usage and audit from the entries that this coordinator
 //! applies.
 //!
-//! Records are written in batches, each with a checkpoint: the last entry whose records are stored.
+//! Records are written in batches, each with a *checkpoint*: the last log entry whose records are
+//! stored.
 //!
 //! **Invariants.** The recorder holds one batch, and derives no further records until that batch is
 //! stored. The log is not compacted beyond the checkpoint, so a stall or a crash loses nothing
@@ -35,13 +36,13 @@ const BATCH_WINDOW: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a reader waits for the recorder.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of jobs that one transaction of a scan compares with the database.
+/// The number of jobs that one step of `backfill_job_records` compares with the database.
 const SCAN_BATCH_JOBS: usize = 1_000;
 /// If entries produce no records, a checkpoint is written only after this many entries, since each
 /// checkpoint costs a disk flush.
 const CHECKPOINT_INTERVAL_ENTRIES: u64 = 256;
 
-/// The recorder's progress, for which readers wait.
+/// How far the recorder has come, and how often it has failed. Readers wait for it to change.
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
     /// The index up to which the records of all entries are stored.
@@ -61,7 +62,7 @@ struct Batch {
     records: Vec<HistoryRecord>,
     gap: Option<Gap>,
     last_index: LogIndex,
-    /// Whether entries after `last_index` are already applied, and wait to be recorded.
+    /// Whether entries after `last_index` are already applied and not yet recorded.
     has_more: bool,
 }
 
@@ -73,7 +74,8 @@ struct Recorder {
     /// The checkpoint in the database.
     checkpoint: LogIndex,
     /// The job at which the scan for missing job records continues, or `None` if no scan is
-    /// running. A scan begins after a restart, a gap or new damage.
+    /// running. A scan begins after a restart, after a gap, and when more records are found
+    /// damaged.
     scan_from: Option<JobId>,
     /// The number of damaged records at the previous step.
     damaged_record_count: usize,
@@ -95,9 +97,9 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
         scan_from: Some(JobId(0)),
         damaged_record_count: 0,
     };
-    let mut applied_index = history.store.raft.watch_applied_index();
+    let mut applied_index_rx = history.store.raft.watch_applied_index();
     loop {
-        applied_index.mark_unchanged();
+        applied_index_rx.mark_unchanged();
         let is_last_step = stop.is_cancelled();
         let outcome = recorder.step().await;
         publish_outcome(history, outcome.as_ref().err());
@@ -110,7 +112,7 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
             continue;
         }
         let collect_entries = async {
-            let _ = timeout(RETRY_DELAY, applied_index.changed()).await;
+            let _ = timeout(RETRY_DELAY, applied_index_rx.changed()).await;
             sleep(BATCH_WINDOW).await;
         };
         tokio::select! {
@@ -128,14 +130,14 @@ impl History {
     /// recorder fails or times out.
     pub async fn flush(&self) -> Option<String> {
         let applied_index = *self.store.raft.watch_applied_index().borrow();
-        let mut progress = self.progress.subscribe();
-        let initial_failure_count = progress.borrow().failure_count;
+        let mut status_rx = self.progress.subscribe();
+        let initial_failure_count = status_rx.borrow().failure_count;
         self.flush_requested.notify_one();
-        let is_done = |current: &Progress| {
-            current.recorded_index >= applied_index || current.failure_count > initial_failure_count
+        let is_done = |status: &Progress| {
+            status.recorded_index >= applied_index || status.failure_count > initial_failure_count
         };
-        let _ = timeout(FLUSH_TIMEOUT, progress.wait_for(is_done)).await;
-        let backlog = applied_index.0.saturating_sub(progress.borrow().recorded_index.0);
+        let _ = timeout(FLUSH_TIMEOUT, status_rx.wait_for(is_done)).await;
+        let backlog = applied_index.0.saturating_sub(status_rx.borrow().recorded_index.0);
         (backlog > 0).then(|| {
             format!(
                 "the job history lacks the latest changes: its backlog of log entries is {backlog}"
@@ -144,6 +146,7 @@ impl History {
     }
 }
 
+/// Reads the stored checkpoint, and retries until the read succeeds.
 async fn read_checkpoint(history: &History) -> LogIndex {
     let incarnation = history.incarnation;
     loop {
@@ -162,7 +165,7 @@ async fn read_checkpoint(history: &History) -> LogIndex {
 fn publish_outcome(history: &History, failure: Option<&String>) {
     lock(&history.store.health).set_concern(Concern::RecorderFailure, failure.cloned());
     if failure.is_some() {
-        history.progress.send_modify(|progress| progress.failure_count += 1);
+        history.progress.send_modify(|status| status.failure_count += 1);
     }
 }
 
@@ -182,7 +185,7 @@ impl Recorder {
             self.scan_from = Some(JobId(0));
         }
         self.damaged_record_count = damaged_count;
-        history.progress.send_modify(|progress| progress.recorded_index = batch.last_index);
+        history.progress.send_modify(|status| status.recorded_index = batch.last_index);
         if batch.has_more || is_retry {
             return Ok(true);
         }
@@ -198,9 +201,9 @@ impl Recorder {
         // Job records include attempts from the attempt journal, which another subscriber of the
         // log writes. So wait briefly for the journal to catch up.
         let applied_index = *store.raft.watch_applied_index().borrow();
-        let mut journal_index = host.journal_index();
+        let mut journal_index_rx = host.journal_index();
         let _ =
-            timeout(BATCH_WINDOW, journal_index.wait_for(|index| *index >= applied_index)).await;
+            timeout(BATCH_WINDOW, journal_index_rx.wait_for(|index| *index >= applied_index)).await;
         let derive = move || next_batch(&*host, &mut lock(&feed), applied_index);
         let batch = run_blocking(&*store.env, derive).await;
         batch.map_err(|error| format!("cannot replay the log for the job history: {error}"))
@@ -243,10 +246,10 @@ impl Recorder {
 fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::Result<Batch> {
     let mut records = Vec::new();
     let mut gap = None;
-    let mut bytes = 0;
-    for step in 0..HISTORY_BATCH_ENTRIES_MAX {
+    let mut batch_bytes = 0;
+    for step_index in 0..HISTORY_BATCH_ENTRIES_MAX {
         if feed.delivered_index() >= applied_index
-            || bytes >= HISTORY_BATCH_BYTES_MAX
+            || batch_bytes >= HISTORY_BATCH_BYTES_MAX
             || gap.is_some()
         {
             break;
@@ -254,12 +257,12 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
         match feed.advance() {
             Ok(Some(Item::Entry(entry))) => {
                 let entry_records = records_of(host, &entry);
-                bytes += entry_records.iter().map(Message::encoded_len).sum::<usize>();
+                batch_bytes += entry_records.iter().map(Message::encoded_len).sum::<usize>();
                 records.extend(entry_records);
             }
             Ok(Some(Item::Gap(new_gap))) => gap = Some(new_gap),
             Ok(Some(Item::Skipped)) => {}
-            Err(error) if step == 0 => return Err(io::Error::other(error.to_string())),
+            Err(error) if step_index == 0 => return Err(io::Error::other(error.to_string())),
             // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,
         }
@@ -279,16 +282,16 @@ async fn scan_for_missing_jobs(
     let (_, state) = history.store.raft.state();
     let query = history.read(move |db| {
         let mut records = Vec::new();
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         for (scanned_count, (id, job)) in state.jobs.iter_from(first_job).enumerate() {
-            if scanned_count == SCAN_BATCH_JOBS || bytes >= HISTORY_BATCH_BYTES_MAX {
+            if scanned_count == SCAN_BATCH_JOBS || batch_bytes >= HISTORY_BATCH_BYTES_MAX {
                 return Ok((records, Some(id)));
             }
             if job.finished_at.is_some()
                 && db.lacks_job(id)?
                 && let Some(record) = host.job_record(&state, id)
             {
-                bytes += record.encoded_len();
+                batch_bytes += record.encoded_len();
                 records.push(record);
             }
         }

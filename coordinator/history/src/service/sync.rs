@@ -20,7 +20,7 @@ pub(super) async fn run(host: &dyn Host) {
     let history = host.history();
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
     let mut pulls = FuturesUnordered::new();
-    let mut sources_in_progress = BTreeSet::new();
+    let mut busy_peers = BTreeSet::new();
     let mut ticks = interval(SYNC_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut previous_damaged_count = 0;
@@ -28,7 +28,7 @@ pub(super) async fn run(host: &dyn Host) {
         tokio::select! {
             biased;
             Some((id, outcome)) = pulls.next() => {
-                sources_in_progress.remove(&id);
+                busy_peers.remove(&id);
                 if let Err::<(), String>(error) = outcome {
                     tracing::debug!(%id, error, "cannot copy the job history of a coordinator");
                 }
@@ -42,9 +42,10 @@ pub(super) async fn run(host: &dyn Host) {
             tracing::warn!(records = damaged_count, "the job history has damaged records");
         }
         previous_damaged_count = damaged_count;
-        // In place of a pull from itself, this coordinator repairs its own indexes.
+        // The peers include this coordinator. It does not pull from itself, and repairs its own
+        // indexes instead.
         for id in history.store.raft.peers().into_keys() {
-            let is_new_pull = sources_in_progress.insert(id);
+            let is_new_pull = busy_peers.insert(id);
             if !is_new_pull {
                 continue;
             }
@@ -72,7 +73,8 @@ impl History {
     }
 }
 
-/// Copies all new changes of one coordinator, and then its copies of locally damaged records.
+/// Copies all new changes from `peer`, and then fetches its copies of the records that are damaged
+/// here.
 pub async fn pull(host: &dyn Host, peer: MemberId) -> Result<(), String> {
     let history = host.history();
     let mut cursor = history.read(move |db| db.peer_cursor(peer)).await.map_err(copy_error)?;
@@ -115,7 +117,7 @@ async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<()
     Ok(())
 }
 
-/// Replaces damaged records with a coordinator's copies, until a round makes no progress.
+/// Replaces damaged records with the copies of `peer`, until a round repairs no record.
 async fn fetch_damaged(host: &dyn Host, peer: MemberId) -> Result<(), String> {
     let history = host.history();
     let mut previous_request = None;
@@ -142,8 +144,8 @@ async fn reindex(history: &History) -> Result<(), String> {
     if !history.read(|db| db.misindexed_records()).await.map_err(copy_error)?.is_empty() {
         history.write(|db| db.reindex()).await?;
     }
-    // Building the request also stops tracking the repaired records. The request itself is not
-    // needed.
+    // Building a repair request has a side effect: it removes repaired records from the set of
+    // damaged ones. Only that effect is needed here.
     history.read(|db| db.repair_request()).await.map(drop).map_err(copy_error)
 }
 

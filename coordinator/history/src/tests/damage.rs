@@ -7,7 +7,7 @@ use yard_common::id::{Incarnation, LogIndex};
 /// Scrubs the whole database, and returns the number of records that are still damaged.
 fn scrub_and_count_damaged(database: &Database) -> usize {
     assert_eq!(database.read(|db| db.scrub(0)).unwrap(), None);
-    // Building a repair request stops tracking the records that were repaired.
+    // Building a repair request removes repaired records from the set of damaged ones.
     database.read(|db| db.repair_request()).unwrap();
     database.damaged_record_count()
 }
@@ -24,60 +24,60 @@ fn metric_steps(database: &Database) -> Vec<u64> {
 
 #[test]
 fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
-    let keyed_records = [audit_record(3), job_record(1), usage_record("usage/1", 0, 2.0)];
+    let damaged_records = [audit_record(3), job_record(1), usage_record("usage/1", 0, 2.0)];
     let records = [
-        &keyed_records[..],
+        &damaged_records[..],
         &metric_batches(1, 0, 3),
         &[audit_record(1), audit_record(2), job_record(2)],
     ]
     .concat();
-    let local = database_with(1, &records);
-    local.write(|db| db.set_checkpoint(Incarnation(1), LogIndex(9))).unwrap();
-    // Damage the three keyed records and the first batch.
-    execute_sql(&local, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
+    let local_db = database_with(1, &records);
+    local_db.write(|db| db.set_checkpoint(Incarnation(1), LogIndex(9))).unwrap();
+    // Damage the first four records: `damaged_records` and the first metric batch.
+    execute_sql(&local_db, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
     let recorded_range_count =
-        || local.read(|db| db.recorded_ranges(Incarnation(1))).unwrap().len();
-    let read_job = || local.read(|db| db.job(JobId(1), &ALL_SCOPES)).unwrap();
+        || local_db.read(|db| db.recorded_ranges(Incarnation(1))).unwrap().len();
+    let read_job = || local_db.read(|db| db.job(JobId(1), &ALL_SCOPES)).unwrap();
 
-    assert_eq!(audit_numbers(&local, 2), [2, 1], "a damaged row must not shorten the page");
+    assert_eq!(audit_numbers(&local_db, 2), [2, 1], "a damaged row must not shorten the page");
     assert_eq!(read_job(), None);
-    let absence = local.read(|db| db.absence_reason(JobId(1), &ALL_SCOPES)).unwrap();
+    let absence = local_db.read(|db| db.absence_reason(JobId(1), &ALL_SCOPES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Damaged));
-    assert!(read_metrics(&local, 1, "").warnings[0].contains("damaged"));
-    assert_eq!(local.damaged_record_count(), 3);
-    let page = local.read(|db| db.changes(Default::default())).unwrap();
+    assert!(read_metrics(&local_db, 1, "").warnings[0].contains("damaged"));
+    assert_eq!(local_db.damaged_record_count(), 3);
+    let page = local_db.read(|db| db.changes(Default::default())).unwrap();
     assert_eq!((page.records.len(), page.damaged), (5, 4));
     assert_eq!(recorded_range_count(), 0);
 
     // This peer has none of the four damaged records.
-    repair(&local, &database_with(2, &records[4..]));
-    assert_eq!(scrub_and_count_damaged(&local), 4);
-    repair(&local, &database_with(3, &records));
-    assert_eq!(scrub_and_count_damaged(&local), 0);
-    assert_eq!(audit_numbers(&local, 9), [3, 2, 1]);
+    repair(&local_db, &database_with(2, &records[4..]));
+    assert_eq!(scrub_and_count_damaged(&local_db), 4);
+    repair(&local_db, &database_with(3, &records));
+    assert_eq!(scrub_and_count_damaged(&local_db), 0);
+    assert_eq!(audit_numbers(&local_db, 9), [3, 2, 1]);
     assert!(read_job().is_some());
-    assert_eq!(gpu_hours(&local, &[]), [2.0]);
-    assert_eq!(metric_steps(&local), Vec::from_iter(0..30));
-    assert_eq!(read_metrics(&local, 1, "").warnings, [""; 0]);
+    assert_eq!(gpu_hours(&local_db, &[]), [2.0]);
+    assert_eq!(metric_steps(&local_db), Vec::from_iter(0..30));
+    assert_eq!(read_metrics(&local_db, 1, "").warnings, [""; 0]);
     assert_eq!(recorded_range_count(), 1);
 }
 
 #[test]
 fn compaction_keeps_a_damaged_batch_for_repair() {
     let records = metric_batches(1, 0, 100);
-    let local = database_with(1, &records[..2]);
-    execute_sql(&local, "UPDATE records SET body = x'00' WHERE seq = 1");
-    local.write(|db| db.put(&records)).unwrap();
-    assert_eq!(scrub_and_count_damaged(&local), 1);
-    repair(&local, &database_with(2, &records));
-    assert_eq!(metric_steps(&local), Vec::from_iter(0..1_000));
+    let local_db = database_with(1, &records[..2]);
+    execute_sql(&local_db, "UPDATE records SET body = x'00' WHERE seq = 1");
+    local_db.write(|db| db.put(&records)).unwrap();
+    assert_eq!(scrub_and_count_damaged(&local_db), 1);
+    repair(&local_db, &database_with(2, &records));
+    assert_eq!(metric_steps(&local_db), Vec::from_iter(0..1_000));
 }
 
 #[test]
 fn damaged_latest_values_are_derived_again() {
-    let local = database_with(1, &metric_batches(1, 0, 2));
-    execute_sql(&local, "UPDATE recordings SET latest = x'00'");
-    assert_eq!(metric_steps(&local), Vec::from_iter(0..20));
+    let local_db = database_with(1, &metric_batches(1, 0, 2));
+    execute_sql(&local_db, "UPDATE recordings SET latest = x'00'");
+    assert_eq!(metric_steps(&local_db), Vec::from_iter(0..20));
 }
 
 #[test]
@@ -89,19 +89,19 @@ fn damage_with_a_valid_checksum_is_found_by_the_scrub() {
         audit_record(4),
         usage_record("usage/1", 0, 2.0),
     ];
-    let local = database_with(1, &records);
+    let local_db = database_with(1, &records);
     execute_sql(
-        &local,
+        &local_db,
         "UPDATE audit SET user = 'anm' WHERE seq = 1;
          UPDATE records SET body = (SELECT body FROM records WHERE seq = 3) WHERE seq = 2;
          UPDATE records SET key = 'audit/5' WHERE seq = 4;
          UPDATE records SET version = 8 WHERE seq = 5",
     );
-    assert_eq!(audit_numbers(&local, 9), [3]);
-    assert_eq!(scrub_and_count_damaged(&local), 4);
-    local.write(|db| db.reindex()).unwrap();
-    assert_eq!(scrub_and_count_damaged(&local), 1);
-    repair(&local, &database_with(2, &records));
-    assert_eq!(audit_numbers(&local, 9), [4, 3, 2, 1]);
-    assert_eq!(gpu_hours(&local, &[]), [2.0]);
+    assert_eq!(audit_numbers(&local_db, 9), [3]);
+    assert_eq!(scrub_and_count_damaged(&local_db), 4);
+    local_db.write(|db| db.reindex()).unwrap();
+    assert_eq!(scrub_and_count_damaged(&local_db), 1);
+    repair(&local_db, &database_with(2, &records));
+    assert_eq!(audit_numbers(&local_db, 9), [4, 3, 2, 1]);
+    assert_eq!(gpu_hours(&local_db, &[]), [2.0]);
 }

@@ -15,7 +15,8 @@ fn large_job(id: u64) -> HistoryRecord {
     record
 }
 
-/// Metric batches of one job, recorded at `cluster_ms`, with the same owner as in `job_record`.
+/// Metric batches of one job, recorded at `cluster_ms`, with the owner that `job_record` gives that
+/// job.
 fn owned_metric_batches(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
     let mut records = metric_batches(job, 0, batch_count);
     for record in &mut records {
@@ -114,7 +115,8 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
         rusqlite::Connection::open(directory.path().join("history.db")).unwrap();
     legacy_connection.execute_batch(include_str!("../schema.sql")).unwrap();
     legacy_connection.execute_batch("INSERT INTO cursors VALUES (0, 7, 0)").unwrap();
-    // Inserts a job with the SQL statements of earlier versions, which run again after a downgrade.
+    // Inserts a job with the SQL statements of earlier versions. After a downgrade, these
+    // statements also run on the extended schema.
     let insert_legacy_job = |id: u64| {
         let record = large_job(id);
         let body = crate::records::append_checksum(prost::Message::encode_to_vec(&record));
@@ -131,11 +133,11 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
     assert_eq!(legacy_connection.query_row("PRAGMA user_version", [], |row| row.get(0)), Ok(1));
     [8, 10].into_iter().for_each(insert_legacy_job);
 
-    let upgraded = open();
-    assert_eq!(stored_job_ids(&upgraded), [1, 2, 4, 6, 8, 10]);
-    evict_two_jobs(&upgraded);
-    assert_eq!(stored_job_ids(&upgraded), [1, 6, 8, 10]);
+    let upgraded_db = open();
+    assert_eq!(stored_job_ids(&upgraded_db), [1, 2, 4, 6, 8, 10]);
+    evict_two_jobs(&upgraded_db);
+    assert_eq!(stored_job_ids(&upgraded_db), [1, 6, 8, 10]);
     let large_job_count =
-        upgraded.read(|db| db.query_value("SELECT sum(bytes) / 50000 FROM job_bytes", []));
+        upgraded_db.read(|db| db.query_value("SELECT sum(bytes) / 50000 FROM job_bytes", []));
     assert_eq!(large_job_count.unwrap(), Some(4));
 }

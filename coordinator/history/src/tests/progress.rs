@@ -32,29 +32,29 @@ fn gap_survives_a_restart_and_shrinks_only_by_ranges_that_a_peer_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
     add_gap(&open(), 10, 100);
-    let local = open();
-    let peer = database_with(2, &[]);
+    let local_db = open();
+    let peer_db = database_with(2, &[]);
     let fill_from_peer = || {
-        let recorded = peer.read(|db| db.recorded_ranges(FIRST_INCARNATION)).unwrap();
-        local.write(|db| db.fill_gaps(FIRST_INCARNATION, &recorded)).unwrap();
-        gaps(&local)
+        let recorded = peer_db.read(|db| db.recorded_ranges(FIRST_INCARNATION)).unwrap();
+        local_db.write(|db| db.fill_gaps(FIRST_INCARNATION, &recorded)).unwrap();
+        gaps(&local_db)
     };
     assert_eq!(fill_from_peer(), [(10, 100)]);
-    add_gap(&peer, 30, 40);
-    peer.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(99))).unwrap();
+    add_gap(&peer_db, 30, 40);
+    peer_db.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(99))).unwrap();
     assert_eq!(fill_from_peer(), [(30, 40), (99, 100)]);
-    peer.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(500))).unwrap();
+    peer_db.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(500))).unwrap();
     assert_eq!(fill_from_peer(), [(30, 40)]);
 }
 
 #[test]
 fn lagging_checkpoint_of_an_earlier_version_is_not_a_gap() {
-    let upgraded = database_with(1, &[]);
+    let upgraded_db = database_with(1, &[]);
     // This row marks a checkpoint from an earlier version, which may lag by up to 256 entries.
-    execute_sql(&upgraded, "INSERT INTO cursors VALUES (-2, 0, 0)");
-    add_gap(&upgraded, 1_000, 1_256);
-    add_gap(&upgraded, 2_000, 2_257);
-    upgraded.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(3_000))).unwrap();
-    add_gap(&upgraded, 3_000, 3_001);
-    assert_eq!(gaps(&upgraded), [(2_000, 2_257), (3_000, 3_001)]);
+    execute_sql(&upgraded_db, "INSERT INTO cursors VALUES (-2, 0, 0)");
+    add_gap(&upgraded_db, 1_000, 1_256);
+    add_gap(&upgraded_db, 2_000, 2_257);
+    upgraded_db.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(3_000))).unwrap();
+    add_gap(&upgraded_db, 3_000, 3_001);
+    assert_eq!(gaps(&upgraded_db), [(2_000, 2_257), (3_000, 3_001)]);
 }

@@ -91,16 +91,17 @@ pub fn allocation_record(
     };
     // Keyed by (day, pool, GPU model).
     let mut sums: BTreeMap<(u32, &str, &str), UsageAmounts> = BTreeMap::new();
-    for held in assignments.chain(spares) {
-        let node = state.nodes.get(held.node);
+    for resources in assignments.chain(spares) {
+        let node = state.nodes.get(resources.node);
         let device = node
-            .zip(held.gpus.devices.positions().next())
+            .zip(resources.gpus.devices.positions().next())
             .and_then(|(node, device_index)| node.inventory.devices.get(device_index));
-        let cpus = held.cpu_milli as f64 / 1e3;
-        let gpus = held.gpus.total_parts() as f64 / f64::from(GPU_PARTS);
-        let model = device.map_or(if gpus > 0.0 { "unknown" } else { "" }, |device| &device.model);
-        let price = node.and_then(|node| hourly_price(state, node, cpus, gpus));
-        for (day, period) in split_days(to_wall_ms(held.granted_at_ms)..ended_at.wall_ms) {
+        let cpu_count = resources.cpu_milli as f64 / 1e3;
+        let gpu_count = resources.gpus.total_parts() as f64 / f64::from(GPU_PARTS);
+        let model =
+            device.map_or(if gpu_count > 0.0 { "unknown" } else { "" }, |device| &device.model);
+        let price_per_hour = node.and_then(|node| hourly_price(state, node, cpu_count, gpu_count));
+        for (day, period) in split_days(to_wall_ms(resources.granted_at_ms)..ended_at.wall_ms) {
             let hours_since = |start_wall_ms: u64| {
                 period.end.saturating_sub(start_wall_ms.max(period.start)) as f64 / HOUR_MS
             };
@@ -108,12 +109,12 @@ pub fn allocation_record(
             let lost_hours =
                 hours_since(to_wall_ms(lost_work.checkpoint_at_ms)) * lost_work.failed_fraction;
             let sum = sums.entry((day, pool_name(state, node), model)).or_default();
-            sum.gpu_hours += gpus * hours;
-            sum.cpu_hours += cpus * hours;
-            sum.lost_gpu_hours += gpus * lost_hours;
-            sum.lost_cpu_hours += cpus * lost_hours;
-            sum.cost += price.unwrap_or(0.0) * hours;
-            sum.priced_cpu_hours += price.map_or(0.0, |_| cpus * hours);
+            sum.gpu_hours += gpu_count * hours;
+            sum.cpu_hours += cpu_count * hours;
+            sum.lost_gpu_hours += gpu_count * lost_hours;
+            sum.lost_cpu_hours += cpu_count * lost_hours;
+            sum.cost += price_per_hour.unwrap_or(0.0) * hours;
+            sum.priced_cpu_hours += price_per_hour.map_or(0.0, |_| cpu_count * hours);
         }
     }
     let to_usage_line = |((day, pool, model), sum): ((u32, &str, &str), _)| UsageLine {
@@ -135,8 +136,8 @@ pub fn allocation_record(
 /// Builds the record of the idle GPU time that a node has measured. The idle time is also the
 /// record's version, so that a later, larger measurement replaces an earlier one.
 #[must_use]
-pub fn idle_record(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRecord> {
-    let GpuIdleTime { job_id, task, attempt, rank, since_wall_ms, idle_ms, gpu_uuid } = idle;
+pub fn idle_record(state: &State, node: NodeId, idle_time: &GpuIdleTime) -> Option<HistoryRecord> {
+    let GpuIdleTime { job_id, task, attempt, rank, since_wall_ms, idle_ms, gpu_uuid } = idle_time;
     let node = state.nodes.get(node)?;
     let line = UsageLine {
         day: u32::try_from(since_wall_ms / DAY_MS).ok()?,
@@ -161,13 +162,14 @@ pub fn idle_record(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<Hi
     })
 }
 
-/// Reconstructs an earlier version of a record. Only an [`idle_record`] has several versions.
+/// Reconstructs an earlier version of a record. Only an [`idle_record`] has several versions, and
+/// its version is its idle time in milliseconds.
 pub(crate) fn at_version(record: &UsageRecord, version: i64) -> UsageRecord {
-    let mut earlier = record.clone();
-    for amounts in earlier.lines.iter_mut().filter_map(|line| line.amounts.as_mut()) {
+    let mut earlier_record = record.clone();
+    for amounts in earlier_record.lines.iter_mut().filter_map(|line| line.amounts.as_mut()) {
         amounts.idle_gpu_hours = version as f64 / HOUR_MS;
     }
-    earlier
+    earlier_record
 }
 
 fn usage_payload(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<RecordPayload> {
@@ -186,13 +188,14 @@ fn pool_name<'a>(state: &'a State, node: Option<&Node>) -> &'a str {
     node.and_then(|node| state.pools.get(node.pool)).map_or("", |pool| &pool.name)
 }
 
-/// The hourly price of a job's part of a machine: its fraction of the GPUs or, if it uses no GPU,
-/// of the CPUs. `None` if the machine has no price.
-fn hourly_price(state: &State, node: &Node, cpus: f64, gpus: f64) -> Option<f64> {
-    let fraction = if gpus > 0.0 {
-        gpus / node.inventory.devices.len().max(1) as f64
+/// The hourly price of the part of a machine that a job uses: the machine's price times the job's
+/// fraction of its GPUs or, if the job uses no GPU, of its CPUs. `None` if the machine has no
+/// price.
+fn hourly_price(state: &State, node: &Node, cpu_count: f64, gpu_count: f64) -> Option<f64> {
+    let fraction = if gpu_count > 0.0 {
+        gpu_count / node.inventory.devices.len().max(1) as f64
     } else {
-        cpus * 1e3 / node.inventory.amounts.cpu_milli.max(1) as f64
+        cpu_count * 1e3 / node.inventory.amounts.cpu_milli.max(1) as f64
     };
     Some(state.machine_of(node)?.hourly_price_micros? as f64 / 1e6 * fraction.min(1.0))
 }

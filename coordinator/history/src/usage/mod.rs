@@ -80,14 +80,14 @@ impl Writer<'_> {
 }
 
 impl Reader<'_> {
-    /// Sums the usage of a range of days. `running` has provisional records of running allocations;
-    /// each counts unless its final record has been stored in the meantime.
+    /// Sums the usage of a range of days. `running_records` are provisional records of running
+    /// allocations; each counts unless its final record has been stored in the meantime.
     pub fn usage_report(
         &self,
         group: UsageGroup,
         days: Range<u32>,
         scopes: &Scopes,
-        running: &[HistoryRecord],
+        running_records: &[HistoryRecord],
     ) -> Result<Vec<UsageReportRow>> {
         let mut sums: BTreeMap<(String, String), UsageAmounts> = BTreeMap::new();
         let sql =
@@ -111,7 +111,7 @@ impl Reader<'_> {
                 Ok(())
             },
         )?;
-        for HistoryRecord { key, what: payload, .. } in running {
+        for HistoryRecord { key, what: payload, .. } in running_records {
             let Some(RecordPayload::Usage(record)) = payload else { continue };
             if !scopes.contains(&record.scope) || self.record_version(key)?.is_some() {
                 continue;

@@ -87,12 +87,12 @@ fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
 async fn missed_entries_are_replayed_and_delay_the_snapshot() {
     let (service, mut feed) = start_cluster().await;
     let raft = service.handle();
-    let mut expected = commit_entries(&raft, 50).await;
+    let mut expected_indexes = commit_entries(&raft, 50).await;
     raft.trigger_snapshot().await.unwrap();
     raft.compaction_hold().wait_for_blocked_snapshot().await;
-    expected.extend(commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await);
+    expected_indexes.extend(commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await);
     assert_eq!(raft.latest_snapshot(), None);
-    assert_eq!(drain(&mut feed), (expected, vec![]));
+    assert_eq!(drain(&mut feed), (expected_indexes, vec![]));
 
     raft.compaction_hold().release_through(feed.delivered_index());
     while raft.latest_snapshot().is_none() {
@@ -111,9 +111,9 @@ async fn compacted_entries_are_reported_as_a_gap() {
     while raft.latest_snapshot().is_none() {
         sleep(Duration::from_millis(10)).await;
     }
-    let expected = commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await;
+    let expected_indexes = commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await;
     assert_eq!(
         drain(&mut feed),
-        (expected, vec![LogRange { after: last_delivered, through: last_compacted }])
+        (expected_indexes, vec![LogRange { after: last_delivered, through: last_compacted }])
     );
 }
