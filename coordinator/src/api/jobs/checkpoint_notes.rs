@@ -1,4 +1,5 @@
-//! Warnings about a job's checkpoints at submission, and notes about them in `yard why`.
+//! Warnings at submission about a job's checkpoints, outputs and arguments, and the notes about
+//! checkpoints in `yard why`.
 
 use crate::api::Api;
 use crate::api::shared::log_replicas::{is_lost_or_removed, may_be_evacuated};
@@ -24,8 +25,8 @@ const SETUP_COMMANDS: [&str; 11] =
     [".", "cd", "conda", "echo", "export", "mkdir", "module", "pip", "set", "source", "ulimit"];
 
 impl Api {
-    /// The checkpoint notes in the prepare log of the latest attempt's first node, and a note on
-    /// the consequences if the task has reported no checkpoint.
+    /// The checkpoint notes in the prepare log of the latest attempt's first node. If the task has
+    /// reported no checkpoint, adds a note on the consequences.
     pub(crate) async fn checkpoint_remarks(
         &self,
         state: &State,
@@ -44,17 +45,23 @@ impl Api {
             let (allocation, record) = self.attempts.find_attempt(id, task, status.attempt)?;
             Some((allocation, *record.assignments.first()?))
         };
-        let mut remarks = Vec::new();
+        let mut notes = Vec::new();
         let first_assignment =
             current_assignment.or_else(find_ended_assignment).filter(|(_, (node, _))| {
                 !is_lost_or_removed(self, *node) || may_be_evacuated(state, *node)
             });
         if let Some((allocation, node_and_group)) = first_assignment {
-            let location = (id, task, status.attempt);
+            let attempt_key = (id, task, status.attempt);
             let local_rank = 0;
             let is_prepare_log = true;
             let log = self
-                .read_stderr_tail(location, allocation, node_and_group, local_rank, is_prepare_log)
+                .read_stderr_tail(
+                    attempt_key,
+                    allocation,
+                    node_and_group,
+                    local_rank,
+                    is_prepare_log,
+                )
                 .await;
             // The job's `prepare` command writes to the same log, and might print a secret.
             let log = self.mask_secrets(state, job, &log).await;
@@ -62,18 +69,20 @@ impl Api {
             let quoted_stderr = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
             let quoted_stderr = String::from_utf8_lossy(quoted_stderr.unwrap_or_default());
             let log = String::from_utf8_lossy(&log);
-            let notes = log.lines().filter(|line| line.starts_with(CHECKPOINT_NOTE_PREFIX));
-            remarks.extend(notes.filter(|line| !quoted_stderr.contains(line)).map(str::to_string));
+            let logged_notes = log.lines().filter(|line| line.starts_with(CHECKPOINT_NOTE_PREFIX));
+            notes.extend(
+                logged_notes.filter(|line| !quoted_stderr.contains(line)).map(str::to_string),
+            );
         }
         if job.checkpoint_of(task).is_none() {
-            remarks.extend(no_checkpoint_note(state, job, status, explanation));
+            notes.extend(no_checkpoint_note(state, job, status, explanation));
         }
-        remarks
+        notes
     }
 }
 
-/// A note for a task that has never reported a checkpoint. `None` unless that matters now: a stop
-/// is waiting for a checkpoint, or the next attempt will have none to resume from.
+/// A note for a task that has never reported a checkpoint. `None` unless the missing checkpoint
+/// matters now: a stop is waiting for one, or the next attempt will have none to resume from.
 fn no_checkpoint_note(
     state: &State,
     job: &Job,
@@ -82,13 +91,15 @@ fn no_checkpoint_note(
 ) -> Option<String> {
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let checkpoint = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.format.is_none())?;
-    let progress = explanation.progress.as_ref();
-    let is_waiting =
+    let attempt_status = explanation.progress.as_ref();
+    let is_pending =
         matches!(status.phase, TaskPhase::Blocked | TaskPhase::Queued | TaskPhase::Backoff(_));
-    let text = if progress.is_some_and(|progress| progress.checkpoint_until_cluster_ms.is_some()) {
+    let text = if attempt_status
+        .is_some_and(|attempt_status| attempt_status.checkpoint_until_cluster_ms.is_some())
+    {
         "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
          wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
-    } else if is_waiting && checkpoint.mode == CheckpointMode::Published {
+    } else if is_pending && checkpoint.mode == CheckpointMode::Published {
         // An incarnation number above 1 is the Unix time of the restore, in seconds.
         let restored_at_s = u64::from(state.incarnation.0);
         if restored_at_s > 1 && job.submitted_at.wall_ms / 1_000 <= restored_at_s {
@@ -103,8 +114,8 @@ fn no_checkpoint_note(
     Some(format!("{CHECKPOINT_NOTE_PREFIX}{text}"))
 }
 
-/// Warnings about checkpoints and outputs that attempts or tasks would overwrite or not find, and
-/// about arguments that may not reach the training program.
+/// Warnings that attempts or tasks would overwrite or not find checkpoints and outputs, or that
+/// arguments may not reach the training program.
 pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     let checkpoint_warnings = spec.checkpoint.iter().flat_map(|checkpoint| {
         let command = command_text(spec);
@@ -122,8 +133,8 @@ pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec
         .collect()
 }
 
-/// The warning for a `checkpoint.dir` in the submission directory, if the ranks start in the
-/// `WORKDIR` of an image instead. `has_explicit_workdir` is true if the user chose the working
+/// The warning for a `checkpoint.dir` in the submission directory, if the ranks do not start there
+/// but in the `WORKDIR` of an image. `has_explicit_workdir` is true if the user chose the working
 /// directory.
 pub(crate) fn image_workdir_warning(
     spec: &JobSpec,
@@ -132,8 +143,8 @@ pub(crate) fn image_workdir_warning(
 ) -> Option<Warning> {
     let use_image_workdir = spec.container().and_then(|image| image.use_workdir);
     let starts_in_image_workdir = has_image && use_image_workdir.unwrap_or(!has_explicit_workdir);
-    // In `published` mode, a program has to read `YARD_CHECKPOINT_DIR` anyway, so it finds the
-    // directory.
+    // Only `simple` mode is affected. In `published` mode, a program has to read
+    // `YARD_CHECKPOINT_DIR` anyway, so it finds the directory.
     let checkpoint =
         spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple)?;
     let dir = checkpoint.dir.as_str();
@@ -170,13 +181,13 @@ fn overlapping_attempts_warning(
     checkpoint: &Checkpoint,
     compiled: &CompiledJob,
 ) -> Option<Warning> {
-    // Below feature level 8, `compiled.checkpoint` is `None`. No warning is given then, because the
-    // suggested fixes are not available.
+    // Below the feature level `feature::RECOVERY`, `compiled.checkpoint` is `None`. No warning is
+    // given then, because the suggested fixes are not available.
     let may_overlap = checkpoint.mode == CheckpointMode::Simple
         && compiled.isolation.class == IsolationClass::Fenced
         && compiled.checkpoint.is_some();
-    // With a format, all attempts must share one directory, and the shim verifies its files before
-    // each attempt.
+    // With `checkpoint.format`, no warning is needed: all attempts must share one directory, and
+    // the shim verifies its files before each attempt.
     (may_overlap && checkpoint.format.is_none()).then(|| {
         let message = format!(
             "all attempts write to {}, so an attempt may load a partly written checkpoint, or \
@@ -243,6 +254,7 @@ fn unused_resume_flag_warning(spec: &JobSpec, checkpoint: &Checkpoint) -> Option
 }
 
 fn unused_parameters_warning(spec: &JobSpec) -> Option<Warning> {
+    // `search.pass` is how a trial's parameters are passed to the program.
     let passes_as_arguments = spec.search.as_ref()?.pass != Pass::Env;
     let message = "the parameters may not reach the training program".into();
     (passes_as_arguments && may_drop_arguments(spec.command.as_ref()?))
@@ -348,28 +360,32 @@ mod tests {
 
     #[test]
     fn jobs_that_would_share_or_miss_checkpoints_get_a_warning() {
-        let sweep = "sweep: {lr: [1, 2]}\nisolation: strict\n";
-        let with_resume_flag = "checkpoint: {dir: /c, format: huggingface, resume_flag: --from}\n";
-        let published = "checkpoint: {dir: /c, mode: published}\n";
+        let sweep_yaml = "sweep: {lr: [1, 2]}\nisolation: strict\n";
+        let resume_flag_yaml = "checkpoint: {dir: /c, format: huggingface, resume_flag: --from}\n";
+        let published_yaml = "checkpoint: {dir: /c, mode: published}\n";
         let option = "--resume_from_checkpoint \"$YARD_RESUME_FROM\"";
         // An empty `expected_fix` means that there must be no warning.
         for (common_yaml, case_yaml, expected_fix) in [
-            (sweep, "checkpoint: /c\ncommand: t $YARD_CHECKPOINT_DIR", ""),
-            (sweep, "checkpoint: /c\ncommand: t --out=/c/", "instead of the path"),
-            (sweep, "checkpoint: {dir: /c, per_task: false}\ncommand: t /c", ""),
-            (sweep, "outputs: {m: {path: /m}}\ncommand: t", "{under: /m}"),
+            (sweep_yaml, "checkpoint: /c\ncommand: t $YARD_CHECKPOINT_DIR", ""),
+            (sweep_yaml, "checkpoint: /c\ncommand: t --out=/c/", "instead of the path"),
+            (sweep_yaml, "checkpoint: {dir: /c, per_task: false}\ncommand: t /c", ""),
+            (sweep_yaml, "outputs: {m: {path: /m}}\ncommand: t", "{under: /m}"),
             ("", "outputs: {m: {path: /m}}\ncommand: t", ""),
-            (published, &*format!("command: t {option}"), "resume_flag: --resume_from_checkpoint"),
-            (published, &*format!("command: t ${{YARD_RESUME_FROM:+{option}}}"), ""),
-            (with_resume_flag, "command: t", ""),
-            (with_resume_flag, "command: cd a && . env/bin/activate; t", ""),
-            (with_resume_flag, "command: t && evaluate", "\"$@\""),
-            (with_resume_flag, "command: 't # note'", "\"$@\""),
-            (with_resume_flag, "command: [bash, -c, t]", "\"$@\""),
-            (with_resume_flag, "command: [bash, -c, 't \"$@\"', name]", ""),
-            (with_resume_flag, "command: t | tee log", "\"$@\""),
-            (with_resume_flag, "command: |\n  cd a\n  t", "\"$@\""),
-            (with_resume_flag, "command: |\n  cd a\n  t \"$@\"", ""),
+            (
+                published_yaml,
+                &*format!("command: t {option}"),
+                "resume_flag: --resume_from_checkpoint",
+            ),
+            (published_yaml, &*format!("command: t ${{YARD_RESUME_FROM:+{option}}}"), ""),
+            (resume_flag_yaml, "command: t", ""),
+            (resume_flag_yaml, "command: cd a && . env/bin/activate; t", ""),
+            (resume_flag_yaml, "command: t && evaluate", "\"$@\""),
+            (resume_flag_yaml, "command: 't # note'", "\"$@\""),
+            (resume_flag_yaml, "command: [bash, -c, t]", "\"$@\""),
+            (resume_flag_yaml, "command: [bash, -c, 't \"$@\"', name]", ""),
+            (resume_flag_yaml, "command: t | tee log", "\"$@\""),
+            (resume_flag_yaml, "command: |\n  cd a\n  t", "\"$@\""),
+            (resume_flag_yaml, "command: |\n  cd a\n  t \"$@\"", ""),
         ] {
             let actual_fixes =
                 suggested_fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
@@ -379,8 +395,8 @@ mod tests {
                 "{case_yaml}: {actual_fixes}"
             );
         }
-        let at_older_level =
-            suggested_fixes(&format!("{sweep}checkpoint: /c\ncommand: t"), feature::IMAGES);
-        assert!(at_older_level.contains("$YARD_TASK_INDEX"), "{at_older_level}");
+        let fixes_at_older_level =
+            suggested_fixes(&format!("{sweep_yaml}checkpoint: /c\ncommand: t"), feature::IMAGES);
+        assert!(fixes_at_older_level.contains("$YARD_TASK_INDEX"), "{fixes_at_older_level}");
     }
 }

@@ -195,9 +195,9 @@ impl Api {
         }
         let indices = TaskIndices::for_job(&job.compiled);
         for allocation in allocations_of(job) {
-            let Some(record) = view.state.allocations.get(allocation) else { continue };
+            let Some(live_allocation) = view.state.allocations.get(allocation) else { continue };
             let mut current_attempts =
-                yard_convert::current_attempts(&view.state, allocation, record);
+                yard_convert::current_attempts(&view.state, allocation, live_allocation);
             if let Some(journal_record) = journal.get(&allocation) {
                 for attempt in &mut current_attempts {
                     attempt.started = attempt_started_at(attempt, journal_record, &indices);
@@ -240,9 +240,9 @@ impl Api {
         request: v1::CancelRequest,
     ) -> Result<v1::JobChanged, Refusal> {
         let view = self.view(caller, None).await?;
-        let (job, record) = view.job(request.job_id)?;
-        let tasks = task_positions(record, request.tasks.as_ref())?;
-        let command = JobCommand::Cancel { job, tasks, reason: request.reason };
+        let (job_id, job) = view.job(request.job_id)?;
+        let tasks = task_positions(job, request.tasks.as_ref())?;
+        let command = JobCommand::Cancel { job: job_id, tasks, reason: request.reason };
         self.change_job(caller, &request.request_id, command).await
     }
 
@@ -252,9 +252,10 @@ impl Api {
         request: v1::RequeueRequest,
     ) -> Result<v1::JobChanged, Refusal> {
         let view = self.view(caller, None).await?;
-        let (job, record) = view.job(request.job_id)?;
-        let tasks = task_positions(record, request.tasks.as_ref())?;
-        self.change_job(caller, &request.request_id, JobCommand::Requeue { job, tasks }).await
+        let (job_id, job) = view.job(request.job_id)?;
+        let tasks = task_positions(job, request.tasks.as_ref())?;
+        self.change_job(caller, &request.request_id, JobCommand::Requeue { job: job_id, tasks })
+            .await
     }
 
     async fn hold_job(
@@ -298,7 +299,7 @@ impl Api {
         self.change_job(caller, &request.request_id, command).await
     }
 
-    /// Commits a job command. Apply checks that the caller may see and change the job.
+    /// Commits a job command. `State::apply` checks that the caller may see and change the job.
     async fn change_job(
         &self,
         caller: &ApiCaller,
@@ -323,18 +324,18 @@ impl Api {
         request: v1::AdjustRequest,
     ) -> Result<v1::AdjustResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        let (job, record) = view.job(request.job_id)?;
-        let job_before = Some(yard_convert::job_to_proto(&view.state, job, record));
+        let (job_id, job) = view.job(request.job_id)?;
+        let job_before = Some(yard_convert::job_to_proto(&view.state, job_id, job));
         let adjustment = JobAdjustment {
             priority: request.priority,
             time_limit_ms: request.time_limit_ms,
             running_max: request.running_max,
         };
-        let command = Command::Job(JobCommand::Adjust { job, adjustment });
+        let command = Command::Job(JobCommand::Adjust { job: job_id, adjustment });
         let outcome = self.write_as_user(caller, &request.request_id, command).await?;
         let (_, state) = self.raft.state();
         let job_after =
-            state.jobs.get(job).map(|record| yard_convert::job_to_proto(&state, job, record));
+            state.jobs.get(job_id).map(|job| yard_convert::job_to_proto(&state, job_id, job));
         Ok(v1::AdjustResponse {
             before: job_before,
             after: job_after,
@@ -353,13 +354,13 @@ fn visible_spec(view: &View, job: &Job) -> String {
 }
 
 /// A job's JSON spec as users other than its owner see it, with confidential values hidden.
-pub(crate) fn hide_confidential(text: &str) -> String {
-    match JobSpec::from_json(text) {
+pub(crate) fn hide_confidential(spec_json: &str) -> String {
+    match JobSpec::from_json(spec_json) {
         Ok(mut spec) if spec.confidential().next().is_some() => {
             spec.hide_confidential();
             spec.to_json()
         }
-        Ok(_) => text.to_string(),
+        Ok(_) => spec_json.to_string(),
         // A later version wrote this spec, so its confidential values are unknown. Hide all of it.
         Err(_) => "{}".into(),
     }
@@ -376,7 +377,8 @@ fn attempt_started_at(
     record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
-/// The allocations of a job's tasks. Only the first [`SUMMARY_RUNS_MAX`] runs of tasks are scanned.
+/// The allocations of a job's tasks. Only the first [`SUMMARY_RUNS_MAX`] task runs (ranges of
+/// consecutive tasks with the same status) are scanned.
 fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
     let runs = job.tasks.iter().take(SUMMARY_RUNS_MAX);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
@@ -394,8 +396,8 @@ pub(crate) fn task_positions(
 
 /// The position of the task that a request refers to. A request can give the user index in two
 /// fields: the optional `explicit_index`, which takes precedence, and `default_index`, which is 0
-/// if unset. So a `default_index` of 0 selects the first task, even in an array that has no index
-/// 0.
+/// if unset. Since an unset `default_index` cannot be distinguished from 0, that value selects the
+/// first task if the array has no index 0.
 pub(crate) fn task_position(
     job: &Job,
     explicit_index: Option<u32>,
@@ -508,7 +510,8 @@ impl JobFilter {
     }
 }
 
-/// A job's labels, as `KEY=VALUE`. This is much faster than validating its whole spec.
+/// A job's labels, as `KEY=VALUE`. Parses only the labels, which is much faster than validating the
+/// whole spec.
 pub(crate) fn job_labels(job: &Job) -> Vec<String> {
     #[derive(Default, serde::Deserialize)]
     struct SpecLabels {

@@ -12,10 +12,11 @@ use yard_proto::v1;
 use yard_scheduler::{Forecast, check_pools_can_provide, forecast};
 
 /// Determines whether a queued job can never run, or waits for a managed pool. Results are cached
-/// by shape and queue, for at most [`CHECKED_SHAPES_MAX`] combinations.
+/// by task shape (the resources that a task requests) and queue, for at most [`CHECKED_SHAPES_MAX`]
+/// combinations.
 pub(crate) struct PendingReasons<'a> {
     state: &'a State,
-    /// For each shape and queue that was checked, whether no node could ever run such a job.
+    /// For each task shape and queue that was checked, whether no node could ever run such a job.
     unsatisfiable_cache: BTreeMap<(ShapeId, QueueId), bool>,
     now_ms: u64,
     /// Computed on first use.
@@ -53,7 +54,7 @@ impl<'a> PendingReasons<'a> {
     }
 
     /// Whether neither a node nor a managed pool could ever run the job. Once the cache is full,
-    /// returns false for a new shape without checking it.
+    /// returns false for a new task shape without checking it.
     fn lookup_or_check_unsatisfiable(&mut self, job: &Job) -> bool {
         let key = (job.request_shape, job.queue);
         if let Some(cached) = self.unsatisfiable_cache.get(&key) {

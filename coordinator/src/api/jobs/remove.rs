@@ -40,8 +40,8 @@ impl Api {
         }
         // Read the journal first: its entries are deleted with the job.
         let journal_entries = self.attempts.entries_of_job(id);
-        // Apply checks permissions and the job's state. If it rejects the command, no files are
-        // deleted.
+        // `State::apply` checks permissions and the job's state. If it rejects the command, no
+        // files are deleted.
         let command = Command::Job(JobCommand::Remove(id));
         let outcome = self.write_as_user(caller, &request.request_id, command).await?;
         let mut response = self.remove_files_on_nodes(&view, id, &journal_entries).await;
@@ -68,8 +68,8 @@ impl Api {
         // Skip removed nodes, which are no longer part of the cluster.
         let is_in_cluster = |node: &NodeId| !is_removed(&view.state, *node);
         let mut nodes: BTreeSet<NodeId> = nodes.filter(is_in_cluster).collect();
-        // With an incomplete journal, include all managed nodes: leftover files would keep their
-        // VMs running.
+        // If the journal is incomplete, also send the request to all nodes of managed pools:
+        // leftover files would keep their VMs running.
         if !view.is_journal_complete(id, journal_entries) {
             let managed_nodes = view.state.machines.iter().filter_map(|(_, machine)| machine.node);
             nodes.extend(managed_nodes.filter(|node| !is_lost_or_removed(self, *node)));
@@ -104,7 +104,7 @@ impl Api {
 
 impl View {
     /// Whether `journal_entries` cover all attempts of a job. False if the job is no longer in the
-    /// state, as in the retry of a removal.
+    /// state, as when a removal is retried.
     fn is_journal_complete(&self, id: JobId, journal_entries: &[AllocationEntry]) -> bool {
         let Some(job) = self.state.jobs.get(id) else { return false };
         let is_recorded = |task, attempt| {

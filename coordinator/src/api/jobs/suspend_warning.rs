@@ -7,7 +7,7 @@ use yard_core::state::State;
 use yard_proto::v1::Warning;
 
 /// A warning if the job's checkpoints are on a VM's own disk. `None` if the job has no checkpoints,
-/// or they outlive the machines.
+/// or if they outlive the VMs.
 pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warning> {
     let job = state.jobs.get(id)?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
@@ -20,17 +20,18 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
     let assignments = allocations.flat_map(|(_, allocation)| &allocation.assignments);
     // A job that has reported a checkpoint resumes from that one, so `checkpoint.dir` then does not
     // matter.
-    let has_reported = reported_checkpoints.peek().is_some();
-    let expected_checkpoints =
-        assignments.filter(|_| !has_reported).map(|assignment| (assignment.node, directory));
-    reported_checkpoints.chain(expected_checkpoints).find_map(|(node, path)| {
+    let has_reported_checkpoint = reported_checkpoints.peek().is_some();
+    let checkpoint_dirs = assignments
+        .filter(|_| !has_reported_checkpoint)
+        .map(|assignment| (assignment.node, directory));
+    reported_checkpoints.chain(checkpoint_dirs).find_map(|(node, path)| {
         let node = state.nodes.get(node)?;
-        let machine = &state.machine_of(node)?.name;
+        let machine_name = &state.machine_of(node)?.name;
         let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));
         if !path.starts_with('/') || is_mounted || !is_on_vm_disk(state, node.pool, path) {
             return None;
         }
-        let consequence = if has_reported {
+        let consequence = if has_reported_checkpoint {
             "the machine is kept, and billed, while the job is suspended"
         } else {
             "the machine is kept, and billed, if the job reports a checkpoint before it stops. \
@@ -38,7 +39,9 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
         };
         Some(Warning {
             field: "checkpoint.dir".into(),
-            message: format!("{path} is not on a volume but on machine {machine}: {consequence}"),
+            message: format!(
+                "{path} is not on a volume but on machine {machine_name}: {consequence}"
+            ),
             fix: format!(
                 "resume the job soon, or run `yard cancel {id}`; for long pauses, put \
                  checkpoint.dir on a volume"

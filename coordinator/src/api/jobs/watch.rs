@@ -1,4 +1,5 @@
-//! Watches: streams of events from a log index on, until the client disconnects.
+//! Watches: streams of the events from a given log index on, until the client disconnects. As in
+//! etcd, a *progress* message carries only the log index that the watch has reached.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -32,7 +33,8 @@ const COST_PER_MESSAGE: Duration = Duration::from_micros(50);
 enum WatchFilter {
     /// The events of visible jobs, optionally limited to these ids and to one workspace.
     Jobs { ids: BTreeSet<JobId>, workspace: Option<WorkspaceId> },
-    /// All events of these kinds, or of any kind if the list is empty.
+    /// The events of the whole cluster that have one of these kinds, or any kind if the list is
+    /// empty.
     All(Vec<v1::EventKind>),
 }
 
@@ -42,7 +44,7 @@ struct Watch {
     user: PrincipalId,
     /// Counts this watch against its user's limit.
     permit: UserPermit,
-    /// The messages queued since this watch last yielded to the user's other watches.
+    /// The number of queued messages that are not yet charged against the user's watch rate limit.
     uncharged_messages: u32,
     filter: WatchFilter,
     /// The log index from which the next poll reads.
@@ -110,7 +112,8 @@ impl Api {
         Ok(self.while_authorized(caller, None, responses))
     }
 
-    /// Starts a watch at `from_index`, or after the view's state if that is 0.
+    /// Starts a watch at `from_index`. If that is 0, starts after the last log entry that `view`
+    /// includes.
     fn start_watch(
         &self,
         permit: UserPermit,
@@ -173,7 +176,7 @@ impl Watch {
                 if had_caught_up {
                     self.wait_for_change().await
                 } else {
-                    // Report immediately that the watch has caught up, for clients that want only
+                    // Report immediately that the watch has caught up, for clients that read only
                     // past events.
                     self.push_message(WatchMessage::Progress(v1::Progress {
                         applied_index: self.next_index - 1,
@@ -189,13 +192,13 @@ impl Watch {
         tokio::select! {
             () = stop.cancelled() => self.is_finished = true,
             () = sleep_until(self.progress_due_at) => {}
-            changed = self.latest_index.changed() => self.is_finished = changed.is_err(),
+            result = self.latest_index.changed() => self.is_finished = result.is_err(),
         }
     }
 
     /// Charges this watch's last poll and messages against its user's rate limit, and waits
-    /// accordingly. A new entry wakes all of a user's watches together, and this makes them poll in
-    /// turn. A user's only watch never waits.
+    /// accordingly. A new entry wakes all of a user's watches together, and this wait makes them
+    /// poll in turn. If the user has no other watch, there is no wait.
     async fn yield_to_other_watches(&mut self) {
         let message_count = std::mem::take(&mut self.uncharged_messages);
         if self.permit.other_permit_count() > 0 {
@@ -284,7 +287,8 @@ impl Watch {
                 // named the job get its events.
                 let is_visible = job.map_or(ids.contains(&id), |job| {
                     view.can_see_workspace(job.workspace)
-                        && workspace.is_none_or(|selected| selected == job.workspace)
+                        && workspace
+                            .is_none_or(|selected_workspace| selected_workspace == job.workspace)
                 });
                 is_requested && is_visible
             }

@@ -40,7 +40,7 @@ impl FailedAttempt<'_> {
     /// Collects all details on which the report's text depends.
     pub(crate) fn failure(&self) -> Failure {
         let compiled = &self.job.compiled;
-        let index = TaskIndices::for_job(compiled).to_user_index(self.task);
+        let user_index = TaskIndices::for_job(compiled).to_user_index(self.task);
         let owner = self.view.state.principals.get(self.job.owner);
         let is_earlier_attempt = self.attempt > 0 && self.attempt < self.status.attempt.0;
         let node = self.root_failure.and_then(|failure| self.view.state.nodes.get(failure.node));
@@ -48,7 +48,7 @@ impl FailedAttempt<'_> {
         Failure {
             cause: self.cause,
             task: match compiled.array {
-                Some(_) => format!("{}[{index}]", self.id),
+                Some(_) => format!("{}[{user_index}]", self.id),
                 None => self.id.to_string(),
             },
             earlier_attempt: is_earlier_attempt.then_some(self.attempt),
@@ -104,7 +104,8 @@ impl FailedAttempt<'_> {
             .then(|| PoolImage { pool: pool.name.to_string(), reference: reference.into() })
     }
 
-    /// The job's resource limits on the failed node, or else on any node of the job's pool.
+    /// The job's resource limits on the failed node or, if that node is unknown, on a node of the
+    /// job's pool.
     fn limits(&self) -> Option<Amounts> {
         let state = &self.view.state;
         let group_index = self.root_failure.map_or(0, |failure| failure.group_index);
@@ -120,8 +121,8 @@ impl FailedAttempt<'_> {
         }
     }
 
-    /// The program that failed to start, unless the job runs a shell. If a launcher starts the
-    /// ranks, only the launcher's program can fail to start.
+    /// The program that failed to start. `None` if the job runs a shell command. If a launcher
+    /// starts the ranks, only the launcher's program can fail to start.
     fn unstartable_program(&self) -> Option<Program> {
         if !matches!(self.cause, ExitCause::StartFailed(_)) {
             return None;
@@ -149,8 +150,9 @@ impl FailedAttempt<'_> {
             });
         }
         let failures_max = self.job.compiled.array.as_ref().and_then(|array| array.failures_max)?;
-        let failures = self.job.tasks.counts().in_state(TaskState::Failed);
-        let cancellation = Cancellation::TooManyFailures { failures, max: failures_max };
+        let failed_count = self.job.tasks.counts().in_state(TaskState::Failed);
+        let cancellation =
+            Cancellation::TooManyFailures { failures: failed_count, max: failures_max };
         self.job.has_reached_failure_limit().then_some(cancellation)
     }
 

@@ -11,8 +11,9 @@ use yard_core::launch::Finding;
 use yard_core::state::{Job, TaskPhase, TaskStatus};
 
 impl Api {
-    /// The warnings about a task's last attempt, as remarks. The nodes are queried only if the job
-    /// can have findings: if it has several assignments, or a checkpoint signal.
+    /// The warnings about a task's last attempt, each prefixed with `warning: `. The nodes are
+    /// queried only if the job can have findings, that is, if it has several assignments or a
+    /// checkpoint signal.
     pub(crate) async fn finding_warnings(
         &self,
         (id, job): (JobId, &Job),
@@ -35,13 +36,14 @@ impl Api {
         {
             return Vec::new();
         }
-        let location = (id, task, status.attempt);
+        let attempt_key = (id, task, status.attempt);
         let read_findings = |assignment| async move {
-            // A prepare log request with this reserved local rank selects the findings file.
+            // A request for the prepare log with the reserved rank `LOG_LOCAL_RANK` returns the
+            // findings file instead.
             let is_prepare_log = true;
             let lines = self
                 .read_stderr_tail(
-                    location,
+                    attempt_key,
                     allocation,
                     assignment,
                     Finding::LOG_LOCAL_RANK,
@@ -53,9 +55,9 @@ impl Api {
         let Some(first_assignment) = assignments.first().copied() else { return Vec::new() };
         let first_log = read_findings(first_assignment).await;
         let mut warnings = Vec::new();
-        // The first node may report that the nodes have not connected. With `launch: custom`, it
-        // starts all processes, so its finding is enough. Otherwise the second node must confirm
-        // it.
+        // The first node may report that the nodes have not connected. With `launch: custom`, that
+        // node starts all processes, so its finding is enough. Otherwise the second node must
+        // confirm the finding.
         let reports_unconnected = |log: &str| Finding::UNCONNECTED.active_line_in(log).is_some();
         if let Some(second_assignment) =
             assignments.get(1).copied().filter(|_| reports_unconnected(&first_log))

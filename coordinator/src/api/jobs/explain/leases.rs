@@ -1,4 +1,4 @@
-//! Warns if a job's pool has a longer lease than some coordinator grants.
+//! Warns if a job's pool is configured with a longer lease than one of the coordinators grants.
 
 use crate::api::Api;
 use std::collections::BTreeSet;
@@ -47,18 +47,22 @@ impl Api {
             ..Default::default()
         });
         let members: Vec<_> = members.collect();
-        let refusals = pools.into_iter().filter_map(|id| {
+        let lease_problems = pools.into_iter().filter_map(|id| {
             lease::excessive_lease_finding(
                 &state.pools[id].name,
                 state.pools[id].settings.lease_ms,
                 &members,
             )
         });
-        refusals.map(|refusal| format!("warning: {}; {}", refusal.problem, refusal.fix)).collect()
+        lease_problems
+            .map(|lease_problem| {
+                format!("warning: {}; {}", lease_problem.problem, lease_problem.fix)
+            })
+            .collect()
     }
 }
 
-/// The pools of the task's nodes if it has an allocation, or else all pools that it may use.
+/// The pools of the task's nodes if the task has an allocation, or else all pools that it may use.
 fn pools_of_task(state: &State, job: &Job, status: &TaskStatus) -> BTreeSet<PoolId> {
     if let Some(allocation) = status.phase.allocation().and_then(|id| state.allocations.get(id)) {
         let nodes =

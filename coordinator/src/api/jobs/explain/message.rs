@@ -16,7 +16,7 @@ use yard_scheduler::{
 };
 
 /// Converts the scheduler's explanation of a task. The caller adds the failure report and the
-/// progress.
+/// status of the current attempt.
 ///
 /// `now_ms` is the current cluster time; the text shows times relative to it. Jobs for which
 /// `is_visible` is false are only counted, and not named.
@@ -68,12 +68,12 @@ fn constraint_to_proto<'a>(
         Constraint::Held(reason) => ConstraintKind::Held(reason.to_string()),
         Constraint::Suspended(reason) => ConstraintKind::Suspended(reason.to_string()),
         Constraint::Dependency(jobs) => {
-            let (visible, hidden): (Vec<JobId>, Vec<_>) =
+            let (visible_jobs, hidden_jobs): (Vec<JobId>, Vec<_>) =
                 jobs.iter().partition(|job| is_visible(**job));
-            let job_ids = visible.into_iter().map(|job| job.0).collect();
+            let job_ids = visible_jobs.into_iter().map(|job| job.0).collect();
             ConstraintKind::Dependency(v1::JobIds {
                 job_ids,
-                hidden: saturating_count(hidden.len()),
+                hidden: saturating_count(hidden_jobs.len()),
             })
         }
         Constraint::NotBefore(at_ms) => ConstraintKind::NotBeforeClusterMs(*at_ms),
@@ -145,9 +145,10 @@ fn constraint_text(
             nodes.iter().map(|(id, missing)| (node_name(state, *id), missing.to_string())),
         ),
         (Constraint::AvoidedNodes(nodes), ConstraintKind::Avoided(list)) => {
-            let excluded = nodes.iter().find(|avoided_node| avoided_node.is_excluded);
-            let excluded = excluded.map(|avoided_node| node_name(state, avoided_node.node));
-            wording::describe_avoided_nodes(&list.nodes, excluded.as_deref())
+            let excluded_node = nodes.iter().find(|avoided_node| avoided_node.is_excluded);
+            let excluded_node =
+                excluded_node.map(|avoided_node| node_name(state, avoided_node.node));
+            wording::describe_avoided_nodes(&list.nodes, excluded_node.as_deref())
         }
         (Constraint::Repair(repair), ConstraintKind::Repair(message)) => wording::describe_repair(
             message,
@@ -199,13 +200,14 @@ fn jobs_ahead_constraint(
     jobs: &[(JobId, u32)],
     is_visible: &dyn Fn(JobId) -> bool,
 ) -> ConstraintKind {
-    let (visible, hidden): (Vec<(JobId, u32)>, Vec<_>) =
+    let (visible_jobs, hidden_jobs): (Vec<(JobId, u32)>, Vec<_>) =
         jobs.iter().copied().partition(|(job, _)| is_visible(*job));
-    let to_claim = |(job, nodes): (JobId, u32)| v1::Claim { job_id: job.0, nodes };
-    let claims = visible.into_iter().map(to_claim).collect();
+    let to_claim = |(job, node_count): (JobId, u32)| v1::Claim { job_id: job.0, nodes: node_count };
+    let claims = visible_jobs.into_iter().map(to_claim).collect();
     let gpu_parts = 0;
-    let hidden = sum_hidden_jobs(hidden.into_iter().map(|(_, nodes)| (nodes, gpu_parts)));
-    ConstraintKind::Claimed(v1::Claims { claims, hidden })
+    let hidden_jobs =
+        sum_hidden_jobs(hidden_jobs.into_iter().map(|(_, node_count)| (node_count, gpu_parts)));
+    ConstraintKind::Claimed(v1::Claims { claims, hidden: hidden_jobs })
 }
 
 /// Converts the jobs that occupy the resources which the task waits for.
@@ -213,11 +215,12 @@ fn occupying_jobs_constraint(
     jobs: &[OccupyingJob],
     is_visible: &dyn Fn(JobId) -> bool,
 ) -> ConstraintKind {
-    let (visible, hidden): (Vec<&OccupyingJob>, Vec<_>) =
+    let (visible_jobs, hidden_jobs): (Vec<&OccupyingJob>, Vec<_>) =
         jobs.iter().partition(|occupant| is_visible(occupant.job));
-    let jobs = visible.into_iter().map(occupying_job_to_proto).collect();
-    let hidden = hidden.into_iter().map(|occupant| (occupant.node_count, occupant.gpu_parts));
-    ConstraintKind::HeldBy(v1::Holders { holders: jobs, hidden: sum_hidden_jobs(hidden) })
+    let jobs = visible_jobs.into_iter().map(occupying_job_to_proto).collect();
+    let hidden_jobs =
+        hidden_jobs.into_iter().map(|occupant| (occupant.node_count, occupant.gpu_parts));
+    ConstraintKind::HeldBy(v1::Holders { holders: jobs, hidden: sum_hidden_jobs(hidden_jobs) })
 }
 
 fn cordoned_nodes_constraint(state: &State, nodes: &[NodeId]) -> ConstraintKind {
@@ -254,23 +257,24 @@ fn saturating_count(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// Sums the `(nodes, gpu_parts)` of the jobs that the user may not see. `None` if there are none.
-fn sum_hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJobs> {
-    hidden.fold(None, |total, (nodes, gpu_parts)| {
+/// Sums the `(node_count, gpu_parts)` of the jobs that the user may not see. `None` if there are
+/// none.
+fn sum_hidden_jobs(hidden_jobs: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJobs> {
+    hidden_jobs.fold(None, |total, (node_count, gpu_parts)| {
         let total: v1::HiddenJobs = total.unwrap_or_default();
         Some(v1::HiddenJobs {
             jobs: total.jobs.saturating_add(1),
-            nodes: total.nodes.saturating_add(nodes),
+            nodes: total.nodes.saturating_add(node_count),
             gpu_parts: total.gpu_parts.saturating_add(gpu_parts),
         })
     })
 }
 
-/// Converts a group's node counts: how many nodes it needs, and how many could ever or can now run
-/// it.
+/// Converts a group's node counts: how many nodes the group needs, how many could ever run it, and
+/// how many can run it now.
 pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumbers {
-    let unfit_counts = group.unfit_counts.iter().map(|(reason, nodes)| {
-        let mut count = v1::UnfitCount { why: 0, nodes: *nodes };
+    let unfit_counts = group.unfit_counts.iter().map(|(reason, node_count)| {
+        let mut count = v1::UnfitCount { why: 0, nodes: *node_count };
         count.set_why(reason.to_proto());
         count
     });
@@ -293,7 +297,7 @@ pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumber
         most_free: group.most_free.as_ref().map(Into::into),
         most_free_gpus: group.most_free_gpus,
         together: group.nodes_free_in_one_domain,
-        // Only the leader has the nodes' reports, and fills this in later.
+        // The leader fills this in later, from the nodes' reports.
         memory_reserved_bytes: 0,
         lacks_gpus: group.lacks_gpus(),
     }
@@ -305,8 +309,8 @@ fn occupying_job_to_proto(occupant: &OccupyingJob) -> v1::Holder {
 
 fn suggested_change_to_proto(suggestion: &SuggestedChange) -> v1::Change {
     let kind = match suggestion {
-        SuggestedChange::FewerNodes(nodes) => change::What::Nodes(*nodes),
-        SuggestedChange::FewerGpus(gpus) => change::What::Gpus((*gpus).into()),
+        SuggestedChange::FewerNodes(node_count) => change::What::Nodes(*node_count),
+        SuggestedChange::FewerGpus(gpu_count) => change::What::Gpus((*gpu_count).into()),
         SuggestedChange::RaiseQuota { resource, limit } => {
             change::What::Limit(v1::HigherLimit { what: (*resource).to_string(), bound: *limit })
         }

@@ -1,5 +1,5 @@
 //! Explains a job for `yard why`: the scheduler's reasons, how the last attempt failed, and the
-//! progress of the current one.
+//! status of the current attempt (a `ProgressReport` in the API).
 
 mod failure_report;
 mod findings;
@@ -95,8 +95,8 @@ impl Api {
             failure.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
         }
         explanation.progress = self.progress_report(&view.state, job, &status, now_ms).await;
-        if let Some(progress) = &mut explanation.progress {
-            self.add_node_reports(progress, &view.state, (id, task), &status, now_ms);
+        if let Some(attempt_status) = &mut explanation.progress {
+            self.add_node_reports(attempt_status, &view.state, (id, task), &status, now_ms);
         }
         explanation.remarks =
             self.notes_and_warnings(&view, (id, job), (task, &status), &explanation).await;
@@ -108,31 +108,32 @@ impl Api {
         })
     }
 
-    /// Adds to `progress` the problems that the nodes of the current attempt have reported.
+    /// Adds to `attempt_status` the problems that the nodes of the current attempt have reported.
     fn add_node_reports(
         &self,
-        progress: &mut v1::ProgressReport,
+        attempt_status: &mut v1::ProgressReport,
         state: &State,
         (job, task): (JobId, TaskIndex),
         status: &TaskStatus,
         now_ms: u64,
     ) {
         let allocation_id_of = |stuck: &v1::StuckProcesses| stuck.allocation_id;
-        progress.stuck =
+        attempt_status.stuck =
             self.reported_entries(state, status, |report| report.stuck, allocation_id_of);
         // Reports lag by seconds, so they may still list a prepare step of a running task.
         if matches!(status.phase, TaskPhase::Preparing(_)) {
             let allocation_id_of = |step: &v1::PreparingStep| step.allocation_id;
             let select_steps = |report: v1::NodeFacts| report.preparing;
-            progress.preparing =
+            attempt_status.preparing =
                 self.reported_entries(state, status, select_steps, allocation_id_of);
         }
-        progress.late = self.delayed_log_exports(state, (job, task), status);
-        progress.mounts = self.unavailable_mounts(state, status);
-        progress.unheard = unreachable_nodes_of(state, status, now_ms);
+        attempt_status.late = self.delayed_log_exports(state, (job, task), status);
+        attempt_status.mounts = self.unavailable_mounts(state, status);
+        attempt_status.unheard = unreachable_nodes_of(state, status, now_ms);
     }
 
-    /// Notes and warnings about a task, without duplicates: the job's stderr repeats some of them.
+    /// Notes and warnings about a task. A message that is both in the job's stderr and in a note is
+    /// listed once.
     async fn notes_and_warnings(
         &self,
         view: &View,
@@ -176,9 +177,9 @@ impl Api {
         remarks
     }
 
-    /// Explains why a job cannot request a node's whole memory: if a group would fit a node without
-    /// the memory that the node reserves for its system, adds the size of that reserve to the
-    /// group. Only the leader has the nodes' reports of their reserves.
+    /// Explains why a job cannot request a node's whole memory. Each node reserves some memory for
+    /// its system; if only that reserve keeps a group from fitting, its size is added to the
+    /// group's message. Only the leader has the nodes' reports of their reserves.
     fn add_memory_reserves(&self, state: &State, explanation: &mut v1::Explanation) {
         let constraints = explanation.constraints.iter_mut();
         let group_lists = constraints.filter_map(|constraint| match &mut constraint.what {
@@ -244,14 +245,14 @@ impl Api {
             .into_iter()
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
-        let mut delayed: Vec<_> = reports.flat_map(|report| report.late).collect();
-        delayed.retain(|export| {
+        let mut delayed_exports: Vec<_> = reports.flat_map(|report| report.late).collect();
+        delayed_exports.retain(|export| {
             let export_attempt = (export.job_id, export.task_index, export.attempt);
             export_attempt == (job.0, task, status.attempt.0)
         });
-        delayed.dedup();
-        delayed.truncate(REPORTED_DELAYED_EXPORTS_MAX);
-        delayed
+        delayed_exports.dedup();
+        delayed_exports.truncate(REPORTED_DELAYED_EXPORTS_MAX);
+        delayed_exports
     }
 
     /// How the last attempt of a task ended, unless it succeeded or is still running.
@@ -324,8 +325,9 @@ fn most_relevant_task(job: &Job) -> TaskIndex {
         TaskState::Failed => 0,
         TaskState::Backoff => 1,
         TaskState::Queued => 2,
-        // In a search or a batch job these are normal, and sort last: trials that are paused,
-        // stopped or not sampled yet, and workers that were not needed.
+        // In a running search or batch job, these states are normal, so they sort last. They belong
+        // to trials that are paused, stopped or not sampled yet, and to workers that were not
+        // needed.
         TaskState::Blocked | TaskState::Cancelled if is_search_or_batch_running => 9,
         TaskState::Blocked => 3,
         TaskState::Stopping => 4,
@@ -335,12 +337,12 @@ fn most_relevant_task(job: &Job) -> TaskIndex {
         TaskState::Succeeded => 8,
     };
     let runs = job.tasks.iter();
-    let most_relevant = runs.min_by_key(|(_, status)| sort_key(status.phase.state()));
-    most_relevant.map_or(job.tasks.range().first, |(run, _)| run.first)
+    let most_relevant_run = runs.min_by_key(|(_, status)| sort_key(status.phase.state()));
+    most_relevant_run.map_or(job.tasks.range().first, |(run, _)| run.first)
 }
 
 impl Api {
-    /// The progress of the current attempt, including which of its ranks are stalled.
+    /// The status of the current attempt, including which of its ranks are stalled.
     async fn progress_report(
         &self,
         state: &State,
@@ -385,15 +387,16 @@ fn outlier_ranks(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::Rank
     use v1::RankContrastKind as Kind;
     let stall_durations: Vec<(u32, u64)> =
         ranks.iter().map(|entry| (entry.rank, entry.silent_ms)).collect();
-    let (kind, outlier_ids, lead_ms) = match find_outliers(&stall_durations, threshold_ms) {
+    let (kind, outlier_rank_numbers, lead_ms) = match find_outliers(&stall_durations, threshold_ms)
+    {
         Outliers::None => return None,
         Outliers::FirstStalled { rank, lead_ms } => (Kind::FellSilentFirst, vec![rank], lead_ms),
-        Outliers::Stalled(outlier_ids) => (Kind::Silent, outlier_ids, 0),
-        Outliers::Active(outlier_ids) => (Kind::Active, outlier_ids, 0),
+        Outliers::Stalled(outlier_rank_numbers) => (Kind::Silent, outlier_rank_numbers, 0),
+        Outliers::Active(outlier_rank_numbers) => (Kind::Active, outlier_rank_numbers, 0),
     };
     let entry_of = |rank: &u32| ranks.iter().find(|entry| entry.rank == *rank).cloned();
     let mut contrast = v1::RankContrast {
-        ranks: outlier_ids.iter().filter_map(entry_of).collect(),
+        ranks: outlier_rank_numbers.iter().filter_map(entry_of).collect(),
         lead_ms,
         ranks_known: u32::try_from(ranks.len()).unwrap_or(u32::MAX),
         ..v1::RankContrast::default()
@@ -402,7 +405,7 @@ fn outlier_ranks(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::Rank
     Some(contrast)
 }
 
-/// The part of an attempt's progress report that follows from the state alone.
+/// The part of an attempt's status that follows from the state alone.
 fn progress_from_state(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport {
     let ready_assignments = allocation
         .assignments

@@ -59,12 +59,12 @@ pub(super) fn reservation_constraint(
     state: &State,
     reservations: &[(Box<str>, u32)],
 ) -> v1::Constraint {
-    let lines = reservations.iter().filter_map(|(name, nodes)| {
+    let lines = reservations.iter().filter_map(|(name, node_count)| {
         let request = &state.sharing.reservations.get(name)?.request;
         let start = text::timestamp(request.start_wall_ms);
-        let length = text::precise_duration(request.duration_ms);
-        let nodes = text::count((*nodes).into(), "node");
-        Some(format!("another workspace has reserved {nodes} from {start} for {length}"))
+        let duration = text::precise_duration(request.duration_ms);
+        let node_count = text::count((*node_count).into(), "node");
+        Some(format!("another workspace has reserved {node_count} from {start} for {duration}"))
     });
     v1::Constraint { text: lines.collect::<Vec<_>>().join("\n"), what: None }
 }
@@ -79,9 +79,9 @@ pub(super) fn policy_remarks(
 ) -> Vec<String> {
     let state = &view.state;
     let mut remarks = Vec::new();
-    if let Some(eviction) = &job.last_preemption {
-        let subject = if eviction.task == task { "" } else { "the array was " };
-        let cause = match &eviction.preemptor {
+    if let Some(preemption) = &job.last_preemption {
+        let subject = if preemption.task == task { "" } else { "the array was " };
+        let cause = match &preemption.preemptor {
             Preemptor::Job(id) if view.can_see_job(*id) => format!("job {id}"),
             Preemptor::Job(_) => "a job of another workspace".into(),
             Preemptor::Reservation(_) => "another workspace's reservation".into(),
@@ -94,7 +94,7 @@ pub(super) fn policy_remarks(
     {
         remarks.push(format!("the job uses entry {shape_index} of any_of"));
     }
-    // In an array, idle GPUs of any task concern the owner, not only those of the explained task.
+    // In an array, report the idle GPUs of any task, not only those of the explained task.
     let allocations = job
         .tasks
         .iter()
@@ -104,16 +104,16 @@ pub(super) fn policy_remarks(
     {
         let idle_policy = state.queues[job.queue].settings.policy().idle_gpus;
         let idle_duration = text::duration(view.now_ms().saturating_sub(idle_since_at_ms));
-        let stop_notice = (idle_policy.stop_timeout_ms > 0).then(|| {
+        let stop_warning = (idle_policy.stop_timeout_ms > 0).then(|| {
             format!(
                 "; the queue stops it after {}",
                 text::precise_duration(idle_policy.stop_timeout_ms)
             )
         });
         let percent = idle_policy.threshold_percent;
-        let stop_notice = stop_notice.unwrap_or_default();
+        let stop_warning = stop_warning.unwrap_or_default();
         remarks.push(format!(
-            "warning: GPU utilization has been below {percent}% for {idle_duration}{stop_notice}"
+            "warning: GPU utilization has been below {percent}% for {idle_duration}{stop_warning}"
         ));
     }
     let compiled = &job.compiled;
@@ -129,13 +129,14 @@ pub(super) fn policy_remarks(
             reservation.window.workspace != job.workspace
                 && Some(reservation.window.starts_at_ms) < deadline_at_ms
         });
-    if let Some(start) = overlapping_reservations
+    if let Some(start_text) = overlapping_reservations
         .map(|reservation| reservation.request.start_wall_ms)
         .min()
         .map(text::timestamp)
     {
-        remarks
-            .push(format!("warning: the attempt will be preempted at {start} for a reservation"));
+        remarks.push(format!(
+            "warning: the attempt will be preempted at {start_text} for a reservation"
+        ));
     }
     let policy = state.queues[job.queue].settings.policy();
     let is_queued = status.phase == yard_core::state::TaskPhase::Queued;
@@ -146,8 +147,8 @@ pub(super) fn policy_remarks(
     remarks
 }
 
-/// Why a waiting job cannot preempt running tasks, although its queue or its guarantee suggests
-/// that it could.
+/// Why a waiting job cannot preempt running tasks, although its queue's policy or its workspace's
+/// guarantee suggests that it could.
 fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
     let preemptor = job.preemption_profile();
     let queue = &state.queues[job.queue];
@@ -195,7 +196,8 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
         .then(|| format!("running tasks that the job may not preempt: {}", parts.join(", ")))
 }
 
-/// The GPUs and CPUs of a shape's smallest gang, ignoring the default amounts of pools.
+/// The GPUs and CPUs of the smallest gang that a task shape allows, ignoring the default amounts of
+/// pools.
 fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
     shape.groups.iter().fold(QuotaUsage::default(), |mut sum, group| {
         let node_count = u64::from(group.nodes_min);

@@ -58,9 +58,9 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
             message.waste = Some(yard_convert::pool_waste_to_proto(managed_pool, state.now_ms()));
             Kind::Paused
         }
-        WaitCause::FailedOrders(gang) => {
+        WaitCause::FailedOrders(gang_failures) => {
             message.failed_orders =
-                Some(yard_convert::failed_orders_to_proto(gang, state.now_ms()));
+                Some(yard_convert::failed_orders_to_proto(gang_failures, state.now_ms()));
             Kind::FailedOrders
         }
         WaitCause::OverBudget(budget_key) => {
@@ -86,19 +86,22 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
     Some(message)
 }
 
-/// Describes why a pool's shape does not fit a job, and on which machine the shape was measured.
+/// Describes why a pool's shape (machine type) does not fit a job, and on which machine the shape's
+/// resources were measured.
 fn shape_mismatch_to_proto(
     state: &State,
     pool: PoolId,
     mismatch: &ShapeMismatch,
 ) -> v1::ShapeMisfit {
     let managed_pool = &state.managed_pools[pool];
-    let shape =
+    let shape_info =
         managed_pool.shape_index(&mismatch.shape).map(|index| &managed_pool.shape_infos[index]);
-    let measured_on =
-        shape.and_then(|shape| shape.measurement_source.as_ref()).filter(|_| mismatch.is_measured);
-    let mut missing_capabilities =
-        measured_on.into_iter().flat_map(|measured_on| &measured_on.missing_capabilities);
+    let measurement_source = shape_info
+        .and_then(|shape_info| shape_info.measurement_source.as_ref())
+        .filter(|_| mismatch.is_measured);
+    let mut missing_capabilities = measurement_source
+        .into_iter()
+        .flat_map(|measurement_source| &measurement_source.missing_capabilities);
     let advice = missing_capabilities
         .find(|(name, _)| *name == mismatch.missing_requirement)
         .map(|(_, advice)| advice);
@@ -116,11 +119,12 @@ fn shape_mismatch_to_proto(
         requested: Some((&mismatch.requested).into()),
         requested_gpu_parts: mismatch.requested_gpu_parts,
         missing: mismatch.missing_requirement.to_string(),
-        measured_machine: measured_on
-            .map(|measured_on| measured_on.name.to_string())
+        measured_machine: measurement_source
+            .map(|measurement_source| measurement_source.name.to_string())
             .unwrap_or_default(),
-        measured_age_ms: measured_on
-            .map_or(0, |measured_on| state.clock.wall_ms.saturating_sub(measured_on.wall_ms)),
+        measured_age_ms: measurement_source.map_or(0, |measurement_source| {
+            state.clock.wall_ms.saturating_sub(measurement_source.wall_ms)
+        }),
         advice: advice.map(ToString::to_string).unwrap_or_default(),
         missing_gpus: missing_gpus.as_ref().map(ToProto::to_proto),
     }

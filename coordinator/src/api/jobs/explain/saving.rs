@@ -24,7 +24,8 @@ impl Api {
         (task, status): (TaskIndex, &TaskStatus),
     ) -> Vec<String> {
         let mut remarks = Vec::new();
-        // `assignments` has the node and group of each assignment whose log is searched.
+        // `assignments` has the node and group of each assignment whose log is scanned for lost
+        // writes.
         let (allocation, mut assignments) = if let Some(current_id) = status.phase.allocation() {
             let Some(current_allocation) = state.allocations.get(current_id) else {
                 return remarks;
@@ -35,11 +36,11 @@ impl Api {
             let is_saving = |assignment: &&Assignment| assignment.state == AssignmentState::Exited;
             let (saving_assignments, other_assignments): (Vec<&Assignment>, Vec<&Assignment>) =
                 current_allocation.assignments.iter().partition(is_saving);
-            let names: Vec<_> = saving_assignments
+            let saving_node_names: Vec<_> = saving_assignments
                 .iter()
                 .map(|assignment| node_name(state, assignment.node))
                 .collect();
-            remarks.extend(still_saving_remark(&names));
+            remarks.extend(still_saving_remark(&saving_node_names));
             let writing_assignments = other_assignments
                 .into_iter()
                 .filter(|assignment| self.has_volumes(assignment.node, current_id));
@@ -50,8 +51,8 @@ impl Api {
                 .collect();
             (current_id, assignments)
         } else {
-            // Check only a successful attempt, since a failure report already quotes the log. Skip
-            // the first node, which `final_notices` covers.
+            // Of finished attempts, check only a successful one, since a failure report already
+            // quotes the log. Skip the first node, whose messages `final_stderr_messages` returns.
             let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
             let journal_entry = journal_entry.filter(|_| status.phase == TaskPhase::Succeeded);
             let Some((ended_id, record)) = journal_entry else { return remarks };
@@ -66,11 +67,11 @@ impl Api {
             (ended_id, assignments)
         };
         assignments.truncate(NODES_MAX);
-        let location = (id, task, status.attempt);
+        let attempt_key = (id, task, status.attempt);
         let local_rank = 0;
         let is_prepare_log = false;
         let logs = assignments.iter().map(|assignment| {
-            self.read_stderr_tail(location, allocation, *assignment, local_rank, is_prepare_log)
+            self.read_stderr_tail(attempt_key, allocation, *assignment, local_rank, is_prepare_log)
         });
         let logs = join_all(logs).await;
         for ((node, _), log) in assignments.iter().zip(logs) {
@@ -105,13 +106,13 @@ fn still_saving_remark(nodes: &[String]) -> Option<String> {
 
 /// The messages about failing or lost writes in the tail of a node's log.
 fn write_loss_remarks(log: &str, node: &str) -> Vec<String> {
-    let notices = log
+    let messages = log
         .lines()
         .filter_map(|line| line.split_once(VOLUME_NOTICE_PREFIX))
-        .map(|(_, notice)| notice);
-    let loss_notices =
-        notices.filter(|notice| WRITE_LOSS_PATTERNS.iter().any(|pattern| notice.contains(pattern)));
-    loss_notices.map(|notice| format!("mounts: {notice} (on {node})")).collect()
+        .map(|(_, message)| message);
+    let loss_messages = messages
+        .filter(|message| WRITE_LOSS_PATTERNS.iter().any(|pattern| message.contains(pattern)));
+    loss_messages.map(|message| format!("mounts: {message} (on {node})")).collect()
 }
 
 #[cfg(test)]

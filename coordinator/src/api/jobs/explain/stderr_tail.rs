@@ -53,8 +53,8 @@ impl Api {
         .await
     }
 
-    /// The `yard: ` messages at the end of a successful attempt's stderr, such as a notice that
-    /// leftover processes were killed.
+    /// The `yard: ` messages at the end of a successful attempt's stderr, for example that leftover
+    /// processes were killed.
     pub(crate) async fn final_notices(
         &self,
         job: JobId,
@@ -65,17 +65,17 @@ impl Api {
         let first_assignment =
             journal_entry.and_then(|(id, record)| Some((id, *record.assignments.first()?)));
         let Some((allocation, node_and_group)) = first_assignment else { return Vec::new() };
-        let location = (job, task, attempt);
+        let attempt_key = (job, task, attempt);
         let local_rank = 0;
         let is_prepare_log = false;
         let lines = self
-            .read_stderr_tail(location, allocation, node_and_group, local_rank, is_prepare_log)
+            .read_stderr_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
             .await;
         let text = String::from_utf8_lossy(&lines);
-        let notices = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
-        let mut notices: Vec<String> = notices.map(str::to_string).collect();
-        notices.reverse();
-        notices
+        let messages = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
+        let mut messages: Vec<String> = messages.map(str::to_string).collect();
+        messages.reverse();
+        messages
     }
 
     /// The last lines of a rank's stderr. With `is_prepare_log`, reads the prepare log instead,

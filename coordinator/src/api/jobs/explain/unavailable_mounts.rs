@@ -14,16 +14,18 @@ impl Api {
             .into_iter()
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
-        let mut unavailable: Vec<MountFacts> = Vec::new();
+        let mut problem_mounts: Vec<MountFacts> = Vec::new();
         for mount in
             reports.flat_map(|report| unavailable_mounts_of_allocation(report.mounts, id.0))
         {
             // Several groups of one gang may be on the same node, which yields duplicates.
-            if unavailable.len() < REPORTED_STUCK_ASSIGNMENTS_MAX && !unavailable.contains(&mount) {
-                unavailable.push(mount);
+            if problem_mounts.len() < REPORTED_STUCK_ASSIGNMENTS_MAX
+                && !problem_mounts.contains(&mount)
+            {
+                problem_mounts.push(mount);
             }
         }
-        unavailable
+        problem_mounts
     }
 }
 
@@ -60,7 +62,7 @@ mod tests {
             mount("b", "", vec![used_by(7)]),
             mount("c", "does not answer", vec![used_by(8)]),
         ];
-        let unavailable: Vec<MountFacts> = unavailable_mounts_of_allocation(mounts, 7).collect();
-        assert_eq!(unavailable, [mount("a", "does not answer", vec![used_by(7)])]);
+        let problem_mounts: Vec<MountFacts> = unavailable_mounts_of_allocation(mounts, 7).collect();
+        assert_eq!(problem_mounts, [mount("a", "does not answer", vec![used_by(7)])]);
     }
 }

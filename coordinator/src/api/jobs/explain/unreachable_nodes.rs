@@ -22,8 +22,8 @@ pub(crate) fn unreachable_nodes_of(
     let waits: Vec<(NodeId, LossWait)> =
         nodes.into_iter().filter_map(|node| Some((node, state.loss_wait(node)?))).collect();
     let needs_confirmation = |wait: &LossWait| *wait == LossWait::PowerOffConfirmation;
-    // Prefer to report a wait for a power-off confirmation: it has no timeout, so an operator must
-    // act.
+    // Prefer to report a wait for a power-off confirmation: that wait has no timeout, so an
+    // operator must act.
     let (_, wait) = waits.iter().find(|(_, wait)| needs_confirmation(wait)).or(waits.first())?;
     let unreachable_nodes = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
     let names: Vec<String> = unreachable_nodes
@@ -59,8 +59,9 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
             (v1::LossWait::Lease, text)
         }
         LossWait::Maintenance { until_ms } => {
-            let remaining = format_duration(until_ms.saturating_sub(now_ms));
-            let text = format!("an agent was restarted, and has {remaining} left to reconnect");
+            let remaining_time = format_duration(until_ms.saturating_sub(now_ms));
+            let text =
+                format!("an agent was restarted, and has {remaining_time} left to reconnect");
             (v1::LossWait::Maintenance, text)
         }
         LossWait::PowerOffConfirmation => {

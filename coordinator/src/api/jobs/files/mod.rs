@@ -1,5 +1,6 @@
 //! Lists and reads the files of attempts and volumes: from a node's agent, or else from the
-//! coordinators' copies. A *place* ([`v1::FilePlace`]) is a path in an attempt or on a volume.
+//! coordinators' copies. A *place* here is no node selector, but a path in an attempt or on a
+//! volume ([`v1::FilePlace`]).
 
 mod output_list;
 mod targets;
@@ -72,7 +73,7 @@ impl Api {
         let after_name = page::after_name(page.as_ref());
         let rows_max = page::rows_max(page.as_ref());
         let to_page = |entries| page_of(entries, after_name, rows_max);
-        let list = if is_job_code(&place) {
+        let file_list = if is_job_code(&place) {
             to_page(self.list_stored(&StoredPath::in_code_bundle(view, &place)?).await?)
         } else {
             let target = self.resolve_file_target(view, &place).await?;
@@ -97,9 +98,9 @@ impl Api {
                 },
             }
         };
-        let mut entries = list.entries;
+        let mut entries = file_list.entries;
         entries.truncate(PAGE_ROWS_MAX);
-        let next_key = entries.last().filter(|_| list.more).map(|last| last.name.clone());
+        let next_key = entries.last().filter(|_| file_list.more).map(|last| last.name.clone());
         Ok(v1::ListFilesResponse { entries, page: Some(view.page_info(next_key)) })
     }
 
@@ -175,7 +176,8 @@ impl Api {
         Ok(Box::pin(stream::iter(first_piece).chain(pieces)))
     }
 
-    /// The coordinators' copy of a place, if they can have one.
+    /// Where the coordinators would store their copy of the files at `place`. `None` if such files
+    /// are never copied.
     fn stored_copy_of(
         &self,
         view: &View,

@@ -1,5 +1,5 @@
-//! Lists a job's outputs, and the *undeclared* files that it wrote besides them: on its nodes, and
-//! in the coordinators' copies.
+//! Lists a job's outputs, and the *undeclared* files that it wrote in addition, both on its nodes
+//! and in the coordinators' copies.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -159,22 +159,22 @@ impl Api {
         response
     }
 
-    /// The rows of one node: from its agent, or from the listing that it evacuated.
+    /// The output rows of one node: from its agent, or from the listing that the node evacuated.
     async fn output_rows_of_node(
         &self,
         node: NodeId,
-        name: &str,
+        node_name: &str,
         sizes_request: OutputSizesWant,
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
-        let is_managed = may_be_evacuated(&state, node);
+        let is_evacuable = may_be_evacuated(&state, node);
         if !is_lost_or_removed(self, node) {
             let mut rows =
-                rows_from_sizes(name, self.fetch_output_sizes(node, sizes_request).await);
-            rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_managed);
+                rows_from_sizes(node_name, self.fetch_output_sizes(node, sizes_request).await);
+            rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_evacuable);
             return rows;
         }
-        if is_managed {
+        if is_evacuable {
             let all_outputs = "";
             let request =
                 output_request(node, &sizes_request.assignment.unwrap_or_default(), all_outputs);
@@ -182,12 +182,12 @@ impl Api {
             let listings = responses.filter_map(|response| response.listing);
             let row_count = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
             if let Some(sizes) = listings.max_by_key(row_count) {
-                return evacuated_rows(name, sizes, self.env.wall_ms());
+                return evacuated_rows(node_name, sizes, self.env.wall_ms());
             }
         }
         let reason =
             if is_removed(&state, node) { NODE_REMOVED_MESSAGE } else { "the node is unreachable" };
-        rows_from_sizes(name, Err(Refusal::unavailable(reason)))
+        rows_from_sizes(node_name, Err(Refusal::unavailable(reason)))
     }
 
     async fn fetch_output_sizes(
@@ -214,8 +214,11 @@ impl Api {
 }
 
 /// Converts one node's response to rows. A node that did not respond gets one row without a name.
-fn rows_from_sizes(node: &str, sizes: Result<OutputSizes, Refusal>) -> v1::ListOutputsResponse {
-    let template = v1::JobOutput { node: node.into(), ..v1::JobOutput::default() };
+fn rows_from_sizes(
+    node_name: &str,
+    sizes: Result<OutputSizes, Refusal>,
+) -> v1::ListOutputsResponse {
+    let template = v1::JobOutput { node: node_name.into(), ..v1::JobOutput::default() };
     let sizes = match sizes {
         Ok(sizes) => sizes,
         Err(refusal) => {
@@ -240,19 +243,24 @@ fn rows_from_sizes(node: &str, sizes: Result<OutputSizes, Refusal>) -> v1::ListO
     v1::ListOutputsResponse {
         outputs: sizes.outputs.into_iter().map(to_row).collect(),
         undeclared: sizes.undeclared.into_iter().map(to_row).collect(),
-        busy_nodes: sizes.is_held.then(|| node.into()).into_iter().collect(),
+        busy_nodes: sizes.is_held.then(|| node_name.into()).into_iter().collect(),
     }
 }
 
 /// The rows for the listing that a node evacuated. `copy_problem` marks the files that the node
 /// could not copy.
-fn evacuated_rows(node: &str, sizes: OutputSizes, now_wall_ms: u64) -> v1::ListOutputsResponse {
-    let mut rows = rows_from_sizes(node, Ok(sizes));
+fn evacuated_rows(
+    node_name: &str,
+    sizes: OutputSizes,
+    now_wall_ms: u64,
+) -> v1::ListOutputsResponse {
+    let mut rows = rows_from_sizes(node_name, Ok(sizes));
     for row in &mut rows.outputs {
         row.evacuated = true;
         row.node_until_wall_ms = None;
     }
-    // Undeclared files keep `node_until_wall_ms`, which all clients print as their expiry date.
+    // Undeclared files keep `node_until_wall_ms`, because all clients print that field as the
+    // files' expiry date.
     for row in &mut rows.undeclared {
         row.evacuated = true;
         if !row.copy_problem.is_empty() {
@@ -268,16 +276,16 @@ fn evacuated_rows(node: &str, sizes: OutputSizes, now_wall_ms: u64) -> v1::ListO
 }
 
 /// Adds the coordinators' copies to the rows of one node.
-fn add_copies(rows: &mut Vec<v1::JobOutput>, node: &str, copies: Vec<OutputCopy>) {
+fn add_copies(rows: &mut Vec<v1::JobOutput>, node_name: &str, copies: Vec<OutputCopy>) {
     let node_error_row = rows.iter().find(|row| row.name.is_empty());
     let problem = node_error_row.map(|row| row.problem.clone()).unwrap_or_default();
     for OutputCopy { name, size_bytes, files, until_wall_ms } in copies {
         let position = rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
-            let node = node.into();
+            let node_name = node_name.into();
             let problem = problem.clone();
             rows.push(v1::JobOutput {
                 name,
-                node,
+                node: node_name,
                 size_bytes,
                 files,
                 problem,

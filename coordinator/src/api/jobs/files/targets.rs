@@ -1,5 +1,5 @@
 //! Authorizes a file request and chooses its node: the node of an attempt, or one that can mount a
-//! volume.
+//! volume. A *place* ([`v1::FilePlace`]) is the requested path, in an attempt or on a volume.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -39,7 +39,7 @@ pub(crate) struct FileTarget {
 pub(crate) enum FileLocation {
     /// The files of an attempt on one node.
     Attempt(JobId, AssignmentRef),
-    /// A volume, which the node mounts temporarily if needed.
+    /// A volume, with the details that the node needs to mount it temporarily.
     Volume(VolumeVisit),
 }
 
@@ -129,14 +129,15 @@ impl Api {
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
         let task = task_position(job, place.task, place.task_index)?;
-        let location = self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
-        let assignment_location = assignment_on_node(view, &location, &place.node)?;
+        let attempt_location =
+            self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
+        let assignment_location = assignment_on_node(view, &attempt_location, &place.node)?;
         let file_location = FileLocation::Attempt(id, assignment_location.assignment);
         let node = assignment_location.node;
         Ok(FileTarget {
             nodes: vec![node],
             location: file_location,
-            node_name: location.node_names.name_of(&view.state, node),
+            node_name: attempt_location.node_names.name_of(&view.state, node),
         })
     }
 
@@ -220,18 +221,18 @@ fn choose_volume_nodes(
     place: &v1::FilePlace,
     spec: MountSpec,
 ) -> Result<(Vec<NodeId>, MountSpec), Refusal> {
-    let server = server_of(&spec).map(|(name, _)| name.to_string());
+    let server_name = server_of(&spec).map(|(name, _)| name.to_string());
     let required_node = Some(place.node.as_str()).filter(|name| !name.is_empty());
-    let required_node = required_node.or(server.as_deref());
+    let required_node = required_node.or(server_name.as_deref());
     let mut nodes = nodes_that_can_mount(state, workspace, &place.volume, &spec);
     if let Some(name) = required_node {
         let node = yard_convert::node_id(state, name)?;
-        let is_usable_server = server.as_deref() == Some(name) && can_serve_files(state, node);
+        let is_usable_server = server_name.as_deref() == Some(name) && can_serve_files(state, node);
         nodes = Vec::from_iter((is_usable_server || nodes.contains(&node)).then_some(node));
     }
     let Some(first_node) = nodes.first().copied() else {
         let message = match required_node {
-            Some(name) if server.as_deref() == Some(name) => {
+            Some(name) if server_name.as_deref() == Some(name) => {
                 format!("{name}, which serves the volume, is not up: yard node show {name}")
             }
             Some(name) => format!(
@@ -257,9 +258,9 @@ fn can_serve_files(state: &State, id: NodeId) -> bool {
     })
 }
 
-/// The nodes that can mount a volume. Nodes whose jobs use it come first, since it is mounted
-/// there. The others follow in a stable hash order, so that repeated requests can reuse a temporary
-/// mount.
+/// The nodes that can mount a volume. Nodes whose jobs use the volume come first, since it is
+/// already mounted there. The others follow in a stable hash order, so that repeated requests can
+/// reuse a temporary mount.
 fn nodes_that_can_mount(
     state: &State,
     workspace: WorkspaceId,
@@ -267,7 +268,7 @@ fn nodes_that_can_mount(
     spec: &MountSpec,
 ) -> Vec<NodeId> {
     let required_capability = capability::for_mount_kind(&spec.kind);
-    // The text with which a job's JSON spec refers to the volume. Searching for it avoids parsing
+    // The text with which a job's JSON spec refers to the volume. A substring match avoids parsing
     // each spec.
     let spec_fragment = format!("\"name\":\"{name}\"");
     let allocations_using_volume = state.allocations.iter().filter(|(_, allocation)| {

@@ -19,27 +19,33 @@ use yard_proto::v1::write_files_request::What as Input;
 
 impl Api {
     /// Writes files to an attempt or a volume. An attempt's files are written as the job's owner,
-    /// so that is authorized and audited like an exec session.
+    /// so such a write is authorized and audited like an exec session.
     pub(crate) async fn write_job_files(
         &self,
         caller: &ApiCaller,
         mut inputs: Streaming<v1::WriteFilesRequest>,
     ) -> Result<ResponseStream<v1::WriteFilesResponse>, Refusal> {
-        let Some(Input::Directory(place)) = receive_first_message(&mut inputs).await?.what else {
+        let Some(Input::Directory(target_directory)) =
+            receive_first_message(&mut inputs).await?.what
+        else {
             return Err(Refusal::invalid("directory", "must be the first message"));
         };
         let view = self.view(caller, None).await?;
-        let target = self.resolve_file_target(&view, &place).await?;
+        let target = self.resolve_file_target(&view, &target_directory).await?;
         target.check_agent_supports_files(&view.state)?;
         let job = target.job();
-        let required_role = view.role_for_files(&place)?;
+        let required_role = view.role_for_files(&target_directory)?;
         if let Some((id, (_, assignment))) = job.zip(target.node_and_assignment()) {
             view.authorize_session(id)?;
             self.audit_session(caller, id, assignment.task_index, Interaction::Exec).await?;
         }
         let (assignment, volume) = target.request_fields();
-        let write_request =
-            FileWriteWant { assignment, root: place.root, path: place.path, volume };
+        let write_request = FileWriteWant {
+            assignment,
+            root: target_directory.root,
+            path: target_directory.path,
+            volume,
+        };
         let agent_inputs = inputs.scan((), |(), input| ready(relay_upload_input(input)));
         let agent_inputs: ResponseStream<MemberData> = match job {
             // The response stream rechecks authorization only while the client reads it, and a
@@ -58,7 +64,7 @@ impl Api {
             self.send_file_request_with_inputs(caller, &target, request, agent_inputs).await?;
         let idle_timeout = None;
         let responses = response_stream(agent_stream, idle_timeout, |message| match message {
-            AgentPayload::FileWritten(written) => Some(written),
+            AgentPayload::FileWritten(write_response) => Some(write_response),
             _ => None,
         });
         Ok(match job {
@@ -68,8 +74,8 @@ impl Api {
     }
 }
 
-/// Wraps a client's input for the agent. `None` ends the stream, after an error or an oversized
-/// chunk.
+/// Wraps a client's input for the agent. Returns `None`, which ends the stream, for an error or an
+/// oversized chunk.
 fn relay_upload_input(
     input: Result<v1::WriteFilesRequest, Status>,
 ) -> Option<Result<MemberData, Status>> {

@@ -23,7 +23,7 @@ struct NodeStream {
     responses: ResponseStream<LogsResponse>,
     /// The next message, which has been received but not emitted yet.
     head: Option<Result<LogsResponse, Status>>,
-    /// When the latest chunk was written. The merge sorts by this.
+    /// When the latest received chunk was written. The merge sorts by this time.
     written_wall_ms: u64,
     /// Whether the stream has timed out. The merge does not wait for it until it sends again.
     is_idle: bool,
@@ -55,13 +55,13 @@ pub(crate) fn merge_by_time(
     let nodes: Vec<NodeStream> = streams.into_iter().map(new_stream).collect();
     Box::pin(stream::unfold(nodes, move |mut nodes| async move {
         if timeout(merge_timeout, fill_heads(&mut nodes, WaitFor::AllActive)).await.is_err() {
-            let timed_out = nodes.iter_mut().filter(|node| node.head.is_none());
-            timed_out.for_each(|node| node.is_idle = true);
+            let timed_out_nodes = nodes.iter_mut().filter(|node| node.head.is_none());
+            timed_out_nodes.for_each(|node| node.is_idle = true);
             fill_heads(&mut nodes, WaitFor::Any).await;
         }
         let ready_nodes = nodes.iter_mut().filter(|node| node.head.is_some());
-        let oldest = ready_nodes.min_by_key(|node| node.written_wall_ms)?;
-        Some((oldest.head.take()?, nodes))
+        let oldest_node = ready_nodes.min_by_key(|node| node.written_wall_ms)?;
+        Some((oldest_node.head.take()?, nodes))
     }))
 }
 
@@ -69,21 +69,25 @@ pub(crate) fn merge_by_time(
 /// until all have finished.
 async fn fill_heads(nodes: &mut [NodeStream], wait_for: WaitFor) {
     poll_fn(|cx| {
-        let mut has_head = false;
-        let mut has_pending_active = false;
+        let mut has_any_head = false;
+        let mut is_active_stream_pending = false;
         for node in nodes.iter_mut() {
             if node.head.is_none() && !node.is_finished {
                 match node.responses.poll_next_unpin(cx) {
                     Poll::Ready(Some(head)) => node.set_head(head),
                     Poll::Ready(None) => node.is_finished = true,
-                    Poll::Pending => has_pending_active |= !node.is_idle,
+                    Poll::Pending => is_active_stream_pending |= !node.is_idle,
                 }
             }
-            has_head |= node.head.is_some();
+            has_any_head |= node.head.is_some();
         }
         let are_all_finished = nodes.iter().all(|node| node.is_finished);
-        let must_wait = wait_for == WaitFor::AllActive && has_pending_active;
-        if are_all_finished || (has_head && !must_wait) { Poll::Ready(()) } else { Poll::Pending }
+        let must_wait = wait_for == WaitFor::AllActive && is_active_stream_pending;
+        if are_all_finished || (has_any_head && !must_wait) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
 }

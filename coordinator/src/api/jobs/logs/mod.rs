@@ -32,8 +32,8 @@ impl Api {
         let task = task_position(job, request.task, request.task_index)?;
         let location = self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
         let requests = node_requests(&location, &request)?;
-        let head = v1::LogHead { attempt: location.attempt.0, ranks: location.rank_count() };
-        // One request for each assignment; they run concurrently.
+        let header = v1::LogHead { attempt: location.attempt.0, ranks: location.rank_count() };
+        // There is one request for each assignment. The requests run concurrently.
         let is_only_node = requests.len() == 1;
         let user = caller.user().ok();
         let new_reader = |(assignment, node_request): (&AssignmentLocation, LogWant)| {
@@ -52,18 +52,18 @@ impl Api {
         if !readers.iter().any(NodeLogs::can_serve_without_node) {
             wait_for_any_node(&mut readers).await?;
         }
-        let head = LogsResponse { what: Some(logs_response::What::Head(head)) };
-        let merged =
+        let header = LogsResponse { what: Some(logs_response::What::Head(header)) };
+        let merged_logs =
             merge_by_time(readers.into_iter().map(NodeLogs::into_stream).collect(), request.follow);
         let stop = self.stop.clone();
         let shutdown = async move { stop.cancelled().await };
-        let body = merged.take_until(Box::pin(shutdown));
-        let logs = Box::pin(stream::iter([Ok(head)]).chain(body));
+        let body = merged_logs.take_until(Box::pin(shutdown));
+        let logs = Box::pin(stream::iter([Ok(header)]).chain(body));
         Ok(self.while_authorized(caller, Some(id), logs))
     }
 }
 
-/// The request to the agent for each assignment that has a selected rank.
+/// Builds the agent request for each assignment that has a selected rank.
 fn node_requests<'a>(
     location: &'a AttemptLocation,
     request: &v1::LogsRequest,

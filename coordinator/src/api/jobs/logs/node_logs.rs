@@ -1,4 +1,5 @@
-//! Reads the logs of the ranks on one node, as a part of an attempt's logs.
+//! Reads the part of an attempt's logs that the ranks on one node wrote. A *gap* here is a range of
+//! a rank's log that is missing.
 //!
 //! **Invariant.** An unreachable node does not affect the logs of the others: its streams are
 //! reported as incomplete, with the reason. With `follow`, they resume at their offsets as soon as
@@ -39,12 +40,12 @@ const UNREACHABLE_END_GAP_REASON: &str =
 const REMOVED_MIDDLE_GAP_REASON: &str =
     "the node was removed, and the replica has only the beginning and the end of the log";
 /// The reason for a possible gap at the end of a removed node's replica.
-const REMOVED_END_GAP_REASON: &str = "the node was removed, and no coordinator has its full log; this is \
-                               a replica, which may lack the last seconds of the log";
+const REMOVED_END_GAP_REASON: &str = "the node was removed, and no coordinator has its full log; \
+    this is a replica, which may lack the last seconds of the log";
 /// The reason why a removed node has no logs at all.
-const REMOVED_NO_COPY_REASON: &str = "the node was removed, and no coordinator that is up has a copy: \
-                               the log has expired, or the node was lost before it was copied";
-/// How often to check whether a node that sends nothing is lost or removed.
+const REMOVED_NO_COPY_REASON: &str = "the node was removed, and no coordinator that is up has a \
+    copy: the log has expired, or the node was lost before it was copied";
+/// While a node sends nothing, how often to check whether it is lost or removed.
 const NODE_LOSS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With `follow`, the delay before a request to an unreachable node is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -59,12 +60,12 @@ pub(crate) struct NodeLogs {
     /// The request to the agent. It always lists the unfinished streams at their current offsets,
     /// so that it can be sent again.
     request: LogWant,
-    /// Whether the client reads no other node. Errors then fail the whole call.
+    /// Whether this is the only node that the client reads from. Errors then fail the whole call.
     is_only_node: bool,
-    /// Sends `request`, and resolves to the agent's response stream.
+    /// The future that sends `request`, and resolves to the agent's response stream.
     connecting: MaybeDone<BoxFuture<'static, Result<AgentResponse, AgentRequestError>>>,
     agent_stream: Option<AgentResponse>,
-    /// The reader of the replicas, if the node is lost or removed and they exist.
+    /// The reader of the replicas, if the node is lost or removed and replicas exist.
     replicas: Option<ReplicaReader>,
     /// The full logs, if the node is lost or removed and has evacuated them.
     evacuated_logs: Option<EvacuatedLogs>,
@@ -136,8 +137,9 @@ impl NodeLogs {
                 self.finish_connecting().await?;
                 continue;
             };
-            let received = unless_node_lost(&self.api, self.node, agent_stream.next());
-            match received.await.unwrap_or_else(|| Err(node_gone_status(&self.api, self.node))) {
+            let next_payload = unless_node_lost(&self.api, self.node, agent_stream.next());
+            match next_payload.await.unwrap_or_else(|| Err(node_gone_status(&self.api, self.node)))
+            {
                 Ok(Some(AgentPayload::Error(error))) => match agent_error(&error) {
                     refusal if refusal.is_unavailable() => {
                         self.on_node_unreachable(refusal).await?
@@ -257,23 +259,27 @@ impl NodeLogs {
         let rank = self.first_rank.saturating_add(source.local_rank);
         let chunk_read = match self.request.tail_lines {
             0 => reader.read(&self.api, rank, source.stream(), offset).await,
-            lines => {
+            line_count => {
                 let tail = reader.read_tail(&self.api, rank, source.stream(), offset).await;
                 tail.map(|(start_offset, mut bytes)| {
-                    let skipped_len = last_lines_offset(&bytes, lines);
+                    let skipped_len = last_lines_offset(&bytes, line_count);
                     (start_offset + skipped_len as u64, bytes.split_off(skipped_len).into())
                 })
             }
         };
         let is_tail = self.request.tail_lines > 0;
-        let gap = |offset, len, reason: &str| {
+        let gap_message = |offset, len, reason: &str| {
             let reason = reason.to_string();
             logs_response::What::Gap(v1::LogGap { rank, stream, offset, len, reason })
         };
         match chunk_read {
             Some((chunk_offset, data)) if !data.is_empty() => {
                 if chunk_offset > offset && !is_tail {
-                    self.outgoing.push_back(gap(offset, chunk_offset - offset, middle_gap_reason));
+                    self.outgoing.push_back(gap_message(
+                        offset,
+                        chunk_offset - offset,
+                        middle_gap_reason,
+                    ));
                 }
                 source.offset = chunk_offset + data.len() as u64;
                 let chunk =
@@ -288,7 +294,7 @@ impl NodeLogs {
         let offset = source.offset;
         let is_complete = reader.is_complete(&self.api, rank, source.stream(), offset).await;
         if !is_complete {
-            self.outgoing.push_back(gap(offset, 0, end_gap_reason));
+            self.outgoing.push_back(gap_message(offset, 0, end_gap_reason));
         }
         let end = v1::LogEnd { rank, stream, offset, complete: is_complete };
         self.outgoing.push_back(logs_response::What::End(end));

@@ -1,4 +1,4 @@
-//! Chooses the workspace of a job whose file names none.
+//! Chooses the workspace of a job whose job file names no workspace.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -8,8 +8,9 @@ use yard_core::command::Role;
 use yard_present::view::access::{self, DEFAULT_WORKSPACE};
 
 impl Api {
-    /// The workspace for the caller's jobs that name none. `None`, which keeps `default`, unless
-    /// the caller cannot submit to `default` and has a role in another workspace.
+    /// The workspace for a job of the caller that names no workspace. Returns `Some` only if the
+    /// caller cannot submit to `default` and has a role in another workspace. `None` means
+    /// `default`.
     pub(super) async fn default_workspace(
         &self,
         caller: &ApiCaller,

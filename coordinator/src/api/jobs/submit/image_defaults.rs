@@ -10,8 +10,8 @@ use yard_common::spec::{JobFields, JobSpec};
 ///
 /// - `pool_image` is used if the job does not set `image`.
 /// - Without `has_explicit_workdir`, ranks start in the image's `WORKDIR` by default.
-/// - `host_env_names` are dropped: the client added these variables, such as `PATH`, for its own
-///   host, since it did not know that the job gets an image.
+/// - The variables in `host_env_names`, such as `PATH`, are dropped. They describe the submitting
+///   host, and the client added them because it did not know that the job gets an image.
 pub(crate) fn with_image_defaults(
     spec: &JobSpec,
     pool_image: Option<&str>,
@@ -41,10 +41,11 @@ pub(crate) fn could_derive_from(
     spec: &JobSpec,
     host_env_names: &[String],
 ) -> bool {
-    let Ok(stored) = JobSpec::from_json(stored_json) else { return false };
-    let pool_image = stored.image.as_ref().map(|image| image.reference.as_str());
+    let Ok(stored_spec) = JobSpec::from_json(stored_json) else { return false };
+    let pool_image = stored_spec.image.as_ref().map(|image| image.reference.as_str());
     [false, true].into_iter().any(|has_explicit_workdir| {
-        let derived = with_image_defaults(spec, pool_image, has_explicit_workdir, host_env_names);
-        derived.ok().flatten().is_some_and(|derived| derived == stored)
+        let derived_spec =
+            with_image_defaults(spec, pool_image, has_explicit_workdir, host_env_names);
+        derived_spec.ok().flatten().is_some_and(|derived_spec| derived_spec == stored_spec)
     })
 }

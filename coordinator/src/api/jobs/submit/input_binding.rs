@@ -84,9 +84,9 @@ impl Api {
         JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
     }
 
-    /// The view of the job's owner, and the job's id if it already has one: in a replacement, or a
-    /// retried submission. Inputs may refer only to jobs with lower ids, so a retry binds the same
-    /// jobs as the first try did, and never its own job.
+    /// The view of the job's owner, and the job's id if it already has one, as in a replacement or
+    /// a retried submission. Inputs may refer only to jobs with lower ids, so a retry binds the
+    /// same jobs as the first try did, and never its own job.
     fn owner_view_and_job_id(
         &self,
         view: View,
@@ -178,7 +178,7 @@ impl InputBinder<'_> {
         let View { state, user, .. } = self.view;
         let is_older = |id: JobId| self.submitted_id.is_none_or(|submitted_id| id < submitted_id);
         let older_jobs = || state.jobs.iter().filter(|(id, _)| is_older(*id));
-        let resolved = match &producer.job {
+        let resolved_job = match &producer.job {
             ProducerJob::Id(id) => {
                 state.jobs.get(*id).filter(|_| is_older(*id)).map(|job| (*id, job))
             }
@@ -194,14 +194,14 @@ impl InputBinder<'_> {
                 .filter(|(_, job)| job.workspace == self.workspace && *job.compiled.name == **name)
                 .max_by_key(|(id, job)| (job.owner == *user, *id)),
         };
-        resolved.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
+        resolved_job.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
             let problem = format!("there is no job {producer} in this workspace");
             self.invalid(&format!("{problem}; yard ls --all lists the jobs"))
         })
     }
 
-    /// Refuses a name whose newest job appears to rerun only some tasks of the previous job with
-    /// that name: the input would silently lack the other tasks.
+    /// Refuses a job name if the newest job with that name appears to rerun only some tasks of the
+    /// previous one: the input would silently lack the other tasks.
     fn check_not_partial_rerun(&self, id: JobId, job: &Job) -> Result<(), Refusal> {
         let earlier_with_same_name =
             self.view.state.jobs.iter().filter(|(candidate_id, earlier_job)| {
@@ -209,25 +209,27 @@ impl InputBinder<'_> {
                     && (earlier_job.owner, earlier_job.workspace) == (job.owner, job.workspace)
                     && earlier_job.compiled.name == job.compiled.name
             });
-        let count = job.tasks.range().len;
+        let task_count = job.tasks.range().len;
         let name = &job.compiled.name;
         match earlier_with_same_name.last() {
             Some((earlier_id, earlier_job))
                 if job.compiled.array.is_some()
                     && earlier_job.state != JobState::Succeeded
-                    && earlier_job.tasks.range().len > count =>
+                    && earlier_job.tasks.range().len > task_count =>
             {
-                let earlier_count = earlier_job.tasks.range().len;
+                let earlier_task_count = earlier_job.tasks.range().len;
                 Err(self.invalid(&format!(
-                    "{name} is job {id}, which has only {count} of the {earlier_count} tasks of \
-                     job {earlier_id}; name the job or jobs that you mean by id"
+                    "{name} is job {id}, which has only {task_count} of the \
+                     {earlier_task_count} tasks of job {earlier_id}; name the job or jobs that \
+                     you mean by id"
                 )))
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Checks that the owner may read the output, and that the job will have it.
+    /// Checks that the submitted job's owner may read the output `name`, and that the producer
+    /// `job` will store that output.
     fn check_output(
         &self,
         id: JobId,

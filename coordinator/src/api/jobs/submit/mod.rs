@@ -73,7 +73,7 @@ struct ParsedJob {
 
 impl ParsedJob {
     /// Parses and validates a job file. If the job names no workspace, it gets `default_workspace`,
-    /// or else `default`.
+    /// or else the workspace named `default`.
     fn new(
         request: &SubmitRequest,
         features: &Features,
@@ -156,7 +156,7 @@ impl Api {
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::New(&request_id)).await?;
         parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parse_warnings = match format {
-            // A client that sends canonical JSON has parsed the user's file, and shown these
+            // A client that sends canonical JSON has already parsed the user's file and shown its
             // warnings.
             SpecFormat::Json => Vec::new(),
             SpecFormat::Unspecified | SpecFormat::Yaml | SpecFormat::Script => {
@@ -221,8 +221,9 @@ impl Api {
         let (view, submission) = self.resolve_job_with_refresh(caller, parsed).await?;
         self.ensure_job_code_stored(&view.state, view.user, parsed).await?;
         if view.state.check_new_job_quota(view.user, &submission).is_err() {
-            // The job seems to exceed a quota. Confirm that on a fresh state and refuse it here,
-            // since apply would reject it only after its spec was replicated to all coordinators.
+            // The job seems to exceed a quota. Confirm that on a fresh state and refuse the job
+            // here: `State::apply` would reject it only after its spec was replicated to all
+            // coordinators.
             let View { state, user, .. } = self.view(caller, None).await?;
             let quota_check = state.check_new_job_quota(user, &submission);
             quota_check.map_err(|rejection| Refusal::from_rejection(&rejection, &state))?;
@@ -276,12 +277,12 @@ impl Api {
         Ok(SubmitResponse { job_id: job.0, applied_index: outcome.index.0, ..response })
     }
 
-    /// Returns `result`, unless it is a refusal of a retry whose first try succeeded. Then returns
-    /// the response for the job of that first try.
+    /// Returns `result`, unless it is the refusal of a retry whose first try succeeded. In that
+    /// case, returns the response for the job that the first try produced.
     ///
     /// A retry can compile to a different command, because a delay counts from a later time or a
-    /// name resolves differently. So a retry is distinguished from another request with the same id
-    /// by the job's spec, which the state keeps. `is_result_of_request` checks whether this request
+    /// name resolves differently. So the job's spec, which the state keeps, distinguishes a retry
+    /// from another request with the same id. `is_result_of_request` checks whether this request
     /// could have produced the job in the state.
     async fn recover_if_retry(
         &self,
@@ -333,11 +334,11 @@ impl Api {
         caller: &ApiCaller,
         request: &SubmitRequest,
     ) -> Result<Option<Arc<UserPermit>>, Refusal> {
-        let bytes = request.spec.len();
-        if bytes <= JOB_FILE_SMALL_BYTES {
+        let spec_bytes = request.spec.len();
+        if spec_bytes <= JOB_FILE_SMALL_BYTES {
             return Ok(None);
         }
-        Ok(Some(Arc::new(self.user_limits.admit_large_job_file(caller.user()?, bytes).await)))
+        Ok(Some(Arc::new(self.user_limits.admit_large_job_file(caller.user()?, spec_bytes).await)))
     }
 
     /// Parses a job file. A large one takes tens of milliseconds, so it is parsed on a blocking
@@ -391,7 +392,8 @@ impl Api {
         parsed: &ParsedJob,
     ) -> Result<(), Refusal> {
         match &parsed.code {
-            // Older coordinators cannot store code, and apply rejects the job at this level.
+            // At this feature level, older coordinators may be unable to store code. `State::apply`
+            // rejects the job anyway.
             Some(_) if state.feature_level < feature::JOB_DATA => Ok(()),
             Some(code) => self.ensure_code_replicated(owner, code).await,
             None if parsed.spec.code.is_none() => Ok(()),
@@ -481,7 +483,8 @@ impl Api {
     }
 
     /// Submits a job to a copy of the state, and adds the scheduler's explanation to `response`.
-    /// Fails if apply would reject the job, and adds a warning if the job could never start.
+    /// Fails if `State::apply` would reject the job, and adds a warning if the job could never
+    /// start.
     async fn simulate_submission(
         &self,
         view: View,
@@ -664,7 +667,7 @@ fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
 }
 
 /// Refuses an output whose `under` path is relative. Also refuses an output below the working
-/// directory if that path is on a volume, where a node cannot collect it.
+/// directory if its full path is on a volume, where a node cannot collect it.
 fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
     let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
     for (name, output) in &spec.outputs.0 {
@@ -705,7 +708,7 @@ fn submitted_job_id(reply: &Reply) -> Result<JobId, Refusal> {
     }
 }
 
-/// The job field of warnings about GPUs.
+/// The `field` of warnings about GPUs.
 const GPUS_FIELD: &str = "resources.gpus";
 
 /// Warnings about a job's spec. They do not prevent its submission.

@@ -1,5 +1,5 @@
-//! Keeps jobs with an image off older agents, which do not give a job access to the files of the
-//! image's `USER`.
+//! Keeps jobs with an image off older agents, which do not give a job access to the files that the
+//! image's `USER` owns.
 //!
 //! Only a node can determine whether an image sets `USER`, and most images work without that
 //! access. So a job avoids older agents only if the other nodes could run it.
@@ -11,7 +11,8 @@ use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::state::{Node, State};
 
-/// Restricts a job with an image to nodes with the `IMAGE_USER` capability, if those could run it.
+/// Restricts a job with an image to nodes with the `IMAGE_USER` capability, if those nodes could
+/// run it.
 pub(super) fn avoid_old_agents_if_possible(
     state: &State,
     queue: QueueId,
@@ -24,9 +25,9 @@ pub(super) fn avoid_old_agents_if_possible(
     if !can_restrict || !state.nodes.iter().any(|(_, node)| has_old_agent(node)) {
         return compiled;
     }
-    let mut restricted = compiled.clone();
-    restricted.require_capability(IMAGE_USER);
+    let mut restricted_job = compiled.clone();
+    restricted_job.require_capability(IMAGE_USER);
     let fits_without_old_agents =
-        find_group_with_too_few_nodes(state, &state.queues[queue], &restricted.shape).is_none();
-    if fits_without_old_agents { restricted } else { compiled }
+        find_group_with_too_few_nodes(state, &state.queues[queue], &restricted_job.shape).is_none();
+    if fits_without_old_agents { restricted_job } else { compiled }
 }

@@ -1,4 +1,5 @@
-//! The hourly prices of the VMs that a job may cause to be ordered. [`yard_present`] formats them.
+//! The hourly prices of the VMs that managed pools may order for a job. [`yard_present`] formats
+//! them.
 
 use yard_common::id::QueueId;
 use yard_convert::ToProto;
@@ -10,14 +11,15 @@ use yard_scheduler::{CandidateShape, candidate_shapes};
 /// An entry for each shape that a managed pool may order for the job.
 pub(super) fn vm_prices(state: &State, compiled: &CompiledJob, queue: QueueId) -> Vec<v1::VmPrice> {
     let Some(queue) = state.queues.get(queue) else { return Vec::new() };
-    let to_price = |CandidateShape { pool, choice, has_fallback, machines_max }| v1::VmPrice {
-        pool: state.pools[pool].name.to_string(),
-        shape: choice.name.to_string(),
-        capacity: state.capacity_type_of_pool(pool).to_proto().into(),
-        price_micros: choice.hourly_price_micros,
-        fallback: has_fallback,
-        fallback_price_micros: choice.fallback_price_micros.filter(|_| has_fallback),
-        vms_max: machines_max,
-    };
+    let to_price =
+        |CandidateShape { pool, choice: shape_choice, has_fallback, machines_max }| v1::VmPrice {
+            pool: state.pools[pool].name.to_string(),
+            shape: shape_choice.name.to_string(),
+            capacity: state.capacity_type_of_pool(pool).to_proto().into(),
+            price_micros: shape_choice.hourly_price_micros,
+            fallback: has_fallback,
+            fallback_price_micros: shape_choice.fallback_price_micros.filter(|_| has_fallback),
+            vms_max: machines_max,
+        };
     candidate_shapes(state, compiled, &queue.settings.pools).into_iter().map(to_price).collect()
 }

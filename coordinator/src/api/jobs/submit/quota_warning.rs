@@ -10,8 +10,8 @@ use yard_proto::v1;
 /// The `field` value of the warning.
 pub(super) const FIELD: &str = "quota";
 
-/// A warning if each of the job's alternative shapes exceeds a quota on its own, even at its
-/// smallest size.
+/// A warning if each of the job's alternative task shapes (resource requests) exceeds a quota on
+/// its own, even at its smallest size.
 pub(super) fn exceeded_quota_warning(
     state: &State,
     owner: PrincipalId,

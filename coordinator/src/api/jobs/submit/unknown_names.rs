@@ -8,7 +8,7 @@ use yard_common::spec::problem::escaped_excerpt;
 use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 
-/// The maximum number of existing names that are compared to suggest a similar one.
+/// The maximum number of existing names among which the most similar one is suggested.
 const NEAREST_NAMES_MAX: usize = 1_000;
 
 /// Collects unknown names, so that all of them are reported in one error.
@@ -28,13 +28,13 @@ impl ProblemCollector {
         existing_names: impl Iterator<Item = &'a str>,
     ) -> Option<T> {
         if resolved.is_none() {
-            let nearest = nearest(name, existing_names.take(NEAREST_NAMES_MAX));
+            let similar_name = nearest(name, existing_names.take(NEAREST_NAMES_MAX));
             self.problems.push(v1::Problem {
                 code: ErrorCode::NotFound.to_string(),
                 field: field.into(),
                 value: escaped_excerpt(name),
                 message: format!("there is no {field} of this name, or none that you may use"),
-                nearest: nearest.unwrap_or_default().to_string(),
+                nearest: similar_name.unwrap_or_default().to_string(),
                 fix: format!("name a {field} that exists"),
                 ..v1::Problem::default()
             });
@@ -42,7 +42,7 @@ impl ProblemCollector {
         resolved
     }
 
-    /// Replaces the fix of the last problem, if a better one is given.
+    /// Replaces the suggested fix of the last recorded problem, if `fix` is `Some`.
     pub(crate) fn replace_last_fix(&mut self, fix: Option<String>) {
         if let Some((problem, fix)) = self.problems.last_mut().zip(fix) {
             problem.fix = fix;

@@ -1,5 +1,6 @@
-//! Detects jobs that neither the current nodes nor those of managed pools could ever run.
-//! [`yard_present`] has the text of most warnings.
+//! Detects jobs that neither the current nodes nor those of managed pools could ever run. A *shape*
+//! here is a task shape: the resources that one task requests. [`yard_present`] has the text of
+//! most warnings.
 
 use crate::api::jobs::explain::{message, pool_waits::pool_waits_to_proto};
 use std::collections::BTreeMap;
@@ -86,7 +87,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
         return Some(warning);
     }
     let shape = &submission.compiled.shape;
-    let (group, fitting_nodes) = find_group_with_too_few_nodes(state, queue, shape)?;
+    let (group, fitting_node_count) = find_group_with_too_few_nodes(state, queue, shape)?;
     let can_run = |alternative: &TaskShape| {
         find_group_with_too_few_nodes(state, queue, alternative).is_none()
     };
@@ -133,7 +134,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
         amounts,
         gpus: group.gpus.count,
         nodes_total: saturating_count(current_nodes()),
-        nodes_capable: fitting_nodes,
+        nodes_capable: fitting_node_count,
         nodes_free: 0,
         unfit_counts: BTreeMap::new(),
         most_free: None,
@@ -168,15 +169,17 @@ pub(super) fn alternative_warnings(
     let warning = |message, fix: &str| Warning { field: "any_of".into(), message, fix: fix.into() };
     let shapes = submission.compiled.alternatives().enumerate();
     let impossible_warnings = shapes.filter_map(|(position, shape)| {
-        let (group, fitting_nodes) = find_group_with_too_few_nodes(state, queue, shape)?;
+        let (group, fitting_node_count) = find_group_with_too_few_nodes(state, queue, shape)?;
         check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
         let choice = match position {
             0 => "the first choice".into(),
             _ => format!("entry {position} of any_of"),
         };
-        let nodes = text::count(group.nodes_min.into(), "node");
-        let message =
-            format!("{choice} cannot run: it needs {nodes}, and {fitting_nodes} could ever fit it");
+        let node_count_text = text::count(group.nodes_min.into(), "node");
+        let message = format!(
+            "{choice} cannot run: it needs {node_count_text}, and {fitting_node_count} could ever \
+             fit it"
+        );
         Some(warning(message, "check its GPU model and amounts with yard node ls"))
     });
     let default_resources = Resources::defaults();
@@ -191,8 +194,8 @@ pub(super) fn alternative_warnings(
     impossible_warnings.chain(no_resources_warnings).collect()
 }
 
-/// A warning for an elastic job that only managed pools can run, since they order only its minimum
-/// size.
+/// A warning for an elastic job that only managed pools can run, since those pools order only the
+/// job's minimum number of nodes.
 pub(super) fn elastic_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
     let shape = &submission.compiled.shape;
     let queue = state.queues.get(submission.queue)?;
@@ -220,20 +223,21 @@ pub(crate) fn find_group_with_too_few_nodes<'a>(
     shape: &'a TaskShape,
 ) -> Option<(&'a Group, u32)> {
     shape.groups.iter().find_map(|group| {
-        let fits = |node: &Node| -> Result<(), Unfit> {
+        let check_fit = |node: &Node| -> Result<(), Unfit> {
             state.check_node_allowed(shape, &queue.settings.pools, node)?;
             let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
             fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
         };
-        let matching_nodes = state.nodes.iter().filter(|(_, node)| could_ever_pass(fits(node)));
-        let fitting_nodes = saturating_count(
+        let matching_nodes =
+            state.nodes.iter().filter(|(_, node)| could_ever_pass(check_fit(node)));
+        let fitting_node_count = saturating_count(
             matching_nodes.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)),
         );
-        (fitting_nodes < group.nodes_min).then_some((group, fitting_nodes))
+        (fitting_node_count < group.nodes_min).then_some((group, fitting_node_count))
     })
 }
 
-/// Whether a node passes a check, or fails it only temporarily.
+/// Whether a node's check passed, or failed for a temporary reason.
 fn could_ever_pass(check: Result<(), Unfit>) -> bool {
     !check.is_err_and(Unfit::is_permanent)
 }
@@ -278,13 +282,13 @@ pub(super) fn topology_warning(state: &State, submission: &JobSubmission) -> Opt
     };
     let fix = || "see the topology levels with yard scheduler show".into();
     let within_warning = shape.selector.required_topology_level.as_ref().and_then(|label| {
-        let required = shape.groups.iter().map(|group| group.nodes_min).max()?;
+        let required_count = shape.groups.iter().map(|group| group.nodes_min).max()?;
         let message = match largest_domain_size(label) {
             0 => format!("no node has the label {label}"),
-            largest if largest >= required => return None,
-            largest => {
-                format!("the job needs {required} nodes, but the largest {label} has {largest}")
-            }
+            largest_size if largest_size >= required_count => return None,
+            largest_size => format!(
+                "the job needs {required_count} nodes, but the largest {label} has {largest_size}"
+            ),
         };
         Some(Warning { field: "place.within".into(), message, fix: fix() })
     });

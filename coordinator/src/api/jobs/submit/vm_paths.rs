@@ -13,8 +13,9 @@ use yard_proto::v1::Warning;
 /// The provider driver whose machines are processes on one host, and share its file system.
 const LOCAL_DRIVER: &str = "local";
 
-/// A warning if VMs will lack the working directory. If the user chose it (`is_explicit`), the VM
-/// image or the pool's setup is assumed to provide it, unless it is in a home directory.
+/// A warning if VMs will lack the working directory. If the user chose the directory
+/// (`is_explicit`), the VM image or the pool's setup is assumed to provide it, except below `/home`
+/// and `/root`.
 pub(super) fn missing_workdir_warning(
     state: &State,
     submission: &JobSubmission,
@@ -47,18 +48,18 @@ pub(super) fn ephemeral_path_warnings(
     submission: &JobSubmission,
     spec: &JobSpec,
 ) -> Vec<Warning> {
-    let outputs = spec.outputs.0.iter().filter_map(|(name, output)| match output {
+    let output_paths = spec.outputs.0.iter().filter_map(|(name, output)| match output {
         Output::Path(path) | Output::Under { under: path, .. } => {
             Some((format!("outputs.{name}"), path.as_str()))
         }
         Output::Default | Output::Workdir(_) => None,
     });
-    let logs = spec.logs.dir.iter().map(|dir| ("logs.dir".to_string(), dir.as_str()));
-    let checkpoints =
+    let log_paths = spec.logs.dir.iter().map(|dir| ("logs.dir".to_string(), dir.as_str()));
+    let checkpoint_paths =
         spec.checkpoint.iter().map(|checkpoint| ("checkpoint.dir".into(), checkpoint.dir.as_str()));
     let batch_outputs =
         spec.batch.iter().map(|batch| ("batch.output".into(), batch.output.as_str()));
-    let warning = |(field, path): (String, &str)| {
+    let warning_for_path = |(field, path): (String, &str)| {
         if !path.starts_with('/') || spec.mounts.iter().any(|mount| mount.covers(path)) {
             return None;
         }
@@ -73,7 +74,12 @@ pub(super) fn ephemeral_path_warnings(
         );
         Some(Warning { field, message, fix })
     };
-    outputs.chain(logs).chain(checkpoints).chain(batch_outputs).filter_map(warning).collect()
+    output_paths
+        .chain(log_paths)
+        .chain(checkpoint_paths)
+        .chain(batch_outputs)
+        .filter_map(warning_for_path)
+        .collect()
 }
 
 /// A managed pool in which the job may run, and in which `path` is on each VM's own disk.
@@ -104,8 +110,8 @@ pub(crate) fn is_on_vm_disk(state: &State, id: PoolId, path: &str) -> bool {
         && !shared_paths.any(|directory| Path::new(path).starts_with(&**directory))
 }
 
-/// Whether a pool uses the local driver. Until an instance of its provider has connected, only the
-/// service's name indicates the driver.
+/// Whether a pool uses the local driver. Until an instance of its provider has connected, the
+/// driver is guessed from the service's name.
 fn uses_local_driver(state: &State, pool: &ManagedPool) -> bool {
     let provider = pool.settings.provider;
     match state.services.get(&provider).and_then(|service| service.active_instance.as_ref()) {

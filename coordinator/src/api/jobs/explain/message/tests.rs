@@ -120,7 +120,7 @@ fn hidden_jobs_are_counted_but_not_named() {
     let mut state = new_cluster();
     let id = submit(&mut state, "command: train\n");
     let occupant =
-        |job, nodes, gpu_parts| OccupyingJob { job: JobId(job), node_count: nodes, gpu_parts };
+        |job, node_count, gpu_parts| OccupyingJob { job: JobId(job), node_count, gpu_parts };
     let constraints = vec![
         Constraint::UsedBy(vec![occupant(7, 2, 10), occupant(id.0, 1, 0), occupant(8, 1, 5)]),
         Constraint::JobsAhead(vec![(JobId(7), 2), (id, 1)]),
@@ -130,13 +130,13 @@ fn hidden_jobs_are_counted_but_not_named() {
     let explanation = explain(&state, NOW_MS, &SchedulerInputs::default(), id, task.index).unwrap();
     let explanation = Explanation { task, constraints, ..explanation };
     let message = explanation_to_proto(&state, &explanation, NOW_MS, &|job| job == id);
-    let [held_by, claimed, dependency] = &message.constraints[..] else { panic!("{message:?}") };
-    let Some(ConstraintKind::HeldBy(holders)) = &held_by.what else { panic!("{held_by:?}") };
-    let visible_ids: Vec<u64> = holders.holders.iter().map(|occupant| occupant.job_id).collect();
-    let hidden = holders.hidden.unwrap();
+    let [used_by, jobs_ahead, dependency] = &message.constraints[..] else { panic!("{message:?}") };
+    let Some(ConstraintKind::HeldBy(occupants)) = &used_by.what else { panic!("{used_by:?}") };
+    let visible_ids: Vec<u64> = occupants.holders.iter().map(|occupant| occupant.job_id).collect();
+    let hidden_jobs = occupants.hidden.unwrap();
     assert_eq!(visible_ids, vec![id.0]);
-    assert_eq!((hidden.jobs, hidden.nodes, hidden.gpu_parts), (2, 3, 15));
-    let Some(ConstraintKind::Claimed(claims)) = &claimed.what else { panic!("{claimed:?}") };
+    assert_eq!((hidden_jobs.jobs, hidden_jobs.nodes, hidden_jobs.gpu_parts), (2, 3, 15));
+    let Some(ConstraintKind::Claimed(claims)) = &jobs_ahead.what else { panic!("{jobs_ahead:?}") };
     assert_eq!((claims.claims.len(), claims.hidden.unwrap().nodes), (1, 2));
     let Some(ConstraintKind::Dependency(jobs)) = &dependency.what else { panic!("{dependency:?}") };
     assert_eq!((jobs.job_ids.len(), jobs.hidden), (0, 1));
