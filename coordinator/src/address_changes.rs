@@ -7,8 +7,8 @@
 //!
 //! **Invariants.** A new address is used only after the coordinator has been reached there; this
 //! also applies to a coordinator's own address. A change is valid only while the log still has the
-//! address that it replaces. So a stale change, brought back by a coordinator that was down for a
-//! long time, cannot make any coordinator unreachable.
+//! address that the change replaces. So a stale change, reported by a coordinator that was down for
+//! a long time, cannot make any coordinator unreachable.
 
 use crate::storage::Peer;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub(crate) struct AddressChange {
     pub(crate) to: String,
 }
 
-/// An address change, with its origin and progress.
+/// An address change, with its origin and whether it is verified and committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TrackedChange {
     pub(crate) change: AddressChange,
@@ -39,8 +39,8 @@ pub(crate) struct TrackedChange {
     is_set_locally: bool,
     /// Whether the coordinator has been reached at the new address.
     pub(crate) is_verified: bool,
-    /// Whether the log has had the new address. Any address that the log has after that is newer
-    /// than this change, even if it is the old address again.
+    /// Whether the new address has been committed to the log. Any later address in the log
+    /// supersedes this change, even if it is the old address again.
     is_committed: bool,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn write(
     files::write_durably(path, text.as_bytes(), files::PRIVATE_MODE)
 }
 
-/// Whether a change is still to be committed: the log has its old address.
+/// Whether a change is not committed yet, that is, the log still has its old address.
 fn is_pending(id: MemberId, change: &AddressChange, peers: &Peers) -> bool {
     peers.get(&id).is_some_and(|peer| peer.address == change.from)
 }
@@ -98,7 +98,8 @@ fn merge_reported_change(
     change: AddressChange,
     peers: &Peers,
 ) {
-    // A peer that reports this coordinator's own move has just reached it at the new address.
+    // If the change is this coordinator's own, the reporting peer has just reached it at the new
+    // address.
     let is_verified = id == own_id;
     if let Some(tracked) = changes.get_mut(&id).filter(|tracked| tracked.change == change) {
         tracked.is_verified |= is_verified;
@@ -131,8 +132,8 @@ fn reconcile_with_log(changes: &mut TrackedChanges, peers: &Peers) {
 /// The known address changes, shared by all code that connects to other coordinators.
 pub(crate) struct AddressChanges {
     changes: watch::Sender<TrackedChanges>,
-    /// The file with the locally set changes. `None` if there is none, or once all changes are
-    /// committed.
+    /// The file with the locally set changes. `None` if no such file exists, or once all changes
+    /// are committed.
     file: Mutex<Option<PathBuf>>,
 }
 
@@ -162,8 +163,8 @@ impl AddressChanges {
         }
     }
 
-    /// The address at which to call a coordinator: its verified new address, if it has one, and
-    /// otherwise `original_address`, with which the connection was created.
+    /// The address at which to call a coordinator: its verified new address if it has one, and
+    /// otherwise `original_address`, with which the caller's connection was created.
     pub(crate) fn effective_address(&self, id: MemberId, original_address: &str) -> String {
         let changes = self.changes.borrow();
         let tracked = changes.get(&id).filter(|tracked| tracked.is_verified);
@@ -266,9 +267,9 @@ mod tests {
     fn report_does_not_replace_a_verified_or_locally_set_change() {
         let initial_peers = peers("a:1", "b:1");
         for (is_set_locally, is_verified) in [(true, false), (false, true)] {
-            let existing = change("b:1", "c:1");
+            let existing_change = change("b:1", "c:1");
             let tracked = TrackedChange {
-                change: existing,
+                change: existing_change,
                 is_set_locally,
                 is_verified,
                 is_committed: false,

@@ -1,9 +1,9 @@
 //! The gRPC services of a coordinator, one directory each. `agents` and `members` are the internal
 //! services; the others are the public API.
 //!
-//! `auth` authenticates and authorizes every call before it reaches its service. `shared` holds the
+//! `auth` authenticates and authorizes every call before it reaches its service. `shared` has the
 //! code that several services use. A read on any coordinator reflects every write that was
-//! acknowledged before it; a write is forwarded to the leader.
+//! acknowledged before the read began; a write is forwarded to the leader.
 
 mod agents;
 mod auth;

@@ -1,4 +1,5 @@
-//! Serves an agent the files of a job input that is another job's output.
+//! Serves job inputs to agents, where the input is another job's output. In the protocol's types, a
+//! *place* is the location of a file.
 //!
 //! **Invariant.** An agent names only a job that is assigned to its node (the consumer) and one of
 //! that job's inputs, never the job that wrote the output (the producer). The agent reads with the
@@ -26,26 +27,29 @@ impl Api {
         node: NodeId,
         request: &InputPlace,
     ) -> Result<InputSources, Refusal> {
-        let (view, place) = self.resolve_input(node, request)?;
-        let (id, job) = view.job(place.job_id)?;
+        let (view, file_location) = self.resolve_input(node, request)?;
+        let (id, job) = view.job(file_location.job_id)?;
         let all_tasks = job.tasks.range();
-        if place.task.is_none() && all_tasks.len > 1 {
+        if file_location.task.is_none() && all_tasks.len > 1 {
             let ranges = TaskIndices::for_job(&job.compiled).to_user_ranges(all_tasks);
             let tasks = ranges.iter().flat_map(|range| range.first..range.end()).collect();
             return Ok(InputSources { tasks, nodes: Vec::new() });
         }
-        let default_index = 0;
-        let task = task_position(job, place.task, default_index)?;
+        let default_task_index = 0;
+        let task = task_position(job, file_location.task, default_task_index)?;
+        // In a task's status, attempt 0 means that no attempt has started.
         if job.tasks.get(task).is_none_or(|status| status.attempt.0 == 0) {
             return Err(Refusal::plain(Code::NotFound, "the task has never run"));
         }
+        // As an argument of `locate_attempt`, attempt 0 selects the latest attempt.
         let latest_attempt = AttemptNumber(0);
-        let location = self.locate_attempt(&view, id, job, task, latest_attempt);
+        let attempt_location = self.locate_attempt(&view, id, job, task, latest_attempt);
         // Each coordinator has its own attempt journal, so the agent should retry with another one.
-        let location = location.map_err(|refusal| Refusal::unavailable(refusal.message()))?;
+        let attempt_location =
+            attempt_location.map_err(|refusal| Refusal::unavailable(refusal.message()))?;
         let mut nodes = Vec::new();
-        for assignment in &location.assignments {
-            let name = location.node_names.name_of(&view.state, assignment.node);
+        for assignment in &attempt_location.assignments {
+            let name = attempt_location.node_names.name_of(&view.state, assignment.node);
             if !nodes.contains(&name) {
                 nodes.push(name);
             }
@@ -58,12 +62,12 @@ impl Api {
         node: NodeId,
         request: ListInputRequest,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let (view, place) = self.resolve_input(node, &request.place.unwrap_or_default())?;
+        let (view, file_location) = self.resolve_input(node, &request.place.unwrap_or_default())?;
         let size = request.entries_max;
         let after_key = request.after_name;
         self.list_directory_at(
             &view,
-            place,
+            file_location,
             Some(v1::Page { size, after_key, ..v1::Page::default() }),
         )
         .await
@@ -74,11 +78,15 @@ impl Api {
         node: NodeId,
         request: ReadInputRequest,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
-        let (view, place) = self.resolve_input(node, &request.place.unwrap_or_default())?;
-        let place = Some(place);
+        let (view, file_location) = self.resolve_input(node, &request.place.unwrap_or_default())?;
+        let file_location = Some(file_location);
         let offset = request.offset;
         // A length of 0 reads to the end of the file.
-        self.read_file_at(&view, v1::ReadFileRequest { place, offset, len: 0, follow: false }).await
+        self.read_file_at(
+            &view,
+            v1::ReadFileRequest { place: file_location, offset, len: 0, follow: false },
+        )
+        .await
     }
 
     /// Authorizes access to an input. Returns the state as the consumer's owner sees it, and the
@@ -115,7 +123,7 @@ impl Api {
         });
         let (producer, task, output) = producer_output
             .ok_or_else(|| Refusal::no_such("job or best trial for the input", &request.input))?;
-        let place = v1::FilePlace {
+        let file_location = v1::FilePlace {
             job_id: producer.0,
             task: task.or(request.task),
             node: request.node.clone(),
@@ -124,6 +132,6 @@ impl Api {
             ..v1::FilePlace::default()
         };
         let owner = job.owner;
-        Ok((self.view_of(state, owner), place))
+        Ok((self.view_of(state, owner), file_location))
     }
 }

@@ -171,6 +171,8 @@ impl AgentService for Api {
         Ok(Response::new(self.receive_output(node, request.into_inner()).await?))
     }
 
+    /// Relays an agent's connection to another coordinator: the one named in the metadata, or else
+    /// the leader.
     async fn relay(
         &self,
         request: Request<Streaming<internal::RelayPiece>>,
@@ -198,6 +200,7 @@ impl AgentService for Api {
         Ok(Response::new(relay_result.map_err(to_refusal)?))
     }
 
+    /// Relays a connection between the shims of two nodes of a gang (a *gang link*).
     async fn reach(
         &self,
         request: Request<Streaming<internal::RelayPiece>>,
@@ -232,11 +235,12 @@ impl Api {
         let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
-        let PresentedToken { id: token, secret_sha256 } = presented_token;
-        // The token of a managed pool's machine is stored in the machine's record, not with other
-        // tokens.
-        let is_machine_token =
-            |state: &State| state.machine_to_join(&request.name, token, &secret_sha256).is_some();
+        let PresentedToken { id: token_id, secret_sha256 } = presented_token;
+        // `check_token` does not know the token of a managed pool's machine, which is stored in the
+        // machine's record.
+        let is_machine_token = |state: &State| {
+            state.machine_to_join(&request.name, token_id, &secret_sha256).is_some()
+        };
         if let Err(refusal) = self.check_token(&presented_token, &request_id).await {
             let (_, current_state) = self.raft.state();
             if !is_machine_token(&current_state) {
@@ -249,11 +253,11 @@ impl Api {
         let inventory =
             Inventory::from_payload(&request.inventory)?.restricted_to_level(feature::INITIAL);
         let names = certificate_names(&inventory);
-        // Sign once for a placeholder node, so that an invalid signing request does not use up the
-        // token.
+        // Sign once for a placeholder node, so that an invalid signing request fails before the
+        // join consumes the token.
         self.issue_certificate(&request.csr_der, Principal::Node(NodeId(u32::MAX)), &names)?;
         let name = request.name;
-        let join = NodeCommand::Join { token, secret_sha256, name, inventory };
+        let join = NodeCommand::Join { token: token_id, secret_sha256, name, inventory };
         let committed = self.write(Actor::Bearer, &request_id, Command::Node(join)).await?;
         let Reply::Node { node, lease, generation } = committed.reply else {
             tracing::error!(reply = ?committed.reply, "unexpected reply to a node join");
@@ -305,11 +309,11 @@ impl Api {
         csr: &[u8],
     ) -> Result<internal::AgentCertificate, Refusal> {
         let (_, state) = self.raft.state();
-        let record = state.nodes.get(node).ok_or_else(|| Refusal::no_such("node", node))?;
+        let node_record = state.nodes.get(node).ok_or_else(|| Refusal::no_such("node", node))?;
         let certificate = self.issue_certificate(
             csr,
             Principal::Node(node),
-            &certificate_names(&record.inventory),
+            &certificate_names(&node_record.inventory),
         )?;
         self.agent_certificate_response(certificate)
     }

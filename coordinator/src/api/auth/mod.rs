@@ -3,8 +3,8 @@
 //! **Invariants.** An RPC that is not in the permission table is refused. The caller is identified
 //! only by the verified certificate of the connection, and is checked again on every request: the
 //! certificate must be neither expired nor revoked, and its principal must still exist and be
-//! enabled. A coordinator that has just started and has not caught up makes no such decision: it
-//! reports that it is unavailable.
+//! enabled. A coordinator that has just started and has not caught up neither admits nor denies
+//! users and agents: it reports that it is unavailable.
 
 mod permissions;
 mod request_buffer;
@@ -180,9 +180,9 @@ where
         if time_limit.is_some() {
             request = request.map(|body| Body::new(SizeLimitedBody::new(body)));
         }
-        let is_user_limited = counts_toward_user_limit(request.uri().path());
+        let counts_toward_limit = counts_toward_user_limit(request.uri().path());
         let limited_user = peer.as_ref().and_then(|peer| match peer.principal {
-            Principal::User(id) => Some(id).filter(|_| is_user_limited),
+            Principal::User(id) => Some(id).filter(|_| counts_toward_limit),
             Principal::Member(_) | Principal::Node(_) => None,
         });
         let api_caller = ApiCaller { peer, required_permission: required };
@@ -282,7 +282,7 @@ impl<S> AuthService<S> {
     }
 }
 
-/// Buffers a user's request, and waits until the user's limit on concurrent calls admits it.
+/// Buffers a user's request, and waits for a permit from the user's limit on concurrent calls.
 async fn acquire_user_permit(
     member: &Member,
     caller: &ApiCaller,
@@ -309,9 +309,9 @@ fn refusal_response(member: &Member, refusal: Refusal) -> http::Response<Body> {
     response
 }
 
-/// Adds two headers. The log index of the current coordinator list shows a client that its own list
-/// is outdated. The incarnation lets a client ignore this coordinator if the cluster has since been
-/// restored elsewhere.
+/// Adds two headers. From the first, the log index of the current coordinator list, a client learns
+/// whether its own list is outdated. The second, the incarnation, lets a client ignore this
+/// coordinator if the cluster has since been restored elsewhere.
 fn add_membership_headers(member: &Member, response: &mut http::Response<Body>) {
     let headers = response.headers_mut();
     headers.insert(MEMBERS_INDEX, member.raft.membership_index().0.into());
@@ -326,9 +326,9 @@ fn check_incarnation(
     required: Permission,
     headers: &http::HeaderMap,
 ) -> Result<(), Refusal> {
-    let reported =
+    let reported_incarnation =
         headers.get(INCARNATION).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
-    let incarnation = reported.map_or(FIRST_INCARNATION, Incarnation);
+    let incarnation = reported_incarnation.map_or(FIRST_INCARNATION, Incarnation);
     if required != Permission::Member || incarnation == member.incarnation {
         return Ok(());
     }

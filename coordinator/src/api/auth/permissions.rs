@@ -228,8 +228,8 @@ pub(crate) fn required_permission(path: &str) -> Option<Permission> {
     Some(required)
 }
 
-/// RPCs that are exempt from the per-user limit on concurrent calls: those that wait for a node,
-/// and so may hang, and those whose request is streamed while the response is sent.
+/// RPCs that are exempt from the per-user limit on concurrent calls. They either wait for a node,
+/// and so may hang, or stream their request while the response is sent.
 const USER_LIMIT_EXEMPT_RPCS: &[&str] = &[
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/yard.internal.v1.InstanceService/Attach",

@@ -1,9 +1,9 @@
 //! Buffers a user's request before the call waits for a permit from the per-user call limit.
 //!
 //! **Invariant.** No call holds such a permit, or waits for one, while its request is still
-//! arriving. The calls on a connection share one HTTP/2 flow control window. The unread requests of
-//! waiting calls would fill it, and block the requests of the calls that hold the permits, so all
-//! calls of the user would deadlock.
+//! arriving. Otherwise all calls of a user could deadlock: the calls on a connection share one
+//! HTTP/2 flow control window, so the unread requests of waiting calls would fill the window and
+//! block the requests of the calls that hold the permits.
 
 use crate::api::shared::refusal::Refusal;
 use crate::limits::PUBLIC_REQUEST_BYTES_MAX;

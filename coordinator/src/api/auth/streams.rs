@@ -31,9 +31,9 @@ impl Api {
         })
     }
 
-    /// Like [`Api::while_authorized`], but also ends the stream when the caller loses
-    /// `required_role` in its workspace. The RPC's own permission check is weaker: it accepts the
-    /// role in any workspace.
+    /// Like [`Api::while_authorized`], but also ends the stream when the caller loses the role in
+    /// the workspace, both given by `required_role`. The RPC's own permission check is weaker: it
+    /// accepts the role in any workspace.
     pub(crate) fn while_role_held<T: Send + 'static>(
         &self,
         caller: &ApiCaller,

@@ -1,4 +1,4 @@
-//! Limits for unauthenticated callers: a few small calls at a time, each for a short while.
+//! Limits the number and size of the calls of unauthenticated callers.
 //!
 //! **Invariant.** Before a token is checked, one connection can make a coordinator buffer at most
 //! `UNAUTHENTICATED_CALLS_MAX` messages of `UNAUTHENTICATED_BYTES_MAX` each. A message whose header
@@ -31,8 +31,8 @@ pub(crate) struct CallPermit {
 impl UnauthenticatedLimits {
     /// Acquires a permit for a call. Returns `None` if the connection is at its limit.
     pub(crate) fn try_acquire(&self, address: SocketAddr) -> Option<CallPermit> {
-        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = calls.entry(address).or_default();
+        let mut call_counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = call_counts.entry(address).or_default();
         if *count >= UNAUTHENTICATED_CALLS_MAX {
             return None;
         }
@@ -43,12 +43,13 @@ impl UnauthenticatedLimits {
 
 impl Drop for CallPermit {
     fn drop(&mut self) {
-        let mut calls = self.limits.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let remaining_calls = calls.get(&self.address).map_or(0, |count| count.saturating_sub(1));
-        if remaining_calls == 0 {
-            calls.remove(&self.address);
+        let mut call_counts = self.limits.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let remaining_count =
+            call_counts.get(&self.address).map_or(0, |count| count.saturating_sub(1));
+        if remaining_count == 0 {
+            call_counts.remove(&self.address);
         } else {
-            calls.insert(self.address, remaining_calls);
+            call_counts.insert(self.address, remaining_count);
         }
     }
 }

@@ -43,13 +43,13 @@ struct PreparedBackup {
 }
 
 impl Api {
-    /// Streams a backup in a format that the clients of earlier versions can verify.
+    /// Streams a backup in the legacy format, which clients of earlier versions can verify.
     pub(crate) async fn save_snapshot(
         &self,
         caller: &ApiCaller,
         request: v1::SaveSnapshotRequest,
     ) -> Result<ResponseStream<v1::SnapshotPiece>, Refusal> {
-        // Such clients cannot print a warning, so it is logged here.
+        // Such clients cannot print a warning, so the coordinator logs it.
         tracing::warn!(
             "saving a backup without outputs, logs and attempt history: upgrade the client"
         );
@@ -114,8 +114,8 @@ impl Api {
         let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_CHUNKS_MAX);
         let api = self.clone();
         let prepared = PreparedBackup { head, sealed_keys, state, scope, permit };
-        // Write in a separate Tokio task, so that a slow client cannot make a call to a peer time
-        // out.
+        // Write in a separate Tokio task. Otherwise a slow client would stall the fetches from
+        // other coordinators until they time out.
         tokio::spawn(async move {
             tokio::select! {
                 () = piece_tx.closed() => {}
@@ -143,20 +143,25 @@ impl Api {
         let PreparedBackup { head, sealed_keys, state, scope, permit } = prepared;
         let backup_failed =
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
-        let plan = backup::plan(self, &state, &scope).await;
-        let mut plan = plan.map_err(|error| backup_failed(error.to_string()))?;
-        let mut unreachable_coordinators = std::mem::take(&mut plan.unreachable_coordinators);
+        let backup_plan = backup::plan(self, &state, &scope).await;
+        let mut backup_plan = backup_plan.map_err(|error| backup_failed(error.to_string()))?;
+        let mut unreachable_coordinators =
+            std::mem::take(&mut backup_plan.unreachable_coordinators);
         let (fetch_tx, mut fetch_rx) = mpsc::channel(1);
         let api = self.clone();
         let write = move || {
             let _permit = permit;
-            let items_total = (plan.code.len() + plan.copies.len()) as u64;
-            let items_done = Cell::new(0);
+            let total_count = (backup_plan.code.len() + backup_plan.copies.len()) as u64;
+            let done_count = Cell::new(0);
             let mut sink = |bytes: Vec<u8>| -> io::Result<()> {
                 let mut bytes = Bytes::from(bytes);
                 while !bytes.is_empty() {
                     let data = bytes.split_to(bytes.len().min(SNAPSHOT_CHUNK_BYTES));
-                    let piece = v1::BackupPiece { data, items_done: items_done.get(), items_total };
+                    let piece = v1::BackupPiece {
+                        data,
+                        items_done: done_count.get(),
+                        items_total: total_count,
+                    };
                     piece_tx.blocking_send(Ok(piece)).map_err(|_| io::ErrorKind::BrokenPipe)?;
                 }
                 Ok(())
@@ -173,8 +178,8 @@ impl Api {
             let head = &head;
             let sealed_keys = sealed_keys.as_ref();
             let state = &state;
-            let backup = Backup { head, authority, sealed_keys, state, plan };
-            let on_item_done = || items_done.set(items_done.get() + 1);
+            let backup = Backup { head, authority, sealed_keys, state, plan: backup_plan };
+            let on_item_done = || done_count.set(done_count.get() + 1);
             backup.write(&mut fetch, &mut sink, &on_item_done)
         };
         let serve_fetches = async {
@@ -229,14 +234,14 @@ impl Api {
 /// The error for an incomplete backup. It lists as much of the missing data as fits in a gRPC
 /// status.
 fn incomplete_backup_error(losses: &Losses, is_legacy: bool) -> Refusal {
-    let mut list: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
-    if list.len() > BACKUP_ERROR_BYTES_MAX {
-        list.truncate(list.floor_char_boundary(BACKUP_ERROR_BYTES_MAX));
-        list.push_str("... (and more)");
+    let mut loss_list: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
+    if loss_list.len() > BACKUP_ERROR_BYTES_MAX {
+        loss_list.truncate(loss_list.floor_char_boundary(BACKUP_ERROR_BYTES_MAX));
+        loss_list.push_str("... (and more)");
     }
     if is_legacy {
-        list.push_str("\npass --no-code, or upgrade this client and pass --allow-incomplete");
+        loss_list.push_str("\npass --no-code, or upgrade this client and pass --allow-incomplete");
     }
-    let message = format!("the backup would be incomplete. These are missing:{list}");
+    let message = format!("the backup would be incomplete. These are missing:{loss_list}");
     Refusal::new(Code::DataLoss, ErrorCode::IncompleteBackup, message)
 }

@@ -12,7 +12,8 @@ use yard_common::id::{FeatureLevel, MemberId, RequestId};
 use yard_core::command::{Actor, ClusterCommand, Command, FeatureLevelRaise};
 use yard_proto::{convert, v1};
 
-/// The maximum number of rounds of status requests, if some coordinators do not respond.
+/// How many times the coordinators' statuses are requested, at most, while some coordinators do not
+/// respond.
 const STATUS_ROUNDS_MAX: u32 = 4;
 
 impl Api {
@@ -40,11 +41,11 @@ impl Api {
             }
             statuses = self.fetch_member_statuses(is_local_only).await;
         }
-        let candidates = statuses.keys().copied().chain(state.feature_level_members());
+        let known_members = statuses.keys().copied().chain(state.feature_level_members());
         let is_leaving =
             |id: &MemberId| state.members.get(id).is_some_and(|member| member.is_leaving);
         let required_members: BTreeSet<MemberId> =
-            candidates.filter(|id| !is_leaving(id)).collect();
+            known_members.filter(|id| !is_leaving(id)).collect();
         let blockers: Vec<String> = required_members
             .iter()
             .filter_map(|id| upgrade_blocker(level, *id, &statuses))
@@ -66,8 +67,8 @@ impl Api {
             };
             return Err(version_too_old_error(message));
         }
-        // Apply checks `supported_by` again: a coordinator that joined in the meantime was not
-        // queried.
+        // `State::apply` checks `supported_by` again, because a coordinator that joined in the
+        // meantime was not queried.
         let version = self.build.version.into();
         let raise = FeatureLevelRaise { level, version, supported_by: required_members };
         let command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));

@@ -27,7 +27,7 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// While a promotion is pending, how often the learner is checked for data that it cannot store.
 const PROMOTION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a new leader may take to receive the first responses of its followers.
+/// How long a new leader waits for the first responses of its followers.
 const FOLLOWER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval for polling the applied state or the leader's view of its followers.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -82,9 +82,9 @@ impl Api {
         };
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         let (missing_data, problems, listing_error) = loop {
-            let promoted_in_time =
+            let promotion_result =
                 timeout(PROMOTION_CHECK_INTERVAL, self.wait_for_applied_state(is_voter)).await;
-            if promoted_in_time.unwrap_or(false) {
+            if promotion_result.unwrap_or(false) {
                 return Ok(self.current_members_response());
             }
             let storages = replication::status(self).await?.members;
@@ -149,9 +149,10 @@ impl Api {
     }
 
     /// Checks that the cluster keeps a quorum without coordinator `id`. If `id` is this
-    /// coordinator, transfers leadership and redirects the client to the new leader.
+    /// coordinator, transfers leadership and returns an error that redirects the client to the new
+    /// leader.
     ///
-    /// Returns whether the coordinator's data must be moved first. That is not needed if its
+    /// Returns whether the data of coordinator `id` must be moved first. That is not needed if its
     /// removal is already committed, or will be rejected.
     pub(super) async fn prepare_removal(&self, id: MemberId) -> Result<bool, Refusal> {
         if self.was_removed(id) {
@@ -251,7 +252,7 @@ impl Api {
 
     /// Waits until the leader's view of its followers meets `condition`. The wait is needed because
     /// a new leader has no responses from them yet. After a timeout, returns the current view.
-    /// `None` if this coordinator is not the leader.
+    /// Returns `None` if this coordinator is not the leader.
     async fn wait_for_leader_view(
         &self,
         condition: impl Fn(&LeaderView) -> bool,
@@ -266,7 +267,8 @@ impl Api {
         }
     }
 
-    /// Transfers leadership to `target`, and waits until its first log entry is applied here.
+    /// Transfers leadership to `target`, and waits until the new leader's first log entry is
+    /// applied here.
     async fn transfer_leadership_to(&self, target: Option<MemberId>) -> Result<MemberId, Refusal> {
         let target = target.ok_or_else(|| {
             let message = "cannot transfer leadership: no other voting coordinator is reachable \
@@ -283,7 +285,7 @@ impl Api {
             })?;
         }
         let mut leadership = self.raft.watch_leadership();
-        let is_target_leader = |current: &Leadership| match current {
+        let is_target_leader = |leadership_now: &Leadership| match leadership_now {
             Leadership::Leader { id, .. } => id.member == target,
             Leadership::Follower { leader } => *leader == Some(target),
         };

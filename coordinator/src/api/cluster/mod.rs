@@ -70,17 +70,17 @@ impl Api {
                 && queue_filter.is_none_or(|queue| queue == key.queue)
                 && may_see_usage(&view, key)
         });
-        let keyed_rows = rows.map(|(key, usage)| {
+        let rows_with_page_keys = rows.map(|(key, usage)| {
             let page_key = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.gpu_model);
             (page_key, yard_convert::usage_row_to_proto(&view.state, key, usage))
         });
         let (rows, next_key) =
-            crate::api::shared::read::collect_page(keyed_rows, request.page.as_ref());
+            crate::api::shared::read::collect_page(rows_with_page_keys, request.page.as_ref());
         Ok(v1::UsageResponse { rows, page: Some(view.page_info(next_key)) })
     }
 }
 
-/// Users see their own usage. A viewer of the whole cluster sees that of all users.
+/// Users see their own usage. A viewer of the whole cluster sees the usage of all users.
 fn may_see_usage(view: &View, key: &UsageKey) -> bool {
     key.owner == view.user || view.has_cluster_role(Role::Viewer)
 }

@@ -12,8 +12,8 @@ use yard_core::command::{ClusterCommand, Role};
 use yard_proto::v1;
 
 impl Api {
-    /// The replication status as this coordinator sees it, which needs no leader. If the request
-    /// names a node, lists that node's outputs and logs that have no copy.
+    /// The replication status as this coordinator sees it. Works even without a leader. If the
+    /// request names a node, lists that node's outputs and logs that have no copy.
     pub(crate) async fn stored_data_status(
         &self,
         caller: &ApiCaller,
@@ -50,9 +50,9 @@ impl Api {
     ) -> Result<v1::DecommissionMemberResponse, Refusal> {
         let id = MemberId(request.member_id);
         let mut response = v1::DecommissionMemberResponse::default();
-        let mut removal = self.replication.removal.lock().await;
+        let mut removal_guard = self.replication.removal.lock().await;
         if self.prepare_removal(id).await? {
-            match removal.poll(self, id).await? {
+            match removal_guard.poll(self, id).await? {
                 DrainStatus::Moving { items, bytes } => {
                     response.copies_left = items;
                     response.bytes_left = bytes;
@@ -69,8 +69,8 @@ impl Api {
                     return Err(data_loss_error(id, &outcome));
                 }
                 DrainStatus::Done(DrainOutcome { losses, warnings }) => {
-                    // The drain took time, and a voter may have failed meanwhile: check the quorum
-                    // again.
+                    // Moving the data took time, and a voter may have failed meanwhile: check the
+                    // quorum again.
                     self.prepare_removal(id).await?;
                     if !losses.is_empty() {
                         let lost = losses.join("; ");
@@ -84,7 +84,7 @@ impl Api {
         if !self.was_removed(id) {
             self.propose_member_change(caller, ClusterCommand::RemoveMember(id)).await?;
         }
-        drop(removal);
+        drop(removal_guard);
         self.wait_until_removed(id).await?;
         response.is_removed = true;
         Ok(response)

@@ -66,7 +66,8 @@ impl Api {
         })
     }
 
-    /// An alarm if no majority of the voters has responded, and no leader confirms a read index.
+    /// Returns an alarm if fewer than a majority of the voters have responded, and no leader
+    /// confirms a read index.
     async fn quorum_alarm(&self, statuses: &MemberStatuses) -> Option<v1::Alarm> {
         let membership = {
             let (_, state) = self.raft.state();
@@ -166,7 +167,8 @@ impl Api {
         }
     }
 
-    /// A row for each coordinator that the state or Raft knows, completed from `statuses`.
+    /// A row for each coordinator that is in the state or among the Raft peers, with details from
+    /// `statuses`.
     pub(crate) fn member_rows(
         &self,
         state: &State,

@@ -36,8 +36,8 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// How long to wait for the next message of an upload.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often to check whether this coordinator has capacity to take over the download of a node
-/// that it redirected.
+/// While a node that was redirected to another node is downloading, how often this coordinator
+/// checks whether it has capacity to take that download over.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum length of the version-control revision that is stored with a job's code.
 const REVISION_CHARS_MAX: usize = 64;
@@ -65,10 +65,12 @@ enum UploadState {
 
 /// The manifest of an upload, and which of its file contents this coordinator lacks.
 struct UploadManifest {
+    /// The manifest as the client sent it.
     encoded: Bytes,
     manifest: Manifest,
+    /// The distinct file contents that the manifest refers to.
     contents: Vec<ContentId>,
-    /// Indexes into `contents`.
+    /// The indexes into `contents` of the file contents that this coordinator lacks.
     missing_positions: Vec<u32>,
 }
 
@@ -141,8 +143,9 @@ impl Api {
         let bytes = bytes.freeze();
         let manifest = self.parse_manifest(bytes.clone()).await?;
         let contents = manifest.contents();
-        let missing = self.code_bundles.verify_and_find_missing(user, contents.clone()).await?;
-        Ok(UploadManifest { encoded: bytes, manifest, contents, missing_positions: missing })
+        let missing_positions =
+            self.code_bundles.verify_and_find_missing(user, contents.clone()).await?;
+        Ok(UploadManifest { encoded: bytes, manifest, contents, missing_positions })
     }
 
     /// Parses a manifest and checks its limits. Parsing a long manifest is slow, so it runs on a
@@ -196,9 +199,9 @@ impl Api {
         })
     }
 
-    /// Starts to store an upload. The store evicts nothing until it has the list of code that is
-    /// still needed. So if the store is full, collects its garbage with the code of the unfinished
-    /// jobs as that list, and tries again.
+    /// Starts to store an upload. The store evicts nothing until it knows which code is still
+    /// needed. So if the store is full, this function runs its garbage collection, which keeps the
+    /// code of unfinished jobs, and tries again.
     async fn begin_upload(
         &self,
         user: PrincipalId,
@@ -218,8 +221,10 @@ impl Api {
             result => return result,
         }
         let (_, state) = self.raft.state();
-        let find_live_code = move || Ok::<_, io::Error>(code_of_unfinished_jobs(&state));
-        self.code_bundles.collect_garbage(run_blocking(&*self.env, find_live_code).await?).await?;
+        let find_needed_code = move || Ok::<_, io::Error>(code_of_unfinished_jobs(&state));
+        self.code_bundles
+            .collect_garbage(run_blocking(&*self.env, find_needed_code).await?)
+            .await?;
         begin().await
     }
 
@@ -229,7 +234,8 @@ impl Api {
         owner: PrincipalId,
         code: &CodeRef,
     ) -> Result<(), Refusal> {
-        // A client uploads only if the code is reported as missing, so damage must be found here.
+        // A client uploads its code only if the code is reported as missing, so a damaged copy must
+        // be detected now.
         self.code_bundles.verify_for_job((owner, code.manifest_sha256)).await?;
         match replicate_code(self, (owner, code.manifest_sha256)).await? {
             QuorumOutcome::OnMajority => Ok(()),
@@ -248,13 +254,13 @@ impl Api {
         if self.code_bundles.touch_and_read_list(tree).await?.is_some() {
             return Ok(internal::HoldTreeResponse { is_whole: true, missing: Vec::new() });
         }
-        let missing = if request.list.is_empty() {
+        let missing_positions = if request.list.is_empty() {
             Vec::new()
         } else {
             let contents = self.parse_manifest(request.list).await?.contents();
             self.code_bundles.verify_and_find_missing(owner, contents).await?
         };
-        Ok(internal::HoldTreeResponse { is_whole: false, missing })
+        Ok(internal::HoldTreeResponse { is_whole: false, missing: missing_positions })
     }
 
     /// Stores a code bundle that another coordinator pushes.
@@ -292,7 +298,7 @@ impl Api {
         let (_, state) = self.raft.state();
         let job = JobId(request.job_id);
         // This coordinator may not have applied the assignment yet, or may lack files that another
-        // coordinator has.
+        // coordinator has, so both errors are retryable.
         let try_another_coordinator =
             |problem: &str| Refusal::unavailable(format!("{problem}; ask another coordinator"));
         let tree_and_requester =
@@ -357,7 +363,7 @@ impl Api {
     }
 
     /// Redirects an agent to the node `source`. The stream stays open: a later, empty piece signals
-    /// that this coordinator now has capacity to serve the agent.
+    /// that this coordinator now has capacity to serve the agent itself.
     fn redirect_to_node(
         &self,
         source: TreeSource,
@@ -400,7 +406,7 @@ impl RedirectedTransfer {
                 return Some(TreePiece::default());
             }
         }
-        // The agent closes the call when it receives the offer.
+        // Keep the slot a little longer: the agent closes the call when it receives the offer.
         sleep(TAKEOVER_POLL_INTERVAL).await;
         None
     }
@@ -448,20 +454,20 @@ fn requesting_node(
     node: NodeId,
     request: &internal::FetchTreeRequest,
 ) -> Option<RequestingNode> {
-    let record = state.nodes.get(node)?;
+    let node_record = state.nodes.get(node)?;
     // An older agent does not send the name under which it serves the tree, so it cannot be a
     // source.
     let can_serve = request.name.len() == size_of::<Hash>();
-    let port = record.inventory.peer_port().filter(|port| *port > 0 && can_serve);
+    let port = node_record.inventory.peer_port().filter(|port| *port > 0 && can_serve);
     let peer_address = port.map(|port| TreeSource {
         node_id: node.0,
-        address: record.inventory.address.clone(),
+        address: node_record.inventory.address.clone(),
         port: port.into(),
         name: request.name.clone(),
     });
     Some(RequestingNode {
         node,
-        pool: record.pool,
+        pool: node_record.pool,
         peer_address,
         can_read_from_peers: request.from_nodes,
     })

@@ -26,7 +26,8 @@ impl Api {
         request: v1::ConfigurePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        // Below this level no provider can exist, so "no such provider" would mislead.
+        // No provider can exist below the feature level `PROVISIONING`, so report the level rather
+        // than a misleading "no such provider".
         let level = view.state.feature_level;
         if level < PROVISIONING {
             return Err(
@@ -42,7 +43,8 @@ impl Api {
             .as_ref()
             .map(|pool_settings| self.validated_pool_config(&view, Some(pool_settings)));
         let mut new_settings = yard_convert::provisioning_from_proto(provider, settings)?;
-        // An older client does not send this limit, and must not reset it.
+        // An older client does not send `keep_limit` (the timeout for unsaved data), so keep the
+        // current value.
         if settings.keep_limit.is_none() {
             let current_pool = view
                 .state
@@ -62,8 +64,8 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }
 
-    /// The status of a managed pool, including the fields that lists omit. `None` for any other
-    /// pool.
+    /// The status of a managed pool, including the fields that pool listings omit. `None` if the
+    /// pool is not managed.
     pub(super) async fn managed_pool_details(
         &self,
         view: &View,
@@ -81,17 +83,17 @@ impl Api {
             .collect();
         let provider = state.services.get(&pool.settings.provider).into_iter();
         let unknown_vms = provider.flat_map(|service| &service.unknown_vms);
-        let to_failed_orders = |gang: &GangFailures| v1::FailedOrders {
-            job_id: view.can_see_job(gang.job).then_some(gang.job.0),
-            ..yard_convert::failed_orders_to_proto(gang, view.now_ms())
+        let to_failed_orders = |gang_failures: &GangFailures| v1::FailedOrders {
+            job_id: view.can_see_job(gang_failures.job).then_some(gang_failures.job.0),
+            ..yard_convert::failed_orders_to_proto(gang_failures, view.now_ms())
         };
         // A machine's console output is shown only in its own details, and only to operators.
-        let with_logs = false;
+        let should_include_logs = false;
         let details = v1::ManagedPool {
             errors: pool
                 .errors
                 .iter()
-                .map(|error| yard_convert::machine_error_to_proto(error, with_logs))
+                .map(|error| yard_convert::machine_error_to_proto(error, should_include_logs))
                 .collect(),
             stuck: stuck_machines,
             failed_gangs: state.waiting_failed_gangs(id).map(to_failed_orders).collect(),
@@ -115,8 +117,8 @@ impl Api {
     }
 
     /// The pool's target size: the machines that count toward its minimum, plus those that the
-    /// autoscaler would order now. `None` if too many dry runs are in progress, since the rest of
-    /// the status is still useful.
+    /// autoscaler would order now. Returns `None` rather than an error if too many dry runs are in
+    /// progress, since the rest of the status is still useful.
     async fn pool_target_size(&self, view: &View, id: PoolId) -> Option<u32> {
         let state = view.state.clone();
         let now_ms = view.now_ms();

@@ -67,9 +67,10 @@ impl Api {
         let view = self.view(caller, request.page.as_ref()).await?;
         let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let queues = view.state.queues.iter();
-        let remaining = queues.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let rows =
-            remaining.map(|(id, queue)| (id, yard_convert::queue_to_proto(&view.state, id, queue)));
+        let queues_after_key =
+            queues.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
+        let rows = queues_after_key
+            .map(|(id, queue)| (id, yard_convert::queue_to_proto(&view.state, id, queue)));
         let (queues, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListQueuesResponse { queues, page: Some(view.page_info(next_key)) })
     }
@@ -152,15 +153,28 @@ impl Api {
     ) -> Result<v1::ListPoolsResponse, Refusal> {
         let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let pools = view.state.pools.iter();
-        let remaining = pools.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let counts = yard_convert::setup_counts(&view.state);
-        let with_script = false;
-        let rows = remaining.map(|(id, pool)| {
-            let setup =
-                yard_convert::pool_setup_to_proto(pool, setup_counts_of(&counts, id), with_script);
-            let managed = yard_convert::managed_pool_to_proto(&view.state, id, view.now_ms());
+        let pools_after_key =
+            pools.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
+        let setup_counts = yard_convert::setup_counts(&view.state);
+        let should_include_script = false;
+        let rows = pools_after_key.map(|(id, pool)| {
+            let setup = yard_convert::pool_setup_to_proto(
+                pool,
+                setup_counts_of(&setup_counts, id),
+                should_include_script,
+            );
+            let managed_status =
+                yard_convert::managed_pool_to_proto(&view.state, id, view.now_ms());
             let image_status = self.pool_image_status(&view.state, id);
-            (id, v1::Pool { setup, managed, image_status, ..view.redacted_pool(id, pool) })
+            (
+                id,
+                v1::Pool {
+                    setup,
+                    managed: managed_status,
+                    image_status,
+                    ..view.redacted_pool(id, pool)
+                },
+            )
         });
         let (pools, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListPoolsResponse { pools, page: Some(view.page_info(next_key)) })
@@ -175,14 +189,22 @@ impl Api {
     ) -> Result<v1::GetPoolResponse, Refusal> {
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         // A setup script should contain no secret, but might. So only operators see its text.
-        let with_script = view.has_cluster_role(Role::Operator);
-        let managed = self.managed_pool_details(view, id).await;
-        let counts = yard_convert::setup_counts(&view.state);
+        let should_include_script = view.has_cluster_role(Role::Operator);
+        let managed_status = self.managed_pool_details(view, id).await;
+        let setup_counts = yard_convert::setup_counts(&view.state);
         let pool = view.state.pools.get(id).map(|pool| {
-            let setup =
-                yard_convert::pool_setup_to_proto(pool, setup_counts_of(&counts, id), with_script);
+            let setup = yard_convert::pool_setup_to_proto(
+                pool,
+                setup_counts_of(&setup_counts, id),
+                should_include_script,
+            );
             let image_status = self.pool_image_status(&view.state, id);
-            v1::Pool { setup, managed, image_status, ..view.redacted_pool(id, pool) }
+            v1::Pool {
+                setup,
+                managed: managed_status,
+                image_status,
+                ..view.redacted_pool(id, pool)
+            }
         });
         Ok(v1::GetPoolResponse { pool, applied_index: view.applied_index() })
     }
@@ -254,9 +276,11 @@ impl Api {
     ) -> Result<v1::ListWorkspacesResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
         let after_id = page::after_number::<u32>(request.page.as_ref())?;
-        let visible = view.state.workspaces.iter().filter(|(id, _)| view.can_see_workspace(*id));
-        let remaining = visible.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let rows = remaining.map(|(id, workspace)| {
+        let visible_workspaces =
+            view.state.workspaces.iter().filter(|(id, _)| view.can_see_workspace(*id));
+        let workspaces_after_key =
+            visible_workspaces.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
+        let rows = workspaces_after_key.map(|(id, workspace)| {
             (id, yard_convert::workspace_to_proto(&view.state, id, workspace))
         });
         let (workspaces, next_key) = collect_page(rows, request.page.as_ref());
@@ -303,7 +327,8 @@ impl Api {
         request: v1::ListLimitsRequest,
     ) -> Result<v1::ListLimitsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        // The page key is a position in the order of quota scopes, as of the page's log index.
+        // Quotas have no id, so the page key is a position in the sorted list of quota scopes, as
+        // of the page's log index.
         let after_position = page::after_number::<usize>(request.page.as_ref())?;
         let first_position = after_position.map_or(0, |position| position.saturating_add(1));
         let limits = view.state.quota_table.quotas().enumerate().skip(first_position);
@@ -362,12 +387,12 @@ impl Api {
             "" => None,
             name => Some(view.workspace(name)?),
         };
-        let visible = view.state.experiments.iter().filter(|(id, experiment)| {
+        let visible_experiments = view.state.experiments.iter().filter(|(id, experiment)| {
             after_id.is_none_or(|after_id| id.0 > after_id)
                 && view.can_see_workspace(experiment.workspace)
                 && workspace_filter.is_none_or(|workspace| workspace == experiment.workspace)
         });
-        let rows = visible.map(|(id, experiment)| {
+        let rows = visible_experiments.map(|(id, experiment)| {
             (id, yard_convert::experiment_to_proto(&view.state, id, experiment))
         });
         let (experiments, next_key) = collect_page(rows, request.page.as_ref());

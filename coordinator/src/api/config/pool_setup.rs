@@ -1,4 +1,4 @@
-//! A pool's setup script: sets it, and reads its log from a node's agent.
+//! Sets a pool's setup script, and reads the script's log from a node's agent.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;

@@ -30,11 +30,11 @@ impl Api {
         // concurrency limit.
         let state = view.state;
         let permit = self.dry_runs.acquire().await?;
-        let search = move || -> io::Result<v1::GetReferencesResponse> {
+        let find_all_references = move || -> io::Result<v1::GetReferencesResponse> {
             let _permit = permit;
             Ok(find_references(&state, workspace, &target))
         };
-        let result = run_blocking(&*self.env, search).await;
+        let result = run_blocking(&*self.env, find_all_references).await;
         result.map_err(|error| Refusal::plain(Code::Internal, error.to_string()))
     }
 }
@@ -44,7 +44,7 @@ fn find_references(
     workspace: WorkspaceId,
     target: &Target,
 ) -> v1::GetReferencesResponse {
-    let (name, volumes) = match target {
+    let (name, referencing_volumes) = match target {
         Target::Secret(name) => (name, volumes_with_secret(state, workspace, name)),
         Target::Volume(name) => (name, Vec::new()),
     };
@@ -58,11 +58,11 @@ fn find_references(
     let mut waiting_jobs = v1::JobSample::default();
     let mut running_jobs = v1::JobSample::default();
     for (id, job) in state.jobs.iter() {
-        // A text search is a cheap filter before the spec is parsed.
+        // Filter cheaply by substring before the spec is parsed.
         let is_mentioned = |name: &String| job.spec.contains(name.as_str());
         let is_referencing = job.workspace == workspace
             && !job.state.is_terminal()
-            && (is_mentioned(name) || volumes.iter().any(is_mentioned))
+            && (is_mentioned(name) || referencing_volumes.iter().any(is_mentioned))
             && JobSpec::from_json(&job.spec).is_ok_and(uses_target);
         if is_referencing {
             let has_pending_task =
@@ -74,7 +74,11 @@ fn find_references(
             }
         }
     }
-    v1::GetReferencesResponse { volumes, waiting: Some(waiting_jobs), running: Some(running_jobs) }
+    v1::GetReferencesResponse {
+        volumes: referencing_volumes,
+        waiting: Some(waiting_jobs),
+        running: Some(running_jobs),
+    }
 }
 
 fn volumes_with_secret(state: &State, workspace: WorkspaceId, secret: &str) -> Vec<String> {

@@ -19,7 +19,8 @@ use yard_core::state::State;
 use yard_present::text;
 use yard_proto::v1;
 
-/// How far in the past a reservation may start. Allows for a slow client clock, and for a retry.
+/// How far in the past a reservation may start. The slack allows for a slow client clock, and for a
+/// retry.
 const RESERVATION_START_SLACK_MS: u64 = 60_000;
 
 impl Api {
@@ -32,31 +33,35 @@ impl Api {
         let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let settings = &view.state.queues[id].settings;
-        let requested = request.policy.unwrap_or_default();
-        let current = settings.policy();
+        let requested_policy = request.policy.unwrap_or_default();
+        let current_policy = settings.policy();
         let policy = Some(QueuePolicy {
-            backfill: match v1::Backfill::try_from(requested.backfill) {
-                Ok(v1::Backfill::Unspecified) => current.backfill,
+            backfill: match v1::Backfill::try_from(requested_policy.backfill) {
+                Ok(v1::Backfill::Unspecified) => current_policy.backfill,
                 Ok(v1::Backfill::Easy) => Backfill::Easy,
                 Ok(v1::Backfill::ShortestFirst) => Backfill::ShortestFirst,
                 Ok(v1::Backfill::Off) => Backfill::Off,
-                Err(unknown) => return Err(Refusal::invalid("backfill", &unknown.to_string())),
+                Err(unknown_value) => {
+                    return Err(Refusal::invalid("backfill", &unknown_value.to_string()));
+                }
             },
-            backfill_depth: requested.backfill_depth.unwrap_or(current.backfill_depth),
-            uses_fair_share: requested.fair_share.unwrap_or(current.uses_fair_share),
-            aging_ms: requested.aging_ms.or(current.aging_ms),
-            may_preempt: requested.preemption.unwrap_or(current.may_preempt),
-            min_run_ms: requested.min_run_ms.unwrap_or(current.min_run_ms),
+            backfill_depth: requested_policy
+                .backfill_depth
+                .unwrap_or(current_policy.backfill_depth),
+            uses_fair_share: requested_policy.fair_share.unwrap_or(current_policy.uses_fair_share),
+            aging_ms: requested_policy.aging_ms.or(current_policy.aging_ms),
+            may_preempt: requested_policy.preemption.unwrap_or(current_policy.may_preempt),
+            min_run_ms: requested_policy.min_run_ms.unwrap_or(current_policy.min_run_ms),
             idle_gpus: IdleGpuPolicy {
-                threshold_percent: requested
+                threshold_percent: requested_policy
                     .idle_gpu_below_percent
-                    .unwrap_or(current.idle_gpus.threshold_percent),
-                warn_timeout_ms: requested
+                    .unwrap_or(current_policy.idle_gpus.threshold_percent),
+                warn_timeout_ms: requested_policy
                     .idle_gpu_warn_ms
-                    .unwrap_or(current.idle_gpus.warn_timeout_ms),
-                stop_timeout_ms: requested
+                    .unwrap_or(current_policy.idle_gpus.warn_timeout_ms),
+                stop_timeout_ms: requested_policy
                     .idle_gpu_stop_ms
-                    .unwrap_or(current.idle_gpus.stop_timeout_ms),
+                    .unwrap_or(current_policy.idle_gpus.stop_timeout_ms),
             },
         });
         let command = ConfigCommand::SetQueue(id, QueueConfig { policy, ..settings.clone() });
@@ -73,17 +78,23 @@ impl Api {
         let sharing = &view.state.sharing;
         let topology_level = |label: &str| {
             let label_values = || state.nodes.iter().filter_map(|(_, node)| label_of(node, label));
-            let domains = label_values().collect::<BTreeSet<_>>().len() as u32;
-            v1::TopologyLevel { label: label.into(), domains, nodes: label_values().count() as u32 }
+            let domain_count = label_values().collect::<BTreeSet<_>>().len() as u32;
+            v1::TopologyLevel {
+                label: label.into(),
+                domains: domain_count,
+                nodes: label_values().count() as u32,
+            }
         };
-        // An account key is a workspace and a user, or `None` for the workspace as a whole.
+        // An account key is `(workspace, Some(user))`, or `(workspace, None)` for the workspace as
+        // a whole.
         let workspace_keys = state.workspaces.iter().map(|(id, _)| (id, None));
         let account_keys = sharing.accounts.iter().map(|(key, _)| *key);
         let mut user_keys = account_keys
             .filter(|(workspace, user)| user.is_some() && view.can_see_workspace(*workspace));
-        let mut keys: BTreeSet<AccountKey> =
+        let mut listed_keys: BTreeSet<AccountKey> =
             user_keys.by_ref().take(FAIR_SHARE_USERS_MAX).collect();
-        keys.extend(workspace_keys.filter(|(workspace, _)| view.can_see_workspace(*workspace)));
+        listed_keys
+            .extend(workspace_keys.filter(|(workspace, _)| view.can_see_workspace(*workspace)));
         Ok(v1::GetSchedulingResponse {
             half_life_ms: sharing.settings.half_life_ms,
             topology: sharing
@@ -92,11 +103,11 @@ impl Api {
                 .iter()
                 .map(|label| topology_level(label))
                 .collect(),
-            shares: keys.into_iter().map(|key| fair_share_message(&view, key)).collect(),
+            shares: listed_keys.into_iter().map(|key| fair_share_message(&view, key)).collect(),
             reservations: sharing
                 .reservations
                 .iter()
-                .map(|(_, record)| reservation_message(&view, record))
+                .map(|(_, reservation)| reservation_message(&view, reservation))
                 .collect(),
             warnings: if view.has_cluster_role(Role::Viewer) {
                 entitlement_warnings(state)
@@ -145,11 +156,11 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let workspace = view.workspace(&request.workspace)?;
-        let current = view.state.sharing.entitlement(workspace);
+        let current_entitlement = view.state.sharing.entitlement(workspace);
         let entitlement = Entitlement {
-            weight: request.weight.unwrap_or(current.weight),
-            gpu_parts: request.guaranteed_gpu_parts.unwrap_or(current.gpu_parts),
-            cpu_milli: request.guaranteed_cpu_milli.unwrap_or(current.cpu_milli),
+            weight: request.weight.unwrap_or(current_entitlement.weight),
+            gpu_parts: request.guaranteed_gpu_parts.unwrap_or(current_entitlement.gpu_parts),
+            cpu_milli: request.guaranteed_cpu_milli.unwrap_or(current_entitlement.cpu_milli),
         };
         let command = Command::Sharing(SharingCommand::SetEntitlement(workspace, entitlement));
         self.write_and_acknowledge(caller, &request.request_id, command).await
@@ -163,9 +174,11 @@ impl Api {
         let view = self.view(caller, None).await?;
         let parse_label = |text: &String| {
             let parts = text.split_once('=').filter(|_| text.len() <= 2 * LABEL_BYTES_MAX);
-            let malformed =
+            let malformed_error =
                 || Refusal::invalid("labels", &format!("\"{text:.80}\" is no KEY=VALUE"));
-            parts.map(|(key, value)| (key.trim().into(), value.trim().into())).ok_or_else(malformed)
+            parts
+                .map(|(key, value)| (key.trim().into(), value.trim().into()))
+                .ok_or_else(malformed_error)
         };
         let earliest_start_wall_ms = self.env.wall_ms().saturating_sub(RESERVATION_START_SLACK_MS);
         // A start of 0 means now.
@@ -233,7 +246,8 @@ fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::F
     }
 }
 
-/// A reservation as the caller may see it: without the names of other workspaces or their jobs.
+/// A reservation as the caller may see it: without the names and job ids of workspaces that the
+/// caller cannot see.
 fn reservation_message(
     view: &View,
     Reservation { request, window, nodes }: &Reservation,
@@ -261,10 +275,10 @@ fn reservation_message(
 /// Warnings about weights and guarantees that cannot take effect.
 fn entitlement_warnings(state: &State) -> Vec<String> {
     let entitlements = || state.sharing.entitlements.iter().map(|(_, entitlement)| entitlement);
-    let total =
+    let sum_of =
         |amount: fn(&Entitlement) -> u64| entitlements().map(amount).fold(0, u64::saturating_add);
-    let guaranteed_gpu_parts = total(|entitlement| entitlement.gpu_parts);
-    let guaranteed_cpu_milli = total(|entitlement| entitlement.cpu_milli);
+    let guaranteed_gpu_parts = sum_of(|entitlement| entitlement.gpu_parts);
+    let guaranteed_cpu_milli = sum_of(|entitlement| entitlement.cpu_milli);
     let no_queue_has = |has_option: fn(&QueueConfig) -> bool| {
         !state.queues.iter().any(|(_, queue)| has_option(&queue.settings))
     };
@@ -272,7 +286,7 @@ fn entitlement_warnings(state: &State) -> Vec<String> {
         state.nodes.iter().map(|(_, node)| node.grantable_devices().count() as u64).sum();
     let cluster_cpu_milli: u64 =
         state.nodes.iter().map(|(_, node)| node.inventory.amounts.cpu_milli).sum();
-    let checks = [
+    let conditional_warnings = [
         (
             entitlements().any(|entitlement| entitlement.weight != 1)
                 && no_queue_has(|settings| settings.policy().uses_fair_share),
@@ -301,5 +315,5 @@ fn entitlement_warnings(state: &State) -> Vec<String> {
             ),
         ),
     ];
-    checks.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
+    conditional_warnings.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
 }

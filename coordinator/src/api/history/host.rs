@@ -34,10 +34,10 @@ impl Host for Member {
 
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord> {
         let job = state.jobs.get(id).filter(|job| job.finished_at.is_some())?;
-        let (mut runs, _) =
+        let (mut task_runs, _) =
             yard_convert::task_runs(state, job, job.tasks.range(), |_| true, HISTORY_TASK_RUNS_MAX);
         // Omit the parameters, which the job's spec already contains.
-        runs.iter_mut().for_each(|run| run.parameters.clear());
+        task_runs.iter_mut().for_each(|run| run.parameters.clear());
         let journal_records = self.attempts.entries_of_job(id);
         let mut attempt_bytes = 0;
         let attempts = journal_records
@@ -51,7 +51,7 @@ impl Host for Member {
             scope: jobs::workspace_scope(state, job.workspace),
             details: Some(job_details(state, id, job).into()),
             labels: job_labels(job),
-            runs,
+            runs: task_runs,
             attempts: attempts_within_limit.collect(),
         }))
     }
@@ -59,7 +59,7 @@ impl Host for Member {
     fn peer_changes(&self, peer: MemberId, cursor: HistoryCursor) -> PeerResponse<'_, HistoryPage> {
         Box::pin(async move {
             let Some(target) = self.address_of(peer) else { return Ok(None) };
-            // Versions before 0.6.0 have no history database.
+            // Versions before 0.6.0 have no history database, and lack this RPC.
             none_if_unimplemented(
                 self.peers.read_history_changes(peer, &target.address, cursor).await,
             )
@@ -73,7 +73,7 @@ impl Host for Member {
     ) -> PeerResponse<'_, Vec<HistoryRecord>> {
         Box::pin(async move {
             let Some(target) = self.address_of(peer) else { return Ok(None) };
-            // Versions before 0.11.0 cannot supply single records.
+            // Versions before 0.11.0 lack this RPC.
             let result = self.peers.fetch_history_records(peer, &target.address, request).await;
             none_if_unimplemented(result.map(|response| response.records))
         })

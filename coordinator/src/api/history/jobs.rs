@@ -17,8 +17,8 @@ use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
 impl Api {
-    /// Reads the record of an archived job. `None` if the job is in the state, is unknown, or is
-    /// not visible to the caller. A record that was evicted or is damaged is an error.
+    /// Reads the record of an archived job. Returns `None` if the job is in the state, is unknown,
+    /// or is not visible to the caller. Fails if the record was evicted or is damaged.
     pub(crate) async fn find_archived_job(
         &self,
         view: &View,
@@ -90,18 +90,18 @@ impl Api {
             .ended_within_ms
             .map_or(0, |within_ms| self.env.wall_ms().saturating_sub(within_ms));
         request.ended_since_wall_ms = request.ended_since_wall_ms.max(window_start_wall_ms);
-        let search =
+        let job_query =
             JobSearch { scopes: view.history_scopes(&request.workspace)?, request, ids, rows_max };
         let backlog_warning = self.history.flush().await;
         let query = self.history.read(move |db| {
-            let JobSearch { scopes, request, .. } = &search;
+            let JobSearch { scopes, request, .. } = &job_query;
             let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
             let last_evicted_wall_ms = db.last_evicted_job_end_wall_ms(
                 scopes,
                 &request.owner,
                 request.ended_since_wall_ms..until_wall_ms,
             )?;
-            Ok((db.search_jobs(&search)?, last_evicted_wall_ms))
+            Ok((db.search_jobs(&job_query)?, last_evicted_wall_ms))
         });
         let (archived_jobs, loss_warning) = match query.await {
             Ok((archived_jobs, last_evicted_wall_ms)) => {
@@ -112,9 +112,9 @@ impl Api {
         response.warnings = self.history_warnings(backlog_warning.into_iter().chain(loss_warning));
         let page_info = response.page.get_or_insert_default();
 
-        // Both the state and the database supply a page. If either has more jobs, the merged page
-        // must end at that source's last job, or the next page would skip some. It also ends after
-        // `rows_max` jobs.
+        // The state and the database each supply one page. If a source has further jobs, the merged
+        // page must end at the last job that this source supplied, or the next page would skip some
+        // jobs. The merged page also ends after `rows_max` jobs.
         let sort_key = |id: u64| if newest_first { u64::MAX - id } else { id };
         let source_last_ids =
             [page_info.next_key.parse().ok(), archived_jobs.get(rows_max - 1).map(|job| job.id)];
@@ -128,8 +128,8 @@ impl Api {
         );
         jobs.sort_by_key(|job| sort_key(job.id));
         let last_id_that_fits = (jobs.len() > rows_max).then(|| jobs[rows_max - 1].id);
-        let page_ends = source_last_ids.into_iter().chain([last_id_that_fits]);
-        if let Some(last_id) = page_ends.flatten().min_by_key(|id| sort_key(*id)) {
+        let page_end_candidates = source_last_ids.into_iter().chain([last_id_that_fits]);
+        if let Some(last_id) = page_end_candidates.flatten().min_by_key(|id| sort_key(*id)) {
             jobs.retain(|job| sort_key(job.id) <= sort_key(last_id));
             page_info.next_key = last_id.to_string();
         }
@@ -223,8 +223,8 @@ impl View {
     }
 }
 
-/// The part of `tasks` that is within `filter`, or `None` if it is empty. No filter selects all
-/// tasks.
+/// The part of `tasks` that is within `filter`, or `None` if that part is empty. Without a filter,
+/// returns all of `tasks`.
 fn intersect_tasks(
     tasks: Option<v1::TaskRange>,
     filter: Option<v1::TaskRange>,

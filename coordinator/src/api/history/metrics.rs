@@ -45,8 +45,9 @@ impl Api {
         let ran_on_node = |job, task, attempt, rank| {
             ranks_on_node(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
         };
-        // Use the current cluster time. The time of the last applied command may precede an
-        // eviction of the job's metrics, whose tombstone would then also discard this batch.
+        // Stamp the records with the current cluster time, not with the time of the last applied
+        // command. That earlier time may precede an eviction of the job's metrics, whose tombstone
+        // would then also discard this batch.
         let cluster_ms = self.now(&state).cluster_ms;
         let mut records = Vec::new();
         let mut refused_positions = Vec::new();
@@ -100,7 +101,7 @@ impl Api {
     ) -> Result<v1::LatestMetricsResponse, Refusal> {
         check_count("job_ids", request.job_ids.len(), METRIC_JOBS_MAX)?;
         let view = self.view(caller, request.page.as_ref()).await?;
-        // A page key packs the job id above the 32 bits of the task index.
+        // A page key has the task index in its low 32 bits, and the job id in the bits above.
         let page_key = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
         let first_task = TaskKey { job: (page_key >> 32) as u64, task: page_key as u32 };
         let tasks_max = page::rows_max(request.page.as_ref());

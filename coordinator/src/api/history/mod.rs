@@ -28,7 +28,7 @@ serve!(HistoryService [] {
     list_experiments: v1::ExperimentsRequest => v1::ExperimentsResponse = summarize_experiments;
 });
 
-/// The workspace name that selects all workspaces that the caller can see.
+/// The workspace name that selects every workspace visible to the caller.
 const ALL_WORKSPACES: &str = "";
 
 impl From<HistoryError> for Refusal {
@@ -37,7 +37,8 @@ impl From<HistoryError> for Refusal {
     }
 }
 
-/// The warning that evicted jobs may be missing from a list, given when the last of them finished.
+/// The warning that evicted jobs may be missing from a list. `last_ended_wall_ms` is when the last
+/// of those jobs finished.
 fn eviction_warning(last_ended_wall_ms: u64) -> String {
     format!(
         "jobs that finished by {} may be missing: they were evicted, because the history database \
@@ -145,8 +146,9 @@ impl Api {
             let usage_so_far = |(id, _)| {
                 usage::allocation_record(&view.state, id, now, usage::LostWork::default())
             };
-            let running: Vec<_> = view.state.allocations.iter().filter_map(usage_so_far).collect();
-            db.usage_report(group, days, &scopes, &running)
+            let running_records: Vec<_> =
+                view.state.allocations.iter().filter_map(usage_so_far).collect();
+            db.usage_report(group, days, &scopes, &running_records)
         });
         let mut rows = query.await?;
         let mut warnings = self.period_warnings(first_day * DAY_MS, backlog_warning);
@@ -208,14 +210,16 @@ impl Api {
         let mut experiments: Vec<_> = summaries.into_iter().map(to_summary).collect();
         // The page key is a name, so experiments of the same name in several workspaces stay on one
         // page.
-        let last_name =
+        let last_name_on_page =
             (experiments.len() > rows_max).then(|| experiments[rows_max - 1].name.clone());
         experiments.retain(|summary| {
-            last_name.as_ref().is_none_or(|last_name| summary.name <= *last_name)
+            last_name_on_page
+                .as_ref()
+                .is_none_or(|last_name_on_page| summary.name <= *last_name_on_page)
         });
         Ok(v1::ExperimentsResponse {
             experiments,
-            page: Some(view.page_info(last_name)),
+            page: Some(view.page_info(last_name_on_page)),
             warnings: self.history_warnings(
                 backlog_warning.into_iter().chain(last_evicted_wall_ms.map(eviction_warning)),
             ),

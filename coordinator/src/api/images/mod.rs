@@ -24,8 +24,8 @@ use yard_proto::internal::{ImageWant, image_want, member_data};
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{internal, v1};
 
-/// How long one node's call waits for the *resolver*: the node that queries the registry for an
-/// attempt.
+/// How long a node's call waits for the *resolver*: the one node of an attempt that queries the
+/// registry for the image's digest.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first interval for polling whether the resolver has pinned a digest. It doubles each time.
 const PIN_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
@@ -41,9 +41,9 @@ serve!(ImageService [PullStream = v1::PullImageResponse] {
 
 impl Api {
     /// Returns an attempt's pinned digest to one of its nodes. If there is no pin yet, the digest
-    /// in the request becomes the pin. Without either, the response has no digest: the node calls
-    /// again if `is_awaited` is set, since the resolver is still working, and otherwise queries the
-    /// registry itself.
+    /// in the request becomes the pin. If the request has no digest either, neither has the
+    /// response. Then, if `is_awaited` is set, the resolver is still working and the node calls
+    /// again; otherwise the node queries the registry itself.
     pub(crate) async fn pin_attempt_image(
         &self,
         node: NodeId,
@@ -60,7 +60,7 @@ impl Api {
         }
         let resolved_digest = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
         let mut pinned_digest = state.image_digest(allocation);
-        let mut is_awaited = false;
+        let mut is_resolver_pending = false;
         if let (None, Some(digest)) = (pinned_digest, resolved_digest) {
             let command = Command::Node(NodeCommand::PinImage { node, allocation, digest });
             self.write(Actor::Node(node), &self.random_request_id(), command).await?;
@@ -71,10 +71,10 @@ impl Api {
         {
             drop(state);
             pinned_digest = self.await_pin(allocation, node).await;
-            is_awaited = pinned_digest.is_none();
+            is_resolver_pending = pinned_digest.is_none();
         }
         let digest = pinned_digest.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
-        Ok(internal::PinImageResponse { digest, is_awaited })
+        Ok(internal::PinImageResponse { digest, is_awaited: is_resolver_pending })
     }
 
     /// Waits for the resolver to pin a digest. `None` on a timeout, or if `node` has become the
@@ -191,10 +191,10 @@ impl Api {
         request: v1::ListImagesRequest,
     ) -> Result<v1::ListImagesResponse, Refusal> {
         let image_request = image_want::What::List(request.clone());
-        let extract =
+        let extract_response =
             |message| if let AgentPayload::Images(list) = message { Some(list) } else { None };
         single_response(
-            self.send_image_request(caller, &request.node, image_request, extract).await?,
+            self.send_image_request(caller, &request.node, image_request, extract_response).await?,
         )
         .await
     }
@@ -215,11 +215,15 @@ impl Api {
             return Err(Refusal::invalid("reference", &problem));
         }
         let image_request = image_want::What::Pull(request.clone());
-        let extract = |message| {
-            if let AgentPayload::ImagePulled(progress) = message { Some(progress) } else { None }
+        let extract_response = |message| {
+            if let AgentPayload::ImagePulled(pull_progress) = message {
+                Some(pull_progress)
+            } else {
+                None
+            }
         };
         let responses =
-            self.send_image_request(caller, &request.node, image_request, extract).await?;
+            self.send_image_request(caller, &request.node, image_request, extract_response).await?;
         Ok(self.while_authorized(caller, None, responses))
     }
 
@@ -229,23 +233,23 @@ impl Api {
         request: v1::RemoveImageRequest,
     ) -> Result<v1::RemoveImageResponse, Refusal> {
         let image_request = image_want::What::Remove(request.clone());
-        let extract = |message| {
+        let extract_response = |message| {
             if let AgentPayload::ImageRemoved(removal) = message { Some(removal) } else { None }
         };
         single_response(
-            self.send_image_request(caller, &request.node, image_request, extract).await?,
+            self.send_image_request(caller, &request.node, image_request, extract_response).await?,
         )
         .await
     }
 
     /// Sends an image request to a node's agent, unless that agent is too old to support images.
-    /// `extract` picks the response out of each message of the agent.
+    /// `extract_response` picks the response out of each message of the agent.
     async fn send_image_request<T: Send + 'static>(
         &self,
         caller: &ApiCaller,
         node_name: &str,
         request: image_want::What,
-        extract: impl Fn(AgentPayload) -> Option<T> + Send + 'static,
+        extract_response: impl Fn(AgentPayload) -> Option<T> + Send + 'static,
     ) -> Result<ResponseStream<T>, Refusal> {
         let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, node_name)?;
@@ -258,7 +262,7 @@ impl Api {
         }
         let request = member_data::What::Image(ImageWant { what: Some(request) });
         let agent_stream = call_agent(self, node, caller.user().ok(), request).await?;
-        Ok(response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), extract))
+        Ok(response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), extract_response))
     }
 }
 

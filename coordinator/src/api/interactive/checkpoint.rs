@@ -35,10 +35,13 @@ impl Api {
         let first_task = tasks.unwrap_or(job.tasks.range()).first;
         self.audit_session(caller, id, first_task, Interaction::Checkpoint).await?;
         let mut assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
-        let allocations = view.state.allocations.iter().filter(|(_, record)| record.job == id);
-        for (allocation, record) in allocations {
-            for assignment in record.assignments.iter().filter(|assignment| !assignment.is_over()) {
-                let assignment_id = assignment_ref(allocation, id, assignment);
+        let allocations =
+            view.state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
+        for (allocation_id, allocation) in allocations {
+            for assignment in
+                allocation.assignments.iter().filter(|assignment| !assignment.is_over())
+            {
+                let assignment_id = assignment_ref(allocation_id, id, assignment);
                 assignments_by_node.entry(assignment.node).or_default().push(assignment_id);
             }
         }

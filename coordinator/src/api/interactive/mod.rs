@@ -94,8 +94,8 @@ impl Api {
             start: Some(start),
         };
         let agent_inputs = inputs.scan((), |(), input| ready(relay_exec_input(input)));
-        let request = member_data::What::Exec(session_request);
-        let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
+        let agent_request = member_data::What::Exec(session_request);
+        let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
         let idle_timeout = None;
@@ -131,8 +131,8 @@ impl Api {
             wait_ms: start.wait_ms,
         };
         let agent_inputs = inputs.scan((), |(), input| ready(relay_forward_input(input)));
-        let request = member_data::What::Forward(session_request);
-        let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
+        let agent_request = member_data::What::Forward(session_request);
+        let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
         let idle_timeout = None;
@@ -168,35 +168,36 @@ impl Api {
             .await?)
     }
 
-    /// Locates a rank, if the caller may open a session in its job.
+    /// Locates the rank that `rank_address` names, if the caller may open a session in its job.
     async fn resolve_session_target(
         &self,
         caller: &ApiCaller,
-        place: Option<&v1::RankPlace>,
+        rank_address: Option<&v1::RankPlace>,
     ) -> Result<SessionTarget, Refusal> {
-        let place =
-            place.ok_or_else(|| Refusal::invalid("start.place", "the field is required"))?;
+        let rank_address =
+            rank_address.ok_or_else(|| Refusal::invalid("start.place", "the field is required"))?;
         let view = self.view(caller, None).await?;
-        let (id, _) = view.job(place.job_id)?;
+        let (id, _) = view.job(rank_address.job_id)?;
         let job = view.authorize_session(id)?;
-        let task = task_position(job, place.task, place.task_index)?;
-        let location = self.locate_attempt(&view, id, job, task, AttemptNumber(place.attempt))?;
+        let task = task_position(job, rank_address.task, rank_address.task_index)?;
+        let location =
+            self.locate_attempt(&view, id, job, task, AttemptNumber(rank_address.attempt))?;
         let contains_rank = |first_rank: u32, rank_count: u32| {
-            (first_rank..first_rank.saturating_add(rank_count)).contains(&place.rank)
+            (first_rank..first_rank.saturating_add(rank_count)).contains(&rank_address.rank)
         };
         let assignment_location = location
             .assignments
             .iter()
             .find(|candidate| contains_rank(candidate.first_rank, candidate.rank_count));
         let assignment_location =
-            assignment_location.ok_or_else(|| Refusal::no_such("rank", place.rank))?;
+            assignment_location.ok_or_else(|| Refusal::no_such("rank", rank_address.rank))?;
         Ok(SessionTarget {
             job: id,
             task,
             node: assignment_location.node,
             node_name: node_display_name(&view.state, assignment_location.node),
             assignment: assignment_location.assignment,
-            local_rank: place.rank - assignment_location.first_rank,
+            local_rank: rank_address.rank - assignment_location.first_rank,
         })
     }
 
@@ -232,16 +233,17 @@ impl View {
 
 /// Receives the first message of a client's stream, with a timeout.
 pub(crate) async fn receive_first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
-    let timed_out = |_| {
+    let timeout_error = |_| {
         Refusal::plain(
             Code::DeadlineExceeded,
             "timed out waiting for the first message of the stream",
         )
     };
-    let received = timeout(FIRST_MESSAGE_TIMEOUT, inputs.message()).await.map_err(timed_out)?;
-    let interrupted = |status: Status| Refusal::plain(status.code(), status.message());
-    received
-        .map_err(interrupted)?
+    let receive_result =
+        timeout(FIRST_MESSAGE_TIMEOUT, inputs.message()).await.map_err(timeout_error)?;
+    let interruption_error = |status: Status| Refusal::plain(status.code(), status.message());
+    receive_result
+        .map_err(interruption_error)?
         .ok_or_else(|| Refusal::invalid("start", "must be the first message"))
 }
 
@@ -270,8 +272,8 @@ fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Wraps a client's input for the agent. `None` ends the stream, after an error or an oversized
-/// chunk.
+/// Wraps a client's input for the agent. Returns `None`, which ends the stream, for an error or an
+/// oversized chunk.
 fn relay_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
@@ -282,7 +284,7 @@ fn relay_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<Membe
     (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
 }
 
-/// Like [`relay_exec_input`], for port forwarding.
+/// Like `wrap_exec_input`, for port forwarding.
 fn relay_forward_input(
     input: Result<v1::ForwardInput, Status>,
 ) -> Option<Result<MemberData, Status>> {

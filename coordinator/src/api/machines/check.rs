@@ -38,18 +38,18 @@ impl Api {
             ));
         }
         let provider_id = pool.settings.provider;
-        let provider = &state.principals[pool.settings.provider].name;
-        let not_connected = || {
+        let provider_name = &state.principals[pool.settings.provider].name;
+        let not_connected_error = || {
             precondition_error(format!(
-                "provider {provider} is not connected; see `yard service ls`"
+                "provider {provider_name} is not connected; see `yard service ls`"
             ))
         };
         // Queries go to the instance that has been connected longest.
         let version =
-            self.instances.oldest(provider_id).ok_or_else(not_connected)?.instance.version;
+            self.instances.oldest(provider_id).ok_or_else(not_connected_error)?.instance.version;
         if version_numbers(&version) < Some(PROVIDER_VERSION_MIN) {
             return Err(precondition_error(format!(
-                "provider {provider} has version {version}; upgrade it to 0.8.0 or later"
+                "provider {provider_name} has version {version}; upgrade it to 0.8.0 or later"
             )));
         }
         let check = PoolCheck {
@@ -66,13 +66,13 @@ impl Api {
                 .collect(),
         };
         let query = self.instances.query_active(provider_id, check.to_payload()?);
-        // The provider times out after `QUERY_TIMEOUT`; allow one heartbeat interval more for its
+        // The provider times out after `QUERY_TIMEOUT`; allow one more heartbeat interval for its
         // reply.
         let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await;
         let response = reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
         response.ok_or_else(|| {
             precondition_error(format!(
-                "provider {provider} did not answer; try again, or see its log"
+                "provider {provider_name} did not answer; try again, or see its log"
             ))
         })
     }

@@ -83,30 +83,31 @@ impl Api {
         request: v1::GetMachineRequest,
     ) -> Result<v1::GetMachineResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        let record = view.machine_named(&request.machine).map(|(_, machine)| machine);
+        let machine_lookup = view.machine_named(&request.machine).map(|(_, machine)| machine);
         // A pool keeps one entry per distinct error, so the same error of a later machine may have
         // replaced this machine's entry.
         let has_same_error = |pool, entry: &PoolError| {
-            record.as_ref().is_ok_and(|machine| {
+            machine_lookup.as_ref().is_ok_and(|machine| {
                 (machine.pool, &machine.offering) == (pool, &entry.offering)
                     && machine.reason.as_ref() == Some(&entry.reason)
             })
         };
         let pools = view.state.managed_pools.iter();
-        let entries = pools.flat_map(|(id, pool)| pool.errors.iter().map(|entry| (*id, entry)));
-        let entries: Vec<_> = entries
+        let error_entries =
+            pools.flat_map(|(id, pool)| pool.errors.iter().map(|entry| (*id, entry)));
+        let error_entries: Vec<_> = error_entries
             .filter(|(pool, entry)| {
                 *entry.machine == *request.machine || has_same_error(*pool, entry)
             })
             .collect();
         // Only operators see console output, since the image and the setup script might print
         // secrets.
-        let with_logs = view.has_cluster_role(Role::Operator);
-        let errors: Vec<_> = entries
+        let should_include_logs = view.has_cluster_role(Role::Operator);
+        let errors: Vec<_> = error_entries
             .iter()
-            .map(|(_, entry)| yard_convert::machine_error_to_proto(entry, with_logs))
+            .map(|(_, entry)| yard_convert::machine_error_to_proto(entry, should_include_logs))
             .collect();
-        let machine = match (record, entries.last().zip(errors.last())) {
+        let machine = match (machine_lookup, error_entries.last().zip(errors.last())) {
             (Ok(machine), _) => view.machine_message(machine),
             // The machine's record has expired, but its errors remain: reconstruct the machine from
             // the last error.
@@ -139,24 +140,26 @@ impl Api {
                 .write_and_acknowledge(caller, &request.request_id, Command::Provision(command))
                 .await;
         }
-        let (machine, record) = view.machine_named(&request.machine)?;
-        let running_jobs = RunningJobs::from_number_or_default("running", request.running)?;
+        let (machine_id, machine) = view.machine_named(&request.machine)?;
+        let drain_policy = RunningJobs::from_number_or_default("running", request.running)?;
         let reason = PhaseReason::Operator;
         let force = request.force;
-        let command = match record.phase {
-            _ if request.forget => ProvisionCommand::ConfirmDeleted(machine),
+        let command = match machine.phase {
+            _ if request.forget => ProvisionCommand::ConfirmDeleted(machine_id),
             // The machine is already being deleted. This also covers a retry, which would otherwise
             // produce a different command for the same request id.
             MachinePhase::Deleting | MachinePhase::Deleted => {
                 return Ok(v1::Changed { applied_index: view.applied_index() });
             }
             MachinePhase::Joined | MachinePhase::Draining if !force => {
-                ProvisionCommand::Drain { machine, reason, drain_policy: running_jobs }
+                ProvisionCommand::Drain { machine: machine_id, reason, drain_policy }
             }
             MachinePhase::Requested
             | MachinePhase::Booting
             | MachinePhase::Joined
-            | MachinePhase::Draining => ProvisionCommand::Delete { machine, reason, force },
+            | MachinePhase::Draining => {
+                ProvisionCommand::Delete { machine: machine_id, reason, force }
+            }
         };
         self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }

@@ -47,7 +47,7 @@ impl Api {
         let is_requested = |id: &PrincipalId| {
             let name = &*state.principals[*id].name;
             request.providers.is_empty()
-                || request.providers.iter().any(|requested| requested == name)
+                || request.providers.iter().any(|requested_name| requested_name == name)
         };
         let ids = state.services.iter().map(|(id, _)| *id);
         let ids: Vec<_> = ids.filter(is_provider).filter(is_requested).collect();
@@ -116,12 +116,12 @@ pub(super) fn delete_unknown_command(
     Ok(Some(ProvisionCommand::DeleteUnknownVm(id, name.into())))
 }
 
-/// The provider that reported the unknown VM `name`. If several share an account, prefers a
-/// connected one.
+/// The provider that reported the unknown VM `name`. If several providers share a cloud account,
+/// prefers a connected one.
 fn provider_of_unknown_vm<'a>(state: &'a State, name: &str) -> Option<(PrincipalId, &'a Service)> {
     let services = state.services.iter().map(|(id, service)| (*id, service));
     services
-        .filter(|(_, service)| service.unknown_vms.iter().any(|unknown| **unknown == *name))
+        .filter(|(_, service)| service.unknown_vms.iter().any(|vm_name| **vm_name == *name))
         .max_by_key(|(_, service)| service.active_instance.is_some())
 }
 
@@ -132,7 +132,7 @@ fn version_problem(instance: &ServiceInstance) -> Option<String> {
         .then(|| format!("its instance has version {version}, and 0.11.0 or later is required"))
 }
 
-/// Completes a provider's listing from the state. `None` if the service was removed in the
+/// Adds the state's details to a provider's listing. `None` if the service was removed in the
 /// meantime.
 fn annotate_listing(
     state: &State,

@@ -1,10 +1,10 @@
 //! Joins new coordinators to the cluster, and renews coordinators' certificates.
 //!
-//! **Invariant.** The private keys of the certificate authority leave this coordinator in only two
-//! responses, over a connection on which this coordinator has authenticated itself: to a caller
-//! that presented the secret of a coordinator join token, and in a backup that an administrator
-//! saves. A token that was already used yields the keys again only for the public key that first
-//! used it.
+//! **Invariant.** The private keys of the certificate authority leave this coordinator only over a
+//! connection on which it has authenticated itself, and in only two cases: in the response to a
+//! caller that presented the secret of a coordinator join token, and in a backup that an
+//! administrator saves. A token that was already used yields the keys again only for the public key
+//! that first used it.
 
 use crate::api::Api;
 use crate::api::shared::certificates::{PresentedToken, invalid_token, parse_token};
@@ -38,14 +38,14 @@ impl Api {
         let peer_at_address =
             self.raft.peers().into_iter().find(|(_, peer)| peer.address == address);
         let (_, state) = self.raft.state();
-        let already_joined_as = state.member_joined_with(
+        let existing_member_id = state.member_joined_with(
             presented_token.id,
             &presented_token.secret_sha256,
             &key_sha256,
         );
         // Check Raft's peers here: the addresses of the founding coordinators are not in the state,
-        // so apply cannot detect this conflict.
-        if let (None, Some((id, _))) = (already_joined_as, peer_at_address) {
+        // so `State::apply` cannot detect this conflict.
+        if let (None, Some((id, _))) = (existing_member_id, peer_at_address) {
             let problem = format!(
                 "already used by coordinator {id}; if this machine replaces it, first run `yard \
                  cluster remove {id}`, and otherwise pass another --address"
@@ -94,7 +94,7 @@ impl Api {
         })
     }
 
-    /// Checks that a token is valid, or was already used with this same key.
+    /// Checks that a token is valid, or was already used with the same public key.
     async fn check_member_token(
         &self,
         presented_token: &PresentedToken,

@@ -65,6 +65,7 @@ impl MemberService for Api {
         self.handle_raft_message(RpcKind::Transfer, request).await
     }
 
+    /// Handles a message of the consistency check.
     async fn compare(
         &self,
         request: Request<RaftMessage>,
@@ -104,6 +105,8 @@ impl MemberService for Api {
         Ok(self.serve_stream_with(request, |api, message| api.forward(message)))
     }
 
+    /// Answers the leader's *lease sweep*: its question of when this coordinator last saw each
+    /// node, and its request for a promise not to renew the leases of unreachable nodes.
     async fn sweep(
         &self,
         request: Request<internal::SweepRequest>,
@@ -120,16 +123,20 @@ impl MemberService for Api {
         Ok(Response::new(internal::SweepResponse { payload }))
     }
 
+    /// Asks the leader to pass a data request to an agent, over the agent's control stream.
     async fn call_agent(
         &self,
         request: Request<internal::CallAgentRequest>,
     ) -> Result<Response<internal::CallAgentResponse>, Status> {
         let internal::CallAgentRequest { node_id, call } = request.into_inner();
         let call = call.ok_or_else(|| Refusal::invalid("call", "the field is required"))?;
-        let not_leader = (!self.is_leader()).then(|| self.not_leader_reply(self.leader()));
+        let not_leader_reply = (!self.is_leader()).then(|| self.not_leader_reply(self.leader()));
         let is_delivered =
-            not_leader.is_none() && self.sessions.try_send_data_call(NodeId(node_id), call);
-        Ok(Response::new(internal::CallAgentResponse { told: is_delivered, not_leader }))
+            not_leader_reply.is_none() && self.sessions.try_send_data_call(NodeId(node_id), call);
+        Ok(Response::new(internal::CallAgentResponse {
+            told: is_delivered,
+            not_leader: not_leader_reply,
+        }))
     }
 
     async fn join(
@@ -147,6 +154,7 @@ impl MemberService for Api {
         Ok(Response::new(self.renew_member_certificate(member, &request.into_inner().csr_der)?))
     }
 
+    /// Returns this coordinator's status, and merges the address changes that the caller reports.
     async fn about(
         &self,
         request: Request<internal::AboutRequest>,
@@ -173,6 +181,7 @@ impl MemberService for Api {
         Ok(Response::new(self.handle_sealing_key_request(request.into_inner()).await?))
     }
 
+    /// Reports whether this coordinator stores a job's code, or which parts of it are missing.
     async fn hold_tree(
         &self,
         request: Request<internal::HoldTreeRequest>,
@@ -180,6 +189,7 @@ impl MemberService for Api {
         Ok(Response::new(self.report_tree_presence(request.into_inner()).await?))
     }
 
+    /// Stores a code bundle.
     async fn put_pack(
         &self,
         request: Request<Streaming<internal::PutPackRequest>>,
@@ -219,6 +229,7 @@ impl MemberService for Api {
         Ok(Response::new(self.answer_forwarded_read(request.into_inner()).await?))
     }
 
+    /// Lists the stored data (keys, code and copies) that this coordinator has.
     async fn inventory(
         &self,
         request: Request<internal::InventoryRequest>,
@@ -226,6 +237,7 @@ impl MemberService for Api {
         Ok(Response::new(replication::serve_inventory(self, request.into_inner())))
     }
 
+    /// Copies stored data that this coordinator lacks, at another coordinator's request.
     async fn repair(
         &self,
         request: Request<internal::RepairRequest>,
@@ -233,6 +245,7 @@ impl MemberService for Api {
         Ok(Response::new(replication::serve_repair(self, request.into_inner()).await))
     }
 
+    /// Returns a page of this coordinator's attempt journal.
     async fn recall(
         &self,
         request: Request<internal::RecallRequest>,

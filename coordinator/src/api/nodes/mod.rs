@@ -22,8 +22,8 @@ use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
 /// The longest maintenance window for a node that is shutting down, if the feature level is too low
-/// for `ShuttingDown`. By the end of the window, the node has stopped its jobs itself, or is about
-/// to do so.
+/// for the `ShuttingDown` command. By the end of the window, the node has stopped its jobs itself,
+/// or is about to do so.
 const SHUTDOWN_MAINTENANCE_DURATION_MS_MAX: u64 = 10_000;
 
 serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
@@ -140,8 +140,8 @@ impl Api {
         })
     }
 
-    /// Adds the status of the node's control stream: the coordinator that relays it, if any, and
-    /// further health conditions.
+    /// Adds details from the node's control stream: the coordinator that relays the
+    /// stream, if any, and further health conditions.
     fn with_session_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
         let through_member_id = self.sessions.relay_of(id).map(|member| member.0);

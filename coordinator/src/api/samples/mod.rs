@@ -1,4 +1,5 @@
-//! Resource usage of running jobs, queried from their nodes concurrently.
+//! Resource usage of running jobs, queried from their nodes concurrently. A *sample* is one
+//! measurement of an assignment's usage.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -141,7 +142,7 @@ impl Api {
     }
 }
 
-/// The highest mean GPU utilization among the nodes of each allocation, in percent. An allocation
+/// For each allocation, the highest of its nodes' mean GPU utilizations, in percent. An allocation
 /// is omitted unless all of its nodes with GPUs report their utilization.
 pub(crate) async fn gpu_utilization(
     member: &Arc<Member>,

@@ -1,5 +1,5 @@
-//! The gRPC service for secrets. A workspace's admins set them, and only nodes that run a job which
-//! uses them receive their values.
+//! The gRPC service for secrets. A workspace's admins set them. A node receives a secret's value
+//! only if it runs a job that uses the secret.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -78,8 +78,8 @@ impl Api {
         let ciphertext = secrets::seal(self, key, version, value).await?;
         let command = Command::Access(make_command(ciphertext, version));
         let outcome = self.write_and_acknowledge(caller, request_id, command).await;
-        // A retry produces a different ciphertext, so apply rejects it as a reused request id. If
-        // the first try was applied, report success.
+        // A retry produces a different ciphertext, so `State::apply` rejects it as a reused request
+        // id. If the first try was applied, report success.
         match outcome {
             Err(refusal) if !refusal.is_unavailable() => {
                 let view = self.view(caller, None).await?;
@@ -101,15 +101,16 @@ impl Api {
         let workspace = view.workspace(&request.workspace)?;
         let after_name = page::after_name(request.page.as_ref());
         let start_key = SecretName { workspace, name: after_name.into() };
-        let remaining = view.state.secrets.range(start_key..);
-        let remaining = remaining.take_while(|(key, _)| key.workspace == workspace);
+        let workspace_secrets = view.state.secrets.range(start_key..);
+        let workspace_secrets = workspace_secrets.take_while(|(key, _)| key.workspace == workspace);
         let user_name = |id| view.state.principals.get(id).map(|user| user.name.to_string());
-        let rows = remaining.filter(|(key, _)| *key.name != *after_name).map(|(key, secret)| {
-            let set_by = user_name(secret.set_by).unwrap_or_default();
-            let info =
-                v1::SecretInfo { name: key.name.to_string(), version: secret.version, set_by };
-            (key.name.clone(), info)
-        });
+        let rows =
+            workspace_secrets.filter(|(key, _)| *key.name != *after_name).map(|(key, secret)| {
+                let set_by = user_name(secret.set_by).unwrap_or_default();
+                let info =
+                    v1::SecretInfo { name: key.name.to_string(), version: secret.version, set_by };
+                (key.name.clone(), info)
+            });
         let (secrets, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListSecretsResponse { secrets, page: Some(view.page_info(next_key)) })
     }
@@ -242,9 +243,12 @@ pub(crate) fn job_secret_names(
     workspace: WorkspaceId,
     spec: &JobSpec,
 ) -> BTreeSet<String> {
-    let declared = spec.secrets.values().map(|secret| secret.secret.to_string());
+    let declared_names = spec.secrets.values().map(|secret| secret.secret.to_string());
     let registry_login = spec.container().and_then(|image| Some(image.login.as_ref()?.to_string()));
-    declared.chain(registry_login).chain(volume_secret_names(state, workspace, spec)).collect()
+    declared_names
+        .chain(registry_login)
+        .chain(volume_secret_names(state, workspace, spec))
+        .collect()
 }
 
 /// The secrets of the volumes that a job names.
@@ -285,8 +289,8 @@ impl From<SecretError> for Refusal {
     fn from(error: SecretError) -> Refusal {
         tracing::warn!(%error, "cannot encrypt or decrypt a secret");
         match error {
-            // `NoKey` and `Seal` would occur on every coordinator, so their codes keep agents from
-            // retrying on another one.
+            // `NoKey` and `Seal` would occur on every coordinator, so they get codes for which
+            // agents do not retry on another one.
             SecretError::NoKey => Refusal::plain(Code::NotFound, error.to_string()),
             SecretError::Seal(_) => Refusal::plain(Code::DataLoss, error.to_string()),
             SecretError::Store(..) => Refusal::plain(Code::FailedPrecondition, error.to_string()),

@@ -95,8 +95,8 @@ impl Api {
         let state = self.view(caller, None).await?.state;
         let id = state.service_named(name).ok_or_else(|| Refusal::no_such("service", name))?;
         let unknown_vms = &state.services[id].unknown_vms;
-        // Skip this check for a provider that a pool uses: apply refuses its removal anyway, even
-        // with `force`.
+        // Skip this check for a provider that a pool uses: `State::apply` refuses its removal
+        // anyway, even with `force`.
         if !request.force && !unknown_vms.is_empty() && state.pools_of_provider(id).next().is_none()
         {
             let message = format!(

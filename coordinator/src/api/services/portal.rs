@@ -1,5 +1,5 @@
-//! Webhook notifications: the pending ones that are sent to the portal, its delivery reports, and
-//! the warnings that a job's owner gets about them.
+//! Webhook notifications: sends the pending ones to the portal, commits the portal's delivery
+//! reports, and warns a job's owner about failed deliveries.
 
 use crate::api::shared::refusal::Refusal;
 use crate::instances::CloseReason;
@@ -23,7 +23,8 @@ use yard_proto::internal::{
 /// A notification that has been pending for this long gets a warning.
 const OVERDUE_AGE_MS: u64 = 10_000;
 
-/// Decodes a portal's hello. Returns the instance, and warnings about its configuration.
+/// Decodes the first message of a portal's stream, its *hello*. Returns the instance, and warnings
+/// about its configuration.
 pub(super) fn parse_hello(
     state: &State,
     hello: &[u8],
@@ -61,24 +62,25 @@ fn missing_workspace_warning(state: &State, workspace: &ConfiguredWorkspace) -> 
 /// webhook delays no other.
 pub(super) fn encode_work(state: &State) -> Bytes {
     let mut oldest_by_webhook = BTreeMap::new();
-    for (id, pending) in state.outbox.pending.iter() {
-        let oldest =
-            oldest_by_webhook.entry(&pending.subscription.webhook).or_insert((id, pending));
+    for (id, notification) in state.outbox.pending.iter() {
+        let oldest = oldest_by_webhook
+            .entry(&notification.subscription.webhook)
+            .or_insert((id, notification));
         let (oldest_id, _) = *oldest;
         if id.log_index < oldest_id.log_index {
-            *oldest = (id, pending);
+            *oldest = (id, notification);
         }
     }
-    let notifications = oldest_by_webhook.into_values().map(|(id, pending)| Notification {
+    let notifications = oldest_by_webhook.into_values().map(|(id, notification)| Notification {
         key: Some(NotificationKey {
             job_id: id.job.0,
             index: id.log_index.0,
             position: id.subscription_index,
             alert: None,
         }),
-        webhook: pending.subscription.webhook.to_string(),
-        event: pending.subscription.trigger.to_notify_on().as_str().into(),
-        wall_ms: pending.wall_ms,
+        webhook: notification.subscription.webhook.to_string(),
+        event: notification.subscription.trigger.to_notify_on().as_str().into(),
+        wall_ms: notification.wall_ms,
         job: Some(yard_convert::job_to_proto(state, id.job, &state.jobs[id.job])),
         budget: None,
     });
@@ -158,16 +160,16 @@ pub(crate) fn check_webhooks(state: &State, spec: &JobSpec) -> Result<(), Refusa
         let webhooks = state.outbox.webhooks.iter().map(|(_, webhook)| webhook);
         webhooks.filter(is_available).map(|webhook| &*webhook.name)
     };
-    let is_unknown = |name: &str| !available_names().any(|available| available == name);
+    let is_unknown = |name: &str| !available_names().any(|available_name| available_name == name);
     let Some(index) = spec.notify.iter().position(|entry| is_unknown(entry.webhook.as_str()))
     else {
         return Ok(());
     };
-    let list = available_names().collect::<Vec<_>>().join(", ");
-    let fix = if list.is_empty() {
+    let available_list = available_names().collect::<Vec<_>>().join(", ");
+    let fix = if available_list.is_empty() {
         "an operator defines webhooks in the configuration of `yard portal`".into()
     } else {
-        format!("use one of: {list}")
+        format!("use one of: {available_list}")
     };
     let problem = format!(
         "workspace {workspace} has no webhook {:?}; {fix}",
@@ -179,11 +181,11 @@ pub(crate) fn check_webhooks(state: &State, spec: &JobSpec) -> Result<(), Refusa
 /// Warnings about a job's failed or overdue notifications.
 pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<String> {
     let is_connected = state.portal().is_some_and(|(_, portal)| portal.active_instance.is_some());
-    let mut pending = state.outbox.pending.range(NotificationId::range_of_job(job));
-    let overdue_notification = pending.find(|(_, notification)| {
+    let mut pending_notifications = state.outbox.pending.range(NotificationId::range_of_job(job));
+    let overdue_notification = pending_notifications.find(|(_, notification)| {
         !is_connected || notification.wall_ms.saturating_add(OVERDUE_AGE_MS) < now_wall_ms
     });
-    let overdue_notification = overdue_notification.map(|(_, notification)| {
+    let overdue_warning = overdue_notification.map(|(_, notification)| {
         let cause = if is_connected {
             "the webhook is failing or rate-limited; see the portal's log"
         } else {
@@ -194,7 +196,7 @@ pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64)
     let failure = state.outbox.delivery_failures.get(&job).map(ToString::to_string);
     failure
         .into_iter()
-        .chain(overdue_notification)
+        .chain(overdue_warning)
         .map(|text| format!("warning: notify: {text}"))
         .collect()
 }

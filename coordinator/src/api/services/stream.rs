@@ -30,8 +30,8 @@ use yard_proto::internal::{
     InstanceStandby, InstanceWelcome,
 };
 
-/// The pause after computing the work, as a multiple of the time that the computation took. It
-/// limits the computation to a tenth of the time.
+/// The pause after computing the work, as a multiple of the time that the computation took. With
+/// this factor, computing takes at most a tenth of the session's time.
 const PAUSE_FACTOR: u32 = 9;
 /// The minimum length of that pause.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -44,7 +44,7 @@ struct Session {
     kind: ServiceKind,
     /// Identifies the instance in the leader's registry of instances.
     serial: u64,
-    /// Cancelled when the instance becomes active.
+    /// Used as a one-time signal: it is cancelled when the instance becomes active.
     activated: CancellationToken,
     inbound: Streaming<InstanceMessage>,
     applied_index: watch::Receiver<LogIndex>,
@@ -60,7 +60,7 @@ struct Session {
     last_query_id: u64,
 }
 
-/// A session with its first replies, and the signal to close it.
+/// A session, its first replies, and the receiver of the reason for closing it.
 type OpenedSession = (Session, Vec<Reply>, oneshot::Receiver<CloseReason>);
 
 impl Api {
@@ -86,7 +86,7 @@ impl Api {
         Ok(Box::pin(replies.flatten_stream().map(|reply| Ok(InstanceReply { what: Some(reply) }))))
     }
 
-    /// The reply that ends a stream, and that gives the instance the reason.
+    /// The last reply of a stream, which gives the instance the reason for the closing.
     fn closing_reply(&self, service: PrincipalId, close_reason: CloseReason) -> Reply {
         match close_reason {
             CloseReason::Redirect(reason) => {
@@ -146,10 +146,12 @@ impl Session {
             members: Some(members),
             warnings,
         })];
-        if let Some(active) = api.instances.oldest(service).filter(|active| active.serial != serial)
+        if let Some(active_instance) =
+            api.instances.oldest(service).filter(|active_instance| active_instance.serial != serial)
         {
-            first_replies
-                .push(Reply::Standby(InstanceStandby { active_host: active.instance.host.into() }));
+            first_replies.push(Reply::Standby(InstanceStandby {
+                active_host: active_instance.instance.host.into(),
+            }));
         }
         let mut applied_index = api.raft.watch_applied_index();
         applied_index.mark_changed();
@@ -206,13 +208,13 @@ impl Session {
                 self.members_index = members.index;
                 return Ok(Reply::Members(members));
             }
-            let activated = &self.activated;
+            let activation_signal = &self.activated;
             let applied_index = &mut self.applied_index;
-            let paused_until = self.paused_until;
+            let next_recompute_at = self.paused_until;
             let work_due = async move {
-                // `activated` is a cancellation token that is used as a one-time signal.
-                activated.cancelled().await;
-                sleep_until(paused_until).await;
+                // The token is cancelled once the instance becomes active.
+                activation_signal.cancelled().await;
+                sleep_until(next_recompute_at).await;
                 applied_index.changed().await
             };
             let reply = tokio::select! {

@@ -1,4 +1,4 @@
-//! Finds the nodes and ranks of an attempt, and sends agents requests that have a single reply.
+//! Finds the nodes and ranks of an attempt, and sends single-reply requests to agents.
 
 use super::read::View;
 use super::refusal::Refusal;
@@ -119,12 +119,12 @@ impl Api {
 fn unknown_attempt_error(
     id: JobId,
     task: TaskIndex,
-    requested: AttemptNumber,
-    latest: AttemptNumber,
+    requested_attempt: AttemptNumber,
+    latest_attempt: AttemptNumber,
 ) -> Refusal {
-    let name = format!("{id}[{task}]#{requested}");
-    let message = if requested.0 > latest.0 {
-        format!("there is no attempt {name}: the task's latest attempt is {latest}")
+    let name = format!("{id}[{task}]#{requested_attempt}");
+    let message = if requested_attempt.0 > latest_attempt.0 {
+        format!("there is no attempt {name}: the task's latest attempt is {latest_attempt}")
     } else {
         format!(
             "there is no attempt {name} in this coordinator's history: it may predate this \
@@ -145,14 +145,14 @@ pub(crate) fn assignment_locations(
     (id, task, attempt): (JobId, TaskIndex, AttemptNumber),
 ) -> Vec<AssignmentLocation> {
     let mut first_rank = 0u32;
-    let locate = |(node, group): &(NodeId, u8)| {
-        let group_shape = job.compiled.shape.groups.get(usize::from(*group));
+    let locate = |(node, group_index): &(NodeId, u8)| {
+        let group_shape = job.compiled.shape.groups.get(usize::from(*group_index));
         let rank_count = group_shape.map_or(0, |shape| shape.ranks_per_node);
         let location = AssignmentLocation {
             node: *node,
             assignment: AssignmentRef {
                 allocation_id: allocation.0,
-                group: u32::from(*group),
+                group: u32::from(*group_index),
                 job_id: id.0,
                 task_index: task,
                 attempt: attempt.0,
@@ -186,17 +186,18 @@ pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
 pub(crate) fn assignment_on_node<'a>(
     view: &View,
     location: &'a AttemptLocation,
-    node: &str,
+    node_name: &str,
 ) -> Result<&'a AssignmentLocation, Refusal> {
     // Match the name that listings show, since a removed node still has copies of its outputs.
     let is_on_node = |assignment: &&AssignmentLocation| {
-        node.is_empty() || location.node_names.name_of(&view.state, assignment.node) == node
+        node_name.is_empty()
+            || location.node_names.name_of(&view.state, assignment.node) == node_name
     };
     location
         .assignments
         .iter()
         .find(is_on_node)
-        .ok_or_else(|| Refusal::no_such("node of this attempt", node))
+        .ok_or_else(|| Refusal::no_such("node of this attempt", node_name))
 }
 
 /// The id by which an agent knows an assignment, regardless of which task of its chain is running.

@@ -44,8 +44,8 @@ impl Api {
         })
     }
 
-    /// Issues a certificate. `server_names` has the host names and addresses of the subject's
-    /// server.
+    /// Issues a certificate. `server_names` are the host names and addresses at which the
+    /// certificate's subject accepts connections.
     pub(crate) fn issue_certificate(
         &self,
         csr: &[u8],
@@ -116,8 +116,8 @@ impl Api {
         lifetime_ms: u64,
     ) -> Result<NewToken, Refusal> {
         let lifetime_ms = if lifetime_ms == 0 { TOKEN_LIFETIME_MS_MAX } else { lifetime_ms };
-        // The token is derived from the request, so that a retry gets the same one. Apply would
-        // reject a different token under the same request id.
+        // The token is derived from the request, so that a retry gets the same one. `State::apply`
+        // would reject a different token under the same request id.
         let user = caller.user()?;
         let parsed_request_id = convert::request_id(request_id)?;
         let mut derivation_input =
@@ -146,7 +146,7 @@ impl Api {
 
 impl Api {
     /// Checks that a token is valid, before anything is signed or written to the log for an
-    /// unauthenticated caller. A retry of an applied request passes, although its token is
+    /// unauthenticated caller. A retry of an applied request passes, although its token is already
     /// consumed.
     pub(crate) async fn check_token(
         &self,
@@ -169,8 +169,8 @@ impl Api {
 /// Binds the request id of a token-authenticated call to the public key in its CSR.
 ///
 /// A retry gets the original reply, and with it a certificate. With this binding, a retry with
-/// another key is a new request, which fails because the token is consumed. Below feature level 3
-/// the id is returned unchanged, since older agents generate a new key for each try.
+/// another key is a new request, which fails because the token is consumed. Below the feature level
+/// `USER_QUOTAS`, the id is returned unchanged, since older agents generate a new key for each try.
 pub(crate) fn key_bound_request_id(
     state: &State,
     request_id: &bytes::Bytes,
@@ -199,8 +199,8 @@ pub(crate) fn parse_token(
     token_id: &[u8],
     secret: Option<&Secret>,
 ) -> Result<PresentedToken, Refusal> {
-    let token = convert::token_id(token_id).map_err(|_| invalid_token())?;
+    let parsed_id = convert::token_id(token_id).map_err(|_| invalid_token())?;
     let secret =
         secret.and_then(|secret| TokenSecret::from_text(&secret.text)).ok_or_else(invalid_token)?;
-    Ok(PresentedToken { id: token, secret_sha256: secret.sha256() })
+    Ok(PresentedToken { id: parsed_id, secret_sha256: secret.sha256() })
 }

@@ -14,8 +14,8 @@ use yard_core::state::{Drain, Job, Node, Notice, TaskStatus};
 use yard_proto::v1;
 
 impl Api {
-    /// Describes the drains and notices that affect a task: those of the nodes on which it runs, of
-    /// the nodes that it had to leave, and of the nodes that it waits for.
+    /// Describes the drains and notices that affect a task: those of the nodes on which the task
+    /// runs, of the nodes that it had to leave, and of the nodes that it waits for.
     pub(crate) fn describe_task_drains(
         &self,
         view: &View,
@@ -121,7 +121,7 @@ pub(crate) fn describe_for_nodes(
     lines
 }
 
-fn describe_drain(node: &str, drain: &Drain, now_ms: u64) -> String {
+fn describe_drain(node_name: &str, drain: &Drain, now_ms: u64) -> String {
     let status = match rounded_time_until(drain.starts_at_ms, now_ms) {
         Some(delay) => format!("is to be drained in {delay}"),
         None => "is drained".into(),
@@ -137,10 +137,10 @@ fn describe_drain(node: &str, drain: &Drain, now_ms: u64) -> String {
             None => "its jobs are stopped and queued again".into(),
         },
     };
-    format!("{node} {status}{reason}; {effect_on_jobs}")
+    format!("{node_name} {status}{reason}; {effect_on_jobs}")
 }
 
-fn describe_notice(node: &str, notice: &Notice, now_ms: u64) -> String {
+fn describe_notice(node_name: &str, notice: &Notice, now_ms: u64) -> String {
     let timing = rounded_time_until(notice.starts_at_ms, now_ms)
         .map_or("now".into(), |delay| format!("in {delay}"));
     let stop_description = match notice
@@ -159,11 +159,11 @@ fn describe_notice(node: &str, notice: &Notice, now_ms: u64) -> String {
         NoticeKind::AtRisk => ("may be reclaimed soon".into(), "no new jobs start there"),
         NoticeKind::Freeze => (format!("pauses briefly {timing}"), "its jobs keep running"),
     };
-    format!("{node} {event} ({}); {effect_on_jobs}", notice.name)
+    format!("{node_name} {event} ({}); {effect_on_jobs}", notice.name)
 }
 
-/// The time until `at_ms`, rounded up to seconds, or to minutes above ten minutes. Returns `None`
-/// if that time has been reached.
+/// The time until `at_ms`, rounded up to whole seconds, or to whole minutes if it exceeds ten
+/// minutes. Returns `None` if `at_ms` has been reached.
 fn rounded_time_until(at_ms: u64, now_ms: u64) -> Option<DurationMs> {
     let remaining_ms = at_ms.checked_sub(now_ms).filter(|remaining_ms| *remaining_ms > 0)?;
     let unit_ms = if remaining_ms > 600_000 { 60_000 } else { 1_000 };

@@ -39,8 +39,9 @@ impl Api {
                 "the node is not in a managed pool",
             ));
         }
-        // Report a removed job as forgotten, so that the node drops its files. But a job from
-        // before a restore may be missing from the state even if it was never removed.
+        // Report a removed job as forgotten, so that the node drops its files. The exception is a
+        // job from before a restore, which may be missing from the state even if it was never
+        // removed.
         let is_current_incarnation = allocation_id >= state.incarnation.first_number();
         if is_current_incarnation
             && label.job < state.jobs.next_id()
@@ -48,8 +49,8 @@ impl Api {
         {
             return Ok(PutOutputResponse { is_stored: false, is_forgotten: true });
         }
-        // One user must not fill the whole space, or the machines with other users' data could not
-        // be deleted.
+        // One user must not fill all the space for evacuated copies, or the machines with other
+        // users' data could not be deleted.
         let user_quota = if has_several_submitters(&state) {
             EvacuationShare::Half
         } else {
@@ -59,12 +60,12 @@ impl Api {
         let owner = self.owner_of_copy(&label)?;
         let pin = retention_pin(&head, self.env.wall_ms())?;
         if head.is_probe {
-            let probe = self
+            let probe_result = self
                 .output_copies
                 .probe_evacuated(owner, (label, pin.version), head.size_bytes, user_quota)
                 .await;
             return Ok(PutOutputResponse {
-                is_stored: probe.map_err(storage_refusal)?,
+                is_stored: probe_result.map_err(storage_refusal)?,
                 is_forgotten: false,
             });
         }
@@ -105,9 +106,10 @@ fn has_several_submitters(state: &State) -> bool {
     second_submitter.is_some()
 }
 
-/// Builds the `EvacuationPin` that protects a copy from eviction. The copy is kept at least until
-/// the expiry date that the node has shown to users, and for the remaining retention time even if
-/// the node's clock is behind. `FINISHED_JOB_RETENTION_MS` limits both.
+/// Builds the `EvacuationPin` that protects a copy from eviction. The copy is kept until the later
+/// of two times: the expiry date that the node has shown to users, and the end of the remaining
+/// retention time by this coordinator's clock, in case the node's clock is behind. It is never kept
+/// for more than `FINISHED_JOB_RETENTION_MS`.
 fn retention_pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin, Refusal> {
     let version = head.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;

@@ -1,7 +1,8 @@
 //! Reads the logs that a node has evacuated, and answers a request as its agent would have.
 //!
 //! The copy has one file per stream, which omits the *gaps*: ranges that the node dropped. An index
-//! lists the gaps, and the *marks*: the size of each stream at known times.
+//! (`LogIndex`, unrelated to Raft's) lists the gaps, and the *marks*: the size of each stream at
+//! known times.
 
 use super::log_replicas::{last_lines_offset, may_be_evacuated};
 use super::refusal::Refusal;
@@ -126,10 +127,10 @@ impl Cursor {
         self.file_offset.saturating_add(offset_in_file)
     }
 
-    /// The offset of the last `lines` lines, but not before the end of the last gap. With 0 lines,
-    /// the whole stream is selected.
-    async fn tail_offset(&self, reader: &mut CopyReader, lines: u32) -> Option<u64> {
-        if lines == 0 {
+    /// The offset of the last `line_count` lines, but not before the end of the last gap. With 0
+    /// lines, the whole stream is selected.
+    async fn tail_offset(&self, reader: &mut CopyReader, line_count: u32) -> Option<u64> {
+        if line_count == 0 {
             return Some(0);
         }
         let size = self.log.size_bytes;
@@ -141,7 +142,7 @@ impl Cursor {
             let bytes = reader
                 .read_range(self.offset_in_copy(window_start)..self.offset_in_copy(size))
                 .await?;
-            let offset_in_window = last_lines_offset(&bytes, lines) as u64;
+            let offset_in_window = last_lines_offset(&bytes, line_count) as u64;
             if offset_in_window > 0 || window_start == min_offset {
                 return Some(window_start + offset_in_window);
             }
@@ -182,8 +183,8 @@ struct WriteTime {
     /// The offset at which the range ends.
     end_offset: u64,
     wall_ms: u64,
-    /// Whether the range follows the stream's last mark. It was then written after all marked bytes
-    /// of all streams.
+    /// Whether the range follows the stream's last mark. Such a range was written after all marked
+    /// bytes of all streams.
     is_after_last_mark: bool,
 }
 
@@ -211,14 +212,14 @@ fn since_offset(log: &IndexedLog, since_wall_ms: u64) -> u64 {
     log.marks.iter().rfind(|mark| mark.wall_ms < since_wall_ms).map_or(0, |mark| mark.size_bytes)
 }
 
-/// The length of the shortest prefix of `buffer` that has at least `len` bytes (and at least one),
-/// and that ends with a newline. Returns the whole length if there is no such prefix.
-fn whole_lines_len(buffer: &[u8], len: u64) -> usize {
-    let len = usize::try_from(len).unwrap_or(usize::MAX).clamp(1, buffer.len());
-    buffer[len - 1..]
+/// The length of the shortest prefix of `buffer` that has at least `len_min` bytes (and at least
+/// one), and that ends with a newline. Returns the whole length if there is no such prefix.
+fn whole_lines_len(buffer: &[u8], len_min: u64) -> usize {
+    let len_min = usize::try_from(len_min).unwrap_or(usize::MAX).clamp(1, buffer.len());
+    buffer[len_min - 1..]
         .iter()
         .position(|byte| *byte == b'\n')
-        .map_or(buffer.len(), |bytes_to_newline| len + bytes_to_newline)
+        .map_or(buffer.len(), |bytes_to_newline| len_min + bytes_to_newline)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use yard_proto::v1::LogStream;
 
 /// The maximum size of the replica of one stream: its head and its tail.
 const STREAM_REPLICA_BYTES_MAX: usize = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
-/// Exceeds the size of any log, but is small enough that adding a length cannot overflow.
+/// An offset beyond the end of any log, yet small enough that adding a length cannot overflow.
 const OFFSET_MAX: u64 = u64::MAX / 2;
 
 impl Api {
@@ -78,13 +78,13 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         let owner_of = move |job: JobId| state.jobs.get(job).map(|job| job.owner);
-        let mut stored_flags = self.log_replicas.store_with_owners(pieces, owner_of).await;
+        let mut store_results = self.log_replicas.store_with_owners(pieces, owner_of).await;
         if !ends.is_empty() {
-            stored_flags.extend(self.log_replicas.record_ends(ends).await);
+            store_results.extend(self.log_replicas.record_ends(ends).await);
             request_indexes.extend(end_indexes);
         }
         let unstored_entries =
-            request_indexes.into_iter().zip(stored_flags).filter(|(_, is_stored)| !is_stored);
+            request_indexes.into_iter().zip(store_results).filter(|(_, is_stored)| !is_stored);
         refused_indexes.extend(unstored_entries.map(|(index, _)| index));
         Ok(internal::CopyLogsResponse { refused: refused_indexes })
     }
@@ -175,19 +175,19 @@ pub(crate) fn is_removed(state: &State, node: NodeId) -> bool {
     })
 }
 
-/// Whether coordinators may have evacuated copies from a node: it is in a managed pool, or no
-/// longer in the state.
+/// Whether the coordinators may have evacuated copies of a node's files: the node is in a managed
+/// pool, or is no longer in the state.
 pub(crate) fn may_be_evacuated(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_none_or(|node| node.machine.is_some())
 }
 
-/// The offset at which the last `lines` lines of `text` begin.
-pub(crate) fn last_lines_offset(text: &[u8], lines: u32) -> usize {
+/// The offset at which the last `line_count` lines of `text` begin.
+pub(crate) fn last_lines_offset(text: &[u8], line_count: u32) -> usize {
     let newlines = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
     // A final newline does not begin another line.
     let mut line_starts =
         newlines.map(|(offset, _)| offset + 1).filter(|start| *start < text.len());
-    let skipped_lines = usize::try_from(lines).unwrap_or(usize::MAX).saturating_sub(1);
+    let skipped_lines = usize::try_from(line_count).unwrap_or(usize::MAX).saturating_sub(1);
     line_starts.nth(skipped_lines).unwrap_or(0)
 }
 
@@ -252,8 +252,8 @@ impl ReplicaReader {
         for id in coordinators_by_log_replica_preference(job, member.raft.peers().into_keys()) {
             let response =
                 self.query_coordinator(member, id, self.build_request(rank, stream, offset)).await;
-            // An empty stream has no replica. The replica of the rank's other stream records that
-            // it is empty.
+            // An empty stream has no replica. Instead, the replica of the rank's other stream
+            // records that this stream is empty.
             let other_stream_request = self.build_request(rank, other_stream, OFFSET_MAX);
             // A `final_size` of 0 means that the stream's end is unknown.
             if (1..=offset).contains(&response.final_size)
