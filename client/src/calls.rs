@@ -36,7 +36,8 @@ impl Client {
     ) -> Pin<Box<dyn Future<Output = Result<Bytes, ClientError>> + Send + '_>> {
         Box::pin(self.call_with_retries(move |channel| {
             let mut request = Request::new(message.clone());
-            // The deadline lets the server stop when the client no longer waits.
+            // With this deadline, the server can stop working on a request that the client has
+            // abandoned.
             request.set_timeout(self.try_timeout());
             async move {
                 let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -68,7 +69,7 @@ macro_rules! shorthands {
     };
 }
 
-// These names are released. A new RPC needs no entry: use `Client::call`.
+// These methods are part of the released API. A new RPC needs no entry: use `Client::call`.
 shorthands! {
     // JobService
     /// Submits a job or, in a dry run, only validates it.
@@ -111,7 +112,7 @@ shorthands! {
     node(GetNodeRequest);
     /// Records a cloud's notice that a node will be paused, restarted or reclaimed.
     set_notice(SetNoticeRequest);
-    /// Stops new placements on a node.
+    /// Drains a node: no new attempts are placed on it.
     drain(DrainRequest);
     /// Ends a drain or a cordon.
     undrain(UndrainRequest);
@@ -183,7 +184,7 @@ shorthands! {
     scheduling(GetSchedulingRequest);
     /// Changes the cluster-wide scheduler settings.
     set_scheduler(SetSchedulerRequest);
-    /// Changes a workspace's weight and guaranteed quota.
+    /// Changes a workspace's fair-share weight and guaranteed quota.
     set_share(SetShareRequest);
     /// Reserves nodes for a workspace.
     create_reservation(CreateReservationRequest);
@@ -313,7 +314,7 @@ shorthands! {
 }
 
 impl Client {
-    /// Streams a backup. If the stream breaks, discard its pieces and call again.
+    /// Streams a backup. If the stream breaks, discard the pieces received so far, and call again.
     ///
     /// # Errors
     /// See [`ClientError`].

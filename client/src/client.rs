@@ -20,10 +20,10 @@ use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
-/// Delays between rounds over all coordinators.
+/// The delay after every coordinator has been tried once.
 const BACKOFF: Backoff = Backoff::new(50, 1_000);
-/// A call fails instead of retrying if less than this would remain of its retry timeout for the
-/// next try.
+/// The minimum time that a try needs. A call fails instead of retrying if less than this would
+/// remain of its retry timeout.
 const TRY_DURATION_MIN: Duration = Duration::from_millis(100);
 /// How long a call is retried before `on_wait` is called.
 const WAIT_REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -151,7 +151,8 @@ impl Client {
         Ok(())
     }
 
-    /// The list of coordinators, if the client has fetched a newer one than that of its options.
+    /// The list of coordinators that this client has fetched, if it is newer than the list in its
+    /// [`Options`].
     #[must_use]
     pub fn learnt(&self) -> Option<Roster> {
         self.lock_coordinators().fetched_roster.clone()
@@ -228,6 +229,8 @@ impl Client {
                 }
                 RetryDecision::Redirect(_) | RetryDecision::Retry => {
                     self.lock_coordinators().route.advance_from(&address);
+                    // A status has a source only if it was created locally, from a connection
+                    // error.
                     let did_respond = std::error::Error::source(&status).is_none();
                     retry_state.record_failure(
                         &address,
@@ -258,9 +261,9 @@ impl Client {
         }
     }
 
-    /// Records the incarnation of the responding coordinator, and returns `None`, if it is current.
-    /// If a later incarnation is known, returns the coordinator's instead: that coordinator is left
-    /// over from before a restore, and its response must be ignored.
+    /// Checks the incarnation in a response. If it is the latest known one or later, records it and
+    /// returns `None`. If it is earlier, returns it: the coordinator is left over from before a
+    /// restore, and its response must be ignored.
     fn record_incarnation_or_return_stale(&self, metadata: &MetadataMap) -> Option<u32> {
         // The header is absent if no coordinator responded.
         let incarnation = metadata.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
@@ -279,8 +282,8 @@ impl Client {
         index.is_some_and(|index| index > self.lock_coordinators().roster_index)
     }
 
-    /// Fetches the list of coordinators through `channel`, whose coordinator has just responded and
-    /// may be unreachable later. Errors are ignored.
+    /// Fetches the list of coordinators through `channel`. Its coordinator has just responded, so
+    /// fetch the list now: later, no known coordinator may be reachable. Errors are ignored.
     async fn refresh_roster(&self, channel: Channel) {
         let mut client = ClusterServiceClient::new(channel);
         let status_call = client.status(StatusRequest { brief: true });

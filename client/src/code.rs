@@ -24,7 +24,8 @@ pub struct Upload {
     responses: Streaming<UploadResponse>,
 }
 
-/// The sending side of an upload. It takes the missing file contents, one after the other.
+/// The sending side of an upload. The missing file contents are sent through it, one after the
+/// other.
 #[derive(Clone, Debug)]
 pub struct UploadInputs(mpsc::Sender<UploadRequest>);
 
@@ -63,11 +64,13 @@ impl Client {
 }
 
 impl Upload {
+    /// Sends the file list, and waits for the coordinator to report which contents it lacks.
     async fn begin(
         sender: mpsc::Sender<UploadRequest>,
         mut responses: Streaming<UploadResponse>,
         file_list: Bytes,
     ) -> Result<Upload, Status> {
+        // A message has at most as many bytes as a chunk of a log.
         let list_chunks = (0..file_list.len()).step_by(LOG_READ_BYTES_MAX).map(|start| {
             let end = file_list.len().min(start + LOG_READ_BYTES_MAX);
             upload_request::What::List(file_list.slice(start..end))

@@ -22,7 +22,7 @@ pub enum ClientError {
     /// The identity cannot be used.
     #[error("cannot use the client certificate")]
     Tls(#[from] TlsError),
-    /// No coordinator responded. Holds each address with its last error.
+    /// No coordinator responded. Contains each address with its last error.
     #[error("no coordinator is reachable: {}", format_last_errors(.0))]
     Unreachable(Vec<(String, String)>),
     /// The server cannot prove that it belongs to the cluster that issued the token.
@@ -107,8 +107,9 @@ pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
         {
             RetryDecision::Retry
         }
-        // The try timed out in the channel or on the server. Both have the same timeout as the
-        // client's own timer, and any of the three may fire first.
+        // The try timed out in tonic's channel or on the server. Both use the same timeout as the
+        // client's own timer, so treat their timeouts like that timer's. An empty `reason` means
+        // that the status has no stable error code.
         Code::Cancelled | Code::DeadlineExceeded if refused.reason.is_empty() => {
             RetryDecision::Retry
         }

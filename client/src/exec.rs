@@ -25,11 +25,12 @@ pub struct InteractiveStream<In, Out> {
     outputs: Streaming<Out>,
 }
 
-/// The sending side of a stream. The stream closes once the [`Visit`] and all of these handles are
-/// dropped.
+/// The sending side of a stream. The stream closes once the [`InteractiveStream`] and all of these
+/// handles are dropped.
 ///
 /// Flow control is credit-based: a write waits until the node grants enough bytes. Grants arrive on
-/// the receiving side, so the caller must keep calling [`Visit::next`] while it writes.
+/// the receiving side, so the caller must keep calling [`Exec::next`] or [`Forward::next`] while it
+/// writes.
 #[derive(Debug)]
 pub struct Inputs<In> {
     queue: mpsc::Sender<In>,
@@ -47,8 +48,8 @@ pub type Exec = InteractiveStream<ExecInput, ExecOutput>;
 pub type Forward = InteractiveStream<ForwardInput, ForwardOutput>;
 
 impl Client {
-    /// Runs a program next to a rank. [`Visit::next`] returns its output and exit status, as well
-    /// as any refusal by the rank's node.
+    /// Runs a program next to a rank. [`Exec::next`] returns its output and exit status, as well as
+    /// any refusal by the rank's node.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -117,8 +118,8 @@ impl<In> Clone for Inputs<In> {
 }
 
 impl<In> Inputs<In> {
-    /// Adds a grant to the send credit. The credit never exceeds one window, whatever the node
-    /// sends.
+    /// Adds the bytes that the node has granted to the send credit. The credit never exceeds
+    /// `EXEC_WINDOW_BYTES`, however much the node grants.
     fn add_credit(&self, grant: VisitGrant) {
         let grant_bytes_max =
             EXEC_WINDOW_BYTES.saturating_sub(self.send_credit.available_permits());
@@ -197,8 +198,8 @@ impl Inputs<ForwardInput> {
 }
 
 impl Exec {
-    /// The next message, or `None` at the end of the stream. Grants are handled internally. This
-    /// method is cancel safe.
+    /// The next message, or `None` at the end of the stream. Flow-control grants are handled
+    /// internally. This method is cancel safe.
     ///
     /// # Errors
     /// If the request was refused, or the connection broke.

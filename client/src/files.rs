@@ -34,8 +34,9 @@ impl FileBytes {
         }
     }
 
-    /// Sets the callback that receives the reason when no data arrives, instead of the client's
-    /// `on_wait`. For example, the user may have too many requests open on the node.
+    /// Sets the callback that is called with the reason when the stream keeps failing without data,
+    /// for example because the user has too many requests open on the node. The default is the
+    /// client's `on_wait`.
     #[must_use]
     pub fn on_wait(mut self, callback: fn(&str)) -> FileBytes {
         self.reopen_pacer.on_wait = callback;
@@ -77,7 +78,8 @@ impl FileBytes {
         Ok(None)
     }
 
-    /// Whether a chunk is at the expected offset. A followed file may also restart at offset 0.
+    /// Whether a chunk is at the expected offset. With `follow`, as with `tail -f`, a file may also
+    /// restart at offset 0.
     fn has_expected_offset(&self, chunk: &ReadFileResponse) -> bool {
         chunk.offset == self.request.offset || (self.request.follow && chunk.offset == 0)
     }

@@ -48,8 +48,8 @@ use std::time::UNIX_EPOCH;
 use yard_common::id::RequestId;
 
 /// A new request id: 48 bits of Unix time in milliseconds, and 80 random bits. As with UUIDv7,
-/// concurrent requests get nearby ids. They thus share a page of the coordinator's copy-on-write
-/// request index, so that fewer pages are copied.
+/// concurrent requests get nearby ids. So they fall into the same page of the coordinator's
+/// copy-on-write table of requests, and fewer pages are copied.
 #[must_use]
 pub fn new_request_id() -> RequestId {
     let now_wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();

@@ -41,6 +41,7 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
         csr_der: key.der().to_vec().into(),
     });
     request.set_timeout(LOGIN_TIMEOUT);
+    // A status has a source only if it was created locally, from a connection error.
     let to_client_error = |status: Status| match std::error::Error::source(&status) {
         Some(_) => {
             let cause = crate::error::describe_status(&status);
@@ -53,10 +54,11 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
         None => status.into(),
     };
     let response = client.login(request).await.map_err(to_client_error)?.into_inner();
-    let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
+    let certificate_der =
+        response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
     // Trust the CAs from the handshake, whose fingerprint was checked, not those in the response.
     let trust = tls.pinned_trust().ok_or(ClientError::Incomplete("CAs"))?;
-    Ok(LoggedIn { identity: key.complete(leaf, trust)?, name: response.name })
+    Ok(LoggedIn { identity: key.complete(certificate_der, trust)?, name: response.name })
 }
 
 /// Logs in at the first of these coordinators that is available.

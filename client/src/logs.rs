@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Streaming;
 use yard_proto::v1::job_service_client::JobServiceClient;
-use yard_proto::v1::logs_response::What;
+use yard_proto::v1::logs_response::What as Payload;
 use yard_proto::v1::{LogChunk, LogEnd, LogGap, LogHead, LogPosition, LogsRequest, LogsResponse};
 
 /// One item of an attempt's logs.
@@ -47,15 +47,17 @@ impl Logs {
         }
     }
 
-    /// Sets the callback that receives the reason when no data arrives, instead of the client's
-    /// `on_wait`. For example, the user may have too many requests open on the node.
+    /// Sets the callback that is called with the reason when the stream keeps failing without data,
+    /// for example because the user has too many requests open on the node. The default is the
+    /// client's `on_wait`.
     #[must_use]
     pub fn on_wait(mut self, callback: fn(&str)) -> Logs {
         self.reopen_pacer.on_wait = callback;
         self
     }
 
-    /// Disables the retry timeout: opening the stream fails once each coordinator has been tried.
+    /// Sets the retry timeout to zero: opening the stream fails once each coordinator has been
+    /// tried.
     #[must_use]
     pub fn without_retries(mut self) -> Logs {
         self.client.retry_timeout = Duration::ZERO;
@@ -75,7 +77,7 @@ impl Logs {
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
                 Ok(Some(LogsResponse { what: Some(payload) })) => {
-                    if !matches!(payload, What::Head(_)) {
+                    if !matches!(payload, Payload::Head(_)) {
                         self.reopen_pacer.record_success();
                     }
                     if let Some(item) = self.resume_point.advance(payload) {
@@ -138,28 +140,28 @@ impl ResumePoint {
 
     /// Advances the position past a message. Returns the part of the message that was not returned
     /// before, if any.
-    fn advance(&mut self, payload: What) -> Option<LogItem> {
+    fn advance(&mut self, payload: Payload) -> Option<LogItem> {
         match payload {
-            What::Head(head) => {
+            Payload::Head(head) => {
                 let is_first = self.head.is_none();
                 self.head = Some(head);
                 is_first.then_some(LogItem::Head(head))
             }
-            What::Chunk(mut chunk) => {
+            Payload::Chunk(mut chunk) => {
                 let next_offset =
                     self.next_offsets.entry((chunk.rank, chunk.stream)).or_insert(chunk.offset);
-                let duplicate_bytes = next_offset.saturating_sub(chunk.offset);
-                let duplicate_bytes =
-                    usize::try_from(duplicate_bytes).unwrap_or(usize::MAX).min(chunk.data.len());
-                chunk.data = chunk.data.slice(duplicate_bytes..);
-                chunk.offset += duplicate_bytes as u64;
+                let duplicate_len = next_offset.saturating_sub(chunk.offset);
+                let duplicate_len =
+                    usize::try_from(duplicate_len).unwrap_or(usize::MAX).min(chunk.data.len());
+                chunk.data = chunk.data.slice(duplicate_len..);
+                chunk.offset += duplicate_len as u64;
                 if chunk.data.is_empty() {
                     return None;
                 }
                 *next_offset = chunk.offset + chunk.data.len() as u64;
                 Some(LogItem::Chunk(chunk))
             }
-            What::Gap(gap) => {
+            Payload::Gap(gap) => {
                 // A gap of unknown length has no range to skip. It only explains why no data
                 // arrives.
                 if gap.len == 0 {
@@ -174,7 +176,7 @@ impl ResumePoint {
                 *next_offset = end;
                 Some(LogItem::Gap(gap))
             }
-            What::End(end) => Some(LogItem::End(end)),
+            Payload::End(end) => Some(LogItem::End(end)),
         }
     }
 }
@@ -183,9 +185,9 @@ impl ResumePoint {
 mod tests {
     use super::*;
 
-    fn chunk(rank: u32, offset: u64, content: &str) -> What {
+    fn chunk(rank: u32, offset: u64, content: &str) -> Payload {
         let data = content.to_string().into();
-        What::Chunk(LogChunk { rank, stream: 1, offset, data, written_wall_ms: 0 })
+        Payload::Chunk(LogChunk { rank, stream: 1, offset, data, written_wall_ms: 0 })
     }
 
     fn offset_and_text(item: Option<LogItem>) -> Option<(u64, String)> {
@@ -214,22 +216,22 @@ mod tests {
             Some((0, "xy".into()))
         );
         let head = LogHead { attempt: 3, ranks: 2 };
-        assert_eq!(resume_point.advance(What::Head(head)), Some(LogItem::Head(head)));
-        assert_eq!(resume_point.advance(What::Head(head)), None);
+        assert_eq!(resume_point.advance(Payload::Head(head)), Some(LogItem::Head(head)));
+        assert_eq!(resume_point.advance(Payload::Head(head)), None);
     }
 
     #[test]
     fn broken_stream_resumes_at_the_offset_of_each_rank() {
         let mut resume_point = ResumePoint::default();
-        resume_point.advance(What::Head(LogHead { attempt: 3, ranks: 4 }));
+        resume_point.advance(Payload::Head(LogHead { attempt: 3, ranks: 4 }));
         resume_point.advance(chunk(0, 0, "abc"));
         let gap = LogGap { rank: 1, stream: 1, offset: 0, len: 90, reason: "rotated".into() };
-        assert!(resume_point.advance(What::Gap(gap.clone())).is_some());
-        assert!(resume_point.advance(What::Gap(gap.clone())).is_none());
+        assert!(resume_point.advance(Payload::Gap(gap.clone())).is_some());
+        assert!(resume_point.advance(Payload::Gap(gap.clone())).is_none());
         let gap_of_unknown_length =
             LogGap { len: 0, reason: "the node is unreachable".into(), ..gap };
         assert!(
-            resume_point.advance(What::Gap(gap_of_unknown_length)).is_some(),
+            resume_point.advance(Payload::Gap(gap_of_unknown_length)).is_some(),
             "the gap explains the missing data"
         );
         let position = |rank, offset| LogPosition { rank, stream: 1, offset };

@@ -12,7 +12,7 @@ const REOPEN_DELAY: Duration = Duration::from_millis(500);
 /// Counts the failures of a stream since it last delivered data, and delays its reopening.
 #[derive(Debug)]
 pub(crate) struct ReopenPacer {
-    /// Receives the reason at the third consecutive failure.
+    /// Called with the reason for the failure once the stream has failed three times in a row.
     pub(crate) on_wait: fn(&str),
     consecutive_failures: u32,
     /// The earliest time at which the stream may be reopened, if there is a delay.
@@ -29,7 +29,8 @@ impl ReopenPacer {
         self.consecutive_failures = 0;
     }
 
-    /// Records a failure. A single one is normal when a coordinator stops.
+    /// Records a failure. The first one causes no delay, since it is normal when a coordinator
+    /// stops.
     pub(crate) fn record_failure(&mut self, status: &Status) {
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
         self.reopen_at = (self.consecutive_failures > 1).then(|| Instant::now() + REOPEN_DELAY);

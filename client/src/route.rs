@@ -15,12 +15,12 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// A route that starts at the first of `addresses`. Duplicates are dropped, because a call is
-    /// retried until it has tried as many distinct addresses as the route has.
+    /// A rotation that starts at the first of `addresses`. Duplicates are dropped, because a call
+    /// is retried until it has tried as many distinct addresses as the rotation has.
     pub(crate) fn new(addresses: &[String]) -> Route {
-        let mut route = Route { addresses: Vec::new(), current_index: 0 };
-        route.update_coordinators(addresses);
-        route
+        let mut rotation = Route { addresses: Vec::new(), current_index: 0 };
+        rotation.update_coordinators(addresses);
+        rotation
     }
 
     /// The address to try.
@@ -60,8 +60,8 @@ impl Route {
         self.addresses = merged_addresses;
     }
 
-    /// Makes the leader's `address` the current one. An unknown address is added, unless the route
-    /// is full.
+    /// Makes the leader's `address` the current one. An unknown address is added; if the list is
+    /// full, it is ignored.
     pub(crate) fn prefer(&mut self, address: &str) {
         match self.addresses.iter().position(|known_address| known_address == address) {
             Some(index) => self.current_index = index,
@@ -156,17 +156,17 @@ mod tests {
 
     #[test]
     fn a_repeated_address_counts_once() {
-        let route = Route::new(&["b:1".into(), "a:1".into(), "b:1".into()]);
-        assert_eq!((route.len(), route.current()), (2, Some("b:1")));
+        let rotation = Route::new(&["b:1".into(), "a:1".into(), "b:1".into()]);
+        assert_eq!((rotation.len(), rotation.current()), (2, Some("b:1")));
     }
 
     #[test]
     fn failures_rotate_through_the_addresses() {
-        let mut route = three_address_route();
+        let mut rotation = three_address_route();
         let mut tried_addresses = Vec::new();
         for _ in 0..4 {
-            let address = route.current().unwrap().to_string();
-            route.advance_from(&address);
+            let address = rotation.current().unwrap().to_string();
+            rotation.advance_from(&address);
             tried_addresses.push(address);
         }
         assert_eq!(tried_addresses, ["a:1", "b:1", "c:1", "a:1"]);
@@ -175,36 +175,36 @@ mod tests {
 
     #[test]
     fn repeated_failure_of_one_address_advances_only_once() {
-        let mut route = three_address_route();
-        route.advance_from("a:1");
-        route.advance_from("a:1");
-        assert_eq!(route.current(), Some("b:1"));
+        let mut rotation = three_address_route();
+        rotation.advance_from("a:1");
+        rotation.advance_from("a:1");
+        assert_eq!(rotation.current(), Some("b:1"));
     }
 
     #[test]
     fn hints_are_followed_up_to_the_address_limit() {
-        let mut route = three_address_route();
-        route.prefer("c:1");
-        assert_eq!((route.current(), route.len()), (Some("c:1"), 3));
-        route.prefer("d:1");
-        assert_eq!((route.current(), route.len()), (Some("d:1"), 4));
+        let mut rotation = three_address_route();
+        rotation.prefer("c:1");
+        assert_eq!((rotation.current(), rotation.len()), (Some("c:1"), 3));
+        rotation.prefer("d:1");
+        assert_eq!((rotation.current(), rotation.len()), (Some("d:1"), 4));
         for number in 0..10 * ADDRESSES_MAX {
-            route.prefer(&format!("x:{number}"));
+            rotation.prefer(&format!("x:{number}"));
         }
-        assert_eq!(route.len(), ADDRESSES_MAX);
+        assert_eq!(rotation.len(), ADDRESSES_MAX);
     }
 
     #[test]
     fn update_puts_new_coordinators_first_and_keeps_the_current_one() {
-        let mut route = three_address_route();
-        route.advance_from("a:1");
-        route.update_coordinators(&["d:1".into(), "b:1".into()]);
-        assert_eq!(route.addresses, ["d:1", "b:1", "a:1", "c:1"]);
-        assert_eq!(route.current(), Some("b:1"));
+        let mut rotation = three_address_route();
+        rotation.advance_from("a:1");
+        rotation.update_coordinators(&["d:1".into(), "b:1".into()]);
+        assert_eq!(rotation.addresses, ["d:1", "b:1", "a:1", "c:1"]);
+        assert_eq!(rotation.current(), Some("b:1"));
         let too_many_addresses: Vec<String> =
             (0..10 * ADDRESSES_MAX).map(|number| format!("x:{number}")).collect();
-        route.update_coordinators(&too_many_addresses);
-        assert_eq!((route.len(), route.current()), (ADDRESSES_MAX, Some("x:0")));
+        rotation.update_coordinators(&too_many_addresses);
+        assert_eq!((rotation.len(), rotation.current()), (ADDRESSES_MAX, Some("x:0")));
     }
 
     #[test]
@@ -212,12 +212,15 @@ mod tests {
         let mut retry_state = RetryState::default();
         let did_respond = false;
         let coordinator_count = 3;
-        let fail = |retry_state: &mut RetryState| {
+        let record_failure = |retry_state: &mut RetryState| {
             retry_state.record_failure("a:1", "refused".into(), did_respond, coordinator_count)
         };
-        assert_eq!([fail(&mut retry_state), fail(&mut retry_state)], [NextTry::Now, NextTry::Now]);
         assert_eq!(
-            [fail(&mut retry_state), fail(&mut retry_state)],
+            [record_failure(&mut retry_state), record_failure(&mut retry_state)],
+            [NextTry::Now, NextTry::Now]
+        );
+        assert_eq!(
+            [record_failure(&mut retry_state), record_failure(&mut retry_state)],
             [NextTry::AfterBackoff, NextTry::Now]
         );
         assert!(!retry_state.has_any_response() && retry_state.tried_address_count() == 1);

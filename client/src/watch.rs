@@ -5,7 +5,7 @@ use crate::{Client, ClientError};
 use tonic::Streaming;
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::v1::job_service_client::JobServiceClient;
-use yard_proto::v1::watch_response::What;
+use yard_proto::v1::watch_response::What as Payload;
 use yard_proto::v1::{Event, EventsRequest, WatchJobsRequest, WatchResponse};
 
 /// One item of a watch.
@@ -13,7 +13,8 @@ use yard_proto::v1::{Event, EventsRequest, WatchJobsRequest, WatchResponse};
 pub enum WatchItem {
     /// An event of the cluster.
     Event(Event),
-    /// There are no further events up to and including this Raft log index.
+    /// The watch has advanced without events: there are no further ones up to and including this
+    /// Raft log index.
     Progress(u64),
     /// The requested events are no longer stored, and the watch has ended. List the objects again,
     /// and start a new watch from the list's index.
@@ -121,8 +122,9 @@ impl Watch {
 struct ResumePoint {
     /// The Raft log index from which a reopened stream starts.
     from_index: u64,
-    /// The log index and the position within it of the last event that was returned. One index may
-    /// have several events, so a reopened stream repeats that index, and duplicates are dropped.
+    /// The last event that was returned, as its log index and its position within that log entry.
+    /// One entry may have several events, so a reopened stream repeats that entry, and duplicates
+    /// are dropped.
     last_event: Option<(u64, u32)>,
 }
 
@@ -132,9 +134,9 @@ impl ResumePoint {
     }
 
     /// Advances the position past a message. Returns `None` for a duplicate event.
-    fn advance(&mut self, payload: What) -> Option<WatchItem> {
+    fn advance(&mut self, payload: Payload) -> Option<WatchItem> {
         match payload {
-            What::Event(event) => {
+            Payload::Event(event) => {
                 let event_key = (event.index, event.position);
                 if self.last_event.is_some_and(|last_key| event_key <= last_key)
                     || event.index < self.from_index
@@ -145,12 +147,12 @@ impl ResumePoint {
                 self.from_index = event.index;
                 Some(WatchItem::Event(event))
             }
-            What::Progress(progress) => {
+            Payload::Progress(progress) => {
                 let next_index = progress.applied_index.saturating_add(1);
                 self.from_index = self.from_index.max(next_index);
                 Some(WatchItem::Progress(progress.applied_index))
             }
-            What::Compacted(compacted) => {
+            Payload::Compacted(compacted) => {
                 Some(WatchItem::Compacted { first_index: compacted.first_index })
             }
         }
@@ -162,8 +164,8 @@ mod tests {
     use super::*;
     use yard_proto::v1::{Compacted, Progress};
 
-    fn event(index: u64, position: u32) -> What {
-        What::Event(Event { index, position, ..Event::default() })
+    fn event(index: u64, position: u32) -> Payload {
+        Payload::Event(Event { index, position, ..Event::default() })
     }
 
     #[test]
@@ -184,11 +186,11 @@ mod tests {
     #[test]
     fn progress_advances_a_watch_without_events() {
         let mut resume_point = ResumePoint::new(0);
-        let progress = What::Progress(Progress { applied_index: 40 });
+        let progress = Payload::Progress(Progress { applied_index: 40 });
         assert_eq!(resume_point.advance(progress), Some(WatchItem::Progress(40)));
         assert_eq!(resume_point.from_index, 41);
         assert_eq!(resume_point.advance(event(40, 3)), None);
-        let compacted = What::Compacted(Compacted { first_index: 90 });
+        let compacted = Payload::Compacted(Compacted { first_index: 90 });
         assert_eq!(resume_point.advance(compacted), Some(WatchItem::Compacted { first_index: 90 }));
     }
 }

@@ -18,8 +18,9 @@ use yard_runtime::digest::Sha256;
 
 /// The capacity of the send queue. Senders wait while it is full.
 const QUEUE_LEN_MAX: usize = 8;
-/// How long a file is retried without progress. After a network partition, the previous stream
-/// keeps the file locked until the node detects that the stream is dead.
+/// How long a file is retried while no further bytes reach the node. It is long because, after a
+/// network partition, the previous stream keeps the file locked until the node detects that the
+/// stream is dead.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before each retry.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -87,8 +88,8 @@ impl FileWriter {
     pub async fn make_directory(&mut self, path: &str, mode: u32) -> Result<(), WriteError> {
         let path = path.into();
         let is_private = is_private(mode);
-        let begin = FileBegin { path, is_directory: true, is_private, ..FileBegin::default() };
-        self.send_with_retries(&begin, &mut |_| Ok(Bytes::new())).await
+        let header = FileBegin { path, is_directory: true, is_private, ..FileBegin::default() };
+        self.send_with_retries(&header, &mut |_| Ok(Bytes::new())).await
     }
 
     /// Writes a file. `id` identifies its content: an interrupted transfer with the same id is
@@ -103,27 +104,28 @@ impl FileWriter {
         id: [u8; 16],
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
     ) -> Result<(), WriteError> {
-        let begin = FileBegin {
+        let header = FileBegin {
             path: path.into(),
             is_directory: false,
             is_executable: mode & 0o100 != 0,
             id: id.to_vec().into(),
             is_private: is_private(mode),
         };
-        self.send_with_retries(&begin, read).await
+        self.send_with_retries(&header, read).await
     }
 
-    /// Sends a file or directory, and retries transient failures while the transfer makes progress.
+    /// Sends a file or directory, and retries transient failures until the transfer has stalled for
+    /// `STALL_TIMEOUT`.
     async fn send_with_retries(
         &mut self,
-        begin: &FileBegin,
+        header: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
     ) -> Result<(), WriteError> {
         let mut stalled_since = None::<Instant>;
         let mut highest_offset = 0;
         loop {
             let mut resume_offset = 0;
-            let status = match self.try_send(begin, read, &mut resume_offset).await {
+            let status = match self.try_send(header, read, &mut resume_offset).await {
                 Ok(()) => return Ok(()),
                 Err(TryError::Permanent(error)) => {
                     self.stream = None;
@@ -147,7 +149,7 @@ impl FileWriter {
     /// the node already has.
     async fn try_send(
         &mut self,
-        begin: &FileBegin,
+        header: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
         resume_offset: &mut u64,
     ) -> Result<(), TryError> {
@@ -156,8 +158,8 @@ impl FileWriter {
             self.stream = Some(new_stream.map_err(|error| TryError::Permanent(error.into()))?);
         }
         let Some(stream) = &mut self.stream else { return Ok(()) };
-        stream.send(Input::Begin(begin.clone())).await;
-        if !begin.is_directory {
+        stream.send(Input::Begin(header.clone())).await;
+        if !header.is_directory {
             let Reply::Offset(offset) = stream.next_reply().await? else {
                 return Err(unexpected_reply_error());
             };

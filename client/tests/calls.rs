@@ -43,13 +43,12 @@ fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
 /// The scripted behavior of a fake coordinator, and the requests that it has received.
 #[derive(Default)]
 struct Script {
-    /// Errors that `Add` returns, last one first. Once they are used up, `Add` succeeds.
+    /// Errors that `Add` returns, in reverse order. Once they are used up, `Add` succeeds.
     add_errors: Vec<Status>,
     /// If set, `WhoAmI` fails with a hint that this address is the leader.
     leader_hint: Option<String>,
     /// The request ids of the `Add` calls, in order.
     add_request_ids: Vec<Vec<u8>>,
-    /// The number of `WhoAmI` calls.
     who_am_i_calls: usize,
     /// The token secrets of the `Login` calls.
     login_secrets: Vec<Option<TokenSecret>>,
@@ -301,7 +300,7 @@ async fn cycle_of_leader_hints_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dead_address = listener.local_addr().unwrap();
     drop(listener);
-    // The third address, to which no hint leads, is also tried before the call gives up.
+    // The third address, to which no hint leads, is also tried before the call fails.
     let client = new_client(
         &authority,
         &[first_address, second_address, dead_address],

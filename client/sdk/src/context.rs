@@ -82,13 +82,13 @@ impl Context {
     }
 
     /// The options for a client of this cluster. Cached coordinator addresses are tried before the
-    /// context's addresses, or not at all if `addresses_only` is set. For `on_wait`, see
-    /// [`Options::on_wait`].
+    /// context's addresses, unless `addresses_only` is set: then only the context's are tried. For
+    /// `on_wait`, see [`Options::on_wait`].
     pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
         // The roster is the cached list of the cluster's coordinators.
         let roster = self.identity.parent().and_then(crate::members::load);
-        // The cached incarnation applies even with `addresses_only`: a given address may lead to a
-        // coordinator from before a restore.
+        // The cached incarnation applies even with `addresses_only`, because an address that the
+        // user gave may belong to a coordinator that is left over from before a restore.
         let incarnation = roster.as_ref().map_or(0, |roster| roster.life);
         let members_index = roster.as_ref().map_or(0, |roster| roster.index);
         let roster = roster.filter(|_| !addresses_only);
@@ -104,7 +104,8 @@ pub struct SelectedContext {
     pub name: String,
     /// The context, with the addresses that the caller or `YARD_ADDR` gave, if any.
     pub context: Context,
-    /// Whether addresses were given, in which case cached coordinator addresses are not tried.
+    /// Whether the caller or `YARD_ADDR` gave addresses. If so, the cached coordinator addresses
+    /// are not tried.
     pub addresses_only: bool,
 }
 
@@ -178,9 +179,9 @@ impl Contexts {
         let name = context_flag.or(environment.context.as_deref()).or(self.current.as_deref());
         let fix = "log in with `yard login HOST:PORT TOKEN`, or start a cluster of your own with \
                     `yard dev`";
-        let not_configured =
+        let not_configured_error =
             || Error::new(ErrorKind::Unreachable, "no cluster is configured on this machine", fix);
-        let name = name.ok_or_else(not_configured)?;
+        let name = name.ok_or_else(not_configured_error)?;
         let mut context =
             self.contexts.get(name).cloned().ok_or_else(|| self.unknown_context_error(name))?;
         let address_override = address_flag.or(environment.address.as_deref());
@@ -308,10 +309,10 @@ mod tests {
         let contexts = prod_and_dev_contexts(Path::new("/x"));
         let error = contexts.choose(Some("prd"), None, &Environment::default()).unwrap_err();
         assert_eq!((error.kind, error.fix.as_str()), (ErrorKind::NotFound, "did you mean prod?"));
-        let not_configured =
+        let not_configured_error =
             Contexts::default().choose(None, None, &Environment::default()).unwrap_err();
-        assert_eq!(not_configured.kind, ErrorKind::Unreachable);
-        assert!(not_configured.fix.contains("yard login"), "{not_configured:?}");
+        assert_eq!(not_configured_error.kind, ErrorKind::Unreachable);
+        assert!(not_configured_error.fix.contains("yard login"), "{not_configured_error:?}");
         assert!(check_name("../x").is_err() && check_name("prod").is_ok());
     }
 

@@ -1,5 +1,5 @@
 //! The credential of a service account. If the environment provides one, it is used instead of the
-//! contexts.
+//! user's contexts (see [`crate::context`]).
 
 use crate::cluster::now_wall_ms;
 use crate::context::split_addresses;
@@ -24,7 +24,8 @@ pub(crate) const UNREACHABLE_FIX: &str = "a credential has only the addresses of
 const EXPIRY_NOTE_PERIOD_MAX_MS: u64 = 14 * 24 * 3_600_000;
 
 /// The client options for the credential in the environment, or `None` if there is no credential.
-/// `address` replaces the credential's addresses. For `on_wait`, see [`Options::on_wait`].
+/// `address` is a comma-separated list that replaces the credential's addresses. For `on_wait`, see
+/// [`Options::on_wait`].
 ///
 /// # Errors
 /// If both variables are set, or the credential is empty, unreadable, damaged or expired.
@@ -85,7 +86,8 @@ fn load_credential(
         value.as_encoded_bytes().trim_ascii_start().starts_with(b"yard-credential-");
     let credential = match variable {
         TEXT_VARIABLE => Credential::parse(&value.to_string_lossy()),
-        // The value is a credential, not a path: a "cannot open" error would print its key.
+        // A value with this prefix that is too long for a file name is a credential, not a path. Do
+        // not try to open it: the error would print its private key.
         _ if has_credential_prefix && value.len() > usize::from(u8::MAX) => {
             let message = format!("{FILE_VARIABLE} contains a credential instead of a path");
             return Err(Error::invalid(message, format!("set {TEXT_VARIABLE} instead")));

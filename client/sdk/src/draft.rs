@@ -58,7 +58,7 @@ pub struct UncheckedJob {
     is_script: bool,
     file_name: String,
     context: SubmitContext,
-    /// The directory of submission if the job starts there, and otherwise empty.
+    /// The directory of submission, if it is the job's working directory. Otherwise empty.
     submit_dir: String,
     /// Whether `code` was set on the command line. Its path is then relative to the current
     /// directory instead of the job file.
@@ -79,7 +79,7 @@ pub struct PreparedJob {
     pub resolved: String,
     /// The name of the job file or script, for messages.
     pub file_name: String,
-    /// The directory of submission if the job starts there, and otherwise empty.
+    /// The directory of submission, if it is the job's working directory. Otherwise empty.
     pub submit_dir: String,
     /// Warnings for the user.
     pub warnings: Vec<String>,
@@ -89,8 +89,8 @@ pub struct PreparedJob {
     pub generated: GeneratedFiles,
     /// With `--pty`: the program and arguments to run on the user's terminal. Otherwise empty.
     pub on_terminal: Vec<String>,
-    /// The names of the variables that the client added and that refer to the submitter's machine.
-    /// The coordinator drops them if the job gets its pool's image.
+    /// The names of the variables that the client added to `env` and whose values are paths on the
+    /// submitter's machine. The coordinator drops them if the job runs in its pool's default image.
     pub env_of_machine: Vec<String>,
     /// The job before validation, so that it can be checked again.
     pub unchecked: UncheckedJob,
@@ -146,7 +146,7 @@ pub fn read_with(
         .with_submit_context(SubmitContext::of_process())
 }
 
-/// Builds the draft without direct file access. `content` is the content of the job file, and
+/// Builds the job without direct file access. `content` is the content of the job file, and
 /// `load_rows` reads the parameter file.
 fn assemble(
     source: &JobSource,
@@ -180,8 +180,8 @@ fn assemble(
     if let Some(array) = &source.array {
         draft.set_array(array, "--array");
     }
-    for assignment in &source.set {
-        let (path, value) = split_assignment(assignment, "--set")?;
+    for setting in &source.set {
+        let (path, value) = split_assignment(setting, "--set")?;
         draft.set(path, value, "--set");
     }
     if let Some(path) = parameter_file_path(source, &draft)? {
@@ -202,7 +202,7 @@ fn assemble(
     }
     let text = content.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     let is_code_from_command_line = source.fields.code.is_some()
-        || source.set.iter().any(|assignment| assignment.starts_with("code="));
+        || source.set.iter().any(|setting| setting.starts_with("code="));
     Ok(UncheckedJob {
         draft,
         file_text: text,
@@ -298,6 +298,7 @@ impl UncheckedJob {
     /// job file is relative to that file.
     fn code_root(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
         let path = spec.code.as_ref().map(|path| path.as_str());
+        // `ROWS_DIRECTORY` means that only in-memory files are uploaded.
         let Some(path) = path.filter(|path| *path != ROWS_DIRECTORY) else { return Ok(None) };
         if let Cow::Owned(path) = expand_tilde(path) {
             return Ok(Some(path.into()));
@@ -327,8 +328,8 @@ impl UncheckedJob {
     }
 
     /// The variables to add to the job's `env`: inherited variables, active virtual environments,
-    /// and a `PYTHONPATH` with the directory of a Python script. Variables that the job sets are
-    /// omitted.
+    /// and a `PYTHONPATH` with the directory of a Python script. Variables that the job sets itself
+    /// are omitted.
     fn extra_variables(
         &self,
         spec: &JobSpec,
@@ -419,11 +420,12 @@ impl UncheckedJob {
         }
         let extra_variables =
             |has_image| self.extra_variables(&spec, code_root.as_deref(), &inherited, has_image);
-        // The job may get its pool's image, so also find the variables that an image would exclude.
+        // The job may run in its pool's default image, so also find the variables that it would not
+        // get with an image.
         let has_image = true;
         let variables_with_image = extra_variables(has_image);
         let variables = extra_variables(spec.container().is_some());
-        let env_of_machine = variables
+        let host_only_variable_names = variables
             .iter()
             .map(|(name, _)| name.clone())
             .filter(|name| !variables_with_image.iter().any(|(other_name, _)| other_name == name))
@@ -447,8 +449,8 @@ impl UncheckedJob {
             spec = self.validate_draft(&draft, features)?;
         }
         let warnings = draft_warnings.iter().map(ToString::to_string);
-        // A warning begins with the flag that set the value. For a command that is `--`, which
-        // would only confuse.
+        // A warning begins with the flag that set the value. For a command from the command line,
+        // that "flag" is `--`, which would confuse the user, so remove it.
         let warnings = warnings.map(|text| text.trim_start_matches("--: ").to_string());
         Ok(PreparedJob {
             resolved: draft.print_resolved(&spec),
@@ -458,7 +460,7 @@ impl UncheckedJob {
             code: code_root,
             generated: self.extra_files.files.clone(),
             on_terminal: original_command,
-            env_of_machine,
+            env_of_machine: host_only_variable_names,
             warnings: warnings.chain(inherited.warning).chain(command_warnings).collect(),
             unchecked: self.clone(),
             has_explicit_isolation: draft.names_isolation(),
@@ -502,13 +504,14 @@ fn display_file_name(file: &str) -> Option<&str> {
 
 /// The error that lists all problems of a job, with their source lines.
 fn invalid_job_error(parser_problems: &Problems, file: Option<&str>, text: Option<&str>) -> Error {
-    let count = parser_problems.list().len() + parser_problems.left_out();
+    let omitted_count = parser_problems.left_out();
+    let count = parser_problems.list().len() + omitted_count;
     let noun = if count == 1 { "problem" } else { "problems" };
     let problems = problems::from_parser(parser_problems);
     let list = problems::render(&problems, file, text);
-    let omitted_note = match parser_problems.left_out() {
+    let omitted_note = match omitted_count {
         0 => String::new(),
-        omitted_count => format!("\nand {omitted_count} more, not shown\n"),
+        _ => format!("\nand {omitted_count} more, not shown\n"),
     };
     let fix =
         "correct the job and try again (nothing was submitted); `yard schema` lists all fields";

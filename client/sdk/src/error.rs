@@ -108,6 +108,7 @@ impl From<ClientError> for Error {
                 Error::new(ErrorKind::Unreachable, message, fix)
             }
             ClientError::Denied(refusal) => {
+                // Y2015: the user is disabled, or their certificate is revoked.
                 let fix = match refusal.code.as_deref() {
                     Some("Y2015") if refusal.status == yard_client::UNAUTHENTICATED => {
                         "log in again: an administrator creates a token with `yard user \
@@ -135,8 +136,9 @@ impl From<ClientError> for Error {
             ClientError::Problems { message, problems } => {
                 let problem_list = problems::from_server(&problems);
                 let mut text = problems::render(&problem_list, None, None);
-                if problems.left_out > 0 {
-                    text.push_str(&format!("\nand {} more, not shown\n", problems.left_out));
+                let omitted_count = problems.left_out;
+                if omitted_count > 0 {
+                    text.push_str(&format!("\nand {omitted_count} more, not shown\n"));
                 }
                 Error {
                     problems: problem_list,

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use yard_client::{LogItem, Logs, Watch, WatchItem};
 use yard_proto::v1;
 
-/// How long a wait for a job may last before a note explains it.
+/// How long to wait for a job before a note tells the user why nothing happens.
 pub const WAIT_NOTE_DELAY: Duration = Duration::from_secs(1);
 
 /// The note for a job whose ranks have exited, but which has not finished yet.
@@ -30,7 +30,8 @@ pub async fn next_attempt(
         let has_new_attempt = run.attempt > after_attempt;
         let mut is_saving_outputs = false;
         match run.state() {
-            // The attempt's node may not have received its assignment yet.
+            // Keep waiting: the attempt's node may not have received its assignment, and so has no
+            // logs yet.
             v1::TaskState::Preparing => {}
             _ if has_new_attempt => return Ok(Some(run.attempt)),
             v1::TaskState::Succeeded | v1::TaskState::Failed | v1::TaskState::Cancelled => {
@@ -43,7 +44,8 @@ pub async fn next_attempt(
             }
             _ => {}
         }
-        // Check the state again after any event of the job.
+        // Check the state again after any event of the job. `Progress` only advances the watch's
+        // position, and is not an event.
         let mut watch = watch_job(cluster, job_id, applied_index);
         let mut next_event = std::pin::pin!(async {
             while let Some(WatchItem::Progress(_)) = watch.next().await? {}
@@ -125,7 +127,7 @@ impl LogFollower {
     }
 
     /// The next log chunk of any rank, or `None` once the task has finished. Waits while the task
-    /// is queued. Bytes that are no longer stored are reported in a notice.
+    /// is queued. Bytes that are no longer stored are reported as a [`crate::Notice`].
     ///
     /// # Errors
     /// If the call fails.

@@ -12,7 +12,7 @@ use yard_common::spec::JobSpec;
 use yard_present::text::shell_quote;
 use yard_proto::v1;
 
-/// The number of lines at the end of standard error that are searched.
+/// The number of lines at the end of standard error that are examined.
 const SEARCHED_LINES_MAX: usize = 10;
 /// Phrases with which programs report a missing file, in lower case.
 const MISSING_FILE_PHRASES: [&str; 7] = [
@@ -39,13 +39,14 @@ struct FailedJob<'a> {
     spec: &'a JobSpec,
     /// The local record of the job's code upload, if it was made from this machine.
     upload: Option<&'a UploadRecord>,
-    /// The last lines of the failure report and of standard error, newest first.
+    /// The last lines of the failure report's findings and of standard error, in reverse order.
     error_lines: Vec<&'a str>,
 }
 
-/// Adds a hint to the response's failure report, if one applies. The return value is unrelated to
-/// that hint: for a waiting or running job, it is a line that explains which version of its files
-/// the job uses.
+/// Adds a hint to the response's failure report, if one applies.
+///
+/// Also returns a note for a waiting or running job, which says which version of its files the job
+/// uses. That note is independent of the hint.
 pub async fn add_failure_hint(
     cluster: &Cluster,
     response: &mut v1::ExplainResponse,
@@ -74,9 +75,11 @@ pub async fn add_failure_hint(
 
 /// Whether the job has uploaded a local directory, and not only generated files.
 fn has_uploaded_code(spec: &JobSpec) -> bool {
+    // `ROWS_DIRECTORY` means that only generated files were uploaded.
     spec.code.as_ref().is_some_and(|code| code.as_str() != ROWS_DIRECTORY)
 }
 
+/// For a waiting job, which version of its files it will run. For a running job, how to edit them.
 fn file_version_note(
     spec: &JobSpec,
     explanation: &v1::Explanation,

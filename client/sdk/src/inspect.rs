@@ -65,7 +65,7 @@ struct JobData {
     outputs: v1::ListOutputsResponse,
     task_metrics: Option<v1::TaskMetrics>,
     warnings: Vec<String>,
-    /// The resource metrics of the last attempt.
+    /// The resource metrics of the last attempt, such as its CPU and memory use.
     series: Vec<v1::MetricSeries>,
 }
 
@@ -134,10 +134,10 @@ pub fn parse_job_state(state_name: &str) -> Result<i32, Error> {
 /// The warnings of a job's last attempt. Makes no API call if the spec rules out any warning.
 pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<String> {
     let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
-    let reports_progress = spec.search.is_some() || spec.batch.is_some();
+    let is_search_or_batch = spec.search.is_some() || spec.batch.is_some();
     if spec.notify.is_empty()
         && !is_gang
-        && !reports_progress
+        && !is_search_or_batch
         && spec.resources.gpu_request().parts() == 0
         && spec.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.signal.is_none())
     {
@@ -147,7 +147,7 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     let response = cluster.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
     let explanation = response.ok().and_then(|response| response.explanation).unwrap_or_default();
     let warnings = view::remark::warnings(&explanation);
-    // Workers report skipped files with their metrics.
+    // The workers of a batch scoring job report skipped files together with their metrics.
     let worker_metrics =
         metrics::latest_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice()).await;
     warnings
@@ -232,8 +232,8 @@ pub async fn read_diff_side(cluster: &Cluster, selector: &str) -> Result<Compari
     Ok(side)
 }
 
-/// The first `count_max` tasks of a job with their parameters, each as a [`Run`] (an experiment's
-/// run). A job that is not an array is a single run.
+/// The first `count_max` tasks of a job with their parameters, each as a [`Run`]: one row of an
+/// experiment's results. A job that is not an array is a single run.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
@@ -251,13 +251,13 @@ pub async fn runs_with_parameters<'a>(
     if spec.is_none() {
         cluster.note(format!("cannot read the parameters of job {}; upgrade this client", job.id));
     }
-    for task_run in task_runs(cluster, job.id, &[]).await? {
-        let range = task_run.tasks.unwrap_or_default();
+    for task_group in task_runs(cluster, job.id, &[]).await? {
+        let range = task_group.tasks.unwrap_or_default();
         for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
         {
             let parameters = view::results::parameters(&details, spec.as_ref(), task_index);
-            runs.push(Run { job, task: Some((task_index, task_run.state)), parameters });
+            runs.push(Run { job, task: Some((task_index, task_group.state)), parameters });
         }
     }
     let omitted_count = (job.task_count as usize).saturating_sub(runs.len());
@@ -267,10 +267,11 @@ pub async fn runs_with_parameters<'a>(
     Ok(runs)
 }
 
-/// The outputs of a job's last attempt, and the undeclared files of all attempts. For an array,
-/// only the outputs that have a warning. An error is returned as the `problem` of an output without
-/// a name. If the job has finished and nodes are still collecting its files, waits for them for up
-/// to `timeout`.
+/// Lists the outputs of a job's last attempt, and the undeclared files of all attempts. For an
+/// array, lists only the outputs that have a warning.
+///
+/// If the job has finished and nodes are still collecting its files, waits for them for up to
+/// `timeout`. If a call fails, the response has one unnamed output, whose `problem` is the error.
 pub async fn outputs(
     cluster: &Cluster,
     job: &v1::Job,
@@ -303,7 +304,8 @@ async fn list_outputs(
 ) -> Result<v1::ListOutputsResponse, Error> {
     let has_outputs = spec.outputs.0.values().any(Output::is_stored);
     let has_temporary_workdir = spec.code.is_some() || spec.container().is_some();
-    // The last attempt's outputs, and the problems of all attempts.
+    // `full_request` lists the last attempt's outputs, and `warnings_request` the problems of all
+    // attempts.
     let full_request = v1::ListOutputsRequest { job_id: job.id, ..Default::default() };
     let warnings_request =
         v1::ListOutputsRequest { job_id: job.id, warnings_only: true, ..Default::default() };

@@ -4,7 +4,7 @@
 //! example. The SDK never prints or reads the terminal: it returns an [`Error`], and passes each
 //! [`Notice`] to a callback.
 //!
-//! The modules are the steps that the high-level API and the `yard` program are built from:
+//! The high-level API and the `yard` program are both built from these modules:
 //!
 //! - [`context`] reads the user's clusters and certificates, and [`credential`] those of a service
 //!   account; [`select`] and [`tasks`] resolve job selectors such as `last` and `812[3-7]`.

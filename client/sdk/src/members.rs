@@ -12,7 +12,8 @@ use yard_runtime::{config, files};
 /// The name of the cache file in the directory of a context.
 const CACHE_FILE_NAME: &str = "members.toml";
 
-/// Reads the cached coordinator list. Returns `None` if it is missing, unreadable or empty.
+/// Reads the roster: the cached list of coordinators. Returns `None` if it is missing, unreadable
+/// or empty.
 pub(crate) fn load(directory: &Path) -> Option<Roster> {
     let path = directory.join(CACHE_FILE_NAME);
     if !path.exists() {
@@ -42,9 +43,10 @@ pub(crate) fn save(directory: &Path, roster: &Roster) -> Result<(), Error> {
         .map_err(|error| Error::local(&error, ""))
 }
 
-/// Deletes the cache, since the context may now refer to another cluster.
+/// Deletes the cache. Call it when a context is replaced, since it may then refer to another
+/// cluster.
 pub(crate) fn delete(directory: &Path) {
-    // If the file cannot be removed, the first newer coordinator list replaces it.
+    // Ignore errors: a file that remains is overwritten once a newer coordinator list is fetched.
     let _ = std::fs::remove_file(directory.join(CACHE_FILE_NAME));
 }
 

@@ -9,8 +9,8 @@ use yard_proto::v1;
 /// The maximum number of jobs in one request for latest values.
 const JOBS_PER_REQUEST: usize = 1_000;
 
-/// Reads a job's metric series page by page. One pass reads the pages of all selected tasks, and
-/// each further pass reads the points that have arrived since.
+/// Reads a job's metric series page by page, in passes. The first pass reads the pages of all
+/// selected tasks, and each further pass reads the points that have arrived since the previous one.
 #[derive(Debug)]
 pub struct MetricReader {
     cluster: Cluster,
@@ -128,7 +128,8 @@ pub async fn latest(
     Ok(combined)
 }
 
-/// Like [`latest`], for callers that can do without metrics: errors are sent as warnings.
+/// Like [`latest`], for callers that can do without metrics: an error is reported as a warning, and
+/// the result is then empty.
 pub async fn latest_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskMetrics> {
     let warn = |error: &Error| cluster.warn(format!("cannot show metrics: {}", error.message));
     let response = latest(cluster, job_ids).await.inspect_err(warn).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Progress, notes and warnings, which the SDK passes to a callback instead of printing them.
+//! Status messages, notes and warnings for the user, which the SDK passes to a callback instead of
+//! printing them. They are unrelated to a cloud's notices about machines.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use yard_runtime::download::DownloadReport;
 const LISTED_ITEMS_MAX: usize = 100;
 
 /// An informational message for the user. Its `Display` form is the text that `yard` prints. That
-/// text may come from a job: pass it through [`text::harmless`] before it reaches a terminal.
+/// text may come from a job: pass it through [`text::sanitize`] before it reaches a terminal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notice {
@@ -87,11 +88,11 @@ fn report_lines(destination: &Path, report: &DownloadReport) -> Vec<String> {
     let file_count = report.files;
     let noun = if file_count == 1 { "file" } else { "files" };
     let mut summary = format!("{destination}: {file_count} {noun}, {}", text::bytes(report.bytes));
-    let node_counts = report.by_node.iter().filter(|(_, count)| *count > 0);
-    let node_counts: Vec<String> =
-        node_counts.map(|(node, count)| format!("{count} on {node}")).collect();
-    if node_counts.len() > 1 {
-        summary.push_str(&format!(", merged from {}", node_counts.join(", ")));
+    let file_counts_by_node = report.by_node.iter().filter(|(_, count)| *count > 0);
+    let file_counts_by_node: Vec<String> =
+        file_counts_by_node.map(|(node, count)| format!("{count} on {node}")).collect();
+    if file_counts_by_node.len() > 1 {
+        summary.push_str(&format!(", merged from {}", file_counts_by_node.join(", ")));
     }
     let mut lines = vec![summary];
     for (label, entries) in [("note", &report.notes), ("missing", &report.missing)] {

@@ -19,7 +19,8 @@ pub struct Rows<T> {
     pub now: v1::Stamp,
 }
 
-/// Calls `fetch_page` for each page of a list. Stops after 200,000 rows, and then sends a notice.
+/// Calls `fetch_page` for each page of a list. Stops after 200,000 rows, and then passes a note
+/// about the truncation to `notify`.
 ///
 /// # Errors
 /// If the call fails.

@@ -144,8 +144,9 @@ fn check_has_finished(job: &v1::Job, job_id: u64, options: &RetryOptions) -> Res
     Err(Error::new(ErrorKind::Refused, message, fix))
 }
 
-/// The job's spec, with its isolation class stated. The stored spec omits the default class,
-/// `fenced`, but the pool's default may have changed since the job was submitted.
+/// The job's spec, with an explicit isolation class. The stored spec omits the class if it is
+/// `fenced`. The new job would then get the pool's default class, which may have changed since the
+/// old job was submitted.
 fn with_explicit_isolation(spec: &str, job: &v1::Job) -> String {
     let is_fenced = job.isolation() == v1::IsolationClass::Fenced;
     match JobSpec::from_json(spec) {
@@ -207,7 +208,7 @@ fn scan_replacement_code(
 }
 
 /// Fails if the spec has values that are hidden from this user because another user owns the job.
-/// The new job would run with the placeholder instead of the real values.
+/// The new job would run with `***` instead of the real values.
 fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
     let Ok(spec) = JobSpec::from_json(spec) else { return Ok(()) };
     let is_hidden = |name: &&str| {
@@ -260,12 +261,13 @@ async fn failed_tasks(
     job_id: u64,
     selected_tasks: &[TaskRange],
 ) -> Result<Vec<TaskRange>, Error> {
-    let runs = crate::inspect::task_runs(cluster, job_id, &[v1::TaskState::Failed.into()]).await?;
+    let task_groups =
+        crate::inspect::task_runs(cluster, job_id, &[v1::TaskState::Failed.into()]).await?;
     let is_selected = |task: &u32| {
         selected_tasks.is_empty() || selected_tasks.iter().any(|range| range.contains(*task))
     };
-    let tasks = runs.iter().flat_map(|run| {
-        let range = run.tasks.unwrap_or_default();
+    let tasks = task_groups.iter().flat_map(|task_group| {
+        let range = task_group.tasks.unwrap_or_default();
         range.first..range.first.saturating_add(range.len)
     });
     let mut tasks: Vec<u32> = tasks.filter(is_selected).collect();
@@ -321,7 +323,8 @@ fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result
     Ok(Value::Object(fields).to_string())
 }
 
-/// The spec of a search that adds trials to a finished one.
+/// The spec of a hyperparameter search that adds `trial_count` trials to the finished search
+/// `job_id`.
 fn extended_search_spec(spec: &str, job_id: u64, trial_count: u32) -> Result<String, Error> {
     let mut spec: Value = serde_json::from_str(spec).unwrap_or_default();
     let Some(search) = spec.get_mut("search").filter(|search| search.get("samples").is_some())
@@ -334,7 +337,7 @@ fn extended_search_spec(spec: &str, job_id: u64, trial_count: u32) -> Result<Str
     Ok(spec.to_string())
 }
 
-/// The parameters of every task.
+/// The parameters of each task of the job, in index order.
 fn parameter_rows(spec: &str) -> Vec<Map<String, Value>> {
     let Ok(spec) = JobSpec::from_json(spec) else { return Vec::new() };
     let row_of_task = |task: u32| {

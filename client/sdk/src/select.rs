@@ -91,11 +91,11 @@ impl SelectedJob {
 /// # Errors
 /// If the text is not a selector.
 pub fn parse(text: &str) -> Result<Selector, Error> {
-    let invalid_selector = || {
+    let invalid_selector_error = || {
         let fix = "write an id (812), tasks (812[3-7]), `last`, `@2`, or a name";
         Error::invalid(format!("invalid job reference {text:?}"), fix)
     };
-    let invalid_tasks = || {
+    let invalid_tasks_error = || {
         let fix = format!(
             "write tasks as 812[3] or 812[0,3-7], with at most {SPEC_ENTRIES_MAX} ascending ranges \
              and indices below {ARRAY_TASKS_MAX}"
@@ -105,24 +105,24 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
     let (text, is_best) = strip_best(text);
     let (job_text, tasks) = match text.split_once('[').filter(|_| !is_best) {
         Some((job_text, rest)) => {
-            let list = rest.strip_suffix(']').ok_or_else(invalid_selector)?;
-            (job_text, parse_ranges(list).ok_or_else(invalid_tasks)?)
+            let list = rest.strip_suffix(']').ok_or_else(invalid_selector_error)?;
+            (job_text, parse_ranges(list).ok_or_else(invalid_tasks_error)?)
         }
         None => (text, Vec::new()),
     };
     let is_id = !job_text.is_empty() && job_text.bytes().all(|byte| byte.is_ascii_digit());
     let job = if is_id {
-        JobRef::Id(job_text.parse().map_err(|_| invalid_selector())?)
+        JobRef::Id(job_text.parse().map_err(|_| invalid_selector_error())?)
     } else if job_text == "last" {
         JobRef::Recent(1)
     } else if let Some(position) = job_text.strip_prefix('@') {
         let position =
             position.parse().ok().filter(|position| (1..=RECENT_POSITION_MAX).contains(position));
-        JobRef::Recent(position.ok_or_else(invalid_selector)?)
+        JobRef::Recent(position.ok_or_else(invalid_selector_error)?)
     } else if is_name(job_text) {
         JobRef::Name(job_text.into())
     } else {
-        return Err(invalid_selector());
+        return Err(invalid_selector_error());
     };
     Ok(Selector { job, tasks, is_best })
 }
@@ -158,7 +158,7 @@ pub fn parse_all(
     let mut selectors = Vec::new();
     for text in texts {
         if text.trim().is_empty() {
-            // A blank argument is an error, not an empty list.
+            // A blank argument is an error, not an empty list. Parsing it returns that error.
             parse(text)?;
         }
         for selector_text in split_selectors(if text == "-" { &list_for_dash } else { text }) {
@@ -189,7 +189,8 @@ fn split_selectors(list: &str) -> Vec<&str> {
 /// # Errors
 /// If a selector is invalid, or no job matches it.
 pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<SelectedJob>, Error> {
-    let selectors = parse_all(texts, cluster.options.job_list)?;
+    let read_job_list = cluster.options.job_list;
+    let selectors = parse_all(texts, read_job_list)?;
     let mut selected_jobs = Vec::new();
     for selector in selectors {
         let job_id = match &selector.job {
@@ -260,7 +261,7 @@ async fn recent_job_id(cluster: &Cluster, position: u32) -> Result<u64, Error> {
 
 async fn newest_job_id_by_name(cluster: &Cluster, name: &str) -> Result<u64, Error> {
     let mut warnings = Vec::new();
-    // Search current jobs before archived ones, and in each group the user's own jobs first.
+    // Try current jobs before archived ones, and in each group the user's own jobs first.
     for (include_history, only_mine) in [(false, true), (false, false), (true, true), (true, false)]
     {
         let request = v1::ListJobsRequest {

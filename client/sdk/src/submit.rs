@@ -19,12 +19,13 @@ use yard_proto::convert::request_id_bytes;
 use yard_proto::v1;
 use yard_runtime::archive::{Entry, EntryKind};
 
-/// How long to wait for the features of a cluster before problems are reported without them.
+/// For an invalid job, how long to wait for the cluster's list of supported features. After that,
+/// the job's problems are reported without checking for unsupported features.
 const FEATURES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Resolves the dependencies of a job and checks it. `connect` is called only in two cases: to
-/// resolve a dependency that is not an id, and to add the features that the cluster lacks to the
-/// problems of an invalid job.
+/// Resolves the dependencies of a job, and validates the job. `connect` is called only if a
+/// dependency is not an id, or if the job is invalid: the error then also lists the features that
+/// the job needs and the cluster lacks.
 ///
 /// # Errors
 /// If a dependency is not found, or the job is invalid.
@@ -76,8 +77,8 @@ async fn fetch_features(cluster: &Cluster) -> Option<Features> {
     (!names.is_empty()).then(|| known_features.fold(Features::NONE, Features::with))
 }
 
-/// Uploads the code of a job and submits it. Warnings are sent as notices; with `strict`, they are
-/// errors.
+/// Uploads the code of a job and submits it. Each warning is reported as a [`Notice`]; with
+/// `strict`, any warning is an error.
 ///
 /// # Errors
 /// If the job is invalid, its code cannot be uploaded, or the cluster refuses it.
@@ -89,8 +90,8 @@ pub async fn send(
     let bundle = scan(prepared)?;
     let notify = |notice| cluster.notify(notice);
     if strict {
-        // The coordinator's warnings are errors too, so get them from a dry run. Check the code
-        // first: the dry run must not upload a file that looks like credentials.
+        // The coordinator's warnings are errors too, so get them from a dry run. Fail on the code's
+        // warnings first, because even a dry run uploads the code, which may contain credentials.
         if bundle.iter().any(|bundle| !bundle.warnings.is_empty()) {
             report_warnings(notify, prepared, bundle.as_deref(), &[], strict)?;
         }

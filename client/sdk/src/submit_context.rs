@@ -32,7 +32,7 @@ impl SubmitContext {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Some("was removed"),
             Err(_) => Some("cannot be read"),
         };
-        let search_path = std::env::var("PATH").unwrap_or_default();
+        let path_variable = std::env::var("PATH").unwrap_or_default();
         let active_envs = VIRTUAL_ENV_VARIABLES.map(|name| Some((name, std::env::var(name).ok()?)));
         let virtual_envs = active_envs.into_iter().flatten().collect();
         let directory = current_dir.unwrap_or_default();
@@ -44,7 +44,7 @@ impl SubmitContext {
         SubmitContext {
             directory,
             directory_problem,
-            virtual_envs: effective_environments(virtual_envs, &search_path),
+            virtual_envs: effective_environments(virtual_envs, &path_variable),
             variables,
         }
     }
@@ -73,7 +73,8 @@ impl SubmitContext {
     pub(crate) fn absolute_path(&self, path: &str) -> Result<String, Error> {
         let joined = Path::new(self.directory()?).join(path);
         let has_parent_component = joined.components().any(|part| part == Component::ParentDir);
-        // After a symlink, `..` does not cancel the previous component, so ask the file system.
+        // After a symlink, `..` does not cancel the previous component, so let the file system
+        // resolve the path.
         let canonical = if has_parent_component { joined.canonicalize().ok() } else { None };
         let resolved = canonical.unwrap_or_else(|| normalize_lexically(&joined));
         Ok(resolved.to_string_lossy().into_owned())
@@ -93,16 +94,17 @@ fn normalize_lexically(path: &Path) -> PathBuf {
     normalized
 }
 
-/// The environments that are in effect. `VIRTUAL_ENV` normally takes precedence, so it is dropped
-/// if the Conda environment precedes it in `search_path`, and was thus activated later.
+/// The Python environments that are in effect. `VIRTUAL_ENV` normally takes precedence over
+/// Conda's. It is dropped if the Conda environment precedes it in `path_variable`, the value of
+/// `PATH`, which means that Conda was activated later.
 fn effective_environments(
     mut environments: Vec<(&'static str, String)>,
-    search_path: &str,
+    path_variable: &str,
 ) -> Vec<(&'static str, String)> {
     environments.retain(|(_, directory)| directory.starts_with('/'));
     let position_in_path = |directory: &str| {
         let bin = Path::new(directory).join("bin");
-        search_path.split(':').position(|part| Path::new(part) == bin)
+        path_variable.split(':').position(|part| Path::new(part) == bin)
     };
     if let [(_, venv_directory), (_, conda_directory)] = &environments[..]
         && let Some(venv_position) = position_in_path(venv_directory)

@@ -41,6 +41,7 @@ pub async fn selected_tasks(
         },
     )
     .await?;
+    // A "run" is a range of consecutive tasks with the same state and attempt.
     let tasks = task_runs.iter().flat_map(|run| {
         indices(run.tasks).map(|index| Task { index, attempt: run.attempt, state: run.state() })
     });
@@ -98,6 +99,7 @@ pub(crate) async fn attempt_nodes(
     let mut nodes_by_attempt = BTreeMap::new();
     for attempt in attempts {
         let mut nodes: Vec<String> = Vec::new();
+        // The API calls assignments `shares`.
         for assignment in attempt.shares {
             if !nodes.contains(&assignment.node) {
                 nodes.push(assignment.node);
@@ -116,7 +118,7 @@ fn indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
     range.first..range.first.saturating_add(range.len)
 }
 
-/// The smallest range that holds all selected tasks.
+/// The smallest range that contains all selected tasks.
 fn covering_range(selected_job: &SelectedJob) -> Option<v1::TaskRange> {
     let first = selected_job.tasks.iter().map(|range| range.first).min()?;
     let end = selected_job.tasks.iter().map(|range| range.end()).max()?;

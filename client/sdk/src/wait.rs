@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use yard_client::WatchItem;
 use yard_present::view::state::has_ended;
 use yard_proto::v1;
-use yard_proto::v1::event::What;
+use yard_proto::v1::event::What as EventPayload;
 
 /// Waits until all jobs have finished or, with `return_on_any`, at least one. Returns the finished
 /// jobs, in the order of `job_ids`.
@@ -44,14 +44,15 @@ pub async fn until_finished(
     }
 }
 
-/// Whether a job may have finished: the item reports a final state, a removed job, or lost events.
+/// Whether a job may have finished: the item reports a final state, a removed job (`Forgotten`), or
+/// lost events (`Compacted`).
 fn may_have_finished(item: &WatchItem) -> bool {
     match item {
         WatchItem::Event(event) => match &event.what {
-            Some(What::Job(transition)) => {
+            Some(EventPayload::Job(transition)) => {
                 has_ended(&v1::Job { state: transition.state, ..v1::Job::default() })
             }
-            Some(What::Forgotten(_)) => true,
+            Some(EventPayload::Forgotten(_)) => true,
             _ => false,
         },
         WatchItem::Progress(_) => false,
@@ -115,7 +116,7 @@ mod tests {
     #[test]
     fn only_final_states_and_lost_events_end_the_watch() {
         let state_event = |state: v1::JobState| {
-            let payload = What::Job(v1::JobMoved { job_id: 1, state: state.into() });
+            let payload = EventPayload::Job(v1::JobMoved { job_id: 1, state: state.into() });
             WatchItem::Event(v1::Event { what: Some(payload), ..v1::Event::default() })
         };
         assert!(may_have_finished(&state_event(v1::JobState::Failed)));

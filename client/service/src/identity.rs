@@ -21,12 +21,13 @@ pub(super) const NEW_TOKEN_FIX: &str = "create a token with `yard service token 
 const REDEEMED_TOKEN_ID_FILE: &str = "token-id";
 const TOKEN_BYTES_MAX: usize = 1_024;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(35);
-/// While waiting for a renewal, the wall clock is checked at this interval, because the clock may
-/// be set during a sleep.
+/// While a renewal is not due yet, the wall clock is checked at this interval, because the clock
+/// may be adjusted during a long sleep.
 const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 
-/// Returns the stored identity, or redeems a token for a new one if the token is unused. The
-/// default token file takes precedence over `options.token_file`, and is deleted after use.
+/// Redeems the token for a new identity if there is an unused token, and otherwise returns the
+/// stored identity. The default token file takes precedence over `options.token_file`, and is
+/// deleted after use.
 pub(super) async fn load_or_redeem(
     options: &Options,
     identity_directory: &Path,
@@ -143,8 +144,8 @@ pub(super) async fn renew_when_due(
         let reason = match renew(&options).await {
             Ok(renewed) if is_valid_successor(&renewed, identity) => {
                 save_identity(&renewed, directory)?;
-                let until_wall_ms = renewed.peer().not_after_wall_ms;
-                tracing::info!(until_wall_ms, "certificate renewed");
+                let expires_wall_ms = renewed.peer().not_after_wall_ms;
+                tracing::info!(until_wall_ms = expires_wall_ms, "certificate renewed");
                 return Ok(renewed);
             }
             Ok(_) => "the clock of this host or of the coordinator is wrong".into(),

@@ -7,8 +7,8 @@
 //! - `session`: one stream to a coordinator
 //!
 //! The leader sends *work*, such as a provider's intents, to the active instance, which sends
-//! *reports* back. This crate treats both as opaque bytes: each service watches [`ActiveWork`], and
-//! interprets them itself.
+//! *reports* back. This crate treats both as opaque bytes: each service receives its work as an
+//! [`ActiveWork`], and defines both formats itself.
 
 #![forbid(unsafe_code)]
 #![cfg(target_os = "linux")]
@@ -41,7 +41,7 @@ pub const EXIT_REFUSED: u8 = 78;
 pub const TOKEN_FILE: &str = "token";
 /// The subdirectory of the data directory that holds the certificate and the known coordinators.
 const IDENTITY_DIRECTORY: &str = "identity";
-/// Delays between rounds over all coordinators.
+/// The delay after every coordinator has been tried once.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(50, 2_000);
 /// How long coordinators must keep rejecting the certificate before the service exits. A single
 /// rejection may come from a coordinator that lags behind, or that is left over from before a
@@ -62,7 +62,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The options of a client with the service's current certificate and coordinators.
+    /// The options for a client that uses the service's current certificate and known coordinators.
     ///
     /// # Errors
     /// If the service has not redeemed its token yet.
@@ -105,7 +105,7 @@ impl From<FileError> for ServiceError {
 /// The current work of the active instance. It is withdrawn when the stream to the leader closes.
 #[derive(Clone, Debug)]
 pub struct ActiveWork {
-    /// The latest work that the leader has sent.
+    /// The latest message from the leader, in a format that the service defines.
     pub work: Bytes,
     sender: mpsc::Sender<InstanceMessage>,
 }
@@ -248,7 +248,8 @@ pub fn has_identity(directory: &std::path::Path) -> bool {
     directory.join(IDENTITY_DIRECTORY).join(IDENTITY_FILE).exists()
 }
 
-/// Connects to one coordinator after another, until the cluster refuses this instance.
+/// Keeps a stream to the leader open, trying one coordinator after another. Returns only if the
+/// cluster refuses this instance, or on another fatal error.
 async fn follow_leader(session: &SessionContext<'_>) -> ServiceError {
     let mut backoff = RECONNECT_BACKOFF;
     let mut tries_in_round = 0;

@@ -24,14 +24,14 @@ pub(super) struct Roster {
 struct RosterState {
     /// The highest incarnation seen.
     incarnation: u32,
-    /// The Raft log index of the coordinator list in that incarnation.
+    /// The Raft log index at which `reported_addresses` was current, in that incarnation.
     #[serde(rename = "index")]
     members_index: u64,
     /// The coordinator addresses that the cluster has reported.
     #[serde(rename = "members")]
     member_addresses: Vec<String>,
-    /// The addresses that the operator configured last. They may be the only ones that are
-    /// reachable from this host.
+    /// The addresses that the operator has most recently configured. They may be the only ones that
+    /// are reachable from this host.
     #[serde(rename = "given")]
     configured_addresses: Vec<String>,
 }
@@ -64,15 +64,16 @@ impl Roster {
 
     /// The addresses to try: first those that the cluster has reported, then the configured ones.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let RosterState { member_addresses: members, configured_addresses, .. } = &self.current;
+        let RosterState { member_addresses: reported_addresses, configured_addresses, .. } =
+            &self.current;
         let unlisted_addresses =
-            configured_addresses.iter().filter(|address| !members.contains(address));
-        members.iter().chain(unlisted_addresses).cloned().collect()
+            configured_addresses.iter().filter(|address| !reported_addresses.contains(address));
+        reported_addresses.iter().chain(unlisted_addresses).cloned().collect()
     }
 
     pub(super) fn client_options(&self, identity: Identity) -> Options {
-        // A service is not permitted to call `Status`, which the client uses to fetch a newer
-        // coordinator list. With the maximum index, no list ever appears newer.
+        // A client fetches a newer coordinator list with `Status`, which a service is not permitted
+        // to call. With the maximum index, no list ever appears newer, so the client never tries.
         Options {
             members_index: u64::MAX,
             life: self.incarnation(),
@@ -88,7 +89,7 @@ impl Roster {
     pub(super) fn update(
         &mut self,
         incarnation: u32,
-        member_list: Option<Members>,
+        coordinator_list: Option<Members>,
     ) -> Result<(), ServiceError> {
         let state = &mut self.current;
         if incarnation > state.incarnation {
@@ -96,14 +97,14 @@ impl Roster {
             state.incarnation = incarnation;
             state.members_index = 0;
         }
-        let is_up_to_date = |member_list: &Members| {
+        let is_up_to_date = |coordinator_list: &Members| {
             incarnation == state.incarnation
-                && member_list.index >= state.members_index
-                && !member_list.members.is_empty()
+                && coordinator_list.index >= state.members_index
+                && !coordinator_list.members.is_empty()
         };
-        if let Some(member_list) = member_list.filter(is_up_to_date) {
-            let addresses = member_list.members.into_iter().map(|member| member.address);
-            state.members_index = member_list.index;
+        if let Some(coordinator_list) = coordinator_list.filter(is_up_to_date) {
+            let addresses = coordinator_list.members.into_iter().map(|member| member.address);
+            state.members_index = coordinator_list.index;
             state.member_addresses = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()

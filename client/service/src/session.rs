@@ -28,7 +28,8 @@ const QUEUE_LEN_MAX: usize = 1_024;
 pub(super) enum CloseReason {
     /// The coordinator is unreachable or failed.
     ConnectionLost(String),
-    /// The coordinator is not the leader. Holds the leader's address, if known, and the reason.
+    /// The coordinator is not the leader. The fields are the leader's address, if known, and the
+    /// reason.
     Redirected(Option<String>, String),
     /// The coordinator does not accept the certificate.
     Denied(String),

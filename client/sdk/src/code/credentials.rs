@@ -1,7 +1,7 @@
 //! Finds uploaded files that appear to contain credentials.
 //!
-//! A file's name makes it a candidate, and its content decides. So a `.env` with only settings gets
-//! no warning, and a submission reads only a few small files.
+//! A file's name makes it a candidate, and only a candidate's content can cause a warning. So a
+//! `.env` with only settings gets no warning, and a submission reads only a few small files.
 
 use super::ignore_file::YARDIGNORE;
 use super::select::SelectedEntry;
@@ -35,7 +35,7 @@ const CREDENTIAL_FILE_NAMES: [&str; 16] = [
     "pip.conf",
     "config.local",
 ];
-/// The configuration directories of such tools. Every file directly in one is a candidate.
+/// The directories in which tools store credentials. Every file directly in one is a candidate.
 const CREDENTIAL_DIRECTORIES: [&str; 7] =
     [".ssh", ".aws", ".azure", ".docker", ".kube", ".kaggle", ".huggingface"];
 /// Substrings that make a file name a candidate, if it also has one of the `DATA_EXTENSIONS`.

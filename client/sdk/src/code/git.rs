@@ -81,7 +81,8 @@ impl Query {
         let mut git = Command::new("git");
         // Prevent git from writing to the repository, as `git status` does to refresh the index.
         git.args(arguments).current_dir(directory).env("GIT_OPTIONAL_LOCKS", "0");
-        // Git sets these for its hooks, where they would select another repository.
+        // Git sets these variables when it runs a hook. If `yard` runs in a hook, they could select
+        // another repository.
         git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
         git.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = git.spawn().ok()?;
@@ -128,11 +129,12 @@ impl RevisionQuery {
     }
 
     /// Waits for the queries, and returns the commit hash, followed by `+` if the uploaded files
-    /// differ from that commit. `omits_tracked` is whether `.yardignore` excludes a tracked file.
+    /// differ from that commit. `omits_tracked_file` is whether `.yardignore` excludes a tracked
+    /// file.
     pub(super) fn finish(
         self,
         manifest: &Manifest,
-        omits_tracked: bool,
+        omits_tracked_file: bool,
         timeout: Duration,
     ) -> Option<String> {
         let deadline = Instant::now() + timeout;
@@ -147,7 +149,7 @@ impl RevisionQuery {
             manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);
         // The status query ignores untracked files, so check whether the upload has any.
         let has_untracked_files = files.any(|entry| !tracked.contains(&*entry.path));
-        let differs_from_commit = !changes.is_empty() || omits_tracked || has_untracked_files;
+        let differs_from_commit = !changes.is_empty() || omits_tracked_file || has_untracked_files;
         Some(if differs_from_commit { format!("{commit}+") } else { commit.into() })
     }
 }

@@ -109,7 +109,7 @@ pub(super) fn replace_file(path: &Path, bytes: &[u8]) {
     }
 }
 
-/// The user's cache directory for `yard`.
+/// The directory of all of the user's `yard` caches, by default `~/.cache/yard`.
 pub(super) fn cache_dir() -> Option<PathBuf> {
     let path_from_env =
         |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);

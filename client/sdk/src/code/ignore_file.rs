@@ -25,7 +25,7 @@ const CHARACTER_CLASSES: [(&str, &str); 10] = [
     ("[:xdigit:]", "0-9a-fA-F"),
 ];
 
-/// The last line of an ignore file that matches a path.
+/// The line of an ignore file that applies to a path: the last one that matches it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
     /// File and line, such as `.gitignore:3`.
@@ -88,8 +88,8 @@ impl IgnoreFile {
             if !is_yardignore {
                 continue;
             }
-            // Errors can be ignored below: each pattern that is added there is the one that was
-            // just accepted, or a prefix of it.
+            // Errors can be ignored below: each of these patterns is the one that `all_patterns`
+            // has just accepted, or a prefix of it.
             let included_path =
                 pattern.strip_prefix('!').map(|path| path.trim_end_matches([' ', '/']));
             if included_path.is_none_or(|path| path.contains('/')) {
@@ -159,8 +159,8 @@ fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
         let lines = lines.map(|line| if line.starts_with(b"#") { &[][..] } else { line });
         input::decode_text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
     };
-    // Detect mixed encodings: `>>` appends UTF-16 to any file in PowerShell, and UTF-8 in other
-    // shells.
+    // Detect mixed encodings. They arise from `>>`, which appends UTF-16 in PowerShell and UTF-8 in
+    // other shells, whatever the file's encoding.
     let ends_as_utf8 = is_utf16 && bytes.ends_with(b"\n") && !bytes.ends_with(b"\0\n");
     if text.contains('\0') || ends_as_utf8 {
         let message = format!("cannot read {name}: the file mixes encodings, or is UTF-32");

@@ -2,7 +2,7 @@
 //!
 //! - `select` chooses the files, using `ignore_file` and `git`.
 //! - `scan` builds their manifest, with hashes from `hash_cache`; `credentials` finds secrets.
-//! - `report` lists uploaded and excluded files; `record` keeps the exclusions for `yard why`.
+//! - `report` lists uploaded and excluded files; `record` saves the exclusions for `yard why`.
 
 mod credentials;
 mod git;
@@ -78,6 +78,7 @@ async fn upload_with_retries(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Res
 
 async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
     let upload = cluster.client.upload(bundle.manifest_bytes.clone()).await?;
+    // `upload.missing` has indices into this list of the bundle's distinct file contents.
     let contents = bundle.manifest.contents();
     let missing_contents = upload.missing.iter().filter_map(|index| contents.get(*index as usize));
     let missing_bytes =

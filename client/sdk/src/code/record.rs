@@ -10,7 +10,6 @@ use yard_proto::v1::CodeRef;
 
 /// The most records that are kept; the oldest are deleted.
 const RECORDS_MAX: usize = 200;
-/// The most exclusions in one record.
 const EXCLUDED_MAX: usize = 2_000;
 
 /// The local directory of one upload, and the paths that were excluded from it.
@@ -55,7 +54,8 @@ impl UploadRecord {
 
 /// The file of a record, which is named after the hash of the upload's manifest.
 fn record_path(code: &CodeRef) -> Option<PathBuf> {
-    let name: String = code.tree.iter().map(|byte| format!("{byte:02x}")).collect();
+    let manifest_hash = &code.tree;
+    let name: String = manifest_hash.iter().map(|byte| format!("{byte:02x}")).collect();
     Some(hash_cache::cache_dir()?.join("uploads").join(name))
 }
 

@@ -26,8 +26,8 @@ struct CodeListing {
 }
 
 impl Excluded {
-    /// Whether the exclusion is worth reporting: it results from an ignore rule or from the file's
-    /// type, unlike that of `.git` and `__pycache__`.
+    /// Whether the exclusion is worth reporting. Those of `.git` and `__pycache__` are not; those
+    /// that result from an ignore rule or from a file's type are.
     pub(super) fn is_notable(&self) -> bool {
         self.reason != ALWAYS_EXCLUDED
     }

@@ -20,7 +20,7 @@ use yard_runtime::digest::Sha256;
 
 /// How long to wait after the scan for git to report the revision.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(200);
-/// The number of largest paths that the error names when a limit is exceeded.
+/// The error for an exceeded limit names this many of the largest paths.
 const LARGEST_PATHS_SHOWN: usize = 10;
 
 /// The contents of the files that `yard` adds to an upload, by their path in the upload.
@@ -35,7 +35,7 @@ pub struct CodeBundle {
     pub manifest: Manifest,
     /// The encoded manifest, as it is sent to the coordinator.
     pub(crate) manifest_bytes: Bytes,
-    /// The hash, size and revision by which a submission refers to the bundle.
+    /// The reference that a submission sends for this bundle: its hash, size and git revision.
     pub code: CodeRef,
     pub(crate) generated: GeneratedFiles,
     /// The files that are left out.
@@ -49,12 +49,12 @@ pub struct CodeBundle {
 /// # Errors
 /// If the directory is unreadable, has no files to upload, or exceeds a limit.
 pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error> {
-    let invalid_root = |error: std::io::Error| {
+    let invalid_root_error = |error: std::io::Error| {
         let message = format!("code: {}: {error}", root.display());
         Error::invalid(message, "give a local directory: --code DIR")
     };
-    let root = root.canonicalize().map_err(invalid_root)?;
-    std::fs::read_dir(&root).map_err(invalid_root)?;
+    let root = root.canonicalize().map_err(invalid_root_error)?;
+    std::fs::read_dir(&root).map_err(invalid_root_error)?;
     let revision_query = RevisionQuery::start(&root);
     let selection = select(&root)?;
     if selection.selected.is_empty() {
@@ -68,9 +68,9 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     let Selection { selected, excluded, mut warnings } = selection;
     warnings.extend(link_target_warnings.into_iter().chain(credentials::warning(&root, &selected)));
     let mut bundle = CodeBundle { excluded, warnings, ..build_bundle(root, entries, generated)? };
-    let omits_tracked = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
+    let omits_tracked_file = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
     let finish_query =
-        |query: RevisionQuery| query.finish(&bundle.manifest, omits_tracked, REVISION_TIMEOUT);
+        |query: RevisionQuery| query.finish(&bundle.manifest, omits_tracked_file, REVISION_TIMEOUT);
     bundle.code.revision = revision_query.and_then(finish_query).unwrap_or_default();
     Ok(bundle)
 }
@@ -98,6 +98,7 @@ pub(crate) fn build_bundle(
         return Err(Error::invalid(message, format!("exclude some files in {YARDIGNORE}")));
     }
     let code = CodeRef {
+        // `tree` is the manifest's hash, and `files` is the number of its entries.
         tree: Manifest::hash_of(&manifest_bytes).to_vec().into(),
         bytes: manifest.bytes(),
         files: u32::try_from(manifest.entries().len()).unwrap_or(u32::MAX),
@@ -174,7 +175,8 @@ fn check_limits(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
         return Ok(());
     }
     let exceeds_byte_limit = total_bytes > CODE_BYTES_MAX;
-    // Sum the bytes or the files, whichever limit is exceeded, by the first two path components.
+    // Group the entries by their first two path components. A group's weight is its size if the
+    // byte limit is exceeded, and otherwise its number of entries.
     let mut weights: BTreeMap<PathBuf, u64> = BTreeMap::new();
     for entry in selected {
         let weight = if exceeds_byte_limit { file_len(entry) } else { 1 };

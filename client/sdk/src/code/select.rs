@@ -1,8 +1,9 @@
-//! Selects the files of a directory that are uploaded, and records why the others are not.
+//! These rules apply, in order of decreasing precedence:
 //!
-//! In order of decreasing precedence: `.git` is never uploaded; `.yardignore` decides; files that
-//! git tracks are uploaded; git's ignore files decide. `__pycache__` is uploaded only if git tracks
-//! it.
+//! 1. `.git` is never uploaded, and `__pycache__` only if git tracks its files.
+//! 2. A matching line of `.yardignore` includes or excludes a path.
+//! 3. Files that git tracks are uploaded.
+//! 4. Paths that match git's ignore files are excluded.
 
 use super::git::{Repository, TrackedPaths};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
@@ -43,7 +44,7 @@ pub struct Excluded {
     pub partial: bool,
 }
 
-/// The result of a walk.
+/// The entries of a directory tree that are uploaded, those that are not, and the warnings.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     pub(super) selected: Vec<SelectedEntry>,
@@ -82,7 +83,7 @@ struct Walk<'a> {
     /// The sources (`FILE:LINE`) of the `!` lines that need no further warning: each has either
     /// included an entry, or been warned about already.
     handled_includes: BTreeSet<String>,
-    /// Excluded directories that a `!` line without a `/` might be meant for, each with the
+    /// The excluded directories that `warn_of_ineffective_includes` examines, each with the
     /// `.yardignore` files that apply to it.
     directories_to_search: VecDeque<(PathBuf, Vec<Rc<IgnoreFile>>)>,
 }
@@ -393,11 +394,11 @@ impl Walk<'_> {
 
     /// Warns about `!NAME` lines that match only inside excluded directories.
     fn warn_of_ineffective_includes(&mut self) {
-        let mut remaining_entries = SEARCHED_ENTRIES_MAX;
+        let mut remaining_count = SEARCHED_ENTRIES_MAX;
         while let Some((directory, yardignore_files)) = self.directories_to_search.pop_front() {
             let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
-            for entry in entries.take(remaining_entries) {
-                remaining_entries -= 1;
+            for entry in entries.take(remaining_count) {
+                remaining_count -= 1;
                 let path = entry.path();
                 let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
                 // Find the rule that would apply if the directory were not excluded.
@@ -421,7 +422,7 @@ impl Walk<'_> {
                     _ => {}
                 }
             }
-            if remaining_entries == 0 {
+            if remaining_count == 0 {
                 return;
             }
         }

@@ -49,6 +49,7 @@ pub(super) fn command_warnings(spec: &JobSpec, is_script: bool) -> Result<Vec<St
     Ok(warnings)
 }
 
+/// The program that runs the job's shell command: the last known one in `shell`, other than `env`.
 fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
     let interpreters = spec.shell.iter().filter_map(|word| Interpreter::of(word.as_str()));
     interpreters.rev().find(|interpreter| interpreter.name() != "env")
@@ -83,7 +84,7 @@ fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
 }
 
 /// Whether `text` is a shell script of several lines, none of which reads the arguments. A single
-/// line is fine, because the arguments are appended to it.
+/// line never ignores them, because they are appended to it.
 fn ignores_arguments(interpreter: Option<&Interpreter>, text: &str) -> bool {
     let is_shell = interpreter.is_some_and(Interpreter::is_shell);
     let is_positional_parameter = |(dollar_index, _): (usize, &str)| {

@@ -32,8 +32,8 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
     if flags.hold {
         draft.set("hold", "true", "--hold");
     }
-    for assignment in &flags.env {
-        let (name, value) = split_assignment(assignment, "--env")?;
+    for name_and_value in &flags.env {
+        let (name, value) = split_assignment(name_and_value, "--env")?;
         draft.set(&format!("env.{name}"), value, "--env");
     }
     flags.outputs.iter().for_each(|output| draft.add_output(output, "--outputs"));
@@ -43,11 +43,11 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
 
 /// Splits the `NAME=VALUE` argument of `flag` into the name and the value.
 pub(super) fn split_assignment<'a>(
-    assignment: &'a str,
+    argument: &'a str,
     flag: &str,
 ) -> Result<(&'a str, &'a str), Error> {
     let fix = format!("write {flag} NAME=VALUE");
-    let missing_equals_sign =
-        || Error::invalid(format!("invalid {flag} {assignment:?}: missing ="), fix);
-    assignment.split_once('=').ok_or_else(missing_equals_sign)
+    let missing_equals_error =
+        || Error::invalid(format!("invalid {flag} {argument:?}: missing ="), fix);
+    argument.split_once('=').ok_or_else(missing_equals_error)
 }

@@ -38,8 +38,8 @@ const SESSION_AND_RANK_PREFIXES: [&str; 10] = [
 ];
 /// The suffix of the variables that select a process's GPUs, such as `CUDA_VISIBLE_DEVICES`.
 const VISIBLE_GPUS_SUFFIX: &str = "_VISIBLE_DEVICES";
-/// Substrings that suggest that a variable holds a secret. Such variables are inherited only by
-/// their full names, because anyone who can see a job can read its variables.
+/// Substrings of a variable's name that suggest a secret. Such a variable is inherited only if
+/// `inherit_env` lists its full name, because anyone who can see a job can read its variables.
 const SECRET_NAME_PARTS: [&str; 9] =
     ["TOKEN", "SECRET", "PASS", "PWD", "CREDENTIAL", "KEY", "AUTH", "_PAT", "COOKIE"];
 /// The maximum number of names that the warning lists.
@@ -89,8 +89,9 @@ fn matches_pattern(pattern: &str, name: &str) -> bool {
     unmatched_tail.is_some()
 }
 
-/// Whether `all` and patterns may select a variable. They never select session and rank variables,
-/// nor invalid names, such as those of shell functions and those that begin with `YARD_`.
+/// Whether `all` or a pattern may select this variable. Excluded are session variables, rank
+/// variables, and invalid names, such as those of shell functions and those that begin with
+/// `YARD_`.
 fn is_inheritable(name: &str, value: &str) -> bool {
     let is_excluded = SESSION_VARIABLES.contains(&name)
         || RANK_VARIABLES.contains(&name)

@@ -1,7 +1,7 @@
 //! `--rows-per-task`: groups the rows of `--each`, and uploads each task's rows as a file.
 //!
 //! The files are added to the job's code, and the job gets their directory as an input. So the rows
-//! do not count towards the size of the spec, and the cluster needs no new feature.
+//! do not count towards the size limit of the spec, and the cluster needs no support for this flag.
 
 use super::{SUBMIT_CONTEXT_ORIGIN, UncheckedJob};
 use crate::code::GeneratedFiles;
@@ -28,7 +28,7 @@ pub(super) struct ExtraFiles {
     pub(super) note: Option<String>,
 }
 
-/// Replaces the rows of a draft with an array that has one task for every `rows_per_task` rows.
+/// Replaces the rows of a draft with an array that has one task per group of `rows_per_task` rows.
 /// Returns the row files.
 pub(super) fn group_rows(draft: &mut Draft, rows_per_task: NonZeroUsize) -> ExtraFiles {
     let rows = draft.take_rows();

@@ -68,12 +68,14 @@ pub(super) fn set_script_as_command(
 ) -> Result<(), Error> {
     let text = String::from_utf8_lossy(bytes);
     let text = &*normalize_script(&text);
-    let shebang = text.lines().next().and_then(|first_line| first_line.strip_prefix("#!"));
-    let shebang = shebang.map_or_else(|| default_interpreter(name), str::to_string);
+    let interpreter_line = text.lines().next().and_then(|first_line| first_line.strip_prefix("#!"));
+    let interpreter_line =
+        interpreter_line.map_or_else(|| default_interpreter(name), str::to_string);
     // Drop `-` and `--`, which end the options: the `-c` or `-e` that is appended below would no
     // longer be read as an option.
     let is_not_end_of_options = |word: &&str| !matches!(*word, "-" | "--");
-    let mut words: Vec<&str> = shebang.split_whitespace().filter(is_not_end_of_options).collect();
+    let mut words: Vec<&str> =
+        interpreter_line.split_whitespace().filter(is_not_end_of_options).collect();
     let program = words.iter().rev().find(|word| !word.starts_with('-')).copied();
     let program = program.unwrap_or_default().rsplit('/').next().unwrap_or_default();
     let matches_program = |(interpreter, _): &&(&str, &str)| {

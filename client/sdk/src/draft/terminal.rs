@@ -9,21 +9,24 @@ use yard_common::spec::run::{Command, Launch};
 use yard_common::spec::{Draft, JobSpec};
 use yard_present::text::shell_quote;
 
-/// Shell code that writes `$1` to the file named `$0` in the job's scratch directory, and stores
-/// that file's path in `$f`. A debugger needs a file to list the source.
+/// Shell code that writes the script text `$1` to a file named `$0` in the job's scratch directory,
+/// and stores that file's path in `$f`. The script runs from a file so that a debugger can list its
+/// source.
 const WRITE_SCRIPT_FILE: &str =
     "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
 
 impl UncheckedJob {
-    /// Replaces the job's command with `keepalive_command`, whose only purpose is to keep the job
-    /// running. The original command moves to [`super::PreparedJob::on_terminal`].
+    /// Makes the job run `keepalive_command`, whose only purpose is to keep the job running, so
+    /// that its original command can run on a terminal. That command moves to
+    /// [`super::PreparedJob::on_terminal`].
     pub fn hold_terminal(&mut self, keepalive_command: &[&str]) {
         self.keepalive_command =
             Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
     }
 
-    /// Applies [`UncheckedJob::hold_terminal`] to a draft, and returns the job's original command.
-    /// Without `--pty`, it changes nothing and returns an empty list.
+    /// Replaces the draft's command with the one that [`UncheckedJob::hold_terminal`] has set, and
+    /// returns the job's original command. Without `--pty`, changes nothing and returns an empty
+    /// list.
     pub(super) fn swap_in_keepalive_command(
         &self,
         draft: &mut Draft,
@@ -97,12 +100,12 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
     let is_shell = shell.iter().filter_map(|word| Interpreter::of(word)).any(Interpreter::is_shell);
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
-    let interpreter_words = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
+    let extension_and_interpreter = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
         Some(line) => Some(("", line.split_whitespace().map(String::from).collect())),
         None => interpreter::script_file_command(&shell)
             .map(|(program, words)| (program.extension(), words)),
     };
-    let Some((extension, interpreter_words)) = interpreter_words else {
+    let Some((extension, interpreter_words)) = extension_and_interpreter else {
         return shell.into_iter().chain([text]).map(String::from).collect();
     };
     let interpreter_words: Vec<String> =

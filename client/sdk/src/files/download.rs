@@ -50,20 +50,21 @@ struct Layout {
 /// If nothing can be downloaded. Files that are missing are listed in the summary.
 pub async fn get(
     cluster: &Cluster,
-    place: &Place,
+    location: &Place,
     scope: &FileScope,
     to: Option<&Path>,
     per_node: bool,
 ) -> Result<Summary, Error> {
-    if let Place::Job { job, .. } = place
-        && place.is_whole_job()
+    if let Place::Job { job, .. } = location
+        && location.is_whole_job()
     {
         return outputs(cluster, job, scope, to.unwrap_or(Path::new(".")), per_node).await;
     }
     let layout = Layout { per_node, skip_empty: false };
-    let all_by_default = true;
-    let tasks = place.tasks(cluster, scope, all_by_default).await?;
-    let name = place.name();
+    let select_all_tasks_by_default = true;
+    let tasks = location.tasks(cluster, scope, select_all_tasks_by_default).await?;
+    let name = location.name();
+    // `is_alone` means that this is the only selected task.
     let [TaskFiles { files, is_alone: true, .. }] = tasks.as_slice() else {
         let is_directory = true;
         let target = destination(to, name, is_directory);
@@ -90,9 +91,9 @@ pub async fn outputs(
     let layout = Layout { per_node, skip_empty: true };
     let mut total = Summary::default();
     for name in stored_outputs(cluster, selected_job.job).await? {
-        let place = Place::Job { job: selected_job.to_string(), path: name.clone() };
-        let all_by_default = true;
-        let tasks = place.tasks(cluster, scope, all_by_default).await?;
+        let location = Place::Job { job: selected_job.to_string(), path: name.clone() };
+        let select_all_tasks_by_default = true;
+        let tasks = location.tasks(cluster, scope, select_all_tasks_by_default).await?;
         total.add(download_tasks(cluster, &tasks, &name, &to.join(&name), layout).await?);
     }
     Ok(total)
@@ -114,7 +115,8 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
     }
 }
 
-/// Whether `path` names the parent of the downloaded directory, as `copies/`, `.` and `..` do.
+/// Whether `path` names the directory to download into, as `copies/`, `.` and `..` do, instead of
+/// the name of the copy.
 fn names_parent_directory(path: &Path) -> bool {
     let last_component = path.components().next_back();
     path.to_string_lossy().ends_with('/')
@@ -171,7 +173,7 @@ async fn download_tasks(
     Ok(total)
 }
 
-/// Downloads one file or directory, and sends a notice with the result.
+/// Downloads one file or directory, and reports the result as a [`Notice`].
 async fn download_path(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
@@ -218,7 +220,7 @@ async fn download_path(
         ));
     }
     let mut total = Summary::default();
-    // Report the nodes that could not be read only once, with the first directory.
+    // Report the unreadable nodes only once, with the first node's directory.
     let mut missing = located.missing.clone();
     for node in nodes_with_files {
         let missing = std::mem::take(&mut missing);
@@ -233,7 +235,7 @@ async fn download_path(
     Ok(total)
 }
 
-/// Sends the notice for a downloaded directory, and returns its summary.
+/// Reports a downloaded directory as a [`Notice`], and returns its summary.
 fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: DownloadReport) -> Summary {
     if report.files == 0 && report.missing.is_empty() {
         report.notes.push("no files were downloaded: the directory is empty".into());

@@ -1,8 +1,8 @@
-//! Paths of remote files, such as `812:model/a` and `mount:sets/imagenet`.
+//! The locations of remote files, such as `812:model/a` and `mount:sets/imagenet`. Here and in the
+//! API, a *place* is such a location, and has nothing to do with placement.
 //!
-//! The text before the colon is a job selector, or `mount` for a volume. In this form, a job that
-//! is named `mount` must be selected by its id, so that a volume is never confused with a job's
-//! files.
+//! The text before the colon is a job selector, or `mount` for a volume. So in the form with a
+//! colon, a job that is named `mount` must be selected by its id.
 
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
@@ -21,7 +21,7 @@ const VOLUME_PREFIX: &str = "mount";
 /// name.
 pub const CODE: &str = "code";
 
-/// Narrows a [`Place`] to an attempt, a node or a workspace.
+/// Narrows the location of a file ([`Place`]) to an attempt, a node or a workspace.
 #[derive(Clone, Debug, Default)]
 pub struct FileScope {
     /// The attempt; by default the last.
@@ -32,7 +32,7 @@ pub struct FileScope {
     pub workspace: String,
 }
 
-/// A file or directory in the cluster.
+/// The location of a file or directory in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
     /// Files of a job.
@@ -52,7 +52,7 @@ pub enum Place {
 }
 
 impl Place {
-    /// Parses a place from the first command-line arguments: `JOB:PATH`, `JOB [PATH]` or
+    /// Parses a location from the first command-line arguments: `JOB:PATH`, `JOB [PATH]` or
     /// `mount:VOLUME/PATH`. Returns it with the remaining arguments.
     ///
     /// # Errors
@@ -78,13 +78,13 @@ impl Place {
         }
     }
 
-    /// Like [`Place::read`], but the place must use all arguments.
+    /// Like [`Place::read`], but no argument may remain.
     ///
     /// # Errors
-    /// If the place is invalid, or more arguments follow.
+    /// If the location is invalid, or more arguments follow.
     pub fn read_all(arguments: &[String]) -> Result<Place, Error> {
         match Place::read(arguments)? {
-            (place, []) => Ok(place),
+            (location, []) => Ok(location),
             (_, [extra_argument, ..]) => Err(Error::invalid(
                 format!("unexpected argument {extra_argument:?}"),
                 "write JOB:PATH",
@@ -108,7 +108,7 @@ impl Place {
         if path.is_empty() { job_or_volume } else { path.rsplit('/').next().unwrap_or(path) }
     }
 
-    /// Resolves the job's selector or the volume's workspace, and returns the place in the API's
+    /// Resolves the job's selector or the volume's workspace, and returns the location in the API's
     /// form.
     ///
     /// # Errors
@@ -145,7 +145,7 @@ impl Place {
     }
 
     /// The files of each selected task, on all of its nodes. If the selector names an array without
-    /// indices, `all_by_default` selects every task instead of only the first.
+    /// indices, `select_all_by_default` selects every task instead of only the first.
     ///
     /// # Errors
     /// If the path is invalid, the tasks do not exist, or a call fails.
@@ -153,10 +153,10 @@ impl Place {
         &self,
         cluster: &'a Cluster,
         scope: &FileScope,
-        all_by_default: bool,
+        select_all_by_default: bool,
     ) -> Result<Vec<TaskFiles<'a>>, Error> {
-        let single_task_files = |place| {
-            let files = Ok(RemoteFiles::new(cluster, place, Vec::new()));
+        let single_task_files = |location| {
+            let files = Ok(RemoteFiles::new(cluster, location, Vec::new()));
             Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
         };
         let Place::Job { job, path } = self else {
@@ -168,21 +168,27 @@ impl Place {
         let node = scope.node.clone().unwrap_or_default();
         let root = root.into();
         let path = path.into();
-        let place = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
-        // Only an output can be undeclared.
+        let location = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
+        // Only a path below the output root can be undeclared; logs and scratch files never are.
         let mut is_declared = true;
-        if place.root() == v1::FileRoot::Output {
-            let (name, relative_path) = place.path.split_once('/').unwrap_or((&place.path, ""));
+        if location.root() == v1::FileRoot::Output {
+            let (name, relative_path) =
+                location.path.split_once('/').unwrap_or((&location.path, ""));
             is_declared = declares_output(cluster, job_id, name).await?;
             if name == CODE && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
-                return single_task_files(v1::FilePlace { root, path, ..place.clone() });
+                return single_task_files(v1::FilePlace { root, path, ..location.clone() });
             }
         }
-        let task_files =
-            selected_task_files(cluster, &selected_job, place, scope.attempt, all_by_default)
-                .await?;
+        let task_files = selected_task_files(
+            cluster,
+            &selected_job,
+            location,
+            scope.attempt,
+            select_all_by_default,
+        )
+        .await?;
         Ok(if is_declared {
             task_files
         } else {
@@ -192,7 +198,7 @@ impl Place {
 }
 
 /// Keeps the tasks that have undeclared files: files that a job wrote outside its declared outputs.
-/// If no task has any, keeps the first one, whose read then reports the error.
+/// If no task has any, keeps the first task, so that reading its files reports the error.
 async fn keep_tasks_with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
     let mut tasks_with_files = Vec::new();
     let mut first_task_without_files = None;
@@ -217,13 +223,13 @@ async fn keep_tasks_with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<Task
 async fn selected_task_files<'a>(
     cluster: &'a Cluster,
     selected_job: &SelectedJob,
-    place: v1::FilePlace,
+    location: v1::FilePlace,
     attempt: Option<u32>,
-    all_by_default: bool,
+    select_all_by_default: bool,
 ) -> Result<Vec<TaskFiles<'a>>, Error> {
     let job_id = selected_job.job;
     let mut tasks = tasks::selected_tasks(cluster, selected_job).await?;
-    if selected_job.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
+    if selected_job.tasks.is_empty() && !select_all_by_default && tasks.len() > 1 {
         let first_index = tasks[0].index;
         let last_index = tasks[tasks.len() - 1].index;
         let count = tasks.len();
@@ -234,16 +240,19 @@ async fn selected_task_files<'a>(
     }
     let is_writing =
         |task: &tasks::Task| matches!(task.state, v1::TaskState::Running | v1::TaskState::Stopping);
-    if all_by_default && place.root() == v1::FileRoot::Output && tasks.iter().any(is_writing) {
+    if select_all_by_default
+        && location.root() == v1::FileRoot::Output
+        && tasks.iter().any(is_writing)
+    {
         cluster.note(format!("job {job_id} is still running, so its outputs may not be final"));
     }
     let mut nodes_by_attempt = tasks::attempt_nodes(cluster, job_id, &tasks).await?;
     let files_of_task = |task: &tasks::Task| {
         let index = task.index;
         let attempt = attempt.filter(|number| *number > 0).unwrap_or(task.attempt);
-        let nodes = nodes_by_attempt.remove(&(index, attempt)).filter(|_| place.node.is_empty());
-        let place =
-            v1::FilePlace { task_index: index, task: Some(index), attempt, ..place.clone() };
+        let nodes = nodes_by_attempt.remove(&(index, attempt)).filter(|_| location.node.is_empty());
+        let location =
+            v1::FilePlace { task_index: index, task: Some(index), attempt, ..location.clone() };
         // An attempt number of 0 means that the task has not run.
         let files = match attempt {
             0 => Err(Error::new(
@@ -251,7 +260,7 @@ async fn selected_task_files<'a>(
                 format!("{job_id}[{index}] has had no attempt yet"),
                 "",
             )),
-            _ => Ok(RemoteFiles::new(cluster, place, nodes.unwrap_or_default())),
+            _ => Ok(RemoteFiles::new(cluster, location, nodes.unwrap_or_default())),
         };
         TaskFiles { index, is_alone: tasks.len() == 1, files }
     };
@@ -265,8 +274,8 @@ async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, E
     Ok(JobSpec::from_json(&response.spec).ok())
 }
 
-/// Whether a job declares the output `name`. Fails if the job writes that output to a path of its
-/// own, so that the cluster does not store it.
+/// Whether a job declares the output `name`. Fails if that output has a user-chosen path, where the
+/// cluster does not store it.
 async fn declares_output(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
     let Some(spec) = fetch_spec(cluster, job_id).await? else { return Ok(false) };
     match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
@@ -282,7 +291,8 @@ async fn declares_output(cluster: &Cluster, job_id: u64, name: &str) -> Result<b
     }
 }
 
-/// The names of the job's outputs that the cluster stores. Sends a note for each other output.
+/// The names of the job's outputs that the cluster stores. Sends the user a note about each output
+/// that it does not store.
 pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec<String>, Error> {
     let Some(spec) = fetch_spec(cluster, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
     else {
@@ -297,8 +307,8 @@ pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec
     Ok(stored.into_iter().map(|(name, _)| name.to_string()).collect())
 }
 
-/// Splits a path into the job directory that it is in, and the path relative to that directory. The
-/// path of an output keeps the output's name.
+/// Splits a path into its root (outputs, logs or scratch) and the path relative to that root. The
+/// relative path of an output begins with the output's name.
 fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     let path = path.trim_start_matches("./");
     let (root, rest) = path.split_once('/').unwrap_or((path, ""));

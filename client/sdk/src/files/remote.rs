@@ -39,16 +39,17 @@ pub struct RemoteFiles<'a> {
 }
 
 impl<'a> RemoteFiles<'a> {
-    /// The files at `place` on `nodes`. If `nodes` is empty, uses the node that `place` names.
-    pub(crate) fn new(cluster: &'a Cluster, place: v1::FilePlace, nodes: Vec<String>) -> Self {
-        let (root_path, path) = match place.root() {
-            v1::FileRoot::Output => place.path.split_once('/').unwrap_or((&place.path, "")),
-            _ => ("", place.path.as_str()),
+    /// The files at `location` on `nodes`. If `nodes` is empty, uses the node that `location`
+    /// names.
+    pub(crate) fn new(cluster: &'a Cluster, location: v1::FilePlace, nodes: Vec<String>) -> Self {
+        let (root_path, path) = match location.root() {
+            v1::FileRoot::Output => location.path.split_once('/').unwrap_or((&location.path, "")),
+            _ => ("", location.path.as_str()),
         };
         let root_path = root_path.to_string();
         let path = path.trim_matches('/').to_string();
-        let nodes = if nodes.is_empty() { vec![place.node.clone()] } else { nodes };
-        RemoteFiles { cluster, root: v1::FilePlace { path: root_path, ..place }, nodes, path }
+        let nodes = if nodes.is_empty() { vec![location.node.clone()] } else { nodes };
+        RemoteFiles { cluster, root: v1::FilePlace { path: root_path, ..location }, nodes, path }
     }
 
     /// Removes the nodes on which the root does not exist: unlike declared outputs, undeclared
@@ -83,7 +84,8 @@ impl<'a> RemoteFiles<'a> {
             return Ok(locate(self, &self.path).await?);
         }
         // On a volume, the node follows symlinks itself, and the parent directory may not be
-        // readable. So a path that cannot be found in a listing is assumed to be a file.
+        // readable. So a path that its parent's listing does not show may still exist, and is
+        // assumed to be a file.
         let kind = if is_directory(self.cluster, &self.place(0, &self.path)).await? {
             RemoteEntryKind::Directory
         } else {
@@ -93,14 +95,15 @@ impl<'a> RemoteFiles<'a> {
         Ok(Located { path: self.path.clone(), kind, nodes: vec![0], missing: Vec::new() })
     }
 
-    /// The API's form of `path`, which is relative to the root, on the node with this index.
+    /// The API's location of `path`, which is relative to the root, on the node with this index.
     pub fn place(&self, node_index: usize, path: &str) -> v1::FilePlace {
         let node = self.nodes[node_index].clone();
         let path = join_relative(&self.root.path, path);
         v1::FilePlace { node, path, ..self.root.clone() }
     }
 
-    /// Sends notes if other nodes have a file at the same path, or could not be searched for one.
+    /// Sends the user a note if other nodes have a file at the same path, or could not be checked
+    /// for one.
     pub fn note_other_versions(&self, file: &Located) {
         let node_names: Vec<&str> =
             file.nodes.iter().map(|node| self.nodes[*node].as_str()).collect();
@@ -181,16 +184,16 @@ fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {
     (entry.name, kind)
 }
 
-/// Whether a place is a directory. Returns false for a file, and for a path that does not exist.
+/// Whether `location` is a directory. Returns false for a file, and for a path that does not exist.
 ///
 /// # Errors
 /// If the call fails.
-pub async fn is_directory(cluster: &Cluster, place: &v1::FilePlace) -> Result<bool, Error> {
-    if place.path.is_empty() {
+pub async fn is_directory(cluster: &Cluster, location: &v1::FilePlace) -> Result<bool, Error> {
+    if location.path.is_empty() {
         return Ok(true);
     }
     let page = Some(v1::Page { size: 1, ..v1::Page::default() });
-    let request = v1::ListFilesRequest { place: Some(place.clone()), page };
+    let request = v1::ListFilesRequest { place: Some(location.clone()), page };
     match cluster.client.list_files(request).await.map_err(Error::from) {
         Ok(_) => Ok(true),
         Err(error) if error.kind == ErrorKind::NotFound => Ok(false),

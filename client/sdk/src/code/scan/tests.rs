@@ -67,7 +67,7 @@ fn yardignore_takes_precedence_over_gitignore() {
     );
     // Each symlink gets a warning, since its target is not uploaded.
     assert_eq!(bundle.warnings.len(), 2, "{:?}", bundle.warnings);
-    assert_eq!(bundle.code.files, 8, "the directory `lib` counts too");
+    assert_eq!(bundle.code.files, 8, "the count of files includes the directory `lib`");
     assert_eq!(bundle.code.bytes, 31);
     assert_eq!(
         bundle.summary().unwrap(),
@@ -177,11 +177,11 @@ fn revision_gets_a_plus_if_the_upload_differs_from_the_commit() {
     }
     let revision = || {
         let bundle = scan_directory(root);
-        let omits_tracked = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
+        let omits_tracked_file = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
         let timeout = Duration::from_secs(60);
         RevisionQuery::start(root)
             .unwrap()
-            .finish(&bundle.manifest, omits_tracked, timeout)
+            .finish(&bundle.manifest, omits_tracked_file, timeout)
             .unwrap()
     };
     let clean_revision = revision();
@@ -194,7 +194,7 @@ fn revision_gets_a_plus_if_the_upload_differs_from_the_commit() {
     let original_index = read_index();
     let file = std::fs::File::open(root.join("a")).unwrap();
     file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
-    assert_eq!(revision(), clean_revision, "only the time has changed");
+    assert_eq!(revision(), clean_revision, "only the mtime has changed");
     assert!(read_index() == original_index, "git must not write the index");
     for (name, text) in [("new", "2"), (".yardignore", "a\n.yardignore"), ("a", "2")] {
         write_files(root, &[(name, text)]);
@@ -219,17 +219,17 @@ fn recently_modified_file_is_hashed_again() {
     let root = temp_dir_with(&[("a", "1")]);
     let path = root.path().join("a");
     let cache_path = root.path().join("cache");
-    let hash = || hash_file(&path);
+    let compute_hash = || hash_file(&path);
     let mut cache = HashCache::load(Some(cache_path.clone()));
     let metadata = path.metadata().unwrap();
-    let first_hash = cache.get_or_hash(b"a", &metadata, hash).unwrap();
+    let first_hash = cache.get_or_hash(b"a", &metadata, compute_hash).unwrap();
     cache.save();
     // The file was modified just now, so its hash was not cached.
     let mut cache = HashCache::load(Some(cache_path));
     let mut read_count = 0;
     let counting_hash = || {
         read_count += 1;
-        hash()
+        compute_hash()
     };
     assert_eq!(cache.get_or_hash(b"a", &metadata, counting_hash).unwrap(), first_hash);
     assert_eq!(read_count, 1);
