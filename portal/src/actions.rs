@@ -25,7 +25,8 @@ pub(crate) struct Outcome {
     pub(crate) warnings: Vec<String>,
 }
 
-/// An outcome with this message, the request's warnings and no submitted jobs.
+/// An outcome with this message, the warnings that the request has collected, and no submitted
+/// jobs.
 pub(crate) fn success_outcome(viewer: &Viewer, message: String) -> Outcome {
     Outcome { message, job_ids: Vec::new(), warnings: viewer.warnings() }
 }
@@ -51,7 +52,9 @@ pub(crate) async fn cancel(
 ) -> Result<Outcome> {
     let response =
         viewer.client.cancel(v1::CancelRequest { job_id, reason, ..Default::default() }).await?;
-    let result_text = if response.tasks == 0 { "had no tasks left to cancel" } else { "canceled" };
+    let canceled_task_count = response.tasks;
+    let result_text =
+        if canceled_task_count == 0 { "had no tasks left to cancel" } else { "canceled" };
     Ok(success_outcome(&viewer, format!("job {job_id} {result_text}")))
 }
 
@@ -147,6 +150,7 @@ pub(crate) async fn undrain(viewer: Viewer, node: String, _: NoParameters) -> Re
     viewer.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
     let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
     // The node may still be about to leave service, for example because of a cloud's notice.
+    // `leaving` describes such reasons.
     viewer.add_warnings(node_details.leaving);
     Ok(success_outcome(&viewer, format!("node {node} undrained")))
 }
@@ -159,6 +163,7 @@ pub(crate) struct ResizeBody {
     min: u32,
     max: u32,
     /// What happens to the jobs on VMs above the maximum; by default, the pool's setting.
+    #[serde(rename = "running")]
     running: Option<RunningJobsPolicy>,
 }
 

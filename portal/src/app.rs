@@ -26,14 +26,15 @@ pub(crate) struct App {
     pub(crate) site: Site,
     pub(crate) mode: Mode,
     pub(crate) sessions: Arc<Sessions>,
-    /// Held while the explanation of a queued job is fetched, so that the whole portal fetches only
-    /// one at a time.
+    /// Locked while the explanation of a queued job is fetched, so that the whole portal fetches
+    /// only one at a time.
     pub(crate) explain_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// Which of the two programs serves the portal.
 pub(crate) enum Mode {
-    /// `yard ui`: anyone who has the token acts as the user who started the program. The session
-    /// cookie is limited to `signed_in_site`, and is accepted only there.
+    /// `yard ui`: anyone who has the token acts as the user who started the program.
+    /// `signed_in_site` has a secret path; the session cookie is sent and accepted only below it.
     Local { token: String, session: Arc<Session>, signed_in_site: Site },
     /// `yard portal`: a service for many users, each with their own certificate.
     Shared(Box<SharedPortal>),
@@ -69,16 +70,16 @@ impl App {
 
     /// The session for a bearer token. The caller must still check that the coordinators accept it.
     pub(crate) fn session_for_token(&self, secret: &str) -> Result<Arc<Session>> {
-        let invalid_token = |fix| WebError::unauthenticated("the token is not valid", fix);
+        let invalid_token_error = |fix| WebError::unauthenticated("the token is not valid", fix);
         match &self.mode {
             Mode::Local { token, session, .. } if sha256(token) == sha256(secret) => {
                 Ok(Arc::clone(session))
             }
-            Mode::Local { .. } => Err(invalid_token("use the one that `yard ui` printed")),
+            Mode::Local { .. } => Err(invalid_token_error("use the one that `yard ui` printed")),
             Mode::Shared(shared) => {
                 // The addresses in a credential are ignored: they could name any host.
                 let credential = Credential::parse(secret)
-                    .map_err(|_| invalid_token("create one with `yard portal token`"))?;
+                    .map_err(|_| invalid_token_error("create one with `yard portal token`"))?;
                 shared.new_session(credential.identity)
             }
         }
@@ -92,6 +93,7 @@ impl SharedPortal {
         let peer = identity.peer().clone();
         let is_same_cluster =
             identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
+        // Unlike the service, a user may fetch the coordinator list, so reset `members_index`.
         let client = Client::connect(&Options { identity, members_index: 0, ..service_options })
             .ok()
             .filter(|_| is_same_cluster);
@@ -111,7 +113,8 @@ pub(crate) struct Viewer {
     pub(crate) user: v1::User,
     /// The requested path and query, relative to the site.
     pub(crate) relative_url: String,
-    /// Set if an open page polls for an update; see [`PAGE_VERSION_HEADER`].
+    /// If the request is an open page's poll for an update, the hash of that page's content; see
+    /// [`PAGE_VERSION_HEADER`].
     pub(crate) page_version: Option<String>,
     warnings: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -155,13 +158,14 @@ impl FromRequestParts<Arc<App>> for Viewer {
     type Rejection = WebError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Viewer> {
-        let not_signed_in = || WebError::unauthenticated("you are not signed in", "");
+        let not_signed_in_error = || WebError::unauthenticated("you are not signed in", "");
         let bearer = site::bearer_token(&parts.headers).map(Secret::Bearer);
-        let secret = bearer.or(app.session_cookie(&parts.headers)).ok_or_else(not_signed_in)?;
+        let secret =
+            bearer.or(app.session_cookie(&parts.headers)).ok_or_else(not_signed_in_error)?;
         let (session, is_new_session) = match (app.sessions.get(secret), secret) {
             (Some(session), _) => (session, false),
             (None, Secret::Bearer(token)) => (app.session_for_token(token)?, true),
-            (None, Secret::Cookie(_)) => return Err(not_signed_in()),
+            (None, Secret::Cookie(_)) => return Err(not_signed_in_error()),
         };
         let user = authenticate(&session).await.inspect_err(|error| {
             if error.status == StatusCode::UNAUTHORIZED {
@@ -193,8 +197,8 @@ impl FromRequestParts<Arc<App>> for Viewer {
     }
 }
 
-/// Asks the coordinators who the session's user is. Every request does so, so that disabling a user
-/// or changing a role takes effect immediately.
+/// Fetches the session's user from the coordinators. Every request does so, so that disabling a
+/// user or changing a role takes effect immediately.
 async fn authenticate(session: &Session) -> Result<v1::User> {
     if session.expires_wall_ms <= yard_sdk::now_wall_ms() {
         return Err(WebError::unauthenticated("your sign-in has expired", ""));

@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 struct Asset {
     name: &'static str,
     content_type: &'static str,
-    /// Relative to `portal/assets`.
+    /// The paths of the source files, relative to `portal/assets`.
     sources: &'static [&'static str],
     content: &'static str,
 }

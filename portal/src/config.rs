@@ -36,7 +36,8 @@ pub struct Config {
     pub(crate) extra_hosts: Vec<String>,
     pub(crate) limits: ConnectionLimits,
     pub(crate) serves_tls: bool,
-    /// The certificate chain and its private key. `None`: a self-signed certificate.
+    /// The paths of the certificate chain and of its private key. If `None`, a self-signed
+    /// certificate is used.
     pub(crate) certificate_paths: Option<[PathBuf; 2]>,
     pub(crate) session_lifetime_ms: u64,
     pub(crate) oidc: Option<OidcConfig>,
@@ -74,7 +75,7 @@ pub(crate) struct WebhookConfig {
     pub(crate) url_file: Option<PathBuf>,
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) is_slack: bool,
-    /// The workspaces whose jobs may use the webhook. Empty: all.
+    /// The workspaces whose jobs may use the webhook. If the list is empty, all may.
     pub(crate) workspaces: Vec<String>,
     pub(crate) requests_per_minute: u32,
 }
@@ -88,14 +89,14 @@ impl Config {
         config::read(path, Config::build)
     }
 
-    /// The descriptions of all settings, except those of groups and webhooks.
+    /// The descriptions of all settings, except those of OIDC groups and webhooks.
     #[must_use]
     pub fn settings() -> Vec<Setting> {
         config::settings(Config::build)
     }
 
-    /// The workspaces that groups and webhooks name, each with the key of one setting that names
-    /// it.
+    /// The workspaces that OIDC groups and webhooks refer to. Each comes with the key of one
+    /// setting that refers to it, for warnings.
     pub(crate) fn workspaces(&self) -> Vec<ConfiguredWorkspace> {
         let mut setting_by_workspace = BTreeMap::new();
         for webhook in &self.webhooks {

@@ -1,5 +1,5 @@
-//! The CLI's side of the device flow (RFC 8628), which `yard login` uses. The portal relays its
-//! requests to the identity provider.
+//! The CLI's side of the OAuth device flow (RFC 8628), which `yard login` uses. The portal relays
+//! the CLI's requests to the identity provider.
 
 use crate::error::WebError;
 use crate::outbound;
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 use yard_sdk::{Error, ErrorKind};
 
-/// The default polling interval, and its increase after `slow_down`.
+/// The default polling interval, which is also added to the interval after each `slow_down`
+/// response.
 const POLL_INTERVAL_S: u64 = 5;
 
 /// The device authorization response: the code and the page with which the user confirms a login.
@@ -50,7 +51,8 @@ pub(crate) enum PollResponse {
     Approved(Approval),
 }
 
-/// Shows a prompt, and waits until the user has confirmed it.
+/// Starts a login, passes its code and page to `show_prompt`, and waits until the user has
+/// confirmed it in a browser.
 ///
 /// # Errors
 /// If the portal has no single sign-on, or the login is denied or expires.

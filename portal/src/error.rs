@@ -113,8 +113,8 @@ impl From<ClientError> for WebError {
     }
 }
 
-/// The response has no body yet. It carries the error as an extension, which the middleware in
-/// `routes` renders as a page or as JSON.
+/// The response has no body yet. It carries the error as an extension, and the middleware in
+/// `routes` renders that error as a page or as JSON.
 impl IntoResponse for WebError {
     fn into_response(self) -> Response {
         (self.status, Extension(self)).into_response()

@@ -21,7 +21,7 @@ use yard_proto::v1;
 use yard_runtime::download::join_relative;
 
 const PAGE_SIZE: u32 = 500;
-/// The most pages of a directory listing that are searched for a symlink. If the symlink is on a
+/// The most pages of a directory listing that are read to find a symlink. If the symlink is on a
 /// later page, a download through it fails with `Forbidden` instead of a more helpful error.
 const SEARCHED_PAGES_MAX: usize = 100;
 const TAR_BLOCK_BYTES: u64 = 512;
@@ -69,11 +69,11 @@ impl FileQuery {
     }
 }
 
-/// The name of the one node that has the requested files. Fails if several nodes have some, or if
-/// all outputs are requested and they are missing or may be incomplete.
+/// The name of the one node that has the requested files, or an empty string if no node has the
+/// named output. An empty `output_name` requests all outputs, and an empty `node` matches any node.
 ///
-/// An empty `output_name` or `node` matches any. The result is empty if no node has the named
-/// output.
+/// Fails if several nodes have such files. A request for all outputs also fails if there are none,
+/// or if they may be incomplete.
 fn single_node_with_files(
     response: &v1::ListOutputsResponse,
     output_name: &str,
@@ -120,32 +120,36 @@ pub(crate) async fn list(
     job_id: u64,
     query: &FileQuery,
 ) -> Result<v1::ListFilesResponse> {
-    let place = query.locate(viewer, job_id).await?;
-    Ok(viewer.client.list_files(list_request(place, query.after.clone())).await?)
+    let location = query.locate(viewer, job_id).await?;
+    Ok(viewer.client.list_files(list_request(location, query.after.clone())).await?)
 }
 
-fn list_request(place: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
+fn list_request(location: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
     v1::ListFilesRequest {
-        place: Some(place),
+        place: Some(location),
         page: Some(v1::Page { size: PAGE_SIZE, after_key, applied_index: 0 }),
     }
 }
 
 /// Downloads a file, or a directory as a tar archive.
 pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Response> {
-    let place = query.locate(&viewer, job_id).await?;
+    let location = query.locate(&viewer, job_id).await?;
     let client = viewer.client.clone();
-    let name =
-        place.path.rsplit('/').find(|segment| !segment.is_empty()).unwrap_or("outputs").to_string();
-    let list_error = match client.list_files(list_request(place.clone(), String::new())).await {
+    let name = location
+        .path
+        .rsplit('/')
+        .find(|segment| !segment.is_empty())
+        .unwrap_or("outputs")
+        .to_string();
+    let list_error = match client.list_files(list_request(location.clone(), String::new())).await {
         Ok(_) => {
             return Ok(attachment(&format!("{name}.tar"), |sender| {
-                send_tar_archive(client, place, name, sender)
+                send_tar_archive(client, location, name, sender)
             }));
         }
         Err(error) => yard_sdk::Error::from(error),
     };
-    if list_error.kind == yard_sdk::ErrorKind::Denied && crosses_symlink(&client, &place).await {
+    if list_error.kind == yard_sdk::ErrorKind::Denied && crosses_symlink(&client, &location).await {
         return Err(WebError::invalid(list_error.message, "request its target, or its directory"));
     }
     if list_error.kind != yard_sdk::ErrorKind::NotFound {
@@ -153,7 +157,7 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
     }
     // Listing a regular file fails with `NotFound`, so try to read the path as a file.
     let mut file =
-        client.read_file(v1::ReadFileRequest { place: Some(place), ..Default::default() });
+        client.read_file(v1::ReadFileRequest { place: Some(location), ..Default::default() });
     let v1::ReadFileResponse { data, size_bytes, .. } = file.next().await?.unwrap_or_default();
     let response = attachment(&name, move |sender| async move {
         let offset = data.len() as u64;
@@ -163,13 +167,13 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
     Ok(([(CONTENT_LENGTH, size_bytes)], response).into_response())
 }
 
-/// Whether a symlink is the reason why a node refuses to open `place`.
-async fn crosses_symlink(client: &Client, place: &v1::FilePlace) -> bool {
-    let mut path = place.path.as_str();
-    // Walk up to the deepest directory that can be listed: its entry on the path is the one that
-    // cannot be opened.
+/// Whether a symlink is the reason why a node refuses to open `location`.
+async fn crosses_symlink(client: &Client, location: &v1::FilePlace) -> bool {
+    let mut path = location.path.as_str();
+    // Walk up to the deepest directory that can be listed. The next component of the path is the
+    // one that cannot be opened.
     while let Some((parent, name)) = path.rsplit_once('/') {
-        let directory = v1::FilePlace { path: parent.into(), ..place.clone() };
+        let directory = v1::FilePlace { path: parent.into(), ..location.clone() };
         if let Some(entry) = find_entry(client, directory, name).await {
             return entry.kind() == v1::FileKind::Link;
         }
@@ -179,7 +183,7 @@ async fn crosses_symlink(client: &Client, place: &v1::FilePlace) -> bool {
 }
 
 /// The directory's entry with this name. `None` if the directory cannot be listed, or if the name
-/// is not in its first [`SEARCHED_PAGES_MAX`] pages.
+/// is not in its first [`SYMLINK_LOOKUP_PAGES_MAX`] pages.
 async fn find_entry(
     client: &Client,
     directory: v1::FilePlace,
@@ -245,19 +249,19 @@ async fn send_file(
     Ok(())
 }
 
-/// Sends the directory `root` as a tar archive, with all entries below `root_name`.
+/// Sends the directory `root` as a tar archive, whose top-level directory is named `root_name`.
 async fn send_tar_archive(
     client: Client,
     root: v1::FilePlace,
     root_name: String,
     sender: BodySender,
 ) -> io::Result<()> {
-    let place_of =
+    let location_of =
         |path: &str| v1::FilePlace { path: join_relative(&root.path, path), ..root.clone() };
     // Each entry is a directory relative to `root`, and the key after which its listing continues.
     let mut pending_listings = vec![(String::new(), String::new())];
     while let Some((directory, after_key)) = pending_listings.pop() {
-        let request = list_request(place_of(&directory), after_key);
+        let request = list_request(location_of(&directory), after_key);
         let response = client.list_files(request).await.map_err(io::Error::other)?;
         if let Some(page) = response.page.filter(|page| !page.next_key.is_empty()) {
             pending_listings.push((directory.clone(), page.next_key));
@@ -271,8 +275,10 @@ async fn send_tar_archive(
                     pending_listings.push((path, String::new()))
                 }
                 v1::FileKind::File if !entry.not_utf8 => {
-                    let request =
-                        v1::ReadFileRequest { place: Some(place_of(&path)), ..Default::default() };
+                    let request = v1::ReadFileRequest {
+                        place: Some(location_of(&path)),
+                        ..Default::default()
+                    };
                     send_file(client.read_file(request), 0, size_bytes, &sender).await?;
                     let padding_bytes = size_bytes.next_multiple_of(TAR_BLOCK_BYTES) - size_bytes;
                     send_bytes(&sender, vec![0; padding_bytes as usize]).await?;
@@ -285,8 +291,8 @@ async fn send_tar_archive(
     send_bytes(&sender, vec![0; 2 * TAR_BLOCK_BYTES as usize]).await
 }
 
-/// The tar header of an entry. An entry that cannot be downloaded is replaced by a short text file,
-/// whose content is included.
+/// The tar header of an entry. For an entry that cannot be downloaded, returns the header and the
+/// content of a short text file that replaces it.
 fn tar_header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();

@@ -41,7 +41,8 @@ fn deserialize_with_field_path<'a, T: DeserializeOwned>(
         .map_err(|error| WebError::invalid(format!("invalid request: {error}"), ""))
 }
 
-/// A URL with some of its query parameters replaced. An empty value removes a parameter.
+/// Returns `url` with the query parameters in `changes` added or replaced. An empty value removes a
+/// parameter.
 pub(crate) fn with_query(url: &str, changes: &[(&str, &str)]) -> String {
     let (path, query) = url.split_once('?').unwrap_or((url, ""));
     let unchanged_pairs = form_urlencoded::parse(query.as_bytes())

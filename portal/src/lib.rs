@@ -10,7 +10,7 @@
 //! - `app`, `sessions`: the user of a request; `sign_in`, `oidc`, `device`: signing in
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
-//! - `reasons`: cached explanations of queued jobs
+//! - `wait_reasons`: cached explanations of queued jobs
 //! - `notify`: webhooks
 
 #![forbid(unsafe_code)]

@@ -1,11 +1,11 @@
 //! `yard ui`: the portal on loopback, with one user's own certificate.
 //!
 //! Browsers send a cookie to every port of its host, and a job may serve one of those ports through
-//! `yard forward`. So signed-in pages are below a secret random path, and the cookie is limited to
-//! that path.
+//! `yard forward`. So the pages for signed-in users, the *signed-in site*, are below a secret
+//! random path, and the cookie is limited to that path.
 //!
 //! **Invariant.** The secret path is revealed only to a request that has the token or already uses
-//! the path. The public site serves all other requests, and accepts no cookie.
+//! the path. All other requests go to the *public site*, which accepts no cookie.
 
 use crate::app::{App, Mode};
 use crate::server::ConnectionLimits;
@@ -94,9 +94,9 @@ fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
     Router::new().fallback_service(sites).layer(map_request(rewrite_uri))
 }
 
-/// Rewrites a relative URL to one below `/home`, the signed-in site, if it begins with the secret
-/// segment, and otherwise to one below `/public`. The segment of an earlier `yard ui` process is
-/// removed too, so that an old browser tab shows the sign-in page.
+/// Maps a request's relative URL to an internal one: below `/home`, the signed-in site, if it
+/// begins with the secret segment, and otherwise below `/public`. The secret segment of an earlier
+/// `yard ui` process is removed, so that an old browser tab shows the sign-in page.
 fn internal_target(relative_url: &str, secret_segment: &str) -> String {
     let (first_segment, rest) =
         relative_url.split_at(relative_url.find(['/', '?']).unwrap_or(relative_url.len()));

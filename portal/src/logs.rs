@@ -1,6 +1,6 @@
 //! Reads one window of a log in constant memory, whatever the log's size. A window is the log's
-//! tail, the lines before or after a position, or the lines that match a search. Also downloads
-//! logs.
+//! tail, the lines before or after a position, or the lines that contain a search text. Also
+//! downloads logs.
 
 use crate::app::Viewer;
 use crate::error::{Result, WebError};
@@ -28,16 +28,18 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of an ANSI escape sequence.
 const ESCAPE: u8 = 0x1b;
 
-/// Which part of a log to show. Without a search, start positions or an end offset: its tail.
+/// Which part of a log to show. The default is its tail, unless there is a search text, start
+/// positions or an end offset.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct LogQuery {
     pub(crate) task: Option<u32>,
-    /// 0: the latest.
+    /// The attempt's number; 0 means the latest.
     pub(crate) attempt: u32,
-    /// A rank, or `all`. Empty: all ranks for a search, and otherwise rank 0.
+    /// A rank, or `all`. If empty, a text search covers all ranks, and any other query shows rank
+    /// 0.
     pub(crate) rank: String,
-    /// `stdout`, `stderr` or `prepare`. Empty: stdout and stderr.
+    /// `stdout`, `stderr` or `prepare`. If empty, both stdout and stderr.
     pub(crate) stream: String,
     #[serde(rename = "q")]
     pub(crate) search_text: String,
@@ -121,11 +123,11 @@ pub(crate) struct Line {
     pub(crate) source: RankStream,
     pub(crate) offset: u64,
     pub(crate) text: String,
-    /// Whether this is a notice about missing bytes, instead of a line of the log.
+    /// Whether this is a message about missing bytes, instead of a line of the log.
     pub(crate) is_gap: bool,
 }
 
-/// The received bytes of a stream that no line has consumed yet.
+/// The received bytes of a stream that are not yet part of a line.
 #[derive(Default)]
 struct StreamBuffer {
     /// The offset in the stream of the first of `bytes`.
@@ -139,6 +141,7 @@ pub(crate) struct Window {
     /// The attempt's number and its count of ranks.
     pub(crate) head: v1::LogHead,
     pub(crate) lines: VecDeque<Line>,
+    /// Finds the search text, if the query has one.
     pub(crate) search: Option<AhoCorasick>,
     /// Whether the log continues after this window. Once it is set, no more lines are added.
     pub(crate) has_more: bool,
@@ -199,12 +202,13 @@ impl Window {
         // no bytes are skipped, and each line is searched without its escape sequences.
         let has_escapes = buffer.bytes.contains(&ESCAPE);
         while !self.has_more {
-            if let Some(search) = self.search.as_ref().filter(|_| !has_escapes) {
-                consumed_len += skippable_len(search, &buffer.bytes[consumed_len..]);
+            if let Some(matcher) = self.search.as_ref().filter(|_| !has_escapes) {
+                consumed_len += skippable_len(matcher, &buffer.bytes[consumed_len..]);
             }
             let scan_end = buffer.bytes.len().min(consumed_len + LINE_BYTES_MAX);
             let unread_bytes = &buffer.bytes[consumed_len..scan_end];
-            // A search treats each state of a progress bar as a line.
+            // For a text search, a carriage return also ends a line, so that each state of a
+            // progress bar can match.
             let ends_line = |byte: &u8| *byte == b'\n' || *byte == b'\r' && self.search.is_some();
             let line_len = match unread_bytes.iter().position(ends_line) {
                 Some(index) => index + 1,
@@ -216,7 +220,7 @@ impl Window {
             let is_shown = self
                 .search
                 .as_ref()
-                .is_none_or(|search| search.is_match(&strip_bytes(line).into_vec()));
+                .is_none_or(|matcher| matcher.is_match(&strip_bytes(line).into_vec()));
             if is_shown {
                 // A progress bar overwrites itself after each carriage return, so show only its
                 // last state.
@@ -260,9 +264,10 @@ impl Window {
 
 /// How many of `bytes` a search can skip: those before the line of the first match. Without a
 /// match, the last partial line is kept, because later bytes may complete a match in it.
-fn skippable_len(search: &AhoCorasick, bytes: &[u8]) -> usize {
-    let match_start = search.find(bytes).map_or(bytes.len(), |first_match| first_match.start());
-    // Keep at most half of the line limit before the match, so that a long line is not split there.
+fn skippable_len(matcher: &AhoCorasick, bytes: &[u8]) -> usize {
+    let match_start = matcher.find(bytes).map_or(bytes.len(), |first_match| first_match.start());
+    // Keep at most half of `LINE_BYTES_MAX` before the match, so that an overlong line is not split
+    // inside the match.
     let earliest_start = match_start.saturating_sub(LINE_BYTES_MAX / 2);
     let last_break = bytes[earliest_start..match_start].iter().rposition(is_line_break);
     earliest_start + last_break.map_or(0, |index| index + 1)
@@ -283,7 +288,8 @@ pub(crate) async fn read_window(viewer: &Viewer, job_id: u64, query: &LogQuery) 
     let mut logs = viewer.client.logs(request);
     let deadline = Instant::now() + READ_TIMEOUT;
     while !window.has_more {
-        // `timeout_at` returns an item that is ready even after the deadline, so check it again.
+        // `timeout_at` returns a ready item even after the deadline, so check the deadline
+        // explicitly.
         let item = timeout_at(deadline, logs.next()).await.ok();
         let Some(item) = item.filter(|_| Instant::now() < deadline) else {
             viewer
@@ -339,7 +345,7 @@ pub(crate) struct LogDownloadQuery {
     follow: bool,
 }
 
-/// Downloads the log of one rank as it was written, with a notice in place of any missing bytes.
+/// Downloads the log of one rank as it was written, with a message in place of any missing bytes.
 pub(crate) async fn download(
     viewer: Viewer,
     job_id: u64,

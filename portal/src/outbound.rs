@@ -10,7 +10,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Creates a client that follows no redirects, since they could lead to a host that the operator
 /// has not configured.
 pub(crate) fn new_client() -> Result<Client, String> {
-    // An error only means that a crypto provider is already installed.
+    // An error only means that rustls already has a default `CryptoProvider`.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT);
     let client = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION"))).build();

@@ -72,13 +72,14 @@ impl JobFilter {
 #[derive(Default)]
 pub(crate) struct JobPage {
     pub(crate) jobs: Vec<v1::Job>,
-    /// The coordinator's time of the response.
+    /// The coordinator's clock when it sent the response.
     pub(crate) now: v1::Stamp,
     /// The key that requests the next page. Empty on the last page.
     pub(crate) next_key: String,
 }
 
-/// The first page that has matching jobs, or an empty one after [`LIST_CALLS_MAX`] calls.
+/// Reads pages until one has matching jobs. Returns an empty page at the end of the list, or after
+/// [`LIST_CALLS_MAX`] calls.
 pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<JobPage> {
     let mut job_page = JobPage::default();
     let search_text = request.search.to_ascii_lowercase();
@@ -91,7 +92,7 @@ pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> R
             now: page.now.unwrap_or_default(),
             next_key: page.next_key,
         };
-        // Coordinators before 0.8.0 ignore the search.
+        // Coordinators before 0.8.0 ignore the search text, so apply it here too.
         job_page.jobs.retain(|job| {
             [&job.name, &job.experiment]
                 .iter()
@@ -105,7 +106,7 @@ pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> R
     Ok(job_page)
 }
 
-/// The request for the newest jobs in some states.
+/// The request for the newest jobs in `states`, a comma-separated list of state names.
 pub(crate) fn jobs_in_states_request(states: &str, limit: u32) -> Result<v1::ListJobsRequest> {
     JobFilter { state: states.into(), limit: Some(limit), ..Default::default() }.into_request()
 }
@@ -123,7 +124,7 @@ pub(crate) async fn explain(
     Ok(response)
 }
 
-/// A callback that adds a notice of the SDK to the response's warnings.
+/// A callback that adds a message of the SDK (a `Notice`) to the response's warnings.
 fn notice_to_warning(viewer: &Viewer) -> impl FnOnce(Notice) {
     |notice| viewer.add_warnings([notice.to_string()])
 }
@@ -217,7 +218,7 @@ pub(crate) async fn usage(
     UsageFilter { group_by, days }: &UsageFilter,
 ) -> Result<v1::UsageReportResponse> {
     let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", group_by.to_uppercase()));
-    let invalid_group = || {
+    let invalid_group_error = || {
         WebError::invalid(
             format!("cannot sum by {group_by:?}"),
             &format!("use one of: {}", USAGE_GROUPS.join(", ")),
@@ -226,7 +227,7 @@ pub(crate) async fn usage(
     let since_wall_ms =
         yard_sdk::now_wall_ms().saturating_sub(u64::from(days.saturating_sub(1)) * DAY_MS);
     let request = v1::UsageReportRequest {
-        group: group.ok_or_else(invalid_group)?.into(),
+        group: group.ok_or_else(invalid_group_error)?.into(),
         since_wall_ms,
         ..Default::default()
     };

@@ -25,11 +25,11 @@ const PAUSE_FACTOR: u32 = 3;
 /// Why a job is waiting.
 #[derive(Clone)]
 pub(crate) struct WaitReason {
-    /// Such as `Resources`.
+    /// The short name of the reason, such as `Resources`.
     pub(crate) name: String,
     pub(crate) detail: String,
-    /// The job's `reason` code in the list of jobs at the time of the fetch. If that code changes,
-    /// this cached reason is outdated.
+    /// The job's `reason` code in the job listing that led to this fetch. If a later listing has
+    /// another code, this cached reason is outdated.
     listed_reason_code: i32,
     fetched_at: Instant,
 }
@@ -38,7 +38,7 @@ pub(crate) struct WaitReason {
 #[derive(Default)]
 pub(crate) struct ReasonCache {
     reason_by_job: Mutex<HashMap<u64, WaitReason>>,
-    /// Held by the Tokio task that refreshes this cache, so that only one runs.
+    /// Locked by the Tokio task that refreshes this cache, so that only one such task runs.
     refresh_lock: Arc<Mutex<()>>,
 }
 

@@ -16,12 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 
-/// The time limit until a response begins, including the upload of the request.
+/// The time limit for receiving a request and beginning its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'self'; \
     frame-ancestors 'none'";
-/// Added to every response that does not set them itself.
+/// Each of these headers is added to a response that does not already have it.
 const DEFAULT_HEADERS: [(&str, &str); 6] = [
     ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("x-content-type-options", "nosniff"),
@@ -108,11 +108,12 @@ async fn check_and_route(
             fix,
         ));
     }
-    let changes_sign_in = relative_url.starts_with("login") || relative_url.starts_with("logout");
+    let is_login_or_logout =
+        relative_url.starts_with("login") || relative_url.starts_with("logout");
     let uses_cookie =
         site::bearer_token(headers).is_none() && app.session_cookie(headers).is_some();
     if !request.method().is_safe()
-        && (changes_sign_in || uses_cookie)
+        && (is_login_or_logout || uses_cookie)
         && !app.site.is_same_origin(headers, host)
     {
         let message = "the request did not come from a page of this portal";
@@ -128,7 +129,8 @@ async fn check_and_route(
     tokio::time::timeout(RESPONSE_TIMEOUT, next.run(request)).await.map_err(timeout_error)
 }
 
-/// Takes a handler's error out of the response, or creates one if axum itself rejected the request.
+/// Removes a handler's error from the response, and returns it. If axum itself rejected the
+/// request, creates an error from the status.
 fn take_error(response: &mut Response) -> Option<WebError> {
     response.extensions_mut().remove().or_else(|| {
         let message = match response.status() {

@@ -28,7 +28,7 @@ pub(crate) const ADDRESS_CONNECTIONS_MAX: usize = 256;
 pub(crate) const PROXY_CONNECTIONS_MAX: usize = 3_072;
 const _: () = assert!(PROXY_CONNECTIONS_MAX < CONNECTIONS_MAX);
 const HTTP2_STREAMS_MAX: u32 = 64;
-/// The time limit of a handshake, of the header of a request, and of an idle connection.
+/// The timeout for a TLS handshake, for reading a request's headers, and for an idle connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum time between two log lines about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionLimits {
     pub(crate) per_address: usize,
-    /// The addresses of reverse proxies, whose limit is [`PROXY_CONNECTIONS_MAX`].
+    /// The addresses of reverse proxies, whose limit is [`CONNECTIONS_PER_PROXY_MAX`].
     pub(crate) proxies: Vec<IpAddr>,
 }
 
@@ -150,9 +150,10 @@ impl RequestGuard {
         RequestGuard(request_count.clone())
     }
 
-    /// Keeps the request in progress until a streamed response has been sent, such as a followed
-    /// log that is quiet for hours. Only signed-in users get streamed responses, so an anonymous
-    /// client cannot keep a connection open by not reading.
+    /// Keeps the request counted as in progress until its streamed response has been sent. So the
+    /// connection of a followed log is not closed as idle, even if the log is quiet for hours. Only
+    /// signed-in users get streamed responses, so an anonymous client cannot use this to keep a
+    /// connection open.
     fn hold_until_sent(self, response: Response) -> Response {
         if response.body().size_hint().exact().is_some() {
             return response;

@@ -1,5 +1,5 @@
-//! `yard portal`. Every instance serves pages, and the one that the leader makes active also sends
-//! notifications.
+//! `yard portal`. Every instance serves pages. The leader makes one instance active, and that one
+//! also sends notifications.
 
 use crate::app::{App, Mode, SharedPortal};
 use crate::config::Config;

@@ -1,4 +1,5 @@
-//! The sessions of signed-in browsers and API clients. Their private keys exist only in memory.
+//! The sessions of signed-in browsers and API clients. The users' private keys exist only in
+//! memory.
 
 use crate::reasons::ReasonCache;
 use data_encoding::BASE64URL_NOPAD;
@@ -9,8 +10,8 @@ use yard_client::Client;
 use yard_present::output::Tone;
 use yard_runtime::digest::{Hash, Sha256};
 
-/// The most sessions of all users. Each session has its own connection, so this must stay below the
-/// 1,000 connections that a coordinator accepts from one address.
+/// The limit on sessions, over all users. Each session has its own connection, so this must stay
+/// below the 1,000 connections that a coordinator accepts from one address.
 const SESSIONS_MAX: usize = 800;
 const SESSIONS_PER_USER_MAX: usize = 16;
 
@@ -71,8 +72,9 @@ impl Sessions {
         Some(Arc::clone(&entry.session))
     }
 
-    /// Adds a session, and removes expired ones. At the user's limit, evicts that user's least
-    /// recently used session; at the total limit, that of any user.
+    /// Adds a session, and removes expired ones. If the user is at their limit, evicts their least
+    /// recently used session. Otherwise, if the portal is at its limit, evicts the least recently
+    /// used session of any user.
     pub(crate) fn insert(&self, secret: Secret<'_>, session: Arc<Session>) {
         let mut entries = lock(&self.0);
         let now_wall_ms = yard_sdk::now_wall_ms();

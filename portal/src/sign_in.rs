@@ -28,12 +28,13 @@ use yard_present::output::Tone;
 use yard_proto::v1;
 use yard_runtime::identity::{Token, TokenError, TokenKind};
 
-/// The cookie that holds the state of a single sign-on while the user is at the identity provider.
+/// The cookie that stores the state of a single sign-on flow while the user is at the identity
+/// provider.
 const FLOW_COOKIE: &str = "sign-in";
 const FLOW_LIFETIME_MS: u64 = 900_000;
 const BODY_BYTES_MAX: usize = 16 << 10;
 
-/// The fields of the sign-in form, and the query parameters of the provider's callback.
+/// The fields of the sign-in form, and the query parameters of the identity provider's callback.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct SignInParameters {
@@ -100,9 +101,9 @@ async fn submit_form(State(app): State<Arc<App>>, body: Bytes) -> Result<Respons
     }
 }
 
-/// Starts a sign-in with a token from `yard user sso`, which links a provider account to an
-/// existing user. The user must click once more, because the content security policy does not let a
-/// form redirect to the identity provider.
+/// Starts a sign-in with a token from `yard user sso`, which links an account at the identity
+/// provider to an existing user. The user must click once more, because the content security policy
+/// does not let a form redirect to the identity provider.
 async fn confirm_account_link(app: &App, token: &str) -> Result<Response> {
     let (cookie, url) = begin_flow(app, "", token).await?;
     let body = html! {
@@ -166,8 +167,9 @@ async fn start_sso(
     Ok(([(SET_COOKIE, cookie)], Redirect::to(&url)).into_response())
 }
 
-/// Starts a single sign-on. Returns the `Set-Cookie` value and the provider's authorization URL.
-/// The cookie holds a random value, `next_url` and `link_token`, which may be empty.
+/// Starts a single sign-on. Returns the `Set-Cookie` value and the identity provider's
+/// authorization URL. The cookie's value, the seed, has three parts: a random value, `next_url` and
+/// `link_token`. The last two may be empty.
 async fn begin_flow(app: &App, next_url: &str, link_token: &str) -> Result<(String, String)> {
     let seed =
         format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next_url.as_bytes()));
@@ -198,7 +200,7 @@ async fn finish_sso(
         .into_result();
     }
     let request = oidc.redeem_code(&FlowSecrets::new(seed), &parameters.code).await?;
-    // The seed has three parts; see `begin_flow`.
+    // Skip the seed's random first part; see `begin_flow`.
     let mut parts = seed.splitn(3, '.').skip(1);
     let next_url = BASE64URL_NOPAD.decode(parts.next().unwrap_or_default().as_bytes());
     let link_token =
@@ -254,7 +256,8 @@ async fn issue_token(
     Ok(Approval { token, coordinators: service_options.addresses, warnings: response.warnings })
 }
 
-/// Why the cluster refused a sign-in, with the subject that an admin needs to link the account.
+/// Explains why the cluster refused a sign-in. The text names the user's account at the identity
+/// provider, which an admin needs in order to link it.
 fn explain_refusal(request: &v1::SignInRequest, error: &ClientError) -> String {
     let account = yard_present::view::sso::account(&request.subject);
     let is_invalid =
@@ -269,7 +272,7 @@ fn explain_refusal(request: &v1::SignInRequest, error: &ClientError) -> String {
     }
 }
 
-/// Fails if this portal has no single sign-on.
+/// The portal's shared state and its OIDC client. Fails if this portal has no single sign-on.
 fn require_sso(app: &App) -> Result<(&SharedPortal, &OidcClient)> {
     if let Mode::Shared(shared) = &app.mode
         && let Some(oidc) = &shared.oidc

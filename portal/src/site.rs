@@ -11,7 +11,7 @@ use url::Url;
 
 const URL_BYTES_MAX: usize = 512;
 /// The first path segments of the routes. A proxy may or may not remove the portal's path prefix,
-/// so the prefix must not begin with one of these.
+/// so a prefix that began with one of these would be ambiguous.
 const ROUTE_SEGMENTS: [&str; 12] = [
     "api",
     "assets",
@@ -149,8 +149,8 @@ impl Site {
             .trim_start_matches('/')
     }
 
-    /// Redirects to a relative URL of this site. A URL that could lead to another site, or that is
-    /// not a safe header value, is replaced by the start page.
+    /// Redirects to a relative URL of this site. If the URL could lead to another site, or is not a
+    /// safe header value, redirects to the start page instead.
     pub(crate) fn redirect(&self, relative_url: &str) -> Response {
         let is_safe = !relative_url.starts_with(['/', '.'])
             && relative_url.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');

@@ -28,8 +28,8 @@ impl ReloadingTls {
         })
     }
 
-    /// Loads the self-signed certificate for a host from `directory`, after creating it if
-    /// necessary.
+    /// Loads the self-signed certificate for a host from `directory`. Creates it first if it does
+    /// not exist.
     pub(crate) fn self_signed(directory: &Path, host: &str) -> Result<ReloadingTls, String> {
         let host = host.trim_matches(['[', ']']);
         let [certificate_path, key_path] =

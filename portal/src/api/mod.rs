@@ -126,9 +126,9 @@ impl Api {
         self.openapi.describe_post::<P, B, Outcome>(path, summary);
     }
 
-    /// Registers a POST of the REST API, and the same action for HTML forms, without the API's path
-    /// prefix. After a form is posted, the browser is redirected to the page of the action's
-    /// object, or of a new job.
+    /// Registers a POST of the REST API, and a second route for HTML forms, which has the same path
+    /// without `/api/v1`. After a form is posted, the browser is redirected to the page of the job,
+    /// node or pool in the path, or to the page of the job that the action has submitted.
     fn post_with_form<P: RequestPart, B: RequestPart, F>(
         &mut self,
         path: &str,

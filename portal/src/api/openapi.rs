@@ -26,7 +26,7 @@ impl OpenApiBuilder {
         }
     }
 
-    /// The `content` of a JSON response.
+    /// The `content` object of a response with the JSON body `T`. Adds `T` to the named schemas.
     pub(super) fn json_content<T: JsonSchema>(&mut self) -> Value {
         json!({"application/json": {"schema": self.response_schemas.subschema_for::<T>()}})
     }
@@ -62,7 +62,8 @@ impl OpenApiBuilder {
 
     /// The document, without `servers`.
     pub(super) fn finish(mut self) -> Value {
-        // No operation returns the webhook payloads, but their receivers need the schemas.
+        // No operation returns the webhook payloads, but the receivers of webhooks need their
+        // schemas. So add them to the named schemas.
         self.response_schemas.subschema_for::<Payload<JobEvent>>();
         self.response_schemas.subschema_for::<Payload<BudgetEvent>>();
         let apply_transforms = true;
@@ -98,7 +99,7 @@ impl OpenApiBuilder {
     }
 }
 
-/// Describes the `{name}` in a path, if it has one.
+/// Describes the `{name}` parameter of a path, if it has one.
 fn path_parameter<P: JsonSchema>(path: &str) -> Option<Value> {
     let name = path.split(['{', '}']).nth(1)?;
     Some(json!({"name": name, "in": "path", "required": true, "schema": inline_schema::<P>()}))

@@ -1,7 +1,8 @@
 //! The read-only operations of the REST API. Each returns the JSON that the matching CLI command
 //! prints with `-o json`.
 //!
-//! Each handler takes the user, the path parameter or `()`, and the query.
+//! Each handler takes the authenticated user (`Viewer`), the path parameter or `()` if there is
+//! none, and the query.
 
 use super::Api;
 use crate::actions::NoParameters;
@@ -52,7 +53,8 @@ struct Page<T> {
 }
 
 impl<T> Page<T> {
-    /// A page without a next page. `kind` names the type of the items, such as `Job`.
+    /// Creates a last page, whose `next` is empty. `kind` names the type of the items, such as
+    /// `Job`.
     fn new(viewer: &Viewer, kind: &str, items: Vec<T>) -> Self {
         Page { list: List::new(kind, items), next: String::new(), warnings: viewer.warnings() }
     }

@@ -4,27 +4,29 @@ use aho_corasick::AhoCorasick;
 use anstream::adapter::WinconBytes;
 use maud::{Markup, html};
 
-/// Renders a log line, and highlights the first match of `search` in each run of one style.
-pub(crate) fn render_line(text: &str, search: Option<&AhoCorasick>) -> Markup {
+/// Renders a log line. In each span of text with one style, highlights the first match of
+/// `matcher`.
+pub(crate) fn render_line(text: &str, matcher: Option<&AhoCorasick>) -> Markup {
     if !text.contains(char::is_control) {
-        return highlight_first_match(text, search);
+        return highlight_first_match(text, matcher);
     }
-    let styled_runs: Vec<_> = WinconBytes::new().extract_next(text.as_bytes()).collect();
+    let styled_spans: Vec<_> = WinconBytes::new().extract_next(text.as_bytes()).collect();
     html! {
-        @for (style, text) in styled_runs {
+        @for (style, text) in styled_spans {
+            // The style sheet has the classes `a0` to `a7` for the eight ANSI colors.
             @let color_class = match style.get_fg_color() {
                 Some(anstyle::Color::Ansi(color)) => format!("a{}", color.bright(false) as u8),
                 _ => String::new(),
             };
             span.(color_class).bold[style.get_effects().contains(anstyle::Effects::BOLD)] {
-                (highlight_first_match(&text, search))
+                (highlight_first_match(&text, matcher))
             }
         }
     }
 }
 
-fn highlight_first_match(text: &str, search: Option<&AhoCorasick>) -> Markup {
-    let Some(first_match) = search.and_then(|search| search.find(text)) else {
+fn highlight_first_match(text: &str, matcher: Option<&AhoCorasick>) -> Markup {
+    let Some(first_match) = matcher.and_then(|matcher| matcher.find(text)) else {
         return html! { (text) };
     };
     html! {

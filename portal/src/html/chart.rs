@@ -13,10 +13,11 @@ use yard_proto::v1;
 pub(crate) struct Chart {
     pub(crate) title: String,
     /// Whether x is a time in seconds since 1970. Otherwise it is a training step.
+    #[serde(rename = "is_time")]
     pub(crate) is_time: bool,
     /// Whether y is a size in bytes.
     pub(crate) is_bytes: bool,
-    /// Whether the curve is a step function: each value holds until the next point.
+    /// Whether the curve is a step function: each value lasts until the next point.
     pub(crate) is_stepped: bool,
     pub(crate) series: Vec<Series>,
     /// The labels of vertical marker lines, by their x value.
@@ -27,7 +28,7 @@ pub(crate) struct Chart {
 pub(crate) struct Series {
     label: String,
     x: Vec<u64>,
-    /// A value that is not finite becomes a gap.
+    /// A value that is not finite is drawn as a break in the curve.
     y: Vec<f64>,
 }
 
@@ -60,14 +61,14 @@ impl Chart {
                 "system/gpu_memory_bytes" => "GPU memory",
                 other => other,
             };
-            let restarts = attempts.iter().filter(|series| series.attempt > 1);
+            let later_attempts = attempts.iter().filter(|series| series.attempt > 1);
             Chart {
                 title: title.into(),
                 is_time: name.starts_with("system/"),
                 is_bytes: name.ends_with("_bytes"),
                 is_stepped: false,
                 series: vec![Series::from_attempts(title.into(), attempts)],
-                marks: restarts
+                marks: later_attempts
                     .filter_map(|series| {
                         Some((series.points.first()?.step, format!("attempt {}", series.attempt)))
                     })

@@ -11,7 +11,7 @@ use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 use yard_present::output::Tone;
 
-/// The navigation links: the relative URL, the label and the icon's SVG path of each.
+/// The navigation links, each as its relative URL, its label, and the SVG path of its icon.
 const SECTIONS: [[&str; 3]; 6] = [
     ["", "Overview", "M3 3h6v8H3zM12 3h5v4h-5zM12 10h5v7h-5zM3 14h6v3H3z"],
     ["jobs", "Jobs", "M7 5h10M7 10h10M7 15h10M3 5h.5M3 10h.5M3 15h.5"],
@@ -30,6 +30,7 @@ pub(crate) enum RefreshInterval {
     Never = 0,
 }
 
+/// The parts of a page that differ between pages.
 #[derive(Default)]
 pub(crate) struct Page {
     pub(crate) title: String,
@@ -101,7 +102,6 @@ fn navigation(viewer: &Viewer) -> Markup {
     }
 }
 
-/// A page without navigation.
 pub(crate) fn bare_page(site: &Site, title: &str, body: Markup) -> Response {
     let body = html! {
         main.bare.card.stack {

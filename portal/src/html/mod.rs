@@ -74,7 +74,9 @@ pub(crate) fn stat_card(label: &str, value: impl Render, detail: impl Render) ->
 
 /// A bar that is filled to `fraction`. Screen readers skip it.
 pub(crate) fn meter(fraction: f64) -> Markup {
-    html! { svg.meter aria-hidden="true" { rect width=(percent(fraction)) height="100%" {} } }
+    html! {
+        svg.meter aria-hidden="true" { rect width=(percent(fraction)) height="100%" {} }
+    }
 }
 
 /// A list of names and values. Entries without a value are omitted.
@@ -107,7 +109,7 @@ pub(crate) fn experiment_link(name: &str, workspace: &str) -> Markup {
     html! { @if !name.is_empty() { (link(&url, name)) } }
 }
 
-/// A table that scrolls sideways on a narrow screen. A title that starts with `>` is right-aligned.
+/// A table that scrolls sideways on a narrow screen. Start a title with `>` to right-align it.
 pub(crate) fn table(label: &str, titles: &[impl AsRef<str>], rows: Markup) -> Markup {
     html! {
         div.scroll tabindex="0" role="group" aria-label=(label) {
@@ -123,7 +125,7 @@ pub(crate) fn table(label: &str, titles: &[impl AsRef<str>], rows: Markup) -> Ma
     }
 }
 
-/// Renders a table that the CLI would print, without its wide-only columns. `render_first_cell`
+/// Renders a table of the CLI, without the columns that only `-o wide` shows. `render_first_cell`
 /// renders the first cell of each row, usually as a link.
 pub(crate) fn listing_table(
     listing: &Listing,
@@ -195,26 +197,26 @@ pub(crate) fn select(
     }
 }
 
-/// A button that opens a confirmation dialog, which posts `fields` to `{object_url}/{verb}`.
-/// `effect` explains the action to the user.
+/// A button labeled `action` that opens a confirmation dialog, which posts `fields` to
+/// `{object_url}/{action}`. `effect` explains the action to the user.
 pub(crate) fn action_button(
     object_url: &str,
     object_name: &str,
-    verb: &str,
+    action: &str,
     effect: &str,
     fields: Markup,
 ) -> Markup {
-    let url = format!("{object_url}/{}", verb.to_lowercase());
-    let is_dangerous = verb == "Cancel";
+    let url = format!("{object_url}/{}", action.to_lowercase());
+    let is_dangerous = action == "Cancel";
     html! {
-        button.danger[is_dangerous] id={ "open-" (url) } data-opens=(url) { (verb) }
-        dialog id=(url) aria-label={ (verb) " " (object_name) } {
+        button.danger[is_dangerous] id={ "open-" (url) } data-opens=(url) { (action) }
+        dialog id=(url) aria-label={ (action) " " (object_name) } {
             form.stack method="post" action=(url) {
-                h2 { (verb) " " (object_name) "?" }
+                h2 { (action) " " (object_name) "?" }
                 p { (effect) }
                 (fields)
                 div.row {
-                    button.primary.danger[is_dangerous] { (verb) " " (object_name) }
+                    button.primary.danger[is_dangerous] { (action) " " (object_name) }
                     button formmethod="dialog" formnovalidate { "Close" }
                 }
             }

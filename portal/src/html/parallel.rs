@@ -1,4 +1,5 @@
-//! Parallel coordinates: an axis per parameter, and a line per run.
+//! A parallel-coordinates plot, with one axis per parameter and one line per run. A run is a task
+//! of an array, or a job that is not an array.
 
 use super::{COLOR_COUNT, color_class, percent};
 use maud::{Markup, html};
@@ -9,9 +10,10 @@ const TICKS_MAX: usize = 8;
 const LABEL_CHARS_MAX: usize = 16;
 /// The height in the plot's `viewBox` attribute.
 const VIEW_BOX_HEIGHT: f64 = 300.0;
-/// The most SVG elements that draw the gray runs: those outside the best few, which have colors.
+/// The best few runs are drawn in color, and all others in gray. The gray runs share at most this
+/// many SVG elements.
 const GRAY_ELEMENTS_MAX: usize = 50;
-/// A plot with more runs gets the style sheet's class `dense`.
+/// A plot with more runs than this gets the CSS class `dense`.
 const SPARSE_RUNS_MAX: usize = 200;
 /// An axis of positive numbers is logarithmic if its maximum is at least this many times its
 /// minimum, and at least two fifths of the numbers are below a fifth of the maximum.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use webhook::Webhook;
-use yard_proto::internal::portal_report::What;
+use yard_proto::internal::portal_report::What as ReportPayload;
 use yard_proto::internal::{
     Delivery, Notification, PortalReport, PortalWork, WebhookList, WebhookName,
 };
@@ -63,16 +63,19 @@ impl Notifier {
         let mut deliveries = JoinSet::new();
         while active_rx.changed().await.is_ok() {
             let new_work = active_rx.borrow_and_update().clone();
-            let is_same_session = current_work
+            let is_same_stream = current_work
                 .zip(new_work.as_ref())
                 .is_some_and(|(old_work, new_work)| old_work.is_same_session(new_work));
-            if !is_same_session {
+            if !is_same_stream {
                 // The stream to the leader has changed. Another instance may have taken over in
                 // between, and reports may have been lost, so start again from the outbox.
                 deliveries.shutdown().await;
                 in_flight_key_by_webhook.clear();
                 if let Some(active_work) = &new_work {
-                    report_to_leader(active_work, What::Webhooks(self.webhook_list.clone()));
+                    report_to_leader(
+                        active_work,
+                        ReportPayload::Webhooks(self.webhook_list.clone()),
+                    );
                 }
             }
             current_work = new_work;
@@ -123,9 +126,9 @@ async fn deliver_and_report(
         text.truncate(text.floor_char_boundary(FAILURE_BYTES_MAX));
         text
     });
-    report_to_leader(&active_work, What::Delivery(Delivery { key, failure }));
+    report_to_leader(&active_work, ReportPayload::Delivery(Delivery { key, failure }));
 }
 
-fn report_to_leader(active_work: &ActiveWork, content: What) {
+fn report_to_leader(active_work: &ActiveWork, content: ReportPayload) {
     active_work.report(PortalReport { what: Some(content) }.encode_to_vec().into());
 }

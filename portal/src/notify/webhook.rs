@@ -56,7 +56,8 @@ impl Webhook {
     pub(super) async fn deliver(&mut self, notification: &Notification) -> Result<(), String> {
         let allowed_workspaces = &self.config.workspaces;
         let job = notification.job.as_ref();
-        // A budget alert has no job, and needs no check: only operators can choose its webhook.
+        // A budget alert has no job, and so no workspace to check. Only operators can choose its
+        // webhook.
         if !allowed_workspaces.is_empty()
             && job.is_some_and(|job| !allowed_workspaces.contains(&job.workspace))
         {

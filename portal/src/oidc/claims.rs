@@ -25,8 +25,8 @@ pub(super) fn are_complete(config: &OidcConfig, sources: &[Value]) -> bool {
         && !lacks_email_verification(config, sources)
 }
 
-/// The settings that name a claim which users may be able to edit. By editing it, a user could
-/// choose their own Unix account or roles. Yields the key of each setting, and the claim.
+/// The settings that name a claim which users may be able to edit, and so use to choose their own
+/// Unix account or roles. Yields the key of each such setting, with its claim.
 pub(super) fn settings_with_editable_claims(
     config: &OidcConfig,
 ) -> impl Iterator<Item = (&'static str, &str)> {
@@ -42,7 +42,7 @@ pub(super) fn settings_with_editable_claims(
 /// The sign-in request for the user that the claims describe.
 ///
 /// The user name is left empty if it is an email address that is not known to be verified. An
-/// already linked user can then still sign in, but no new user can be created.
+/// account that is already linked to a user can then still sign in, but no new user can be created.
 pub(super) fn to_sign_in_request(
     config: &OidcConfig,
     sources: &[Value],
@@ -72,6 +72,7 @@ pub(super) fn to_sign_in_request(
         Some(Value::Array(groups)) => groups.as_slice(),
         Some(group) => std::slice::from_ref(group),
         // If the list of groups is long, Microsoft Entra ID puts only a reference in the ID token.
+        // `sources[0]` is the ID token.
         None if !sources[0]["_claim_names"][&config.groups_claim].is_null() => {
             return Err(
                 "you are in too many groups for a token; an operator can use app roles".into()

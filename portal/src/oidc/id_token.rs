@@ -4,7 +4,7 @@ use data_encoding::BASE64URL_NOPAD;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
 use serde_json::Value;
 
-/// How much the clocks of the portal and the provider may differ.
+/// How much the clocks of the portal and the identity provider may differ.
 const LEEWAY_S: f64 = 60.0;
 
 /// The values that a token's claims are checked against.
@@ -16,8 +16,8 @@ pub(super) struct ExpectedClaims<'a> {
     pub(super) now_wall_s: u64,
 }
 
-/// Returns the claims, or the failed check as the rest of a sentence that begins with "the ID
-/// token". `keys` is the provider's JSON Web Key Set.
+/// Verifies a token, and returns its claims. An error is a phrase that follows "the ID token", such
+/// as "has expired". `keys` is the identity provider's JSON Web Key Set.
 pub(super) fn verify(
     token: &str,
     keys: &Value,
@@ -34,7 +34,7 @@ pub(super) fn verify(
         ))
     });
     let (signing_input, header, claims, signature) = parts.ok_or("is malformed or encrypted")?;
-    let is_signing_key = |key: &Value| {
+    let verifies_signature = |key: &Value| {
         let matches_header =
             |field| key[field].is_null() || header[field].is_null() || key[field] == header[field];
         matches_header("kid")
@@ -50,7 +50,7 @@ pub(super) fn verify(
         claims["azp"] == client_id || claims["azp"].is_null() && audiences.len() == 1;
     let checks = [
         (
-            keys["keys"].as_array().into_iter().flatten().any(is_signing_key),
+            keys["keys"].as_array().into_iter().flatten().any(verifies_signature),
             "is not signed with a published key of the provider",
         ),
         (header["crit"].is_null(), "uses an unsupported extension"),
@@ -121,7 +121,7 @@ mod tests {
     use ring::signature::{Ed25519KeyPair, KeyPair};
     use serde_json::json;
 
-    /// The seed of the only key that the provider publishes.
+    /// The seed of the only key that the identity provider publishes.
     const PUBLISHED_SEED: u8 = 1;
     const UNPUBLISHED_SEED: u8 = 2;
 

@@ -1,4 +1,5 @@
-//! The OpenID Connect client: discovery, the code flow with PKCE, and the device flow.
+//! The OpenID Connect client: discovery, the code flow with PKCE, and the device flow. In this
+//! module, "provider" always means the identity provider.
 
 mod claims;
 mod id_token;
@@ -125,7 +126,8 @@ impl OidcClient {
         Ok(url.into())
     }
 
-    /// Exchanges an authorization code for tokens, and returns the user that they identify.
+    /// Exchanges an authorization code for tokens, and returns the sign-in request for the user
+    /// that they identify.
     pub(crate) async fn redeem_code(
         &self,
         flow: &FlowSecrets,
@@ -162,7 +164,8 @@ impl OidcClient {
         self.post_form(&self.endpoints().await?.token_endpoint, &form).await
     }
 
-    /// Verifies the tokens, and maps their claims to a user.
+    /// Verifies the tokens, and returns the sign-in request for the user that their claims
+    /// describe.
     pub(crate) async fn identify_user(
         &self,
         tokens: Tokens,
@@ -183,25 +186,26 @@ impl OidcClient {
         };
         let claims = id_token::verify(&encoded_id_token, &keys, &expected)
             .map_err(|reason| sign_in_refused(format!("the ID token {reason}")))?;
-        let mut sources = vec![claims];
+        let mut claim_sources = vec![claims];
         if let Some(url) = endpoints
             .userinfo_endpoint
             .as_ref()
-            .filter(|_| !claims::are_complete(&self.config, &sources))
+            .filter(|_| !claims::are_complete(&self.config, &claim_sources))
         {
             let user_info: Value = self
                 .send(self.http.get(parse_endpoint_url(url)?).bearer_auth(&tokens.access_token))
                 .await?;
-            if user_info["sub"] != sources[0]["sub"] {
+            if user_info["sub"] != claim_sources[0]["sub"] {
                 return Err(provider_error(
                     "the UserInfo endpoint did not describe this user".into(),
                 ));
             }
-            sources.push(user_info);
+            claim_sources.push(user_info);
         }
-        claims::to_sign_in_request(&self.config, &sources).map_err(sign_in_refused)
+        claims::to_sign_in_request(&self.config, &claim_sources).map_err(sign_in_refused)
     }
 
+    /// The provider's discovery document, which is fetched on first use.
     async fn endpoints(&self) -> Result<&Endpoints> {
         let discover = || async {
             let issuer = self.config.issuer.trim_end_matches('/');

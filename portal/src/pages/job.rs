@@ -62,9 +62,10 @@ pub(super) async fn spec_page(
     Ok(frame.page(&viewer, "/spec", body).respond(&viewer))
 }
 
-/// The content of the Status card: the explanation that `yard why` prints, and for a whole array
-/// its progress. Adds the explanation's warnings to the page.
+/// The content of the Status card: the explanation that `yard why` prints and, for a whole array, a
+/// summary of its tasks. Adds the explanation's warnings to the page.
 async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFrame) -> Markup {
+    // `leaving` describes the drains and cloud notices of the job's nodes.
     viewer.add_warnings(details.leaving.clone());
     let array_summary = (job.is_array && task.is_none()).then(|| {
         view::progress::summary(details).unwrap_or_else(|| view::job::describe_task_counts(job))
@@ -105,7 +106,9 @@ async fn fetch_report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Repo
 fn explanation_block(block: &Block) -> Markup {
     match block {
         Block::Statement(text) => html! { p { (html::prose(text)) } },
-        Block::Detail(text) | Block::Subdetail(text) => html! { p.detail { (html::prose(text)) } },
+        Block::Detail(text) | Block::Subdetail(text) => html! {
+            p.detail { (html::prose(text)) }
+        },
         Block::Item(text) => html! {
             @for (index, line) in text.lines().enumerate() {
                 p.item[index == 0].detail[index > 0] { (html::prose(line.trim())) }
@@ -168,7 +171,7 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
             .into_iter()
             .partition(|chart| chart.is_time);
     let attempts = attempts?.attempts;
-    let count_text = format!(
+    let shown_metrics_text = format!(
         "{} of {}",
         metric_charts.len().min(METRIC_CHARTS_MAX),
         text::count(metric_charts.len() as u64, "metric")
@@ -177,14 +180,17 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
         @if metric_charts.len() > METRIC_CHARTS_MAX || !metric_prefix.is_empty() {
             form #filters .filters action={ "jobs/" (job_id) } {
                 input type="hidden" name="task" value=[frame.task];
-                @let label = format!("Showing {count_text}");
+                @let label = format!("Showing {shown_metrics_text}");
                 (html::input(&label, "metric", metric_prefix, "Start of a name"))
                 button { "Filter" }
             }
         }
-        div #curves .charts { @for chart in metric_charts.iter().take(METRIC_CHARTS_MAX) { (chart) } }
+        div #curves .charts {
+            @for chart in metric_charts.iter().take(METRIC_CHARTS_MAX) { (chart) }
+        }
         @if let Some(latest_attempt) = attempts.first() {
             (card("Timeline", timeline::render(frame, &attempts)))
+            // The API calls an attempt's per-node assignments `shares`.
             @if !resource_charts.is_empty() && latest_attempt.shares.len() > 1 {
                 h2 { "Resource use on the first node" }
             }

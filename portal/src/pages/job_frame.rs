@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use yard_present::text;
 use yard_proto::v1::{self, Role};
 
-/// The suffix of the URL, and the label, of each tab.
+/// Each tab as the suffix of its URL, and its label.
 const TABS: [(&str, &str); 4] =
     [("", "Summary"), ("/logs", "Logs"), ("/outputs", "Outputs"), ("/spec", "Spec")];
 /// The last logs, metrics and outputs can arrive this long after a job has finished.
@@ -53,13 +53,15 @@ impl JobFrame {
         if frame.job.is_array && task.is_none() {
             let page = Some(v1::Page { size: 1, ..Default::default() });
             let request = v1::ListTasksRequest { job_id, page, ..Default::default() };
-            // An archived job has no tasks. The error is ignored here: the page reports its own.
+            // The call fails for an archived job. Ignore the error: the page's own request fails
+            // too, and reports it.
             let response = viewer.client.tasks(request).await.ok();
             *task = response.and_then(|response| Some(response.runs.first()?.tasks?.first));
         }
         Ok(JobFrame { task: *task, ..frame })
     }
 
+    /// The coordinator's time when the job was read.
     pub(super) fn now(&self) -> v1::Stamp {
         self.details.now.unwrap_or_default()
     }
@@ -113,12 +115,13 @@ impl JobFrame {
         let name_prefix = if job.is_array { "all of " } else { "" };
         let url = format!("jobs/{}", job.id);
         let name = format!("{name_prefix}job {}", job.id);
-        let simple_action = |verb, effect| action_button(&url, &name, verb, effect, html! {});
-        let action_with_reason = |verb, effect| {
+        let action_without_fields =
+            |action, effect| action_button(&url, &name, action, effect, html! {});
+        let action_with_reason = |action, effect| {
             action_button(
                 &url,
                 &name,
-                verb,
+                action,
                 effect,
                 html::input("Reason", "reason", "", "Optional"),
             )
@@ -138,13 +141,13 @@ impl JobFrame {
             }
             @if job.ended.is_none() && viewer.has_role(required_role, &job.workspace) {
                 @if job.held.is_some() {
-                    (simple_action("Release", "Its tasks can start again."))
+                    (action_without_fields("Release", "Its tasks can start again."))
                 } @else {
                     @let effect = "No further attempt starts. Running ones continue.";
                     (action_with_reason("Hold", effect))
                 }
                 @if job.suspended.is_some() {
-                    (simple_action("Resume", "The job returns to its queue."))
+                    (action_without_fields("Resume", "The job returns to its queue."))
                 } @else {
                     (action_with_reason("Suspend", "Stops the job until you resume it."))
                 }

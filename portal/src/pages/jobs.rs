@@ -12,7 +12,7 @@ use maud::{Markup, html};
 use yard_present::{text, view};
 use yard_proto::v1;
 
-/// The value of the state filter for jobs that hold resources.
+/// The value of the state filter that selects the jobs with an allocation.
 pub(super) const ACTIVE_STATES: &str = "preparing,running,stopping";
 const STATE_OPTIONS: [(&str, &str); 6] = [
     ("", "All"),
@@ -76,6 +76,7 @@ pub(super) fn job_link(job: &v1::Job) -> Markup {
 /// A job's nodes and GPUs, such as `2 nodes, 16 GPUs`.
 pub(super) fn size_text(job: &v1::Job) -> String {
     let nodes = text::count(job.nodes.into(), "node");
+    // `gpu_parts` counts ten-thousandths of a GPU.
     match text::gpus(job.gpu_parts).as_str() {
         "0" => nodes,
         "1" => format!("{nodes}, 1 GPU"),
@@ -122,21 +123,24 @@ fn status_cell(
 ) -> Markup {
     let counts = job.counts.unwrap_or_default();
     let finished_count = f64::from(counts.succeeded + counts.failed + counts.cancelled);
-    let progress = if job.is_array {
+    let completed_fraction = if job.is_array {
         Some(finished_count / f64::from(job.task_count))
     } else {
         metrics.and_then(|metrics| Some(metrics.step as f64 / metrics.total_steps? as f64))
     };
     let state_reason = view::job::reason_cell(job, Some(now));
-    let is_stalled = job.silent_attempts > 0;
+    let stalled_attempt_count = job.silent_attempts;
+    let is_stalled = stalled_attempt_count > 0;
     html! {
         @if let Some(reason) = wait_reason { (reason.name) p.muted { (reason.detail) } }
         @else if is_stalled || job.state() == v1::JobState::Queued { (state_reason) }
         @else if job.is_array { (view::job::describe_task_counts(job)) }
-        @else if let Some(metrics) = metrics { (view::metrics::summarize_values(metrics, METRICS_SHOWN_MAX)) }
+        @else if let Some(metrics) = metrics {
+            (view::metrics::summarize_values(metrics, METRICS_SHOWN_MAX))
+        }
         @else if job.ended.is_some() { (state_reason) }
         @else { span.muted { "on " (view::job::nodes_cell(job)) } }
-        @if let (Some(fraction), v1::JobState::Running) = (progress, job.state()) {
+        @if let (Some(fraction), v1::JobState::Running) = (completed_fraction, job.state()) {
             (html::meter(fraction))
         }
     }

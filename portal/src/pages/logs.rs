@@ -67,13 +67,14 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
             &[("rank", &line.source.rank.to_string()), ("stream", stream), (key, &value)],
         )
     };
-    // The window's first line of a stream, if it needs a link to the lines before it.
-    let line_with_earlier_link = |log_stream| {
+    // The first line of a stream in this window, if the stream has earlier lines to link to.
+    let first_line_after_earlier_lines = |log_stream| {
         let first_line = window.lines.iter().find(|line| line.source.stream == log_stream);
         first_line.filter(|line| line.offset > 0 && !is_search && !shows_several_ranks)
     };
-    let earlier_link_lines =
-        [LogStream::Stdout, LogStream::Stderr].into_iter().filter_map(line_with_earlier_link);
+    let lines_needing_earlier_link = [LogStream::Stdout, LogStream::Stderr]
+        .into_iter()
+        .filter_map(first_line_after_earlier_lines);
     let download_url = with_query(
         &job_url(job_id, "/logs", query.task),
         &[
@@ -99,7 +100,7 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
                 span.paused { " · paused while you scroll or select" }
             }
             a.button href=(with_query(&attempt_url, &[("from", "0")])) { "Start" }
-            @for line in earlier_link_lines {
+            @for line in lines_needing_earlier_link {
                 a.button href=(line_url(line, "before", line.offset.to_string())) {
                     "Earlier " (stream_name(line))
                 }
@@ -117,6 +118,7 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
                     @if is_search {
                         a href=(line_url(line, "from", position)) { (text::bytes(line.offset)) }
                     }
+                    // The CSS class `a6` is the ANSI color cyan.
                     @if shows_several_ranks { span.a6 { "[" (line.source.rank) "] " } }
                     (ansi::render_line(&line.text, window.search.as_ref()))
                 }

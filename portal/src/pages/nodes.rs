@@ -111,7 +111,7 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
         .respond(&viewer))
 }
 
-/// The jobs that hold resources on these nodes, without those that cannot be fetched.
+/// The jobs that have an allocation on these nodes. Jobs that cannot be fetched are omitted.
 async fn fetch_jobs_on_nodes(viewer: &Viewer, nodes: &[v1::Node]) -> Vec<v1::Job> {
     let job_ids: BTreeSet<u64> = nodes.iter().flat_map(|node| node.job_ids.clone()).collect();
     let results = join_all(
@@ -131,6 +131,8 @@ pub(super) fn state_label(node: &v1::Node) -> String {
             "Drained".into()
         }
         Some(condition) => text::node_condition(condition.into()),
+        // `gpus_bad` is the number of unhealthy GPUs, and `health` lists the node's health
+        // problems.
         None if node.gpus_bad > 0 || !node.health.is_empty() => "Degraded".into(),
         None => text::node_state(node.state),
     }
@@ -141,7 +143,7 @@ pub(super) fn condition_reasons(node: &v1::Node) -> String {
     let drain_reason = node.drain.iter().map(|drain| &*drain.reason);
     let cordon_reason = node.cordon.iter().map(|cordon| &*cordon.reason);
     let health_reasons = node.health.iter().map(|condition| &*condition.why);
-    // A GPU that is `held_back` is drained.
+    // `held_back` lists the GPUs that operators have drained.
     let gpu_drain_reasons = node.held_back.iter().map(|gpu| &*gpu.reason);
     let reasons = drain_reason.chain(cordon_reason).chain(health_reasons).chain(gpu_drain_reasons);
     reasons.filter(|reason| !reason.is_empty()).collect::<Vec<_>>().join("; ")
@@ -153,6 +155,7 @@ fn gpu_model(node: &v1::Node) -> &str {
 
 /// The ids of the jobs that use a GPU, or that reserve it on a spare node.
 fn job_ids_on_gpu<'a>(node: &'a v1::Node, gpu: &'a v1::GpuDevice) -> impl Iterator<Item = u64> {
+    // The API calls assignments `shares`.
     node.shares
         .iter()
         .chain(&node.spares)
@@ -160,11 +163,13 @@ fn job_ids_on_gpu<'a>(node: &'a v1::Node, gpu: &'a v1::GpuDevice) -> impl Iterat
         .map(|assignment| assignment.job_id)
 }
 
-/// The CSS class of a GPU's square: its job's color, or else its state.
+/// The CSS class of a GPU's square: its job's color, or else a class for its state.
 fn gpu_class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
     match job_ids_on_gpu(node, gpu).next() {
         _ if !gpu.healthy => "broken".into(),
         Some(job_id) => html::color_class(job_id as usize),
+        // `parts_used` is the allocated fraction of the GPU, and `held_back` means that it is
+        // drained.
         None if gpu.parts_used > 0 => "taken".into(),
         None if gpu.held_back || !node.conditions.is_empty() => "closed".into(),
         None => "free".into(),

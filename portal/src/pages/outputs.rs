@@ -57,7 +57,7 @@ pub(super) async fn add_output_warnings(viewer: &Viewer, JobFrame { job, details
     }
 }
 
-/// The relative URLs for one path in an output.
+/// The relative URLs that browse and download one path in an output.
 struct PathUrls {
     browse: String,
     download: String,
@@ -113,7 +113,7 @@ async fn render_outputs(
     };
     let titles = ["Output", "Node", ">Files", ">Size", "Kept until", "Notes", "Download"];
     let spec = JobSpec::from_json(&details.spec).ok();
-    let unstored_outputs = spec
+    let outputs_at_user_paths = spec
         .iter()
         .flat_map(|spec| spec.outputs.0.iter())
         .filter(|(_, output)| !output.is_stored());
@@ -123,7 +123,7 @@ async fn render_outputs(
     let body = html! {
         @if all_outputs().count() > 0 { (html::table("Outputs", &titles, rows)) }
         @else { (html::empty_state("No stored outputs. Declare them in the job field `outputs`.")) }
-        @for (name, _) in unstored_outputs {
+        @for (name, _) in outputs_at_user_paths {
             p { (name.as_str()) " is written to the path in the spec." }
         }
         @if !response.busy_nodes.is_empty() { p.muted { "The files may still change." } }

@@ -13,8 +13,8 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const JOBS_SHOWN_MAX: usize = 6;
-/// The most running jobs, and the most queued jobs, that are fetched. A count that reaches this
-/// limit is shown with a `+`.
+/// The limit on the running jobs that are fetched, and likewise on the queued ones. A count that
+/// reaches it is shown with a `+`.
 const JOBS_COUNTED_MAX: u32 = 200;
 const FAILURES_SHOWN_MAX: u32 = 3;
 const PROBLEMS_SHOWN_MAX: usize = 8;
@@ -51,6 +51,7 @@ pub(super) async fn page(viewer: Viewer) -> Result<Response> {
     let shown_nodes = viewer.client.nodes(request).await?.nodes;
     let node_tiles = render_node_tiles(&shown_nodes, nodes.len(), &running_jobs.jobs);
     let mut problems = cluster_problems(&status, &nodes, &pools);
+    // `silent_attempts` is the number of a job's stalled attempts.
     let stalled_jobs = running_jobs.jobs.iter().filter(|job| job.silent_attempts > 0);
     problems.extend(stalled_jobs.chain(&failed_jobs.jobs).map(|job| {
         let state = if job.ended.is_some() { "Failed" } else { "Stalled" };
@@ -81,17 +82,17 @@ pub(super) async fn page(viewer: Viewer) -> Result<Response> {
 fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPage) -> Markup {
     let up_nodes = || nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
     let gpus = || up_nodes().flat_map(|node| &node.gpus);
-    let sum_cpus = |amounts_of: fn(&v1::Node) -> Option<v1::ResourceAmounts>| {
+    let total_cpus = |amounts_of: fn(&v1::Node) -> Option<v1::ResourceAmounts>| {
         up_nodes().filter_map(amounts_of).map(|amounts| amounts.cpu_milli).sum::<u64>() as f64 / 1e3
     };
     let gpu_count = gpus().count();
     let (label, used, total) = if gpu_count == 0 {
-        ("CPUs in use", sum_cpus(|node| node.used), sum_cpus(|node| node.amounts))
+        ("CPUs in use", total_cpus(|node| node.used), total_cpus(|node| node.amounts))
     } else {
         let used_gpu_count = gpus().filter(|gpu| gpu.parts_used > 0).count();
         ("GPUs in use", used_gpu_count as f64, gpu_count as f64)
     };
-    let job_count = |job_page: &JobPage| {
+    let format_job_count = |job_page: &JobPage| {
         let count = job_page.jobs.len();
         format!("{count}{}", if count < JOBS_COUNTED_MAX as usize { "" } else { "+" })
     };
@@ -109,8 +110,8 @@ fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPag
     html! {
         div.stats {
             (stat_card(label, render_ratio(used, total), html::meter(used / total)))
-            (stat_card("Running jobs", job_count(running_jobs), busy_nodes))
-            (stat_card("Queued jobs", job_count(queued_jobs), longest_wait))
+            (stat_card("Running jobs", format_job_count(running_jobs), busy_nodes))
+            (stat_card("Queued jobs", format_job_count(queued_jobs), longest_wait))
             (stat_card("Nodes", schedulable_ratio, "accept new jobs"))
         }
     }
@@ -157,9 +158,9 @@ fn cluster_problems(
     let mut problems: Vec<_> =
         alarms.map(|alarm| problem_item("Alarm", prose(&alarm.problem), &alarm.fix)).collect();
     for pool in pools {
-        let obstacles =
+        let scaling_problems =
             pool.managed.iter().flat_map(|managed| managed_pool::obstacles(&pool.name, managed));
-        for (cause, _fix) in obstacles {
+        for (cause, _fix) in scaling_problems {
             problems.push(problem_item("Pool", super::pools::pool_link(&pool.name), &cause));
         }
     }

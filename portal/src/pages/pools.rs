@@ -49,20 +49,23 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
     let pool = response.pool.unwrap_or_default();
     let include_deleted = true;
     let machines = queries::machines(&viewer, include_deleted).await?;
-    let mut live_machines: Vec<_> = machines
+    let mut existing_machines: Vec<_> = machines
         .rows
         .iter()
         .filter(|machine| machine.pool == name && machine.deleted_wall_ms.is_none())
         .cloned()
         .collect();
     // Machines that are not in service come first.
-    live_machines
+    existing_machines
         .sort_by_key(|machine| matches!(machine.state(), MachineState::Idle | MachineState::Busy));
-    let title =
-        format!("VMs ({} of {})", live_machines.len().min(MACHINES_SHOWN_MAX), live_machines.len());
-    live_machines.truncate(MACHINES_SHOWN_MAX);
-    let table = html::listing_table(&vm::listing(&live_machines, &machines.now), |row| {
-        if live_machines.iter().any(|machine| machine.name == row.name && machine.has_node) {
+    let title = format!(
+        "VMs ({} of {})",
+        existing_machines.len().min(MACHINES_SHOWN_MAX),
+        existing_machines.len()
+    );
+    existing_machines.truncate(MACHINES_SHOWN_MAX);
+    let table = html::listing_table(&vm::listing(&existing_machines, &machines.now), |row| {
+        if existing_machines.iter().any(|machine| machine.name == row.name && machine.has_node) {
             html::node_link(&row.name)
         } else {
             html! { (row.name) }
@@ -70,7 +73,7 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
     });
     let body = html! {
         (render_summary(&pool, &machines))
-        @if !live_machines.is_empty() { (card(&title, table)) }
+        @if !existing_machines.is_empty() { (card(&title, table)) }
     };
     let subtitle = html! { span.muted { "Pool" } };
     Ok(Page { subtitle, actions: resize_button(&viewer, &pool), ..Page::new(name, body) }
@@ -154,8 +157,8 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
 }
 
 /// The number of VMs after each change in the last day, keyed by the time of the change in seconds
-/// since 1970. A VM counts from the time that `start_wall_ms_of` returns until its deletion. The
-/// cluster keeps the record of a deleted VM for a day.
+/// since 1970. A VM is counted from the time that `start_wall_ms_of` returns until its deletion.
+/// The chart covers one day because the cluster keeps the record of a deleted VM only that long.
 fn size_over_time(
     machines: &[&v1::Machine],
     start_wall_ms_of: fn(&v1::Machine) -> Option<u64>,
@@ -164,16 +167,16 @@ fn size_over_time(
     let first_order_wall_ms =
         machines.iter().map(|machine| machine.ordered_wall_ms).min().unwrap_or(now_wall_ms);
     // A change that is older than a day is counted at the start of the chart.
-    let to_second = |wall_ms: u64| wall_ms.max(now_wall_ms.saturating_sub(DAY_MS)) / 1_000;
+    let to_chart_second = |wall_ms: u64| wall_ms.max(now_wall_ms.saturating_sub(DAY_MS)) / 1_000;
     let mut change_by_second = BTreeMap::from([
-        (to_second(first_order_wall_ms.saturating_sub(CHART_START_MARGIN_MS)), 0.0),
-        (to_second(now_wall_ms), 0.0),
+        (to_chart_second(first_order_wall_ms.saturating_sub(CHART_START_MARGIN_MS)), 0.0),
+        (to_chart_second(now_wall_ms), 0.0),
     ]);
     for machine in machines {
         let Some(start_wall_ms) = start_wall_ms_of(machine) else { continue };
-        *change_by_second.entry(to_second(start_wall_ms)).or_default() += 1.0;
+        *change_by_second.entry(to_chart_second(start_wall_ms)).or_default() += 1.0;
         if let Some(deleted_wall_ms) = machine.deleted_wall_ms {
-            *change_by_second.entry(to_second(deleted_wall_ms)).or_default() -= 1.0;
+            *change_by_second.entry(to_chart_second(deleted_wall_ms)).or_default() -= 1.0;
         }
     }
     let mut size = 0.0;

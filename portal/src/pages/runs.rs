@@ -33,7 +33,7 @@ pub(super) struct RunQuery {
     pub(super) workspace: String,
     /// The metric to rank by. On the page of a single task, a prefix of the metrics to show.
     pub(super) metric: String,
-    /// `min` or `max`: which value of the metric is best. Empty: chosen automatically.
+    /// `min` or `max`: which value of the metric is best. If empty, it is chosen automatically.
     goal: String,
     state: String,
     /// The number of runs on earlier pages.
@@ -146,8 +146,8 @@ async fn load_latest_metrics(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
     Ok(())
 }
 
-/// The metric to rank by: the user's choice, the search's metric, a metric with `loss` in its name,
-/// or else the first metric.
+/// The metric to rank by: the user's choice, or else the search's metric, or else a metric with
+/// `loss` in its name, or else the first metric.
 fn ranking_metric<'a>(
     query: &'a RunQuery,
     search: Option<&'a v1::SearchStatus>,
@@ -183,18 +183,19 @@ async fn render_runs(
     let metric_names: Vec<String> = metric_names.into_iter().cloned().collect();
     let states: BTreeSet<String> = runs.iter().map(|run| run.state.clone()).collect();
     let metric = ranking_metric(query, search, &metric_names);
-    // The trials of a search arrive in the search's own ranking, which also counts the rungs that
-    // they have passed. That order is kept, unless the user chooses another metric or a goal.
-    let ranking_search = search.filter(|search| search.metric == metric && query.goal.is_empty());
+    // A search ranks its trials itself, by their rungs as well as their values, and sends them in
+    // that order. Keep that order, unless the user chooses another metric or a goal.
+    let search_with_own_ranking =
+        search.filter(|search| search.metric == metric && query.goal.is_empty());
     let is_higher_better = if !query.goal.is_empty() {
         query.goal == "max"
-    } else if let Some(search) = ranking_search {
+    } else if let Some(search) = search_with_own_ranking {
         search.maximizes
     } else {
         HIGHER_IS_BETTER_KEYWORDS.iter().any(|keyword| metric.to_lowercase().contains(keyword))
     };
     runs.retain(|run| query.state.is_empty() || run.state == query.state);
-    if ranking_search.is_none() {
+    if search_with_own_ranking.is_none() {
         sort_best_first(&mut runs, metric, is_higher_better);
     }
     let scored_runs: Vec<&Run> =
@@ -291,7 +292,9 @@ fn parallel_coordinates_card(scored_runs: &[&Run], metric: &str) -> Markup {
     } else {
         "Parameters".into()
     };
-    html! { @if !parameter_names.is_empty() { (card(&title, parallel::render(&axes))) } }
+    html! {
+        @if !parameter_names.is_empty() { (card(&title, parallel::render(&axes))) }
+    }
 }
 
 fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {

@@ -55,7 +55,7 @@ impl Form {
         self.get("mode") == "yaml"
     }
 
-    /// The job file: the editor's YAML text, or JSON that is built from the inputs.
+    /// The job file: the editor's YAML text, or JSON that is built from the form's inputs.
     fn spec(&self) -> Result<String> {
         if self.is_yaml() {
             return Ok(self.get("spec"));
@@ -73,8 +73,8 @@ impl Form {
     async fn submit_job(&self, viewer: &Viewer) -> Result<Outcome> {
         let spec = self.spec()?;
         let workspace = self.get("workspace").trim().to_string();
-        // The request id includes the content: a double click submits only one job, but an edited
-        // form submits another.
+        // The request id includes the form's content, so a double click submits only one job, but
+        // an edited form submits another.
         let request_id = self.0.get("request").map(|id| format!("{id} {workspace} {spec}"));
         let dry_run = self.get("action") == "check";
         submit::submit(
@@ -163,7 +163,12 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
 }
 
 fn render_problem(Problem { field, message, fix, .. }: &Problem) -> Markup {
-    html! { p.problem { code { (field) } ": " (prose(message)) span { (prose(fix)) } } }
+    html! {
+        p.problem {
+            code { (field) } ": " (prose(message))
+            span { (prose(fix)) }
+        }
+    }
 }
 
 fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
@@ -193,7 +198,8 @@ fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
                                 aria-describedby=(problems_id)
                                 autofocus[has_focus] { (form.get(path)) }
                         } @else {
-                            input name=(path) value=(form.get(path)) placeholder=(placeholder)
+                            input name=(path) value=(form.get(path))
+                                placeholder=(placeholder)
                                 aria-invalid=(is_invalid) aria-describedby=(problems_id)
                                 autofocus[has_focus] list={ "list-" (path) };
                         }
@@ -211,13 +217,15 @@ fn render_editor(spec: &str, problems: &[Problem]) -> Markup {
     html! {
         label {
             span { "Job file" }
-            // HTML parsers drop one leading newline in a `textarea`, so add one for them to drop.
+            // HTML parsers drop one leading newline in a `textarea`. Add one, so that a leading
+            // newline of the job file survives.
             textarea #spec name="spec" rows="16" spellcheck="false" aria-describedby="problems"
                 aria-invalid=(!problems.is_empty()) { "\n" (spec) }
         }
         div #problems .stack {
             @for problem in problems { div {
-                // Lines count from 1. An unknown line is 0, which wraps around and matches none.
+                // Line numbers start at 1. An unknown line has the number 0, whose index wraps
+                // around, so no line is shown.
                 @if let Some(line) = spec.lines().nth(problem.line.wrapping_sub(1)) {
                     button.line type="button" data-line=(problem.line) {
                         "Line " (problem.line) ": " (line.trim())

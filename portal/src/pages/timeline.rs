@@ -13,26 +13,26 @@ const NODES_SHOWN_MAX: usize = 128;
 /// Renders the phases of each attempt as a bar. `attempts` must be sorted newest first, and must
 /// not be empty.
 pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
-    let cluster_ms = |stamp: Option<v1::Stamp>| stamp.map(|stamp| stamp.cluster_ms);
-    let job_end_at_ms = cluster_ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
+    let to_cluster_ms = |stamp: Option<v1::Stamp>| stamp.map(|stamp| stamp.cluster_ms);
+    let job_end_at_ms = to_cluster_ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
     let has_first_attempt = attempts.last().is_some_and(|oldest| oldest.attempt <= 1);
     // An attempt waits from the end of the previous one, or from the job's submission.
-    let mut wait_started_at_ms = cluster_ms(frame.job.submitted).filter(|_| has_first_attempt);
+    let mut wait_started_at_ms = to_cluster_ms(frame.job.submitted).filter(|_| has_first_attempt);
     // For each attempt, oldest first: when each of the `PHASES` starts, and when the last one ends.
     let mut bounds_by_attempt: Vec<[u64; 4]> = Vec::new();
     for attempt in attempts.iter().rev() {
-        let ended_at_ms = cluster_ms(attempt.ended).unwrap_or(job_end_at_ms);
+        let ended_at_ms = to_cluster_ms(attempt.ended).unwrap_or(job_end_at_ms);
         let granted_at_ms =
-            cluster_ms(attempt.granted).or(attempt.granted_cluster_ms).unwrap_or(ended_at_ms);
+            to_cluster_ms(attempt.granted).or(attempt.granted_cluster_ms).unwrap_or(ended_at_ms);
         let queued_at_ms = wait_started_at_ms.unwrap_or(granted_at_ms);
-        let started_at_ms = cluster_ms(attempt.started).unwrap_or(ended_at_ms);
+        let started_at_ms = to_cluster_ms(attempt.started).unwrap_or(ended_at_ms);
         bounds_by_attempt.push([queued_at_ms, granted_at_ms, started_at_ms, ended_at_ms]);
         wait_started_at_ms = Some(ended_at_ms);
     }
     let [axis_start_at_ms, ..] = bounds_by_attempt[0];
     let [.., axis_end_at_ms] = bounds_by_attempt[bounds_by_attempt.len() - 1];
-    let axis_ms = axis_end_at_ms.saturating_sub(axis_start_at_ms);
-    let axis_percent = |duration_ms: u64| percent(duration_ms as f64 / axis_ms as f64);
+    let axis_duration_ms = axis_end_at_ms.saturating_sub(axis_start_at_ms);
+    let axis_percent = |duration_ms: u64| percent(duration_ms as f64 / axis_duration_ms as f64);
     let logs_url = job_url(frame.job.id, "/logs", frame.task);
     let rows = html! {
         @for (attempt, bounds) in attempts.iter().rev().zip(&bounds_by_attempt) {
@@ -67,9 +67,9 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
     }
 }
 
-/// A table of an attempt's assignments, with the ranks on each node.
+/// A table of an attempt's assignments (`shares` in the API), with the ranks on each node.
 pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
-    // The record of a finished attempt has neither the resources nor the exit of each node.
+    // The stored record of a finished attempt lacks the resources and the exit status of each node.
     let has_node_details = attempt
         .shares
         .iter()
@@ -83,6 +83,7 @@ pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
                 td { (html::node_link(&assignment.node)) }
                 td {
                     (first_rank)
+                    // `ranks` is the number of ranks on this node.
                     @if assignment.ranks > 1 { "–" (first_rank + assignment.ranks - 1) }
                 }
                 @if has_node_details {

@@ -28,7 +28,8 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
     };
     let total_card =
         |label, amount_of, detail| stat_card(label, format!("{:.2}", sum_rows(amount_of)), detail);
-    // Each row's bar shows its fraction of the GPU-hours, or of the CPU-hours if there are none.
+    // Each row's bar shows its fraction of all GPU-hours or, if no GPUs were used, of all
+    // CPU-hours.
     let (hours_key, total_hours) = match sum_rows(|usage| usage.gpu_hours) {
         0.0 => ("cpu_hours", sum_rows(|usage| usage.cpu_hours)),
         gpu_hours => ("gpu_hours", gpu_hours),
@@ -62,7 +63,9 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
         section.card.usage {
             @if listing.rows.is_empty() { (html::empty_state("No usage in this period.")) }
             @else { (table) }
-            @for note in history::usage_notes(&report) { p.muted { (html::prose(&note)) } }
+            @for note in history::usage_notes(&report) {
+                p.muted { (html::prose(&note)) }
+            }
         }
     };
     Ok(Page { refresh: RefreshInterval::Slow, ..Page::new("Usage", body) }.respond(&viewer))
