@@ -12,7 +12,8 @@ use tokio::sync::Semaphore;
 use yard_agent::simulated::SimulatedAgent;
 use yard_proto::v1;
 
-/// A coordinator limits how many connections without a certificate one address may open.
+/// Joins are throttled, because a coordinator limits how many connections without a certificate one
+/// address may open.
 const CONCURRENT_JOINS_MAX: usize = 4;
 
 /// A child process that runs simulated agents. Dropping the value kills the process.
@@ -29,8 +30,9 @@ impl AgentsProcess {
         let mut agents = AgentsProcess { child: child.expect("the process starts") };
         let client = cluster.client();
         let request = v1::CreateJoinTokenRequest { pool: "default".into(), ..Default::default() };
-        let calls = stream::iter(node_numbers.clone()).map(|_| client.join_token(request.clone()));
-        let responses: Vec<_> = calls.buffered(64).collect().await;
+        let create_token_calls =
+            stream::iter(node_numbers.clone()).map(|_| client.join_token(request.clone()));
+        let responses: Vec<_> = create_token_calls.buffered(64).collect().await;
         for (number, response) in node_numbers.clone().zip(responses) {
             let token = response
                 .expect("the administrator may create tokens")
@@ -40,6 +42,7 @@ impl AgentsProcess {
             let mut stdin = agents.child.stdin.as_ref().expect("stdin is a pipe");
             writeln!(stdin, "sim{number} {token}").expect("the process is running");
         }
+        // The child prints one empty line for each agent that has joined.
         let stdout = agents.child.stdout.as_mut().expect("stdout is a pipe");
         let joined_count = BufReader::new(stdout).lines().take(node_numbers.len()).count();
         assert_eq!(joined_count, node_numbers.len(), "some agents failed to join");
@@ -66,7 +69,8 @@ pub(crate) fn serve(address: &str, directory: &Path) {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a thread can be started");
     // The first agent joins alone, because it writes the list of coordinators that all agents
-    // share. The second gets its slot once that list exists, and then adds the other slots.
+    // share. The second agent gets the only slot once that list exists, and the other slots are
+    // added then.
     let join_slots = Arc::new(Semaphore::new(1));
     for (agent_index, line) in std::io::stdin().lines().map_while(Result::ok).enumerate() {
         let permit = runtime.block_on(join_slots.clone().acquire_owned());
@@ -81,6 +85,7 @@ pub(crate) fn serve(address: &str, directory: &Path) {
             let error = match SimulatedAgent::join(&address, &token, name, &directory).await {
                 Ok(agent) => {
                     drop(permit);
+                    // The empty line signals to the parent process that this agent has joined.
                     println!();
                     agent.run().await
                 }

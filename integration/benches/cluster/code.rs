@@ -102,6 +102,7 @@ fn time_ms(action: impl FnOnce()) -> f64 {
     started_at.elapsed().as_secs_f64() * 1e3
 }
 
+/// Runs `action` `ROUNDS` times, passing it the round's index, and returns the median duration.
 fn median_ms(mut action: impl FnMut(usize)) -> f64 {
     let mut times_ms: Vec<f64> = (0..ROUNDS).map(|round| time_ms(|| action(round))).collect();
     times_ms.sort_by(f64::total_cmp);

@@ -19,10 +19,11 @@ const MEASUREMENTS: [(&str, &str); 4] = [
 /// Runs the benchmark. `programs` holds the old binary, and then the new one.
 pub(crate) fn run(programs: [&Path; 2]) {
     throughput::measure_best_process_rate();
-    let rounds = [(); ROUNDS].map(|()| programs.map(measure));
+    let results_by_round = [(); ROUNDS].map(|()| programs.map(measure));
     for (index, (name, unit)) in MEASUREMENTS.into_iter().enumerate() {
         let median_over_rounds = |select_value: fn(f64, f64) -> f64| {
-            let mut values = rounds.map(|[old, new]| select_value(old[index], new[index]));
+            let mut values =
+                results_by_round.map(|[old, new]| select_value(old[index], new[index]));
             values.sort_by(f64::total_cmp);
             values[ROUNDS / 2]
         };
@@ -35,9 +36,10 @@ pub(crate) fn run(programs: [&Path; 2]) {
 fn measure(program: &Path) -> [f64; MEASUREMENTS.len()] {
     let cluster = BenchCluster::start_with_program(program.into(), 1, 1);
     let runtime = new_runtime();
-    let (submit_wait_ms, _) =
+    let (submit_wait_ms, _p99_ms) =
         p50_and_p99_ms(&latency::time_cli_runs(&cluster, &["submit", "--wait", "--", "true"]));
-    let (tasks_per_second, _) = runtime.block_on(throughput::measure_array(&cluster, 10_000));
+    let (tasks_per_second, _cpu_seconds) =
+        runtime.block_on(throughput::measure_array(&cluster, 10_000));
     let started_at = Instant::now();
     let command_count = latency::time_cli_runs(&cluster, &["submit", "--", "true"]).len();
     let commands_per_second = rate_since(command_count, started_at);

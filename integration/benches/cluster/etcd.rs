@@ -36,7 +36,7 @@ pub(crate) struct Etcd {
 #[derive(Clone)]
 pub(crate) struct EtcdClient(Channel);
 
-/// The message of this name in etcd's `rpc.proto`, reduced to the fields that are used here.
+/// etcd's `PutRequest` from its `rpc.proto`, reduced to the fields that are used here.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -51,7 +51,7 @@ struct PutResponse {}
 impl Etcd {
     /// Starts the cluster, and waits until it has a leader.
     pub(crate) async fn start() -> io::Result<Etcd> {
-        let root = tempfile::tempdir()?;
+        let root_dir = tempfile::tempdir()?;
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
         let now_wall_ms = u64::try_from(since_epoch.as_millis()).map_err(io::Error::other)?;
         let authority = Authority::create(ClusterId::from_u128(1), now_wall_ms);
@@ -62,7 +62,7 @@ impl Etcd {
                 authority.issue(key.der(), principal, server_names, now_wall_ms, DAY_MS)?;
             key.complete(&issued.certificate, authority.trust().clone())
         };
-        let identity_dir = root.path().join("server");
+        let identity_dir = root_dir.path().join("server");
         let server_names = ["127.0.0.1".to_string(), "localhost".to_string()];
         let server_identity = issue_identity(Principal::Member(MemberId(1)), &server_names)
             .map_err(io::Error::other)?;
@@ -74,11 +74,11 @@ impl Etcd {
         let all_ports = free_ports(2 * MEMBER_COUNT)?;
         let (client_ports, peer_ports) = all_ports.split_at(MEMBER_COUNT);
         let spawn_results = (0..MEMBER_COUNT).map(|member_index| {
-            spawn_member(root.path(), &identity_dir, member_index, client_ports, peer_ports)
+            spawn_member(root_dir.path(), &identity_dir, member_index, client_ports, peer_ports)
         });
         let processes = spawn_results.collect::<io::Result<Vec<Child>>>()?;
         let addresses = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let etcd = Etcd { processes, _root: root, tls, addresses };
+        let etcd = Etcd { processes, _root: root_dir, tls, addresses };
         etcd.await_ready().await?;
         Ok(etcd)
     }
@@ -147,7 +147,7 @@ fn free_ports(count: usize) -> io::Result<Vec<u16>> {
 
 /// Starts one member.
 fn spawn_member(
-    root: &Path,
+    root_dir: &Path,
     identity_dir: &Path,
     index: usize,
     client_ports: &[u16],
@@ -157,10 +157,10 @@ fn spawn_member(
     let client_url = format!("https://127.0.0.1:{}", client_ports[index]);
     let members = (0..MEMBER_COUNT).map(|index| format!("m{index}={}", peer_url(index)));
     let members = members.collect::<Vec<_>>().join(",");
-    let pem = identity_dir.join(IDENTITY_FILE);
-    let log = std::fs::File::create(root.join(format!("m{index}.log")))?;
+    let identity_file = identity_dir.join(IDENTITY_FILE);
+    let log = std::fs::File::create(root_dir.join(format!("m{index}.log")))?;
     let mut command = Command::new("etcd");
-    command.arg("--data-dir").arg(root.join(format!("m{index}")));
+    command.arg("--data-dir").arg(root_dir.join(format!("m{index}")));
     command.args(["--name", &format!("m{index}"), "--initial-cluster", &members]);
     command.args([
         "--listen-peer-urls",
@@ -170,8 +170,8 @@ fn spawn_member(
     ]);
     command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
     for flag_prefix in ["", "peer-"] {
-        command.arg(format!("--{flag_prefix}cert-file")).arg(&pem);
-        command.arg(format!("--{flag_prefix}key-file")).arg(&pem);
+        command.arg(format!("--{flag_prefix}cert-file")).arg(&identity_file);
+        command.arg(format!("--{flag_prefix}key-file")).arg(&identity_file);
         command.arg(format!("--{flag_prefix}trusted-ca-file")).arg(identity_dir.join(TRUST_FILE));
         command.arg(format!("--{flag_prefix}client-cert-auth"));
     }

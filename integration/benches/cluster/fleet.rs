@@ -1,7 +1,7 @@
 //! A fleet of simulated agents against three real coordinators.
 //!
-//! `YARD_FLEET_LEASE_MS` overrides the lease, and `YARD_FLEET_ONLY` names the scenarios to run.
-//! `YARD_FLEET_CONFIG` adds lines to the coordinators' configuration.
+//! `YARD_FLEET_LEASE_MS` overrides the lease duration, and `YARD_FLEET_ONLY` names the scenarios to
+//! run. `YARD_FLEET_CONFIG` adds lines to the coordinators' configuration.
 
 use crate::agents::AgentsProcess;
 use crate::ha::{await_caught_up, leader_pid};
@@ -17,7 +17,7 @@ use yard_common::heartbeat;
 use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
-/// Limited by the open files of a process: each agent needs three file descriptors.
+/// Each agent needs three file descriptors, so a process's open-file limit caps this number.
 const AGENTS_PER_PROCESS: usize = 3_000;
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -45,17 +45,18 @@ pub(crate) fn run(node_count: usize) {
         let scenarios = selected_scenarios.as_deref().unwrap_or(all_scenarios).split(' ');
         // `grow` always runs first, because it completes the fleet.
         for name in ["grow"].into_iter().chain(scenarios) {
-            let suspect_before = fleet.count_in_logs(SUSPECT_MESSAGE);
-            let lost_before = fleet.count_in_logs(LOST_MESSAGE);
-            let elections_before = fleet.count_in_logs(ELECTED_MESSAGE);
-            let paused_nodes = fleet.run_scenario(name).await;
-            let newly_suspect = fleet.count_in_logs(SUSPECT_MESSAGE) - suspect_before;
-            let falsely_suspect = newly_suspect.saturating_sub(paused_nodes);
-            println!("{name}_falsely_suspect {} nodes", falsely_suspect);
-            let elections = fleet.count_in_logs(ELECTED_MESSAGE) - elections_before;
-            println!("{name}_elections {} elections", elections);
-            let falsely_lost = fleet.count_in_logs(LOST_MESSAGE) - lost_before - paused_nodes;
-            println!("{name}_falsely_lost {} nodes", falsely_lost);
+            let suspect_count_before = fleet.count_in_logs(SUSPECT_MESSAGE);
+            let lost_count_before = fleet.count_in_logs(LOST_MESSAGE);
+            let election_count_before = fleet.count_in_logs(ELECTED_MESSAGE);
+            let paused_node_count = fleet.run_scenario(name).await;
+            let newly_suspect_count = fleet.count_in_logs(SUSPECT_MESSAGE) - suspect_count_before;
+            let falsely_suspect_count = newly_suspect_count.saturating_sub(paused_node_count);
+            println!("{name}_falsely_suspect {} nodes", falsely_suspect_count);
+            let election_count = fleet.count_in_logs(ELECTED_MESSAGE) - election_count_before;
+            println!("{name}_elections {} elections", election_count);
+            let falsely_lost_count =
+                fleet.count_in_logs(LOST_MESSAGE) - lost_count_before - paused_node_count;
+            println!("{name}_falsely_lost {} nodes", falsely_lost_count);
         }
     });
 }
@@ -109,7 +110,8 @@ impl Fleet {
         fleet
     }
 
-    /// Runs one scenario. Returns how many nodes it paused, which are correctly marked `Lost`.
+    /// Runs one scenario. Returns how many nodes it paused: marking those `Lost` is not a false
+    /// loss.
     async fn run_scenario(&mut self, name: &str) -> usize {
         let leader_pid = leader_pid(&self.cluster, &self.client).await;
         let started_at = Instant::now();
@@ -148,7 +150,8 @@ impl Fleet {
             }
             _ => panic!("there is no scenario {name:?}"),
         }
-        // Waits out the leases, so that a false loss is counted for the scenario that caused it.
+        // Waits until the leases could have expired, so that a false loss is counted for the
+        // scenario that caused it.
         match name {
             "idle" | "gang" | "mixed" => {}
             "grow" => sleep(self.lease + Duration::from_secs(2)).await,
@@ -220,7 +223,8 @@ impl Fleet {
         response.expect("the job is accepted").job_id
     }
 
-    /// Occupies 60% of the nodes for the remaining scenarios.
+    /// Submits gangs and an array that together occupy 60% of the nodes during the remaining
+    /// scenarios.
     async fn submit_mixed_workload(&self) {
         for _ in 0..self.node_count / 2 / 16 {
             self.submit(json!({"name": "train", "nodes": 16, "launch": "torch"})).await;
@@ -273,7 +277,7 @@ impl Fleet {
     /// Pauses the first agent process until its nodes are marked `Lost`, and then resumes it.
     /// Returns the number of those nodes.
     async fn lose_nodes(&self) -> usize {
-        let paused_nodes = scenario_size(self.node_count) / 2;
+        let paused_node_count = scenario_size(self.node_count) / 2;
         for (signal, message, name) in
             [("STOP", LOST_MESSAGE, "lost_detected"), ("CONT", REACHABLE_MESSAGE, "lost_back")]
         {
@@ -281,15 +285,16 @@ impl Fleet {
             let started_at = Instant::now();
             self.cluster.signal(self.agent_processes[0].pid(), signal);
             wait_until(message, async || {
-                self.count_in_logs(message) >= count_before + paused_nodes
+                self.count_in_logs(message) >= count_before + paused_node_count
             })
             .await;
             print_elapsed(name, started_at);
         }
-        paused_nodes
+        paused_node_count
     }
 }
 
+/// Waits until the coordinator process `pid` has exited and released its file locks.
 pub(crate) async fn await_exit(pid: u32) {
     wait_until("the coordinator exits", async || {
         // A zombie's last thread holds the file locks until all memory is released.

@@ -56,6 +56,7 @@ impl FlushTracer {
         let marker_trace_time = marker_line
             .and_then(parse_timestamp)
             .ok_or_else(|| io::Error::other("the mark is lost"))?;
+        // `sys_f` matches both `sys_fsync` and `sys_fdatasync`.
         let trace_times =
             trace.lines().filter(|line| line.contains("sys_f")).filter_map(parse_timestamp);
         let to_wall_time =

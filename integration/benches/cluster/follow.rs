@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 use yard_client::{Client, LogItem};
 use yard_proto::v1;
 
-/// The ranks of the job that writes the logs.
+/// The number of ranks of the job that writes the logs.
 const RANKS: usize = 4;
 /// How long each rank writes.
 const WRITE_DURATION: Duration = Duration::from_secs(10);
 /// The size of one write. With `BLOCKS_PER_SECOND`, it gives 50 MB/s.
 const BLOCK_BYTES: usize = 50_000;
 const BLOCKS_PER_SECOND: u32 = 1_000;
-/// The lines in the read benchmark, divided among its one or two ranks.
+/// The total number of lines that the job of `measure_stored_logs` prints, over all its ranks.
 const LINE_COUNT: u32 = 3_000_000;
 /// Less than a rank writes, so that the node discards parts of the log while it is followed.
 const LOG_SIZE_LIMIT: &str = "128MiB";
@@ -76,6 +76,7 @@ fn measure_stored_logs(cluster: &BenchCluster, client: &Client, runtime: &tokio:
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
+        // `0.1` is task 0, attempt 1.
         let directory = cluster.dev_dir().join(format!("n1/logs/{job_id}/0.1"));
         let files = (0..ranks).map(|rank| directory.join(format!("{rank}.out")));
         let mut cat = Command::new("cat");
@@ -126,7 +127,7 @@ struct FollowStats {
     lag: Duration,
 }
 
-/// Runs one job with `RANKS` ranks, and follows all their logs if `should_follow` is set.
+/// Runs one job with `RANK_COUNT` ranks, and follows all their logs if `should_follow` is set.
 async fn run_flood_job(client: &Client, directory: &Path, should_follow: bool) -> FollowStats {
     let this_program = std::env::current_exe().expect("this program has a path");
     let this_program = this_program.display();

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use yard_client::{Client, ClientError, LogItem, Options, login};
 use yard_proto::v1;
 
-/// Jobs that are timed in each phase: without and with the greedy user.
+/// The number of jobs that are timed in each phase: without and with the greedy user.
 const TIMED_JOBS: usize = 200;
 /// The greedy user's total number of submits.
 const SUBMITS_MAX: usize = 100_000;
@@ -68,20 +68,20 @@ pub(crate) fn run() {
 async fn measure(greedy_runtime: &Handle) {
     let cluster = BenchCluster::start_with_coordinators(2, 3);
     let client = cluster.client();
-    let scratch = cluster.scratch_dir();
-    let latencies_alone = time_jobs(&client, &scratch).await;
+    let scratch_dir = cluster.scratch_dir();
+    let latencies_alone = time_jobs(&client, &scratch_dir).await;
     print_percentiles("alone_submit_to_end", &latencies_alone);
     print_memory(&cluster, "alone");
-    let mut greedy = GreedyUser::new(&cluster, &client, &scratch, greedy_runtime).await;
-    greedy.start_load(greedy_runtime);
+    let mut greedy_user = GreedyUser::new(&cluster, &client, &scratch_dir, greedy_runtime).await;
+    greedy_user.start_load(greedy_runtime);
     sleep(RAMP_UP_TIME).await;
-    let latencies_under_load = time_jobs(&client, &scratch).await;
+    let latencies_under_load = time_jobs(&client, &scratch_dir).await;
     print_percentiles("beside_submit_to_end", &latencies_under_load);
     let (_, p99_under_load) = p50_and_p99_ms(&latencies_under_load);
     let (_, p99_alone) = p50_and_p99_ms(&latencies_alone);
     println!("beside_to_alone_p99 {:.2} ratio", p99_under_load / p99_alone);
     print_memory(&cluster, "beside");
-    greedy.stop_and_report().await;
+    greedy_user.stop_and_report().await;
     let nodes = client
         .nodes(v1::ListNodesRequest::default())
         .await
@@ -99,13 +99,16 @@ fn print_memory(cluster: &BenchCluster, phase: &str) {
 }
 
 /// Submits jobs one at a time, and times each from its submit to the end of its logs.
-async fn time_jobs(client: &Client, scratch: &Path) -> Vec<Duration> {
+async fn time_jobs(client: &Client, scratch_dir: &Path) -> Vec<Duration> {
     let mut latencies = Vec::new();
     for _ in 0..TIMED_JOBS {
         let spec = r#"{"command":["echo","done"]}"#.to_string();
         let started_at = Instant::now();
-        let job_id =
-            client.submit(submit_request(spec, scratch)).await.expect("the job is accepted").job_id;
+        let job_id = client
+            .submit(submit_request(spec, scratch_dir))
+            .await
+            .expect("the job is accepted")
+            .job_id;
         let log_bytes = count_log_bytes(client, job_id).await;
         latencies.push(started_at.elapsed());
         assert_eq!(log_bytes, "done\n".len(), "job {job_id}");
@@ -149,8 +152,8 @@ struct GreedyUser {
 impl GreedyUser {
     async fn new(
         cluster: &BenchCluster,
-        admin: &Client,
-        scratch: &Path,
+        admin_client: &Client,
+        scratch_dir: &Path,
         runtime: &Handle,
     ) -> GreedyUser {
         cluster.yard(&["user", "add", "greedy"]);
@@ -169,12 +172,12 @@ impl GreedyUser {
         };
         let logging_spec =
             r#"{"command":["sh","-c","while sleep 0.1; do date; done"]}"#.to_string();
-        let logging_job_id = admin
-            .submit(submit_request(logging_spec, scratch))
+        let logging_job_id = admin_client
+            .submit(submit_request(logging_spec, scratch_dir))
             .await
             .expect("the job is accepted")
             .job_id;
-        while job_state(admin, logging_job_id).await != i32::from(v1::JobState::Running) {
+        while job_state(admin_client, logging_job_id).await != i32::from(v1::JobState::Running) {
             sleep(RETRY_DELAY).await;
         }
         let arguments = vec!["x".repeat(ARGUMENT_BYTES); ARGUMENT_COUNT].join(r#"",""#);
@@ -187,8 +190,8 @@ impl GreedyUser {
         GreedyUser {
             clients,
             logging_job_id,
-            admin: admin.clone(),
-            large_request: submit_request(large_spec, scratch),
+            admin: admin_client.clone(),
+            large_request: submit_request(large_spec, scratch_dir),
             state: Arc::default(),
             load_tasks: JoinSet::new(),
         }

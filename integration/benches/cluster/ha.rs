@@ -24,8 +24,9 @@ use yard_proto::v1;
 
 /// The numbers of requests in flight that are measured.
 const CONCURRENCY_LEVELS: [usize; 4] = [1, 16, 64, 256];
-/// How many turns each system gets. Trainyard and etcd alternate, because the machine's speed
-/// drifts. Each turn connects to the next server, so that the leader's position does not matter.
+/// How many measurement periods (turns) Trainyard and etcd each get. They alternate, because the
+/// machine's speed drifts. Each turn connects to the next server, so that no result depends on
+/// which server is the leader.
 const TURNS: usize = 6;
 const TURN_DURATION: Duration = Duration::from_secs(2);
 /// Lets the background work of one system finish before the other's turn.
@@ -38,10 +39,11 @@ const SUBMITS_PER_SECOND: u64 = 1_000;
 const IN_FLIGHT_MAX: usize = 512;
 /// The time between two kills, unless the cluster takes longer to recover.
 const KILL_INTERVAL: Duration = Duration::from_secs(10);
-/// Kills before the cluster is replaced by a new one. They take 5 minutes, in which the load
-/// submits 300,000 jobs.
+/// The number of kills after which the cluster is replaced by a new one. These kills take 5
+/// minutes, in which the load submits 300,000 jobs.
 const KILLS_PER_CLUSTER: usize = 30;
-/// The minimum time between two graceful stops or leadership transfers.
+/// The minimum time between two handovers. A handover is a graceful stop of the leader, or a
+/// leadership transfer.
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(3);
 /// The minimum time until a stopped coordinator is restarted.
 const DOWNTIME: Duration = Duration::from_secs(1);
@@ -50,11 +52,11 @@ const HANDOVERS: usize = 20;
 
 /// Runs the benchmark and prints its results. `YARD_HA_KILLS` sets the number of leader kills.
 pub(crate) fn run() {
-    let kills = std::env::var("YARD_HA_KILLS").ok().and_then(|text| text.parse().ok());
+    let kill_count = std::env::var("YARD_HA_KILLS").ok().and_then(|text| text.parse().ok());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be created");
     runtime.block_on(measure_writes());
-    runtime.block_on(measure_failovers(kills.unwrap_or(4 * KILLS_PER_CLUSTER)));
+    runtime.block_on(measure_failovers(kill_count.unwrap_or(4 * KILLS_PER_CLUSTER)));
 }
 
 /// A request for a held job. The job never runs, so only its submission is measured.
@@ -177,14 +179,14 @@ struct FailoverResults {
     ranks_survived: usize,
 }
 
-async fn measure_failovers(kills: usize) {
+async fn measure_failovers(kill_count: usize) {
     let mut results = FailoverResults::default();
-    let mut remaining_kills = kills;
-    while remaining_kills > 0 {
-        let cluster_kills = remaining_kills.min(KILLS_PER_CLUSTER);
-        remaining_kills -= cluster_kills;
-        let is_last_cluster = remaining_kills == 0;
-        run_failovers(cluster_kills, is_last_cluster, &mut results).await;
+    let mut remaining_kill_count = kill_count;
+    while remaining_kill_count > 0 {
+        let cluster_kill_count = remaining_kill_count.min(KILLS_PER_CLUSTER);
+        remaining_kill_count -= cluster_kill_count;
+        let is_last_cluster = remaining_kill_count == 0;
+        run_failovers(cluster_kill_count, is_last_cluster, &mut results).await;
         println!("# {} leaders killed so far", results.kill_outages.len());
     }
     print_outages("leader_killed", &mut results.kill_outages);
@@ -197,9 +199,13 @@ async fn measure_failovers(kills: usize) {
     println!("running_ranks_untouched {} of_{}", results.ranks_survived, results.ranks_started);
 }
 
-/// Starts a cluster, and kills its leader `kills` times under load. With `include_handovers`, it
-/// then also stops leaders gracefully and transfers the leadership.
-async fn run_failovers(kills: usize, include_handovers: bool, results: &mut FailoverResults) {
+/// Starts a cluster, and kills its leader `kill_count` times under load. With
+/// `should_include_handovers`, it then also stops leaders gracefully and transfers the leadership.
+async fn run_failovers(
+    kill_count: usize,
+    should_include_handovers: bool,
+    results: &mut FailoverResults,
+) {
     let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
     let client = cluster.client();
     // The load exceeds a user's default quota after 200 seconds.
@@ -212,10 +218,10 @@ async fn run_failovers(kills: usize, include_handovers: bool, results: &mut Fail
         Arc::clone(&next_sequence_number),
         Arc::clone(&should_stop),
     ));
-    let kill_times = signal_leaders(&cluster, &client, "KILL", kills, KILL_INTERVAL).await;
+    let kill_times = signal_leaders(&cluster, &client, "KILL", kill_count, KILL_INTERVAL).await;
     let mut stop_times = Vec::new();
     let mut transfer_times = Vec::new();
-    if include_handovers {
+    if should_include_handovers {
         stop_times = signal_leaders(&cluster, &client, "TERM", HANDOVERS, HANDOVER_INTERVAL).await;
         for _ in 0..HANDOVERS {
             transfer_times.push(Instant::now());
@@ -368,8 +374,8 @@ fn print_outages(name: &str, outages: &mut [Duration]) {
     println!("{name}_outage_max {longest_ms:.0} ms");
 }
 
-/// The outage that a fault caused: the longest gap between two consecutive acknowledgements that
-/// ends after `fault_at`, and begins before the coordinator is restarted.
+/// The outage that a fault caused: the longest gap between two consecutive acknowledgements. Only
+/// gaps that end after `fault_at` and begin before the coordinator's restart count.
 fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
     let last_before_fault =
         ack_times.partition_point(|acked_at| *acked_at < fault_at).saturating_sub(1);
@@ -378,7 +384,8 @@ fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
     pairs.map(|pair| pair[1].duration_since(pair[0])).max().unwrap_or(DOWNTIME)
 }
 
-/// Counts the acknowledged jobs that the cluster has lost, and those that it has more than once.
+/// Adds to `results` the number of acknowledged jobs that the cluster has lost, and of those that
+/// it has more than once.
 async fn count_lost_and_duplicated(
     client: &Client,
     acked_submits: &[AckedSubmit],

@@ -22,21 +22,21 @@ pub(crate) struct BenchCluster {
 
 impl BenchCluster {
     /// Starts a cluster with one coordinator. `YARD_BIN` names the program.
-    pub(crate) fn start(nodes: u16) -> BenchCluster {
-        BenchCluster::start_with_coordinators(nodes, 1)
+    pub(crate) fn start(node_count: u16) -> BenchCluster {
+        BenchCluster::start_with_coordinators(node_count, 1)
     }
 
     /// Starts a cluster with the given numbers of nodes and coordinators.
-    pub(crate) fn start_with_coordinators(nodes: u16, coordinators: u16) -> BenchCluster {
+    pub(crate) fn start_with_coordinators(node_count: u16, coordinator_count: u16) -> BenchCluster {
         let program = std::env::var_os("YARD_BIN").expect("YARD_BIN names the program to measure");
-        BenchCluster::start_with_program(program.into(), nodes, coordinators)
+        BenchCluster::start_with_program(program.into(), node_count, coordinator_count)
     }
 
     /// Like `start_with_coordinators`, but runs `program` instead of `YARD_BIN`.
     pub(crate) fn start_with_program(
         program: PathBuf,
-        nodes: u16,
-        coordinators: u16,
+        node_count: u16,
+        coordinator_count: u16,
     ) -> BenchCluster {
         let root = tempfile::tempdir().expect("the disk has free space");
         // The cluster runs a copy, so that benchmarks can replace the file.
@@ -48,9 +48,16 @@ impl BenchCluster {
             addresses: Vec::new(),
         };
         cluster.replace_program();
-        let nodes = nodes.to_string();
-        let coordinator_count = coordinators.to_string();
-        cluster.yard(&["dev", "--detach", "--nodes", &nodes, "--coordinators", &coordinator_count]);
+        let node_count = node_count.to_string();
+        let coordinator_count_arg = coordinator_count.to_string();
+        cluster.yard(&[
+            "dev",
+            "--detach",
+            "--nodes",
+            &node_count,
+            "--coordinators",
+            &coordinator_count_arg,
+        ]);
         let read_address = |number| {
             let file = cluster.dev_dir().join(coordinator_name(number)).with_extension("toml");
             let settings = std::fs::read_to_string(file);
@@ -58,7 +65,7 @@ impl BenchCluster {
             let listen = settings.lines().find_map(|line| line.strip_prefix("listen = "));
             listen.expect("the file has a listen address").trim_matches('"').to_string()
         };
-        cluster.addresses = (1..=coordinators.into()).map(read_address).collect();
+        cluster.addresses = (1..=coordinator_count.into()).map(read_address).collect();
         cluster
     }
 
@@ -175,7 +182,8 @@ impl BenchCluster {
         self.client_as("dev", coordinator_index)
     }
 
-    /// Adds an administrator, whose context becomes the current one.
+    /// Adds an administrator, logs in as that user for all later `yard` commands, and returns a
+    /// client with that identity.
     pub(crate) fn add_admin_user(&self, name: &str) -> Client {
         self.yard(&["user", "add", name, "--role", "admin"]);
         let token = self.yard(&["user", "invite", name]);
@@ -287,7 +295,7 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     let (_, after_name) = text.rsplit_once(") ").expect("the process name is in parentheses");
     let field =
         |index: usize| after_name.split(' ').nth(index).and_then(|text| text.parse::<u64>().ok());
-    // `utime` and `stime`, counted from the field after the name.
+    // Fields 11 and 12 after the process name are `utime` and `stime`.
     let user_ticks = field(11).unwrap_or(0);
     let system_ticks = field(12).unwrap_or(0);
     // `USER_HZ` is 100 on every supported platform.

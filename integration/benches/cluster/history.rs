@@ -48,8 +48,8 @@ pub(crate) fn run() {
     drop(database);
     cluster.start_stopped_daemons();
     for (name, command_line) in COMMANDS {
-        let limit = command_line.starts_with("ls").then_some("--limit=100");
-        let arguments: Vec<&str> = command_line.split(' ').chain(limit).collect();
+        let limit_flag = command_line.starts_with("ls").then_some("--limit=100");
+        let arguments: Vec<&str> = command_line.split(' ').chain(limit_flag).collect();
         println!("{name}_rows {} rows", cluster.yard(&arguments).lines().count() - 1);
         let time_command = |_| {
             let started_at = Instant::now();
@@ -65,7 +65,7 @@ pub(crate) fn run() {
 /// GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
 fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
     let ended_wall_ms = now_wall_ms - (JOBS - id) * 365 * DAY_MS / JOBS;
-    let scope = String::from("0/default");
+    let workspace_scope = String::from("0/default");
     let owner = format!("u{}", id % 199);
     let queue = String::from("default");
     let experiment = format!("e{}", id / 100);
@@ -82,7 +82,7 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
     };
     let spec = format!("{{\"command\":\"{}\"}}", "x".repeat(500));
     let job_record = JobRecord {
-        scope: scope.clone(),
+        scope: workspace_scope.clone(),
         details: Some(v1::GetJobResponse { job: Some(job), spec, ..Default::default() }.into()),
         labels: vec![format!("model=m{}", id % 23)],
         ..Default::default()
@@ -93,8 +93,13 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
         gpu_model: format!("g{}", id % 3),
         amounts: Some(v1::UsageAmounts { gpu_hours: 1.5, cpu_hours: 12.0, ..Default::default() }),
     };
-    let usage =
-        Some(What::Usage(UsageRecord { scope, owner, queue, experiment, lines: vec![usage_line] }));
+    let usage = Some(What::Usage(UsageRecord {
+        scope: workspace_scope,
+        owner,
+        queue,
+        experiment,
+        lines: vec![usage_line],
+    }));
     [
         jobs::finished_record(job_record),
         HistoryRecord { key: format!("usage/{id}"), what: usage, ..Default::default() },

@@ -37,10 +37,10 @@ fn measure_follow(name: &str, node_count: u16, arguments: &str, expected_bytes: 
     let started_at = Instant::now();
     cluster.yard(&["submit"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
     let mut command = cluster.command(&["logs", "last", "--follow", "--raw", "--rank", "all"]);
-    let mut reader = command.stdout(Stdio::piped()).spawn().expect("the process starts");
+    let mut logs_process = command.stdout(Stdio::piped()).spawn().expect("the process starts");
     let received_bytes =
-        std::io::copy(reader.stdout.as_mut().expect("a pipe"), &mut std::io::sink());
-    assert!(reader.wait().is_ok_and(|status| status.success()));
+        std::io::copy(logs_process.stdout.as_mut().expect("a pipe"), &mut std::io::sink());
+    assert!(logs_process.wait().is_ok_and(|status| status.success()));
     print_elapsed(&format!("{name}_followed"), started_at);
     println!(
         "{name}_received {} of_{expected_bytes}_bytes",
@@ -113,7 +113,8 @@ async fn measure_many_jobs(job_count: usize) {
     probe_task.abort();
 }
 
-/// Submits jobs as another user, and records the longest latency of a submit.
+/// Submits a job every 20 ms, and records the longest latency of a submit. Its user is not one of
+/// those who fill the queue.
 async fn probe_submit_latency(
     client: Client,
     request: v1::SubmitRequest,

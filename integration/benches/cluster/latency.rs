@@ -16,11 +16,11 @@ use yard_client::{Client, Watch, WatchItem};
 use yard_proto::v1;
 use yard_proto::v1::event::What;
 
-/// Samples in each measurement.
+/// The number of samples in each measurement.
 const SAMPLE_COUNT: usize = 200;
-/// The pause between jobs, so that the cleanup of one job is not attributed to the next.
+/// Keeps the cleanup of one job from being attributed to the next.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Jobs whose flushes are counted.
+/// The number of jobs whose flushes are counted.
 const TRACED_JOBS: usize = 50;
 
 /// The program of each job: writes the time at which its `main` started to a file in `directory`.
@@ -59,17 +59,17 @@ struct JobTimeline {
 
 async fn measure(cluster: &BenchCluster) {
     let client = cluster.client();
-    let mut watch = client.events(v1::EventsRequest::default());
-    let scratch = cluster.scratch_dir();
+    let mut event_watch = client.events(v1::EventsRequest::default());
+    let scratch_dir = cluster.scratch_dir();
     // Warm-up: the first jobs pay for cold caches and for opening the watch.
     for _ in 0..5 {
-        run_job(&client, &mut watch, &scratch).await;
+        run_job(&client, &mut event_watch, &scratch_dir).await;
     }
     for (name, pause) in [("submit", Duration::ZERO), ("after_a_pause_submit", PAUSE)] {
         let mut timelines = Vec::new();
         for _ in 0..SAMPLE_COUNT {
             tokio::time::sleep(pause).await;
-            timelines.push(run_job(&client, &mut watch, &scratch).await);
+            timelines.push(run_job(&client, &mut event_watch, &scratch_dir).await);
         }
         let since_submit = |milestone: fn(&JobTimeline) -> Duration| -> Vec<Duration> {
             timelines
@@ -91,12 +91,12 @@ async fn measure(cluster: &BenchCluster) {
         );
     }
     print_percentiles("machine_flush", &time_disk_flushes(&cluster.dev_dir()));
-    print_percentiles("machine_process", &time_process_runs(&scratch));
+    print_percentiles("machine_process", &time_process_runs(&scratch_dir));
     print_percentiles("machine_call", &time_status_calls(&client).await);
     for (name, args) in COMMANDS {
         print_percentiles(name, &time_cli_runs(cluster, args));
     }
-    match count_flushes_per_job(cluster, &client, &mut watch, &scratch).await {
+    match count_flushes_per_job(cluster, &client, &mut event_watch, &scratch_dir).await {
         Ok((flushes_before_start, flushes_before_exit)) => {
             println!("flushes_before_first_instruction {flushes_before_start:.2} per_job");
             println!("flushes_before_exit_known {flushes_before_exit:.2} per_job");
@@ -106,15 +106,16 @@ async fn measure(cluster: &BenchCluster) {
 }
 
 /// Runs one job, and returns the times of its milestones.
-async fn run_job(client: &Client, watch: &mut Watch, scratch: &Path) -> JobTimeline {
+async fn run_job(client: &Client, event_watch: &mut Watch, scratch_dir: &Path) -> JobTimeline {
     let this_program = std::env::current_exe().expect("this program has a path");
-    let directory = scratch.display();
+    let directory = scratch_dir.display();
     let spec = format!(r#"{{"command":["{}","stamp","{directory}"]}}"#, this_program.display());
     let submitted_at = wall_time();
-    let response = client.submit(submit_request(spec, scratch)).await.expect("the job is accepted");
+    let response =
+        client.submit(submit_request(spec, scratch_dir)).await.expect("the job is accepted");
     let acked_at = wall_time();
     let state = loop {
-        let item = watch.next().await.expect("the cluster responds");
+        let item = event_watch.next().await.expect("the cluster responds");
         let Some(WatchItem::Event(v1::Event { what: Some(What::Job(job_event)), .. })) = item
         else {
             continue;
@@ -125,7 +126,7 @@ async fn run_job(client: &Client, watch: &mut Watch, scratch: &Path) -> JobTimel
     };
     let exit_known_at = wall_time();
     assert_eq!(state, i32::from(v1::JobState::Succeeded), "job {}", response.job_id);
-    let start_time_text = std::fs::read_to_string(scratch.join(response.job_id.to_string()));
+    let start_time_text = std::fs::read_to_string(scratch_dir.join(response.job_id.to_string()));
     let start_nanos =
         start_time_text.expect("the job wrote its start time").parse().expect("a number");
     JobTimeline {
@@ -139,21 +140,21 @@ async fn run_job(client: &Client, watch: &mut Watch, scratch: &Path) -> JobTimel
 /// Times short appends to a file, each followed by a flush.
 pub(crate) fn time_disk_flushes(directory: &Path) -> Vec<Duration> {
     let mut file = std::fs::File::create(directory.join("flush")).expect("the disk has free space");
-    let flush = |_| {
+    let time_flush = |_| {
         let started_at = Instant::now();
         file.write_all(&[1; 512]).expect("the disk has free space");
         file.sync_data().expect("the disk works");
         started_at.elapsed()
     };
-    (0..SAMPLE_COUNT).map(flush).collect()
+    (0..SAMPLE_COUNT).map(time_flush).collect()
 }
 
 /// Times runs of the jobs' program without a cluster.
-fn time_process_runs(scratch: &Path) -> Vec<Duration> {
+fn time_process_runs(scratch_dir: &Path) -> Vec<Duration> {
     let this_program = std::env::current_exe().expect("this program has a path");
     let time_run = |_| {
         let started_at = Instant::now();
-        let status = Command::new(&this_program).arg("stamp").arg(scratch).status();
+        let status = Command::new(&this_program).arg("stamp").arg(scratch_dir).status();
         assert!(status.expect("the process starts").success());
         started_at.elapsed()
     };
@@ -186,13 +187,13 @@ async fn time_status_calls(client: &Client) -> Vec<Duration> {
 async fn count_flushes_per_job(
     cluster: &BenchCluster,
     client: &Client,
-    watch: &mut Watch,
-    scratch: &Path,
+    event_watch: &mut Watch,
+    scratch_dir: &Path,
 ) -> std::io::Result<(f64, f64)> {
     let tracer = FlushTracer::start(&[cluster.pid("coordinator"), cluster.pid("n1")])?;
     let mut timelines = Vec::new();
     for _ in 0..TRACED_JOBS {
-        timelines.push(run_job(client, watch, scratch).await);
+        timelines.push(run_job(client, event_watch, scratch_dir).await);
         tokio::time::sleep(PAUSE).await;
     }
     let flush_times = tracer.into_flush_times()?;

@@ -25,7 +25,8 @@ mod remove;
 mod throughput;
 
 fn main() {
-    // Read first, because a `stamp` job reports it as the time of its first instruction.
+    // The clock is read first, because the `stamp` subcommand reports this value as the time of the
+    // job's first instruction.
     let start_time = latency::wall_time();
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
@@ -42,9 +43,9 @@ fn main() {
         ["node"] => node::run(),
         ["recovery"] => recovery::run(),
         ["remove"] => remove::run(),
-        ["fleet", nodes] => fleet::run(nodes.parse().expect("the number of nodes")),
+        ["fleet", node_count] => fleet::run(node_count.parse().expect("the number of nodes")),
         ["compare", old, new] => compare::run([old.as_ref(), new.as_ref()]),
-        ["large", jobs] => large::run(jobs.parse().expect("the number of jobs")),
+        ["large", job_count] => large::run(job_count.parse().expect("the number of jobs")),
         ["agents", address, directory] => agents::serve(address, directory.as_ref()),
         // The jobs of `latency`, `follow` and `metrics` run this same program.
         ["stamp", directory] => latency::write_start_time(start_time, directory.as_ref()),

@@ -88,7 +88,7 @@ fn measure_load() {
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     let client = runtime.block_on(async { cluster.client() });
     let job_id = submit_reporting_array(&cluster);
-    let read_progress = || {
+    let take_snapshot = || {
         let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page: None };
         let response =
             runtime.block_on(client.latest_metrics(request)).expect("the coordinator responds");
@@ -99,12 +99,12 @@ fn measure_load() {
         }
     };
     let submitted_at = Instant::now();
-    while read_progress().reporting_tasks < TASK_COUNT as usize {
+    while take_snapshot().reporting_tasks < TASK_COUNT as usize {
         assert!(submitted_at.elapsed() < Duration::from_secs(120), "not all tasks report");
         sleep(Duration::from_secs(1));
     }
     let daemons = [("coordinator", cluster.pid("coordinator")), ("agent", cluster.pid("n1"))];
-    let progress_before = read_progress();
+    let snapshot_before = take_snapshot();
     let cpu_seconds_before = daemons.map(|(_, pid)| harness::cpu_seconds(pid));
     let started_at = Instant::now();
     let mut newest_value_ages = Vec::new();
@@ -123,13 +123,13 @@ fn measure_load() {
         }
         sleep(Duration::from_millis(330));
     }
-    let progress_after = read_progress();
+    let snapshot_after = take_snapshot();
     let value_count =
-        (progress_after.total_steps - progress_before.total_steps) as usize * METRICS_PER_TASK;
+        (snapshot_after.total_steps - snapshot_before.total_steps) as usize * METRICS_PER_TASK;
     println!("values {:.0} 1/s", harness::rate_since(value_count, started_at));
     println!(
         "raft_entries {} entries",
-        progress_after.applied_index - progress_before.applied_index
+        snapshot_after.applied_index - snapshot_before.applied_index
     );
     harness::print_percentiles("age_of_newest_visible", &newest_value_ages);
     println!(

@@ -23,7 +23,7 @@ use yard_proto::v1;
 
 /// How many times the agent is killed.
 const KILLS: u64 = 100;
-/// Ranks that run throughout all the kills.
+/// The number of ranks that run throughout all the kills.
 const LONG_RUNNING_RANKS: u64 = 10;
 /// How long the idle agent's CPU use is measured.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
@@ -44,14 +44,15 @@ pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be created");
     measure_shim_start();
-    runtime.block_on(measure_agent_kills("agent_kills", false));
-    runtime.block_on(measure_agent_kills("agent_replaced", true));
+    for (name, should_replace_binary) in [("agent_kills", false), ("agent_replaced", true)] {
+        runtime.block_on(measure_agent_kills(name, should_replace_binary));
+    }
     runtime.block_on(measure_many_ranks(500));
     runtime.block_on(measure_many_ranks(1_000));
     runtime.block_on(measure_idle_jobs());
     let best_process_rate = measure_best_process_rate();
     let cluster = BenchCluster::start(1);
-    let (tasks_per_second, _) = runtime.block_on(measure_array(&cluster, ARRAY_TASKS));
+    let (tasks_per_second, _cpu_seconds) = runtime.block_on(measure_array(&cluster, ARRAY_TASKS));
     println!("array_tasks {tasks_per_second:.0} per_second");
     println!(
         "array_share {:.1} percent_of_machine_processes",
@@ -77,12 +78,12 @@ fn measure_shim_start() {
 }
 
 /// A request for a job that runs a shell command with minimal resources.
-fn shell_job(command: &str, ranks: usize, directory: &Path) -> v1::SubmitRequest {
+fn shell_job(command: &str, rank_count: usize, directory: &Path) -> v1::SubmitRequest {
     let command = serde_json::to_string(command).expect("a string can be serialized");
-    let memory_mib = 64 + 4 * ranks;
+    let memory_mib = 64 + 4 * rank_count;
     let resources = format!(r#"{{"cpus":0.001,"memory":"{memory_mib}MiB"}}"#);
     let spec =
-        format!(r#"{{"command":{command},"ranks_per_node":{ranks},"resources":{resources}}}"#);
+        format!(r#"{{"command":{command},"ranks_per_node":{rank_count},"resources":{resources}}}"#);
     submit_request(spec, directory)
 }
 
@@ -135,8 +136,8 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
     let mut tracked_jobs = Vec::new();
     for job_index in 0..KILLS + LONG_RUNNING_RANKS {
         if job_index >= LONG_RUNNING_RANKS {
-            // The delay grows, so that the kills hit each moment from the previous job's start to
-            // its exit.
+            // The delay grows with each kill, so that the kills hit every phase of the previous
+            // job, from its start to its exit.
             sleep(Duration::from_micros((job_index - LONG_RUNNING_RANKS) * 400)).await;
             cluster.signal(cluster.pid("n1"), "KILL");
             let agent_pid = cluster.pid("n1");
@@ -173,49 +174,51 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
         tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(is_alive).count();
     std::fs::write(&gate_file, "").expect("the disk has free space");
     let finished_jobs = await_all_finished(&client).await;
-    let wrong_start_counts =
+    let not_started_once_count =
         tracked_jobs.iter().filter(|tracked| read_lines(&tracked.pid_file).len() != 1).count();
     let has_expected_exit = |tracked: &&TrackedJob| {
         let cause = finished_jobs[&tracked.job_id].cause.unwrap_or_default();
         let (kind, number) = tracked.expected_exit;
         (cause.kind, cause.number) == (kind.into(), number)
     };
-    let wrong_exits = tracked_jobs.len() - tracked_jobs.iter().filter(has_expected_exit).count();
-    let jobs_with_gaps = tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(|tracked| {
-        let log_file = cluster.dev_dir().join(format!("n1/logs/{}/0.1/0.out", tracked.job_id));
-        let log_lines = read_lines(&log_file);
-        log_lines.is_empty()
-            || log_lines.iter().enumerate().any(|(index, line)| *line != index.to_string())
-    });
+    let wrong_exit_count =
+        tracked_jobs.len() - tracked_jobs.iter().filter(has_expected_exit).count();
+    let jobs_with_log_gaps =
+        tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(|tracked| {
+            let log_file = cluster.dev_dir().join(format!("n1/logs/{}/0.1/0.out", tracked.job_id));
+            let log_lines = read_lines(&log_file);
+            log_lines.is_empty()
+                || log_lines.iter().enumerate().any(|(index, line)| *line != index.to_string())
+        });
     println!("{name} {KILLS} times");
     println!(
         "{name}_ranks_that_ended {} of_{LONG_RUNNING_RANKS}",
         LONG_RUNNING_RANKS as usize - survivor_count
     );
-    println!("{name}_not_started_once {wrong_start_counts} of_{}", tracked_jobs.len());
-    println!("{name}_exits_not_exact {wrong_exits} of_{}", tracked_jobs.len());
-    println!("{name}_output_not_exact {} of_{LONG_RUNNING_RANKS}", jobs_with_gaps.count());
+    println!("{name}_not_started_once {not_started_once_count} of_{}", tracked_jobs.len());
+    println!("{name}_exits_not_exact {wrong_exit_count} of_{}", tracked_jobs.len());
+    println!("{name}_output_not_exact {} of_{LONG_RUNNING_RANKS}", jobs_with_log_gaps.count());
 }
 
-/// Runs one job with `ranks` ranks. Prints the time until all run, and the memory use at that
+/// Runs one job with `rank_count` ranks. Prints the time until all run, and the memory use at that
 /// point.
-async fn measure_many_ranks(ranks: usize) {
+async fn measure_many_ranks(rank_count: usize) {
     let cluster = BenchCluster::start(1);
     let client = cluster.client();
     let directory = cluster.scratch_dir();
     let started_at = Instant::now();
     let command = r#"echo >"$YARD_JOB_TEMP/$YARD_RANK"; exec sleep 1000"#;
-    let job_id = submit_job(&client, shell_job(command, ranks, &directory)).await;
+    let job_id = submit_job(&client, shell_job(command, rank_count, &directory)).await;
     let job_dir = cluster.dev_dir().join(format!("n1/jobs/{job_id}"));
     let all_ranks_run = || {
         let attempt_dir = std::fs::read_dir(&job_dir).into_iter().flatten().flatten().next();
         let entries = attempt_dir.and_then(|entry| std::fs::read_dir(entry.path()).ok());
         // Each rank creates one file. The directory for temporary files is an additional entry.
-        entries.into_iter().flatten().count() > ranks
+        entries.into_iter().flatten().count() > rank_count
     };
     wait_until("all ranks run", all_ranks_run).await;
-    println!("ranks_{ranks}_started {:.0} ms", started_at.elapsed().as_secs_f64() * 1e3);
-    print_memory(&cluster, &format!("ranks_{ranks}"));
+    println!("ranks_{rank_count}_started {:.0} ms", started_at.elapsed().as_secs_f64() * 1e3);
+    print_memory(&cluster, &format!("ranks_{rank_count}"));
 }
 
 /// Prints the agent's resident memory, and the mean private memory of its shims.
@@ -259,9 +262,9 @@ async fn measure_idle_jobs() {
     for _ in 0..JOBS {
         submit_job(&client, shell_job("exec sleep 1000", 1, &directory)).await;
     }
-    let running: i32 = v1::JobState::Running.into();
+    let running_state: i32 = v1::JobState::Running.into();
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while list_jobs(&client).await.iter().filter(|job| job.state == running).count() < JOBS {
+    while list_jobs(&client).await.iter().filter(|job| job.state == running_state).count() < JOBS {
         assert!(Instant::now() < deadline, "not all jobs are running");
         sleep(POLL_INTERVAL).await;
     }

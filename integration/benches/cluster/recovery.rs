@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use yard_proto::v1;
 
-/// Jobs in the state when the coordinators restart or a new one joins.
+/// The number of jobs in the state when the coordinators restart or a new one joins.
 const JOBS: usize = 100_000;
 /// Enough jobs for the Raft log to trigger several snapshots.
 const JOBS_FOR_SNAPSHOTS: usize = 500_000;
-/// Arrays in the state when a new coordinator joins.
+/// The number of arrays in the state when a new coordinator joins.
 const ARRAYS: usize = 10;
 const TASKS_PER_ARRAY: usize = 100_000;
 const CONCURRENT_SUBMITS: usize = 64;
@@ -94,9 +94,9 @@ async fn measure_snapshot_stalls() {
     let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
     cluster.raise_job_quota().await;
     let should_poll = Arc::new(AtomicBool::new(true));
-    let poller_flag = Arc::clone(&should_poll);
+    let poller_should_poll = Arc::clone(&should_poll);
     let dev_dir = cluster.dev_dir();
-    let poller = std::thread::spawn(move || poll_snapshot_periods(&dev_dir, &poller_flag));
+    let poller = std::thread::spawn(move || poll_snapshot_periods(&dev_dir, &poller_should_poll));
     let ack_times = submit_many(&cluster, JOBS_FOR_SNAPSHOTS).await;
     should_poll.store(false, Ordering::Relaxed);
     print_stalls(&ack_times, &poller.join().expect("the poller does not panic"));

@@ -40,8 +40,8 @@ fn measure(copy_count: u32) {
         cluster.yard(&TIMED_JOB_ARGS);
         started_at.elapsed()
     };
-    // The coordinator scans for removed jobs when it starts, and then pauses for five seconds. Wait
-    // until that pause is over.
+    // A starting coordinator scans for the copies of removed jobs, and then pauses for five
+    // seconds. Waits until that pause is over.
     sleep(Duration::from_secs(7));
     let job_times_before_removal: Vec<Duration> = (0..10).map(|_| time_job()).collect();
     let (removal_time, job_times_during_removal) = scope(|threads| {
@@ -75,9 +75,9 @@ fn measure(copy_count: u32) {
     }
 }
 
-/// Writes one output copy per task directly to disk, and returns the last one's file name. Running
-/// real tasks would take longer, and a user's quota allows only 10,000 copies that are not
-/// evacuated.
+/// Writes one output copy per task directly to disk, and returns the last one's file name. Real
+/// tasks would take longer, and could not create that many: a user's quota allows only 10,000
+/// copies, apart from those of evacuated nodes.
 fn write_output_copies(directory: &Path, job: JobId, copy_count: u32) -> String {
     std::fs::create_dir_all(directory).expect("the directory can be created");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();

@@ -19,24 +19,24 @@ const NO_OP_PROGRAM: &str = "/bin/true";
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be created");
-    for clients in [1, 64] {
+    for client_count in [1, 64] {
         let cluster = BenchCluster::start(1);
-        let submits_per_second = runtime.block_on(measure_submit_rate(&cluster, clients));
-        println!("durable_submits_{clients}_clients {submits_per_second:.0} per_second");
+        let submits_per_second = runtime.block_on(measure_submit_rate(&cluster, client_count));
+        println!("durable_submits_{client_count}_clients {submits_per_second:.0} per_second");
     }
     let best_process_rate = measure_best_process_rate();
-    for tasks in [10_000, 100_000] {
+    for task_count in [10_000, 100_000] {
         let cluster = BenchCluster::start(1);
         let (tasks_per_second, cpu_seconds_by_daemon) =
-            runtime.block_on(measure_array(&cluster, tasks));
-        println!("array_tasks_of_{tasks} {tasks_per_second:.0} per_second");
+            runtime.block_on(measure_array(&cluster, task_count));
+        println!("array_tasks_of_{task_count} {tasks_per_second:.0} per_second");
         println!(
-            "array_share_of_{tasks} {:.1} percent_of_machine_processes",
+            "array_share_of_{task_count} {:.1} percent_of_machine_processes",
             100.0 * tasks_per_second / best_process_rate
         );
         for (daemon, seconds) in cpu_seconds_by_daemon {
-            let micros = seconds * 1e6 / f64::from(tasks);
-            println!("array_cpu_of_{tasks}_{daemon} {micros:.0} us_per_task");
+            let micros = seconds * 1e6 / f64::from(task_count);
+            println!("array_cpu_of_{task_count}_{daemon} {micros:.0} us_per_task");
         }
     }
 }
@@ -45,16 +45,16 @@ pub(crate) fn run() {
 /// and returns the best rate.
 pub(crate) fn measure_best_process_rate() -> f64 {
     let mut best_rate = 0.0f64;
-    for threads in [1, 2, 8] {
-        let per_second = measure_process_rate(threads, None);
-        println!("machine_processes_{threads}_threads {per_second:.0} per_second");
+    for thread_count in [1, 2, 8] {
+        let per_second = measure_process_rate(thread_count, None);
+        println!("machine_processes_{thread_count}_threads {per_second:.0} per_second");
         best_rate = best_rate.max(per_second);
     }
     let logs_dir = tempfile::tempdir().expect("the disk has free space");
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     println!(
         "machine_processes_with_logs {:.0} per_second",
-        measure_process_rate(cores, Some(logs_dir.path()))
+        measure_process_rate(core_count, Some(logs_dir.path()))
     );
     best_rate
 }
@@ -85,10 +85,11 @@ pub(crate) async fn measure_submit_rate(cluster: &BenchCluster, client_count: us
 /// and an empty log file there, as a task does.
 fn measure_process_rate(thread_count: usize, logs_dir: Option<&Path>) -> f64 {
     let started_at = Instant::now();
-    let run_repeatedly = |thread| {
+    let run_repeatedly = |thread_index| {
         let mut count = 0;
         while started_at.elapsed() < MEASUREMENT_PERIOD {
-            if let Some(directory) = logs_dir.map(|parent| parent.join(format!("{thread}.{count}")))
+            if let Some(directory) =
+                logs_dir.map(|parent| parent.join(format!("{thread_index}.{count}")))
             {
                 std::fs::create_dir(&directory).expect("the disk has free space");
                 std::fs::write(directory.join("0.out"), "").expect("the disk has free space");
@@ -117,7 +118,7 @@ pub(crate) async fn measure_array(
     let mut watch = client.events(v1::EventsRequest::default());
     let directory = cluster.scratch_dir();
     let daemons = ["coordinator", "n1"];
-    let cpu_before = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
+    let cpu_seconds_before = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
     let started_at = Instant::now();
     let last_index = task_count - 1;
     let spec = format!(r#"{{"command":["{NO_OP_PROGRAM}"],"array":"0-{last_index}"}}"#);
@@ -140,8 +141,9 @@ pub(crate) async fn measure_array(
         }
     }
     let tasks_per_second = rate_since(task_count as usize, started_at);
-    let cpu_used = daemons.iter().zip(cpu_before);
-    let cpu_used = cpu_used
-        .map(|(daemon, cpu_before)| (*daemon, cpu_seconds(cluster.pid(daemon)) - cpu_before));
-    (tasks_per_second, cpu_used.collect())
+    let cpu_seconds_used = daemons.iter().zip(cpu_seconds_before);
+    let cpu_seconds_used = cpu_seconds_used.map(|(daemon, cpu_seconds_before)| {
+        (*daemon, cpu_seconds(cluster.pid(daemon)) - cpu_seconds_before)
+    });
+    (tasks_per_second, cpu_seconds_used.collect())
 }

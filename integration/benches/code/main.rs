@@ -82,14 +82,14 @@ fn measure(name: &str, agent_settings: &str, gang_sizes: &[u8]) {
 /// Runs a gang to completion, and returns the duration in milliseconds. `code_field` is the job
 /// file's `code` line, or empty.
 fn time_gang_ms(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
-    let job = format!(
+    let job_text = format!(
         "nodes: {node_count}\nresources: {{cpus: 0.01, memory: 16MiB}}\n\
          command: 'true'\n{code_field}"
     );
     // The job file must be outside the code directory.
     let job_file = hosts.home.path("job.yaml");
     let code_dir = hosts.home.work_dir().display().to_string();
-    fs::write(&job_file, job.replace("code: .", &format!("code: {code_dir}")))
+    fs::write(&job_file, job_text.replace("code: .", &format!("code: {code_dir}")))
         .expect("the disk has free space");
     let started_at = Instant::now();
     hosts.yard(&["run", &job_file.display().to_string()]).run_ok();

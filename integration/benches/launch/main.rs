@@ -35,10 +35,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use world::network::Network;
 use world::process::processes_with_path;
 
-/// Measured runs of each launcher. They follow `WARM_UPS` unmeasured runs.
+/// The number of measured runs of each launcher. They follow `WARM_UP_COUNT` unmeasured runs.
 const RUNS: usize = 50;
 const WARM_UPS: usize = 2;
-/// Runs in which a rank is killed.
+/// The number of runs in which a rank is killed.
 const KILL_RUNS: usize = 20;
 /// The number of hosts. Each runs one rank.
 const HOST_COUNT: u8 = 4;
@@ -60,8 +60,9 @@ fn main() {
     ];
     let mut times_by_launcher = launchers.map(|_| Vec::new());
     for run_index in 0..WARM_UPS + RUNS {
-        for ((name, library, launch), times) in launchers.iter().zip(&mut times_by_launcher) {
-            let launch_time = bench.time_launch(name, &bench.path(library), *launch);
+        for ((name, library, launch_command), times) in launchers.iter().zip(&mut times_by_launcher)
+        {
+            let launch_time = bench.time_launch(name, &bench.path(library), *launch_command);
             if run_index >= WARM_UPS {
                 times.push(launch_time);
             }
@@ -116,8 +117,8 @@ impl Bench {
     }
 
     /// Runs a program once, and returns the time until its last rank returned from `MPI_Init`.
-    fn time_launch(&self, name: &str, program: &Path, launch: LaunchCommand) -> Duration {
-        let mut command = launch(self, program);
+    fn time_launch(&self, name: &str, program: &Path, launch_command: LaunchCommand) -> Duration {
+        let mut command = launch_command(self, program);
         let started_at = wall_time();
         run_successfully(&mut command);
         let take_ready_time = |rank| {
@@ -138,6 +139,7 @@ impl Bench {
         let mut command = self.submit_command(&program, &["dies"]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut submit_process = command.spawn().expect("the process starts");
+        // Rank 1 writes the time to this file just before it kills itself.
         let kill_time_file = self.path("ready/1");
         let killed_at = loop {
             match fs::read_to_string(&kill_time_file).ok().and_then(|text| text.parse().ok()) {
@@ -182,7 +184,7 @@ impl Bench {
         let mut command = Command::new("nsenter");
         command.arg("-t").arg(self.first_host_pid.to_string());
         command.args(["-n", "-u", "-i", "-m", "-p", "-r", "-w", "--", program]);
-        // There are more ranks than processors.
+        // Idle ranks must yield, because there are more ranks than processors.
         command.env("OMPI_MCA_mpi_yield_when_idle", "1");
         command
     }

@@ -1,6 +1,7 @@
 //! How soon jobs resume after a fault, and whether two attempts of a job ever overlap. It repeats
-//! the fault trials in `tests/cluster/multi_host/trials`; docs/benchmarks/resume.md describes the
-//! method.
+//! the fault trials in `tests/cluster/multi_host/trials`, each of which injects one fault under
+//! running jobs (they are unrelated to the trials of a search). docs/benchmarks/resume.md describes
+//! the method.
 //!
 //! Prints one measurement per line: `name value unit`. Each run is also described on stderr.
 //! `scripts/bench` runs this program.
@@ -49,25 +50,25 @@ const PARTITION_FAULTS: [Fault; 4] = [
     Fault::OutboundPartition,
     Fault::CoordinatorPartition,
 ];
-/// Hosts that are partitioned together, each with its own job. They must be a minority of the
-/// fleet, and too few to trigger the eviction limit, which would delay the new attempts until the
-/// old ones have exited.
+/// The number of hosts that are partitioned together, each with its own job. They must be a
+/// minority of the fleet, and too few to trigger the eviction limit, which would delay the new
+/// attempts until the old ones have exited.
 const PARTITIONED_HOSTS: usize = 2;
 const FLEET_SIZE: u8 = 5;
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
     let is_selected = |name: &str| args.iter().any(|arg| arg == name || arg == "resume");
-    let selected: Vec<fn()> = SCENARIOS
+    let selected_scenarios: Vec<fn()> = SCENARIOS
         .iter()
         .filter(|(name, _)| is_selected(name))
         .map(|(_, scenario)| *scenario)
         .collect();
     // A plain `cargo bench` on the workspace must not start hosts.
-    if selected.is_empty() {
+    if selected_scenarios.is_empty() {
         println!("# give: resume, or of it {}", SCENARIOS.map(|(name, _)| name).join(", "));
     }
-    for scenario in selected {
+    for scenario in selected_scenarios {
         // Each scenario needs a new thread, which permanently enters its fleet's network namespace.
         std::thread::spawn(scenario).join().expect("the scenario does not panic");
     }
@@ -107,7 +108,7 @@ fn print_min_median_max(name: &str, times_ms: impl Iterator<Item = f64>) {
 
 /// Prints the measurements that all fault scenarios share.
 fn print_summary(name: &str, results: &[(FaultTrial, Outcome)]) {
-    let count = |predicate: fn(&Outcome) -> bool| {
+    let count_outcomes = |predicate: fn(&Outcome) -> bool| {
         results.iter().filter(|(_, outcome)| predicate(outcome)).count()
     };
     println!("{name}_runs {} runs", results.len());
@@ -115,8 +116,11 @@ fn print_summary(name: &str, results: &[(FaultTrial, Outcome)]) {
         &format!("{name}_resumed"),
         results.iter().map(|(_, outcome)| outcome.resume_delay_ms),
     );
-    println!("{name}_overlaps {} runs", count(|outcome| outcome.overlap_ms > 0.0));
-    println!("{name}_wrong_effects {} runs", count(|outcome| !outcome.violations.is_empty()));
+    println!("{name}_overlaps {} runs", count_outcomes(|outcome| outcome.overlap_ms > 0.0));
+    println!(
+        "{name}_wrong_effects {} runs",
+        count_outcomes(|outcome| !outcome.violations.is_empty())
+    );
 }
 
 /// A job's host is powered off. In half of the runs, the leader is killed too.
@@ -132,8 +136,9 @@ fn measure_power_off() {
     for (name, extra_failure) in
         ["off_alone_resumed", "off_with_leader_resumed"].into_iter().zip(extra_failures)
     {
-        let matching = results.iter().filter(|(trial, _)| trial.extra_failure == extra_failure);
-        print_min_median_max(name, matching.map(|(_, outcome)| outcome.resume_delay_ms));
+        let matching_results =
+            results.iter().filter(|(trial, _)| trial.extra_failure == extra_failure);
+        print_min_median_max(name, matching_results.map(|(_, outcome)| outcome.resume_delay_ms));
     }
 }
 
