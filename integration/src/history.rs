@@ -32,9 +32,9 @@ pub enum Call {
     Submit(u64),
     /// Cancels the job.
     Cancel(JobNumber),
-    /// Prevents the job from starting.
+    /// Puts the job on hold, as `yard hold` does: it may not start until it is released.
     Hold(JobNumber),
-    /// Removes the job's hold.
+    /// Releases a job that is on hold.
     Release(JobNumber),
     /// Reads the job's status.
     Show(JobNumber),
@@ -87,7 +87,7 @@ impl Phase {
 pub struct JobStatus {
     /// The job's phase.
     pub phase: Phase,
-    /// Whether a hold prevents the job from starting.
+    /// Whether the job is on hold, which prevents it from starting.
     pub is_held: bool,
 }
 
@@ -98,7 +98,7 @@ pub enum Refusal {
     NotFound,
     /// The request id was already used for a different call.
     RequestIdReused,
-    /// The job has finished, or a release found it not held.
+    /// The job has finished, or the call releases a job that is not on hold.
     WrongState,
 }
 
@@ -126,7 +126,7 @@ pub enum Outcome {
     Answered {
         /// The answer.
         answer: Answer,
-        /// A Raft log index at which the state reflects the answer. A refusal has none.
+        /// A Raft log index at which the state reflects the answer. `None` for a refusal.
         index: Option<u64>,
     },
 }
@@ -220,28 +220,30 @@ impl History {
             let Operation { client, request, call, started_at, ended_at, outcome } = operation;
             for moment in std::iter::once(started_at).chain(ended_at) {
                 if !used_sequences.insert(moment.sequence) {
-                    return Err(format!("two moments in one place: {operation}"));
+                    return Err(format!("two moments have the same sequence number: {operation}"));
                 }
             }
             if previous_start.is_some_and(|previous_start| previous_start > started_at.sequence) {
-                return Err(format!("it began before the one in front of it: {operation}"));
+                return Err(format!("the call started before its predecessor: {operation}"));
             }
             previous_start = Some(started_at.sequence);
             if ended_at.is_some_and(|ended_at| ended_at.sequence < started_at.sequence) {
-                return Err(format!("it ended before it began: {operation}"));
+                return Err(format!("the call ended before it started: {operation}"));
             }
             if ended_at.is_none() != (*outcome == Outcome::Unknown) {
-                return Err(format!("only what has no end has no outcome: {operation}"));
+                return Err(format!(
+                    "a call must have both an end and an outcome, or neither: {operation}"
+                ));
             }
             if request.is_none() != call.is_read() {
-                return Err(format!("a change has a request, a read has none: {operation}"));
+                return Err(format!("only writes must have a request id: {operation}"));
             }
             let previous_end =
                 last_end_by_client.insert(*client, ended_at.map(|moment| moment.sequence));
             if previous_end
                 .is_some_and(|end| end.is_none_or(|sequence| sequence > started_at.sequence))
             {
-                return Err(format!("its client was busy: {operation}"));
+                return Err(format!("the client was busy with another call: {operation}"));
             }
         }
         Ok(())
@@ -297,7 +299,7 @@ impl Recorder {
     /// # Panics
     /// If `outcome` is [`Outcome::Unknown`].
     pub fn end(&self, pending: PendingCall, outcome: Outcome, at_ms: u64) {
-        assert_ne!(outcome, Outcome::Unknown, "what is unknown has not ended");
+        assert_ne!(outcome, Outcome::Unknown, "a call with an unknown outcome cannot end");
         self.with_state(|state| {
             let ended_at = state.next_moment(at_ms);
             let PendingCall(operation_index) = pending;

@@ -24,7 +24,7 @@
 //! when it runs. The benchmarks are in `integration/benches`.
 //!
 //! **Invariant:** this library uses none of the code that it checks, so a bug goes unnoticed only
-//! if it is made twice.
+//! if both the product and this library have it.
 #![forbid(unsafe_code)]
 
 pub mod history;

@@ -1,11 +1,11 @@
 //! A linearizability checker: whether some sequential order of the calls explains their answers. It
 //! does not use the Raft log.
 //!
-//! The search is that of Wing and Gong (1993), with two optimizations by Lowe ("Testing for
-//! linearizability", 2017). Calls are linearized just in time, only when the end of a call forces
-//! it. And each configuration (a state, and the open calls that have taken effect) is visited once.
-//! Callers should first split a history by object, which is sound (Herlihy and Wing 1990) and makes
-//! the search far cheaper.
+//! The algorithm is the backtracking search of Wing and Gong (1993), with two optimizations by Lowe
+//! ("Testing for linearizability", 2017). First, calls are linearized just in time, only when the
+//! end of a call forces it. Second, each configuration (a state, and the open calls that have taken
+//! effect) is visited once. Callers should first split a history by object, which is sound (Herlihy
+//! and Wing 1990) and makes the search far cheaper.
 //!
 //! A call that never ended may take effect at any later moment, or never. The search has limits on
 //! steps and memory; exceeding them is a separate error, never a pass.
@@ -71,7 +71,8 @@ pub enum CheckError {
 /// The maximum number of concurrently open calls: one for each bit of a `u64`.
 const OPEN_CALLS_MAX: usize = 64;
 
-/// A state, and a bit mask of the slots whose open calls have already taken effect.
+/// A state, and a bit mask of the open calls that have already taken effect. Bit `i` stands for the
+/// call in `Search::slots[i]`.
 type Configuration<O> = (<O as SequentialSpec>::State, u64);
 
 /// A search in progress: the open calls, and the configurations that are still possible.
@@ -104,7 +105,7 @@ pub fn check<O: SequentialSpec>(
     }
     events.sort_unstable_by_key(|event| event.sequence);
     let is_strictly_ordered = events.windows(2).all(|pair| pair[0].sequence < pair[1].sequence);
-    assert!(is_strictly_ordered, "moments have an order");
+    assert!(is_strictly_ordered, "sequence numbers must be distinct");
     let configurations = BTreeSet::from([(object.initial_state(), 0)]);
     let slots = [None; OPEN_CALLS_MAX];
     let mut search = Search { object, calls, limits, slots, configurations, step_count: 0 };
@@ -132,7 +133,7 @@ impl<O: SequentialSpec> Search<'_, O> {
     /// Ends a call. Only the configurations in which the call can have taken effect remain.
     fn close(&mut self, call_index: usize) -> Result<(), CheckError> {
         let slot = self.slots.iter().position(|occupant| *occupant == Some(call_index));
-        let slot = slot.expect("what ends was opened");
+        let slot = slot.expect("a call starts before it ends");
         let closing_bit = 1u64 << slot;
         let initial_configurations = std::mem::take(&mut self.configurations);
         let mut visited = initial_configurations.clone();
@@ -160,7 +161,7 @@ impl<O: SequentialSpec> Search<'_, O> {
                 let successor = (next_state, applied_mask | other_bit);
                 if visited.insert(successor.clone()) {
                     if visited.len() > self.limits.configurations_max {
-                        return Err(CheckError::LimitExceeded("too many combinations"));
+                        return Err(CheckError::LimitExceeded("too many configurations"));
                     }
                     worklist.push(successor);
                 }

@@ -106,7 +106,9 @@ impl Model {
             LogEvent::Request { request, call, answer } => {
                 let expected = self.apply_request(*request, *call);
                 if expected != *answer {
-                    return Err(format!("{call:?} was told {answer:?} instead of {expected:?}"));
+                    return Err(format!(
+                        "{call:?} was answered with {answer:?} instead of {expected:?}"
+                    ));
                 }
                 Ok(())
             }
@@ -177,15 +179,15 @@ impl Model {
         if let Some((gpu, owner)) =
             gpus.iter().find_map(|gpu| self.gpu_owners.get(gpu).map(|owner| (gpu, owner)))
         {
-            return Err(format!("{gpu:?} goes to attempt {attempt_key}, and {owner} has it"));
+            return Err(format!("{gpu:?} is allocated to {attempt_key}, but {owner} still has it"));
         }
         if self.attempts.contains_key(&attempt_key) {
-            return Err(format!("attempt {attempt_key} was granted before"));
+            return Err(format!("attempt {attempt_key} already has an allocation"));
         }
         let job_state =
-            self.job_mut(job).ok_or(format!("job {job} is granted and does not exist"))?;
+            self.job_mut(job).ok_or(format!("job {job} gets GPUs but does not exist"))?;
         if job_state.phase != Phase::Waiting || job_state.is_held {
-            return Err(format!("job {job} is granted and is {job_state:?}"));
+            return Err(format!("job {job} gets GPUs but is {job_state:?}"));
         }
         job_state.phase = Phase::Active;
         for gpu in gpus {
@@ -197,7 +199,7 @@ impl Model {
 
     fn exit(&mut self, attempt_key: AttemptKey, result: AttemptResult) -> Result<(), String> {
         let attempt = self.attempts.get_mut(&attempt_key);
-        let attempt = attempt.ok_or(format!("attempt {attempt_key} ends and was never granted"))?;
+        let attempt = attempt.ok_or(format!("attempt {attempt_key} exits but never had GPUs"))?;
         if std::mem::replace(&mut attempt.has_exited, true) {
             return Err(format!("attempt {attempt_key} ends twice"));
         }
@@ -226,7 +228,7 @@ impl Model {
                 Ok(())
             }
             Some(_) => Err(format!("attempt {attempt_key} is reaped before it ended")),
-            None => Err(format!("attempt {attempt_key} is reaped and was never granted")),
+            None => Err(format!("attempt {attempt_key} is reaped but never had GPUs")),
         }
     }
 
@@ -239,7 +241,8 @@ impl Model {
     }
 }
 
-/// Cancels a job. A running job must stop first.
+/// Cancels a job: a waiting job finishes immediately, and a running job starts to stop. Returns the
+/// number of affected tasks.
 fn cancel(job: &mut Job) -> Option<u32> {
     match job.phase {
         Phase::Waiting => *job = Job { phase: Phase::Cancelled, is_held: false },
@@ -248,14 +251,15 @@ fn cancel(job: &mut Job) -> Option<u32> {
     Some(1)
 }
 
-/// Prevents a job from starting. For a running job, this affects only the next attempt.
+/// Puts a job on hold, which prevents it from starting. For a running job, this affects only the
+/// next attempt. Returns the number of affected tasks.
 fn hold(job: &mut Job) -> Option<u32> {
     let was_runnable = job.phase == Phase::Waiting && !job.is_held;
     job.is_held = true;
     Some(u32::from(was_runnable))
 }
 
-/// Removes a job's hold.
+/// Releases a job. Returns the number of affected tasks, or `None` if the job was not on hold.
 fn release(job: &mut Job) -> Option<u32> {
     if !job.is_held {
         return None;

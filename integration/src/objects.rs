@@ -63,7 +63,8 @@ impl fmt::Display for ObjectFailure {
 }
 
 /// Checks each job, request and GPU separately. `is_schedulable` receives the job file's number
-/// from a [`Call::Submit`], and returns whether that job can start and finish without any call.
+/// from a [`Call::Submit`], and returns whether the scheduler can run that job, whose status then
+/// also changes between calls.
 ///
 /// # Errors
 /// The first object that fails the check.
@@ -78,11 +79,11 @@ pub fn check(
     for (job_number, calls) in group_by_job(&merged_calls) {
         counts.jobs += 1;
         counts.steps += calls.len();
-        let job_file = calls.iter().find_map(|call| match call.step.call {
-            Call::Submit(job_file) => Some(job_file),
+        let job_file_number = calls.iter().find_map(|call| match call.step.call {
+            Call::Submit(job_file_number) => Some(job_file_number),
             _ => None,
         });
-        let job = JobObject { is_schedulable: job_file.is_none_or(&is_schedulable) };
+        let job = JobObject { is_schedulable: job_file_number.is_none_or(&is_schedulable) };
         linearizability::check(&job, &calls, limits).map_err(|error| {
             let descriptions = calls.iter().map(|call| format!("{call:?}")).collect();
             ObjectFailure { object: format!("job {job_number}"), error, calls: descriptions }
@@ -194,13 +195,13 @@ fn conflicting_answers(
     request: RequestNumber,
     operation: &Operation,
 ) -> ObjectFailure {
-    let description = format!("answered twice in two ways; first to {request:x}");
+    let description = format!("conflicting answers; the first was to request {request:x}");
     let error = CheckError::Violation { call_index: 0, description };
     ObjectFailure { object, error, calls: vec![operation.to_string()] }
 }
 
-/// Groups the calls by job. If no answered submit created a job, an unanswered one may have: the
-/// job then gets the earliest unanswered submit.
+/// Groups the calls by job. A job that no answered submit created may stem from an unanswered
+/// submit, so the earliest unanswered submit is added to that job's calls.
 fn group_by_job(calls: &[Interval<JobStep>]) -> BTreeMap<JobNumber, Vec<Interval<JobStep>>> {
     let mut calls_by_job: BTreeMap<JobNumber, Vec<Interval<JobStep>>> = BTreeMap::new();
     let mut acknowledged_jobs = BTreeSet::new();
@@ -229,7 +230,7 @@ fn group_by_job(calls: &[Interval<JobStep>]) -> BTreeMap<JobNumber, Vec<Interval
 /// The sequential specification of a job.
 #[derive(Clone, Copy, Debug)]
 pub struct JobObject {
-    /// Whether the job can start and finish without any call.
+    /// Whether the scheduler can run the job, whose status then also changes between calls.
     pub is_schedulable: bool,
 }
 
@@ -265,14 +266,14 @@ impl JobObject {
         }
     }
 
-    /// The job's status after a call, or `None` if the call's answer is impossible. In
-    /// `current_status` and in the inner option, `None` means that the job does not exist.
+    /// The job's status after a call. The outer `None` means that the call's answer is impossible.
+    /// An inner `None`, like a `current_status` of `None`, means that the job does not exist.
     fn status_after(
         current_status: Option<JobStatus>,
         step: &JobStep,
     ) -> Option<Option<JobStatus>> {
         let matches_answer = |answer| step.answer.is_none_or(|actual| actual == answer);
-        let refuse_wrong_state =
+        let unchanged_if_refused =
             || matches_answer(Answer::Refused(Refusal::WrongState)).then_some(current_status);
         let Some(status) = current_status else {
             return match step.call {
@@ -282,13 +283,13 @@ impl JobObject {
         };
         let JobStatus { phase, is_held } = status;
         let is_waiting = phase == Phase::Waiting;
-        let (next_status, affected_tasks) = match step.call {
+        let (next_status, affected_task_count) = match step.call {
             // A job is created only once, and the retries of its submit were merged into one call.
             Call::Submit(_) => return None,
             Call::Show(_) => {
                 return matches_answer(Answer::Status(status)).then_some(current_status);
             }
-            _ if phase.is_terminal() => return refuse_wrong_state(),
+            _ if phase.is_terminal() => return unchanged_if_refused(),
             Call::Cancel(_) if is_waiting => {
                 (JobStatus { phase: Phase::Cancelled, is_held: false }, 1)
             }
@@ -296,10 +297,10 @@ impl JobObject {
             Call::Hold(_) => {
                 (JobStatus { phase, is_held: true }, u32::from(is_waiting && !is_held))
             }
-            Call::Release(_) if !is_held => return refuse_wrong_state(),
+            Call::Release(_) if !is_held => return unchanged_if_refused(),
             Call::Release(_) => (JobStatus { phase, is_held: false }, u32::from(is_waiting)),
         };
-        matches_answer(Answer::TasksAffected(affected_tasks)).then_some(Some(next_status))
+        matches_answer(Answer::TasksAffected(affected_task_count)).then_some(Some(next_status))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::model::{LogEvent, LogRecord, Model};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The minimum content that a history needs for its check to be meaningful.
+/// The amount of evidence that a history must contain for its check to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryRequirements {
     /// The minimum number of answered calls.
@@ -91,8 +91,8 @@ pub fn check(
                 let occurrences = logged_requests.get(&request).map_or(&[][..], Vec::as_slice);
                 let is_first_call = first_call_by_request.get(&request) == Some(&position);
                 check_real_time_order(occurrences, is_first_call, floor).and_then(|()| {
-                    let freshness = check_not_stale(operation, floor, log);
-                    check_write(operation, occurrences).and(freshness)
+                    let freshness_result = check_not_stale(operation, floor, log);
+                    check_write(operation, occurrences).and(freshness_result)
                 })
             }
             None => check_not_stale(operation, floor, log)
@@ -110,16 +110,20 @@ fn check_requirements(
     history: &History,
     requirements: HistoryRequirements,
 ) -> Result<(), ReplayError> {
-    let answered = history.answered_count();
-    let unknown = history.unknown_count();
-    if answered < requirements.answered_min {
-        let reason =
-            format!("{answered} calls were answered, {} are needed", requirements.answered_min);
+    let answered_count = history.answered_count();
+    let unknown_count = history.unknown_count();
+    if answered_count < requirements.answered_min {
+        let reason = format!(
+            "{answered_count} calls were answered, {} are needed",
+            requirements.answered_min
+        );
         return Err(ReplayError::History(reason));
     }
-    if unknown > requirements.unknown_max {
-        let reason =
-            format!("of {unknown} calls nobody knows what came, {} may", requirements.unknown_max);
+    if unknown_count > requirements.unknown_max {
+        let reason = format!(
+            "{unknown_count} outcomes are unknown, at most {} may be",
+            requirements.unknown_max
+        );
         return Err(ReplayError::History(reason));
     }
     Ok(())
@@ -166,7 +170,7 @@ fn check_requests_were_sent(
     for (request, occurrences) in logged_requests {
         for logged in occurrences {
             if !sent_calls.get(request).is_some_and(|calls| calls.contains(&logged.call)) {
-                let reason = format!("nobody asked for {:?} as {request:x}", logged.call);
+                let reason = format!("no client sent {:?} as request {request:x}", logged.call);
                 return Err(ReplayError::Log { index: logged.index, reason });
             }
         }
@@ -174,8 +178,8 @@ fn check_requests_were_sent(
     Ok(())
 }
 
-/// The highest log index up to `index` that has a record. Entries without a relevant command have
-/// no record.
+/// The highest log index up to `index` that has a [`LogRecord`]. Entries that do not concern the
+/// model have none.
 fn last_recorded_index(log: &[LogRecord], index: u64) -> u64 {
     let record_count = log.partition_point(|record| record.index <= index);
     record_count.checked_sub(1).map_or(0, |last| log[last].index)
@@ -270,9 +274,10 @@ fn check_real_time_order(
     floor: u64,
 ) -> Result<(), String> {
     match occurrences.iter().find(|logged| is_first_call && logged.index <= floor) {
-        Some(too_early) => {
-            Err(format!("entry {} has it, and entry {floor} was told before", too_early.index))
-        }
+        Some(early_occurrence) => Err(format!(
+            "logged at entry {}, but sent after entry {floor} was seen",
+            early_occurrence.index
+        )),
         None => Ok(()),
     }
 }
@@ -281,7 +286,7 @@ fn check_real_time_order(
 fn check_not_stale(operation: &Operation, floor: u64, log: &[LogRecord]) -> Result<(), String> {
     match operation.answer_and_index() {
         Some((_, Some(index))) if last_recorded_index(log, index) < floor => {
-            Err(format!("stale: told of entry {index}, and entry {floor} was told before"))
+            Err(format!("stale: answered at entry {index}, after entry {floor} was seen"))
         }
         Some(_) | None => Ok(()),
     }
@@ -296,16 +301,21 @@ fn check_write(operation: &Operation, occurrences: &[LoggedRequest]) -> Result<(
         Outcome::Failed => match same_call_occurrences
             .find(|logged| !matches!(logged.answer, Answer::Refused(_)))
         {
-            Some(effect) => Err(format!("it failed for sure, and entry {} has it", effect.index)),
+            Some(effect) => {
+                Err(format!("the call failed, but took effect at entry {}", effect.index))
+            }
             None => Ok(()),
         },
         Outcome::Answered { answer, index } => {
             match same_call_occurrences.find(|logged| logged.answer == answer) {
-                Some(occurrence) if index.is_some_and(|index| occurrence.index > index) => Err(
-                    format!("it was told of entry {index:?}, and it is entry {}", occurrence.index),
-                ),
+                Some(occurrence) if index.is_some_and(|index| occurrence.index > index) => {
+                    Err(format!(
+                        "answered at entry {index:?}, but logged at entry {}",
+                        occurrence.index
+                    ))
+                }
                 Some(_) => Ok(()),
-                None => Err(format!("the state never said so; it said {occurrences:?}")),
+                None => Err(format!("the log lacks this answer, and has {occurrences:?}")),
             }
         }
     }
@@ -315,7 +325,7 @@ fn check_write(operation: &Operation, occurrences: &[LoggedRequest]) -> Result<(
 fn check_read(operation: &Operation, expected: Option<&Answer>) -> Result<(), String> {
     match (operation.answer_and_index(), expected) {
         (Some((answer, index)), Some(expected)) if answer != *expected => {
-            Err(format!("at entry {index:?} it is {expected:?}"))
+            Err(format!("at entry {index:?} the model answers {expected:?}"))
         }
         _ => Ok(()),
     }

@@ -73,9 +73,10 @@ fn encode_command(command: &Command) -> Vec<u8> {
         return (Build::CURRENT.codec.encode_command)(command);
     };
     let mut encoder = Encoder::new(Vec::new());
-    let infallible = "writing to memory does not fail";
-    let encoder = encoder.array(2).expect(infallible).u32(NEW_COMMAND_TAG).expect(infallible);
-    encoder.array(1).expect(infallible).str(value).expect(infallible);
+    let cannot_fail_reason = "writing to memory does not fail";
+    let encoder =
+        encoder.array(2).expect(cannot_fail_reason).u32(NEW_COMMAND_TAG).expect(cannot_fail_reason);
+    encoder.array(1).expect(cannot_fail_reason).str(value).expect(cannot_fail_reason);
     std::mem::take(encoder.writer_mut())
 }
 
@@ -84,6 +85,7 @@ fn decode_commands(bytes: &[u8]) -> Result<Commands, Error> {
     let mut decoder = Decoder::new(bytes);
     let count = decoder.array()?.ok_or_else(|| Error::message("a list has a length"))?;
     let pairs = (0..count).map(|_| {
+        // Skips the header of the (envelope, command) pair.
         decoder.array()?;
         Ok((decoder.decode()?, decode_command(&mut decoder)?))
     });
@@ -96,6 +98,7 @@ fn decode_command(decoder: &mut Decoder<'_>) -> Result<Command, Error> {
     if lookahead.u32()? != NEW_COMMAND_TAG {
         return decoder.decode();
     }
+    // Skips the outer array header, the tag, and the header of the array of fields.
     decoder.array()?;
     decoder.skip()?;
     decoder.array()?;

@@ -32,7 +32,7 @@ type AnyError = Box<dyn Error>;
 fn main() -> Result<(), AnyError> {
     let started_at_us = now_us();
     let directory = PathBuf::from(std::env::args_os().nth(1).ok_or("usage: yard-witness FOLDER")?);
-    let attempt =
+    let job_and_attempt =
         format!("{}.{}", required_env_var("YARD_JOB_ID")?, required_env_var("YARD_ATTEMPT")?);
     let rank = required_env_var("YARD_RANK")?;
     let node = required_env_var("YARD_NODE_NAME")?;
@@ -41,20 +41,25 @@ fn main() -> Result<(), AnyError> {
         path => fs::read_to_string(path)?.parse()?,
     };
     // The file gets its final name last, so that a reader always finds it complete and locked.
-    let name = format!("{attempt}.{rank}.{node}.{started_at_us}");
-    let temp_path = directory.join(format!("part-{name}"));
+    let file_name = format!("{job_and_attempt}.{rank}.{node}.{started_at_us}");
+    let temp_path = directory.join(format!("part-{file_name}"));
     let file = File::create(&temp_path)?;
     file.lock()?;
     let initial_values = [started_at_us, 0, initial_step, initial_step, 0];
     file.write_all_at(&initial_values.map(u64::to_le_bytes).concat(), TIMESTAMPS_OFFSET)?;
-    fs::rename(temp_path, directory.join(name))?;
+    fs::rename(temp_path, directory.join(file_name))?;
     let timestamp_file = file.try_clone()?;
     std::thread::spawn(move || {
         eprintln!("no more stamps: {}", write_timestamps(&timestamp_file, started_at_us));
         std::process::exit(1);
     });
     let is_first_rank = rank == "0";
-    run_steps(&file, initial_step, is_first_rank, &directory.join(format!("{attempt}.order")))
+    run_steps(
+        &file,
+        initial_step,
+        is_first_rank,
+        &directory.join(format!("{job_and_attempt}.order")),
+    )
 }
 
 fn required_env_var(name: &str) -> Result<String, AnyError> {

@@ -15,27 +15,29 @@ fn is_linearizable_by_brute_force<O: SequentialSpec>(
     can_complete_order(object, calls, &mut Vec::new(), &object.initial_state())
 }
 
-/// Whether the calls in `order`, which lead to `state`, can be extended to a valid order.
+/// Whether the sequence `ordered_indexes`, which leads to `state`, can be extended to a valid order
+/// of the calls.
 fn can_complete_order<O: SequentialSpec>(
     object: &O,
     calls: &[Interval<O::Step>],
-    order: &mut Vec<usize>,
+    ordered_indexes: &mut Vec<usize>,
     state: &O::State,
 ) -> bool {
-    let remaining: Vec<usize> = (0..calls.len()).filter(|index| !order.contains(index)).collect();
-    if remaining.iter().all(|index| calls[*index].end.is_none()) {
+    let remaining_indexes: Vec<usize> =
+        (0..calls.len()).filter(|index| !ordered_indexes.contains(index)).collect();
+    if remaining_indexes.iter().all(|index| calls[*index].end.is_none()) {
         return true;
     }
-    for candidate in &remaining {
+    for candidate in &remaining_indexes {
         let must_come_first =
             |other: &usize| calls[*other].end.is_some_and(|end| end < calls[*candidate].start);
-        if remaining.iter().any(must_come_first) {
+        if remaining_indexes.iter().any(must_come_first) {
             continue;
         }
         if let Some(next_state) = object.apply(state, &calls[*candidate].step) {
-            order.push(*candidate);
-            let is_complete = can_complete_order(object, calls, order, &next_state);
-            order.pop();
+            ordered_indexes.push(*candidate);
+            let is_complete = can_complete_order(object, calls, ordered_indexes, &next_state);
+            ordered_indexes.pop();
             if is_complete {
                 return true;
             }
@@ -128,21 +130,22 @@ fn check_searches_agree<O: SequentialSpec>(
 /// were not.
 fn run_property<S: std::fmt::Debug>(
     steps: impl Strategy<Value = S> + Clone,
-    cases: u32,
+    case_count: u32,
     property: impl Fn(&[Interval<S>], &CaseCounts) -> Result<(), TestCaseError>,
 ) {
     let counts = CaseCounts::default();
-    let config = ProptestConfig { cases, failure_persistence: None, ..Default::default() };
+    let config =
+        ProptestConfig { cases: case_count, failure_persistence: None, ..Default::default() };
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(
         config,
         proptest::test_runner::TestRng::deterministic_rng(Default::default()),
     );
     runner.run(&intervals(steps), |calls| property(&calls, &counts)).unwrap();
-    let linearizable = counts.linearizable.get();
-    let not_linearizable = counts.not_linearizable.get();
+    let linearizable_count = counts.linearizable.get();
+    let not_linearizable_count = counts.not_linearizable.get();
     assert!(
-        linearizable > cases / 50 && not_linearizable > cases / 50,
-        "{linearizable} cases are linearizable, {not_linearizable} are not"
+        linearizable_count > case_count / 50 && not_linearizable_count > case_count / 50,
+        "{linearizable_count} cases are linearizable, {not_linearizable_count} are not"
     );
 }
 

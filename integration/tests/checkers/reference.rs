@@ -42,7 +42,7 @@ pub(crate) struct Trace {
     pub(crate) gpu_observations: Vec<GpuObservation>,
 }
 
-/// The progress of a client's current call.
+/// The stage that a client's current call has reached.
 enum ClientState {
     Idle,
     RequestInFlight { pending: PendingCall, request: Option<u128>, call: Call },
@@ -64,8 +64,9 @@ struct ReferenceCluster {
 
 impl ReferenceCluster {
     fn append_to_log(&mut self, rng: &mut SplitMix64, event: LogEvent) {
-        // The index advances by 0 to 2: events may share an entry that no answer has revealed yet,
-        // and some entries have no event.
+        // The index advances by 0 to 2, because several events may be in one entry, and some
+        // entries have no event. An entry whose index an answer has revealed gets no further
+        // events.
         self.last_index += rng.below(3);
         self.last_index = self.last_index.max(self.revealed_index + 1);
         self.log.push(LogRecord { index: self.last_index, event });
@@ -108,9 +109,9 @@ impl ReferenceCluster {
                 Answer::TasksAffected(1)
             }
             Call::Hold(_) => {
-                let affected_tasks = u32::from(is_waiting && !job.is_held);
+                let affected_task_count = u32::from(is_waiting && !job.is_held);
                 job.is_held = true;
-                Answer::TasksAffected(affected_tasks)
+                Answer::TasksAffected(affected_task_count)
             }
             Call::Release(_) if !job.is_held => Answer::Refused(Refusal::WrongState),
             Call::Release(_) => {
@@ -179,7 +180,7 @@ impl ReferenceCluster {
 }
 
 /// Generates a random trace. If `are_jobs_schedulable` is set, jobs also start and finish.
-pub(crate) fn generate_trace(seed: u64, steps: u64, are_jobs_schedulable: bool) -> Trace {
+pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: bool) -> Trace {
     let mut rng = SplitMix64::new(seed);
     let recorder = Recorder::default();
     let mut cluster = ReferenceCluster {
@@ -195,7 +196,7 @@ pub(crate) fn generate_trace(seed: u64, steps: u64, are_jobs_schedulable: bool) 
     let mut client_numbers: Vec<u32> = (0..4).collect();
     let mut sent_requests: Vec<(u128, Call)> = Vec::new();
     let mut observations = Vec::new();
-    for step in 0..steps {
+    for step in 0..step_count {
         if are_jobs_schedulable && rng.one_in(4) {
             let gpu_event = cluster.advance_random_job(&mut rng);
             // GPUs are checked separately, so these sequence numbers only need to be increasing.

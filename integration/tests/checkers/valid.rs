@@ -11,8 +11,8 @@ const REQUIREMENTS: HistoryRequirements = HistoryRequirements { answered_min: 60
 fn valid_histories_pass_both_checkers() {
     let mut job_count = 0;
     let mut gpu_count = 0;
-    let mut unknown_calls = 0;
-    let mut retries = 0;
+    let mut unknown_call_count = 0;
+    let mut retry_count = 0;
     for seed in 0..300 {
         let are_jobs_schedulable = seed % 2 == 0;
         let trace = generate_trace(seed, 400, are_jobs_schedulable);
@@ -27,18 +27,21 @@ fn valid_histories_pass_both_checkers() {
         let counts = counts.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         job_count += counts.jobs;
         gpu_count += counts.gpus;
-        unknown_calls += trace.history.unknown_count();
-        retries += count_retries(&trace.history);
+        unknown_call_count += trace.history.unknown_count();
+        retry_count += count_retries(&trace.history);
     }
     // The test would prove nothing if the generator avoided the hard cases.
     assert!(job_count > 3_000 && gpu_count > 200, "{job_count} jobs, {gpu_count} GPUs");
-    assert!(unknown_calls > 500 && retries > 1_000, "{unknown_calls} unknown, {retries} repeated");
+    assert!(
+        unknown_call_count > 500 && retry_count > 1_000,
+        "{unknown_call_count} unknown, {retry_count} repeated"
+    );
 }
 
 /// How many calls retry an earlier request.
 fn count_retries(history: &History) -> usize {
     let requests: Vec<_> =
         history.operations.iter().filter_map(|operation| operation.request).collect();
-    let distinct: std::collections::BTreeSet<_> = requests.iter().collect();
-    requests.len() - distinct.len()
+    let distinct_requests: std::collections::BTreeSet<_> = requests.iter().collect();
+    requests.len() - distinct_requests.len()
 }

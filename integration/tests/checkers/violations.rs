@@ -13,7 +13,7 @@ use yard_integration::replay::{self, HistoryRequirements, ReplayError};
 const NO_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_min: 0, unknown_max: usize::MAX };
 
-/// A hand-written history and its log. Calls do not overlap unless a test uses `recorder` directly.
+/// A scripted history and its log. Calls do not overlap unless a test uses `recorder` directly.
 #[derive(Default)]
 struct Scenario {
     recorder: Recorder,
@@ -27,13 +27,15 @@ const fn status_answer(phase: Phase, is_held: bool) -> Answer {
 const WRONG_STATE: Answer = Answer::Refused(Refusal::WrongState);
 
 impl Scenario {
-    /// Records a call that is answered, at log index `index`, before the next call starts. A read
-    /// ignores `request`, and a refusal ignores `index`.
+    /// Records a call that is answered, at log index `index`, before the next call starts.
+    /// `request` is the request id. A read ignores `request`, and a refusal ignores `index`.
     fn record_call(&self, request: u128, call: Call, answer: Answer, index: u64) -> &Scenario {
         let request = (!call.is_read()).then_some(request);
-        let pending = self.recorder.begin(1, request, call, 0);
+        let client = 1;
+        let at_ms = 0;
+        let pending = self.recorder.begin(client, request, call, at_ms);
         let index = (!matches!(answer, Answer::Refused(_))).then_some(index);
-        self.recorder.end(pending, Outcome::Answered { answer, index }, 0);
+        self.recorder.end(pending, Outcome::Answered { answer, index }, at_ms);
         self
     }
 
@@ -199,7 +201,7 @@ fn call_with_an_unknown_outcome_may_or_may_not_take_effect() {
 #[test]
 fn gpu_that_is_granted_twice_is_detected() {
     let gpu = Gpu { node: 1, device: 3 };
-    let grant_record = |index, job, attempt_key| {
+    let allocation_record = |index, job, attempt_key| {
         let event = LogEvent::Granted { job, attempt_key, gpus: vec![gpu] };
         LogRecord { index, event }
     };
@@ -208,14 +210,14 @@ fn gpu_that_is_granted_twice_is_detected() {
         let mut scenario = scenario_with_submitted_job();
         scenario.append_to_log(2, 8, Call::Submit(2), Answer::Job(1));
         scenario.record_call(8, Call::Submit(2), Answer::Job(1), 2);
-        scenario.log.push(grant_record(3, 0, 1));
+        scenario.log.push(allocation_record(3, 0, 1));
         scenario
             .log
             .push(record(4, LogEvent::Exited { attempt_key: 1, result: AttemptResult::Succeeded }));
         if is_reaped {
             scenario.log.push(record(5, LogEvent::Reaped(1)));
         }
-        scenario.log.push(grant_record(6, 1, 2));
+        scenario.log.push(allocation_record(6, 1, 2));
         assert_eq!(scenario.check_by_replay().is_ok(), is_reaped);
         let observation = |start, step| GpuObservation { gpu, step, start, end: Some(start + 1) };
         let mut observations =
@@ -264,13 +266,13 @@ fn malformed_history_is_rejected() {
     assert!(validate_after(|operation| operation.request = None).is_err());
     assert!(validate_after(|operation| operation.outcome = Outcome::Unknown).is_err());
     // The same client starts a second call before its first has ended.
-    let mut second = valid_operation;
-    second.started_at.sequence = 2;
-    second.ended_at = Some(Moment { sequence: 3, at_ms: 0 });
-    let mut first = valid_operation;
-    first.ended_at = Some(Moment { sequence: 4, at_ms: 0 });
-    let overlapping = History { operations: vec![first, second] };
-    assert!(overlapping.validate().unwrap_err().contains("busy"));
+    let mut second_call = valid_operation;
+    second_call.started_at.sequence = 2;
+    second_call.ended_at = Some(Moment { sequence: 3, at_ms: 0 });
+    let mut first_call = valid_operation;
+    first_call.ended_at = Some(Moment { sequence: 4, at_ms: 0 });
+    let overlapping_history = History { operations: vec![first_call, second_call] };
+    assert!(overlapping_history.validate().unwrap_err().contains("busy"));
 }
 
 #[test]
@@ -303,8 +305,8 @@ fn search_that_exceeds_its_limits_does_not_pass() {
     assert!(matches!(result, Err(CheckError::LimitExceeded(_))), "65 calls are open");
 }
 
-/// Injects one violation into a valid trace. Returns false if the trace has no suitable place for
-/// it.
+/// Injects one violation into a valid trace. Returns false if the trace has no call or event to
+/// which the violation applies.
 type Injector = fn(&mut Trace, &mut SplitMix64) -> bool;
 
 /// The position of a random operation that matches `predicate`.
@@ -314,12 +316,12 @@ fn pick_operation(
     predicate: fn(&Operation) -> bool,
 ) -> Option<usize> {
     let operations = trace.history.operations.iter().enumerate();
-    let matching: Vec<usize> = operations
+    let matching_positions: Vec<usize> = operations
         .filter(|(_, operation)| predicate(operation))
         .map(|(position, _)| position)
         .collect();
-    let chosen = rng.below(matching.len().max(1) as u64) as usize;
-    matching.get(chosen).copied()
+    let chosen_index = rng.below(matching_positions.len().max(1) as u64) as usize;
+    matching_positions.get(chosen_index).copied()
 }
 
 const INJECTORS: [(&str, Injector); 4] = [
