@@ -17,7 +17,7 @@ pub(crate) fn set_config_value(cluster: &Cluster, daemon: &str, key: &str, value
     fs::write(&file, text).expect("a file can be written");
 }
 
-/// Starts a daemon directly, as its systemd service would.
+/// Starts a daemon without `yard dev`, as its systemd service would.
 fn spawn_daemon(cluster: &Cluster, daemon: &str) -> RunningCommand {
     let file = cluster.dev_path(&format!("{daemon}.toml")).display().to_string();
     let subcommand = if daemon.starts_with(COORDINATOR) { COORDINATOR } else { "agent" };
@@ -76,8 +76,8 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     for (id, address) in (1..).zip(&new_addresses) {
         set_config_value(cluster, &coordinator_process_name(id), "listen", &format!("{address:?}"));
     }
-    // Only one coordinator is given the new addresses, and it sends them to the others. Of two
-    // valid `yard coordinator address` commands, the later one applies.
+    // Only one coordinator is given the new addresses, and it sends them to the others. The command
+    // is first run with three invalid inputs and a wrong address, which the last run must override.
     set_addresses(&["4=127.0.0.1:1"])
         .exits(1)
         .assert_stderr_has(&["there is no coordinator 4; the coordinators are 1 at"]);
@@ -102,20 +102,20 @@ fn coordinators_find_each_other_after_all_addresses_change() {
 
     // Only coordinator 3 changes its address, and announces it to the others.
     drop(coordinators[2].take());
-    let third_port = Port::reserve();
+    let coordinator_3_port = Port::reserve();
     set_config_value(
         cluster,
         &coordinator_process_name(3),
         "listen",
-        &format!("{:?}", third_port.address()),
+        &format!("{:?}", coordinator_3_port.address()),
     );
     let config_file =
         cluster.dev_path(&format!("{}.toml", coordinator_process_name(3))).display().to_string();
     cluster
-        .yard(&["coordinator", "address", &third_port.address(), "--config", &config_file])
+        .yard(&["coordinator", "address", &coordinator_3_port.address(), "--config", &config_file])
         .run_ok();
     coordinators[2] = Some(spawn_daemon(cluster, &coordinator_process_name(3)));
-    expected_addresses[2] = (3, third_port.address());
+    expected_addresses[2] = (3, coordinator_3_port.address());
     await_true("the Raft log has the third address", || {
         await_coordinator_addresses(cluster, &new_addresses[0]) == expected_addresses
     });
@@ -124,9 +124,9 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     await_true("the file of pending addresses is removed", || {
         !cluster.dev_path("coordinator/moved").exists()
     });
-    let leader =
+    let leader_id =
         cluster.json(&["cluster", "status"])["leader"].as_u64().expect("there is a leader");
-    drop(coordinators[usize::try_from(leader).expect("the id is small") - 1].take());
+    drop(coordinators[usize::try_from(leader_id).expect("the id is small") - 1].take());
     let later_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(later_job), 0);
     await_true("the node sends heartbeats", || has_recent_heartbeat(cluster));
@@ -140,8 +140,8 @@ fn coordinators_find_each_other_after_all_addresses_change() {
 fn single_coordinator_keeps_its_nodes_after_its_address_changes() {
     let cluster = Cluster::start_with_short_lease(1);
     let old_address = cluster.port.address();
-    let port = Port::reserve();
-    let new_address = port.address();
+    let new_port = Port::reserve();
+    let new_address = new_port.address();
     cluster.kill(COORDINATOR);
     set_config_value(&cluster, COORDINATOR, "listen", &format!("{new_address:?}"));
     let coordinator = spawn_daemon(&cluster, COORDINATOR);

@@ -1,11 +1,13 @@
 //! Agent crashes: the ranks keep running, and no exit code is lost.
+//!
+//! A [`Gate`] keeps a job's ranks running until the test opens it with their exit code.
 
 use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, await_true};
 use std::time::{Duration, Instant};
 
-/// Half of the test cluster's lease. Meeting it shows that a restarted agent does not wait for its
-/// old lease to expire.
+/// Half of the test cluster's lease. A recovery within this time shows that a restarted agent does
+/// not wait for its old lease to expire.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[test]
@@ -16,8 +18,8 @@ fn killed_agent_loses_no_rank_and_no_exit_code() {
     let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
     for (node, exit_code) in [("n1", 21), ("n2", 22)] {
         let gate = Gate::new(&cluster, node);
-        let placement = format!("place.only_nodes=[{node}]");
-        let short_job = gate.submit(&cluster, &["--set", &placement]);
+        let node_selector = format!("place.only_nodes=[{node}]");
+        let short_job = gate.submit(&cluster, &["--set", &node_selector]);
         let rank = gate.await_sole_process(0);
         cluster.kill(node);
         gate.open(exit_code);
@@ -25,23 +27,23 @@ fn killed_agent_loses_no_rank_and_no_exit_code() {
         assert_eq!(
             cluster.job(short_job)["cause"],
             serde_json::Value::Null,
-            "the exit is not reported yet"
+            "the exit must not be reported yet"
         );
 
         let restarted_at = Instant::now();
         cluster.restart_stopped();
-        assert_eq!(cluster.wait(short_job), i32::from(exit_code), "the exit code survives");
+        assert_eq!(cluster.wait(short_job), i32::from(exit_code), "the exit code must survive");
         let recovery_time = restarted_at.elapsed();
-        eprintln!("{node} is back after {recovery_time:?}");
-        assert!(recovery_time < RECOVERY_TIME_MAX, "{node} is back after {recovery_time:?}");
-        assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank was restarted");
+        eprintln!("{node} recovered after {recovery_time:?}");
+        assert!(recovery_time < RECOVERY_TIME_MAX, "{node} recovered after {recovery_time:?}");
+        assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank must not restart");
         await_true(&format!("{node} is up"), || {
             cluster.json(&["node", "show", node])["state"] == "Up"
         });
         assert_eq!(
             [0, 1].map(|rank| long_gate.await_sole_process(rank)),
             long_ranks,
-            "the long job's ranks were replaced"
+            "the long job's ranks must not be replaced"
         );
     }
     // Both nodes accept new work.
@@ -73,11 +75,11 @@ fn ranks_survive_when_all_daemons_are_killed_together() {
     short_rank.await_exit();
     cluster.restart_stopped();
     assert_eq!(cluster.wait(short_job), 19);
-    assert_eq!(short_gate.await_starts(0, 1).len(), 1, "the rank was restarted");
+    assert_eq!(short_gate.await_starts(0, 1).len(), 1, "the rank must not restart");
     assert_eq!(
         [0, 1].map(|rank| long_gate.await_sole_process(rank)),
         long_ranks,
-        "the long job's ranks were replaced"
+        "the long job's ranks must not be replaced"
     );
     long_gate.open(0);
     assert_eq!(cluster.wait(long_job), 0);
@@ -95,7 +97,7 @@ fn node_whose_agent_stays_down_is_marked_lost() {
     // When the lease expires, the job is retried on the other node. The old rank keeps running,
     // because its node has no agent to stop it.
     gate.await_starts(0, 2);
-    assert!(rank.is_alive(), "a rank without its agent is not fenced yet");
+    assert!(rank.is_alive(), "a rank without its agent must not be fenced yet");
     let node_json = cluster.json(&["node", "show", &node]);
     assert_eq!(node_json["state"], "Lost", "{node_json}");
     // The restarted agent learns that the attempt was replaced, and kills the old rank.

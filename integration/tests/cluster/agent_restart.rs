@@ -35,6 +35,7 @@ fn first_job_after_a_graceful_restart_is_not_lost() {
     for _ in 0..2 {
         terminate_agent(&cluster, "n1");
         // The outage must exceed the lease, so that the coordinators have promised not to renew it.
+        // `silent_ms` is the age of the node's last heartbeat.
         await_true("the node's lease has expired", || {
             cluster.json(&["node", "show", "n1"])["silent_ms"].as_u64() > Some(4_500)
         });
@@ -67,7 +68,7 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     install_power_off_systemctl(&cluster);
     terminate_agent(&cluster, &node);
-    // The agent waited for its ranks to exit. The whole gang restarts without that node.
+    // The agent has exited only after its ranks. The whole gang restarts without that node.
     gate.await_starts(0, 2);
     gate.await_starts(1, 2);
     let nodes_held = cluster.job(job)["nodes_held"].clone();
@@ -104,20 +105,20 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     let started_task_count = || fs::read_to_string(&task_log).unwrap_or_default().lines().count();
     await_true("the first task has run", || started_task_count() > 0);
     let data_dir = cluster.dev_path("n1");
-    let backup = cluster.dev_path("n1.backup");
-    copy_directory(&data_dir, &backup);
+    let backup_dir = cluster.dev_path("n1.backup");
+    copy_directory(&data_dir, &backup_dir);
     assert_eq!(cluster.wait(array_job), 0);
     assert_eq!(started_task_count(), 20);
-    // During the restore, a job is running that started after the backup.
+    // A job that the backup does not know is running when the directory is restored.
     let gate = Gate::new(&cluster, "unknown");
     let newer_job = gate.submit(&cluster, &[&node_flags[0], &node_flags[1]]);
     let rank = gate.await_sole_process(0);
-    // Without cgroups, the restore is detected only because the coordinator has received a report
-    // that the restored directory lacks. So wait until the start is reported.
+    // Without cgroups, the agent detects the restore only because the coordinator has received a
+    // report that the restored directory lacks. So the test waits until the start is reported.
     await_true("the start is reported", || cluster.job(newer_job)["state"] == "Running");
     terminate_agent(&cluster, "n1");
     fs::remove_dir_all(&data_dir).expect("a directory can be removed");
-    fs::rename(&backup, &data_dir).expect("a directory can be renamed");
+    fs::rename(&backup_dir, &data_dir).expect("a directory can be renamed");
     cluster.restart_stopped();
     // The agent kills that job's rank, and the job is retried.
     rank.await_exit();
@@ -127,7 +128,7 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     assert_eq!(attempt_cause_kinds(&cluster, newer_job), ["NodeLost", "Exited"]);
     let gang_job = cluster.submit(&["--nodes", "2", "--", "true"]);
     assert_eq!(cluster.wait(gang_job), 0);
-    assert_eq!(started_task_count(), 20, "finished tasks ran again");
+    assert_eq!(started_task_count(), 20, "finished tasks must not run again");
     // The restore is detected only once: another restart of the agent disturbs no job.
     let gate = Gate::new(&cluster, "after");
     let job = gate.submit(&cluster, &[&node_flags[0], &node_flags[1]]);

@@ -16,7 +16,8 @@ fn shell_script_of_page(page: &str) -> String {
     script
 }
 
-/// Bash with the environment of the cluster's administrator, and `yard` as a function.
+/// A command that runs `script` in Bash, with the environment of the cluster's administrator, and
+/// `yard` as a shell function.
 fn bash(cluster: &Cluster, script: &str) -> YardCommand {
     let script = format!("yard() {{ \"$0\" \"$@\"; }}\n{script}");
     cluster

@@ -24,24 +24,23 @@ fn successful_result() -> (String, Option<i64>) {
 #[test]
 fn results_list_every_task_with_its_exit_code() {
     let cluster = Cluster::start(2);
-    let start_records = cluster.home.path("marks");
-    std::fs::create_dir(&start_records).expect("a directory can be created");
+    let starts_dir = cluster.home.path("starts");
+    std::fs::create_dir(&starts_dir).expect("a directory can be created");
     let script = format!(
         "echo $$ >> {}/$YARD_TASK_INDEX; \
          [ $((YARD_TASK_INDEX % 5)) != 2 ] || exit $YARD_TASK_INDEX",
-        start_records.display()
+        starts_dir.display()
     );
     let job = cluster.submit(&["--array", "0-19%4", "--", "bash", "-c", &script]);
-    assert_eq!(cluster.wait(job), 2, "the first failure gives the code");
+    assert_eq!(cluster.wait(job), 2, "the first failed task must set the exit code");
     let expected = (0..20).map(|task| match task % 5 {
         2 => ("Failed".to_string(), Some(task)),
         _ => successful_result(),
     });
     assert_eq!(task_results(&cluster, job), expected.collect::<Vec<_>>());
     for task in 0..20 {
-        let text =
-            std::fs::read_to_string(start_records.join(task.to_string())).unwrap_or_default();
-        assert_eq!(text.lines().count(), 1, "task {task} ran once");
+        let text = std::fs::read_to_string(starts_dir.join(task.to_string())).unwrap_or_default();
+        assert_eq!(text.lines().count(), 1, "task {task} must run once");
     }
     let job_json = cluster.job(job);
     assert_eq!(job_json["state"], "Failed");
@@ -104,8 +103,8 @@ fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
     assert_eq!(yard(&["logs", &job_id]).run_ok().stdout, "task 1\n");
     assert_eq!(yard(&["logs", &format!("{job_id}[2]")]).run_ok().stdout, "task 2\n");
     assert_eq!(yard(&["files", "cat", &job_id, "logs/0.out"]).run_ok().stdout, "task 1\n");
-    let print_index = ["exec", &job_id, "--", "sh", "-c", "echo $YARD_TASK_INDEX"];
-    assert_eq!(yard(&print_index).run_ok().stdout, "1\n");
+    let print_index_args = ["exec", &job_id, "--", "sh", "-c", "echo $YARD_TASK_INDEX"];
+    assert_eq!(yard(&print_index_args).run_ok().stdout, "1\n");
     // The request reaches the first task's node, which refuses it because the job has no
     // checkpoints.
     yard(&["checkpoint", &job_id])
@@ -164,14 +163,14 @@ fn dependencies_delay_or_fail_jobs() {
     let after_ok_job = submit_after("ok", first_job);
     let after_any_job = submit_after("any", first_job);
     let after_failed_job = submit_after("failed", first_job);
-    let transitive_dependent = submit_after("ok", after_ok_job);
+    let transitively_dependent_job = submit_after("ok", after_ok_job);
     let why = cluster.json(&["why", &after_ok_job.to_string()]);
     assert_eq!(why["reason"], "Dependency", "{why}");
     gate.open(6);
     assert_eq!(cluster.wait(first_job), 6);
     assert_eq!(cluster.wait(after_any_job), 0);
     assert_eq!(cluster.wait(after_failed_job), 0);
-    for (job, state) in [(after_ok_job, "Failed"), (transitive_dependent, "Failed")] {
+    for (job, state) in [(after_ok_job, "Failed"), (transitively_dependent_job, "Failed")] {
         assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
         let job_json = cluster.job(job);
         assert_eq!(job_json["state"], state, "{job_json}");
@@ -189,7 +188,7 @@ fn dependencies_delay_or_fail_jobs() {
         "wait",
         &after_ok_job.to_string(),
         &first_job.to_string(),
-        &transitive_dependent.to_string(),
+        &transitively_dependent_job.to_string(),
     ];
     cluster.yard(&wait_args).exits(6);
 }

@@ -45,22 +45,25 @@ impl Runbook<'_> {
         let text =
             fs::read_to_string(root.join("docs/operating/bad-day.md")).expect("the page exists");
         let dev_path = |name: &str| cluster.dev_path(name).display().to_string();
-        let config = dev_path("coordinator.toml");
+        let config_file = dev_path("coordinator.toml");
         let mut replacements = vec![
             ("/etc/yard/agent.toml".into(), dev_path("n1.toml")),
             ("/var/lib/yard/coordinator".into(), dev_path(COORDINATOR)),
             ("/var/lib/yard/left".into(), dev_path("left")),
-            ("coordinator login".into(), format!("coordinator login --config {config}")),
-            ("coordinator address".into(), format!("coordinator address --config {config}")),
-            ("coordinator restore".into(), format!("coordinator restore --yes --config {config}")),
+            ("coordinator login".into(), format!("coordinator login --config {config_file}")),
+            ("coordinator address".into(), format!("coordinator address --config {config_file}")),
+            (
+                "coordinator restore".into(),
+                format!("coordinator restore --yes --config {config_file}"),
+            ),
         ];
         let example_addresses = ["10.0.0.11:7100", "10.0.0.12:7100", "10.0.0.13:7100"];
         replacements.extend(
             example_addresses.map(String::from).into_iter().zip(ports.iter().map(Port::address)),
         );
-        let programs = cluster.home.programs_dir();
-        fs::create_dir_all(&programs).expect("a directory can be created");
-        let systemctl = programs.join("systemctl");
+        let programs_dir = cluster.home.programs_dir();
+        fs::create_dir_all(&programs_dir).expect("a directory can be created");
+        let systemctl = programs_dir.join("systemctl");
         fs::write(&systemctl, FAKE_SYSTEMCTL).expect("a file can be written");
         fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755))
             .expect("the file is writable");
@@ -165,7 +168,7 @@ fn runbook_commands_work() {
         output_text.contains("Leader")
     });
     await_true("the node is up", || cluster.json(&["node", "show", "n1"])["state"] == "Up");
-    assert!(rank.is_alive(), "the job keeps running");
+    assert!(rank.is_alive(), "the job must keep running");
 
     // Two coordinators are lost permanently.
     await_true("all coordinators are up to date", || {
@@ -178,10 +181,10 @@ fn runbook_commands_work() {
         fs::remove_dir_all(cluster.dev_path(&coordinator_process_name(id)))
             .expect("the directory exists");
     }
-    let doctor = cluster.yard(&["doctor"]).exits(1);
+    let doctor_result = cluster.yard(&["doctor"]).exits(1);
     assert!(
-        doctor.stdout.contains("no quorum") && doctor.stdout.contains("bad-day.md"),
-        "{doctor}"
+        doctor_result.stdout.contains("no quorum") && doctor_result.stdout.contains("bad-day.md"),
+        "{doctor_result}"
     );
     let status = cluster.json(&["cluster", "status"]);
     assert!(status["leader"].is_null() && status["alarms"][0]["code"] == "Y3013", "{status}");

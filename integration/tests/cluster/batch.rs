@@ -38,9 +38,11 @@ fn read_json_lines(cluster: &Cluster, name: &str) -> Vec<Value> {
 /// Asserts that every item has its result, except for `failed_items`.
 fn assert_results(cluster: &Cluster, failed_items: &[u64]) {
     let results = read_json_lines(cluster, "out/results.jsonl");
-    let actual = results.iter().map(|row| (row["item"].as_u64().unwrap(), row["result"].as_u64()));
-    let expected = (0..100).map(|item| (item, (!failed_items.contains(&item)).then_some(2 * item)));
-    assert!(actual.eq(expected), "{results:?}");
+    let actual_results =
+        results.iter().map(|row| (row["item"].as_u64().unwrap(), row["result"].as_u64()));
+    let expected_results =
+        (0..100).map(|item| (item, (!failed_items.contains(&item)).then_some(2 * item)));
+    assert!(actual_results.eq(expected_results), "{results:?}");
     assert_eq!(read_json_lines(cluster, "out/failed.jsonl"), failed_items);
     assert_eq!(fs::read_dir(cluster.home.work_dir().join("out")).unwrap().count(), 2);
 }
@@ -79,7 +81,8 @@ fn a_broken_program_fails_the_job_and_blames_no_item() {
 #[test]
 fn an_interrupted_worker_repeats_only_its_unfinished_batch() {
     let cluster = Cluster::start(1);
-    // The worker blocks at items 30 and 60, until a file with that name exists.
+    // The worker blocks at the batches that start with items 30 and 60, until a file named `30` or
+    // `60` exists.
     let job = submit_doubling_job(
         &cluster,
         "size: 10",
@@ -107,7 +110,7 @@ fn an_interrupted_worker_repeats_only_its_unfinished_batch() {
     assert_eq!(
         read_json_lines(&cluster, "requests").len(),
         11,
-        "one of the ten batches is repeated"
+        "one of the ten batches must be repeated"
     );
     assert_eq!(read_json_lines(&cluster, "starts").len(), 2);
 }

@@ -10,8 +10,8 @@ const SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $S
                      while :; do sleep 0.05; done'\n\
                      echo after";
 
-/// A program with two worker processes, which the signal would kill. On each of two requests, it
-/// saves the request file's contents.
+/// A program that forks two child processes, which the signal would kill. On each of two requests,
+/// it saves the request file's contents.
 const PYTHON_WITH_WORKERS: &str = r#"
 import os, signal, sys
 shared_dir, request = os.environ["SHARED_DIR"], os.environ["YARD_CHECKPOINT_REQUEST"]
@@ -38,7 +38,7 @@ for pid in pids:
 #[test]
 fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it() {
     let cluster = Cluster::start(1);
-    let shared_dir = cluster.home.path("at");
+    let shared_dir = cluster.home.path("shared");
     fs::create_dir(&shared_dir).expect("the disk has free space");
     let shared_dir_env = format!("SHARED_DIR={}", shared_dir.display());
     let submit = |args: &[&str]| {

@@ -9,8 +9,8 @@ use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 
-/// The directory for the jobs' checkpoints, and for the files that they exchange with the test.
-/// Scripts get it as `$SHARED_DIR`.
+/// Creates, unless it exists, the directory for the jobs' checkpoints and for the files that they
+/// exchange with the test. Scripts get it as `$SHARED_DIR`.
 fn create_shared_dir(cluster: &Cluster) -> PathBuf {
     let shared_dir = cluster.home.path("at");
     fs::create_dir_all(&shared_dir).expect("the disk has free space");
@@ -56,16 +56,16 @@ fn logged_steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
 /// Waits until an attempt has logged at least three steps, and returns its steps.
 fn await_steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
     await_some("the attempt logs steps", || {
-        Some(logged_steps(cluster, job, attempt)).filter(|logged| logged.len() > 2)
+        Some(logged_steps(cluster, job, attempt)).filter(|steps| steps.len() > 2)
     })
 }
 
 /// Asserts that the second attempt continues exactly after the first attempt's last step.
 fn assert_no_step_lost(cluster: &Cluster, job: u64) {
-    let second_steps = await_steps(cluster, job, 2);
-    let first_steps = logged_steps(cluster, job, 1);
-    assert!(!first_steps.is_empty());
-    let all_steps = [first_steps, second_steps].concat();
+    let second_attempt_steps = await_steps(cluster, job, 2);
+    let first_attempt_steps = logged_steps(cluster, job, 1);
+    assert!(!first_attempt_steps.is_empty());
+    let all_steps = [first_attempt_steps, second_attempt_steps].concat();
     assert_eq!(all_steps, (1..=all_steps.len() as u64).collect::<Vec<_>>(), "job {job}");
 }
 
@@ -92,12 +92,12 @@ fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
         "retry.on.timed_out=1",
         "retry.backoff=0s..0s",
     ];
-    let limited_jobs =
+    let time_limited_jobs =
         example_job_files().map(|job_file| submit(&cluster, &job_file, &time_limit_fields));
     // A drain must not need any retry budget.
     let drained_jobs =
         example_job_files().map(|job_file| submit(&cluster, &job_file, &["retry.infra=0"]));
-    for job in limited_jobs {
+    for job in time_limited_jobs {
         assert_no_step_lost(&cluster, job);
         cluster.yard(&["cancel", &job.to_string()]).run();
     }
@@ -121,8 +121,9 @@ fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
     drained_jobs.iter().for_each(|job| assert_no_step_lost(&cluster, *job));
 }
 
-/// Rank 0 takes longer to save than the notice period, and reports progress meanwhile. On
-/// `SIGTERM`, each rank records the contents of the checkpoint directory and exits.
+/// Rank 0 takes longer to save than `checkpoint.notice` allows, and extends that deadline with
+/// `yard report --progress`. On `SIGTERM`, each rank records the contents of the checkpoint
+/// directory and exits.
 const SLOW_SAVE_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $(cat $YARD_RESUME_FROM); exit; fi
     trap 'ls $YARD_CHECKPOINT_DIR > $SHARED_DIR/listing$YARD_RANK; exit 0' TERM
@@ -173,9 +174,9 @@ fn gang_is_terminated_only_after_a_slow_checkpoint_is_reported() {
 #[test]
 fn exit_on_request_requeues_the_job_and_cancel_waits_for_no_checkpoint() {
     let cluster = Cluster::start(1);
-    let exits_on_request =
+    let exiting_job_file =
         published_job_file("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");
-    let [exiting_job, sleeping_job] = [exits_on_request, published_job_file("sleep 1000")]
+    let [exiting_job, sleeping_job] = [exiting_job_file, published_job_file("sleep 1000")]
         .map(|job_file| submit(&cluster, &job_file, &["checkpoint.notice=1h"]));
     for job in [exiting_job, sleeping_job] {
         await_true("the job runs", || cluster.job(job)["state"] == "Running");
@@ -247,6 +248,7 @@ fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() 
         let uri = cluster.json(&["why", &task])["checkpoint"]["uri"].to_string();
         assert!(uri.contains(&format!("/at/{job}/task-{index}/attempt-1/a")), "{uri}");
         let first_attempt_logs = cluster.yard(&["logs", &task, "--attempt", "1"]).run_ok();
+        // These are the exit codes of the three invalid reports.
         assert_eq!(first_attempt_logs.stdout, "1\n1\n66\n");
         first_attempt_logs.assert_stderr_has(&[
             "--step 1 is below",
@@ -305,8 +307,8 @@ fn replaced_attempt_cannot_publish_a_checkpoint() {
     agent.thaw();
     old_rank.await_exit();
     // Once a new job has finished on that node, all of the node's earlier reports have arrived.
-    let placement = format!("place.only_nodes=[{node}]");
-    assert_eq!(cluster.wait(cluster.submit(&["--set", &placement, "--", "true"])), 0);
+    let node_selector = format!("place.only_nodes=[{node}]");
+    assert_eq!(cluster.wait(cluster.submit(&["--set", &node_selector, "--", "true"])), 0);
     let checkpoint = &cluster.job(job)["checkpoint"];
     assert_eq!(
         (&checkpoint["attempt"], &checkpoint["step"]),

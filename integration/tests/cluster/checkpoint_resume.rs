@@ -7,12 +7,17 @@ use std::fs;
 use std::path::Path;
 
 /// The file of a job that is retried once after it fails.
-fn job_file(dir: &Path, checkpoint_fields: &str, extra_fields: &str, script: &str) -> String {
+fn job_file(
+    checkpoint_dir: &Path,
+    checkpoint_fields: &str,
+    extra_fields: &str,
+    script: &str,
+) -> String {
     let lines: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
     format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: {{user: 1, backoff: 0s..0s}}\n\
          checkpoint: {{dir: {}, {checkpoint_fields}}}\n{extra_fields}\ncommand: |\n{lines}",
-        dir.display()
+        checkpoint_dir.display()
     )
 }
 
@@ -42,7 +47,8 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
     let job = submit(&cluster, &job_file(&dir, checkpoint_fields, "nodes: 2", script));
     await_true("the node reports the checkpoint", || cluster.job(job)["checkpoint"]["step"] == 2);
     assert!(yard_stdout(&cluster, "logs", job).contains("0  previous=0"), "no flag without a path");
-    // A suspend must not wait for the default notice period, which exceeds the test's timeout.
+    // A suspend must not wait for the default `checkpoint.notice`, which exceeds the test's
+    // timeout.
     cluster.yard(&["suspend", &job.to_string()]).run_ok();
     await_true("the job has stopped", || {
         cluster.json(&["why", &job.to_string()])["progress"].is_null()
@@ -64,15 +70,15 @@ fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
     let dir = cluster.home.path("ck");
     let submit_published =
         |script: &str| submit(&cluster, &job_file(&dir, "mode: published", "", script));
-    let corrupt_job = submit_published(
+    let bad_checkpoint_job = submit_published(
         "if [ $YARD_ATTEMPT = 2 ]; then exec cat $YARD_RESUME_FROM $YARD_RESUME_PREVIOUS; fi
         cd $YARD_CHECKPOINT_DIR
         echo good > s1; yard report --checkpoint s1 --step 1 --wait
         echo bad > s2; yard report --checkpoint s2 --step 2 --wait; exit 1",
     );
     let unreported_job = submit_published("touch $YARD_CHECKPOINT_DIR/s1\n[ $YARD_ATTEMPT = 2 ]");
-    assert_eq!([corrupt_job, unreported_job].map(|job| cluster.wait(job)), [0, 0]);
-    assert_eq!(yard_stdout(&cluster, "logs", corrupt_job), "bad\ngood\n");
+    assert_eq!([bad_checkpoint_job, unreported_job].map(|job| cluster.wait(job)), [0, 0]);
+    assert_eq!(yard_stdout(&cluster, "logs", bad_checkpoint_job), "bad\ngood\n");
     let why = yard_stdout(&cluster, "why", unreported_job);
     assert!(why.contains("attempt 2 starts from the beginning: attempt 1 wrote files"), "{why}");
 }

@@ -94,7 +94,7 @@ fn outputs_can_be_downloaded_even_without_their_node() {
     let read_file =
         |path: &str| fs::read_to_string(cluster.home.work_dir().join(path)).unwrap_or_default();
     assert_eq!(read_file("home/model/a/w"), "weights\n");
-    // Downloads try the node, and fail, until it is marked `Lost`.
+    // Until the node is marked `Lost`, downloads still try to reach it, and fail.
     cluster.kill("n1");
     let download_args = ["files", "get", "last", "model", "again"];
     await_true("the coordinator's copy is downloaded", || {
@@ -127,12 +127,15 @@ fn excluded_files_are_listed_and_explain_a_failure() {
     let retry_result = cluster.yard(&["retry", "last", "--failed", "--code", "."]).run_ok();
     assert_eq!(cluster.wait(retry_result.stdout.trim().parse().expect("an id")), 0);
 
-    let why_held = |args: &[&str]| {
+    let why_of_new_held_job = |args: &[&str]| {
         let job = cluster.submit(&[args, &["--hold", "--", "true"]].concat());
         cluster.yard(&["why", &job.to_string()]).run_ok().stdout
     };
-    assert!(why_held(&["--code", "."]).ends_with("the code that was uploaded at submission\n"));
-    assert!(why_held(&[]).ends_with("as they are when it starts\n"));
+    assert!(
+        why_of_new_held_job(&["--code", "."])
+            .ends_with("the code that was uploaded at submission\n")
+    );
+    assert!(why_of_new_held_job(&[]).ends_with("as they are when it starts\n"));
 }
 
 #[test]
@@ -152,7 +155,7 @@ fn rows_that_exceed_the_spec_size_limit_reach_their_tasks_in_groups() {
 #[test]
 fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
     let cluster = Cluster::start(1);
-    let submit = || cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"]);
+    let submit_held = || cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"]);
     let damage_stored_text = |text: &str| {
         for bundle in fs::read_dir(cluster.dev_path("coordinator/packs")).expect("code was stored")
         {
@@ -171,13 +174,14 @@ fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
         cluster.wait(job)
     };
     write_files(&cluster, &[("a", "first version")]);
-    let repaired_job = submit();
+    let reuploaded_job = submit_held();
     damage_stored_text("first version");
-    submit();
-    assert_eq!(release_and_wait(repaired_job), 0);
+    // Submitting the same files again replaces the damaged copy.
+    submit_held();
+    assert_eq!(release_and_wait(reuploaded_job), 0);
 
     write_files(&cluster, &[("a", "second version")]);
-    let failing_job = submit();
+    let failing_job = submit_held();
     damage_stored_text("second version");
     assert_ne!(release_and_wait(failing_job), 0);
     let why = cluster.yard(&["why", &failing_job.to_string()]).run_ok().stdout;

@@ -1,4 +1,5 @@
-//! The only coordinator is killed at random moments, and restarted.
+//! Kills and restarts a cluster's single coordinator at random moments. No job may be lost or run
+//! twice.
 
 use crate::exit_code;
 use crate::world::gate::Gate;
@@ -45,7 +46,7 @@ fn expected_exit_code(sequence_number: usize) -> i64 {
 /// acknowledged.
 fn submit_until_stopped(
     cluster: &Cluster,
-    start_records: &Path,
+    starts_dir: &Path,
     should_stop: &AtomicBool,
     acked_jobs: &Mutex<Vec<(u64, usize)>>,
 ) {
@@ -54,7 +55,7 @@ fn submit_until_stopped(
         let name = format!("s{sequence_number}");
         let script = format!(
             "echo $$ >> {}/{name}; exit {}",
-            start_records.display(),
+            starts_dir.display(),
             expected_exit_code(sequence_number)
         );
         let args = ["submit", "--cpus", "0.05", "--memory", "8MiB", "--name", &name, "--"];
@@ -107,33 +108,33 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
     eprintln!("YARD_TEST_SEED={seed}");
     let mut rng_state = seed;
     let cluster = Cluster::start_with_short_lease(2);
-    let start_records = cluster.home.path("marks");
-    fs::create_dir(&start_records).expect("a directory can be created");
+    let starts_dir = cluster.home.path("starts");
+    fs::create_dir(&starts_dir).expect("a directory can be created");
 
     let long_gate = Gate::new(&cluster, "long");
     let long_job = long_gate.submit(&cluster, &["--name", "long", "--nodes", "2"]);
     let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
     // Each of these jobs exits while the coordinator is down.
-    let gates: Vec<(Gate, u64)> = (0..KILLS)
+    let outage_gates: Vec<(Gate, u64)> = (0..KILLS)
         .map(|kill_index| {
             let gate = Gate::new(&cluster, &kill_index.to_string());
             let job = gate.submit(&cluster, &["--name", &format!("gate-{kill_index}")]);
             (gate, job)
         })
         .collect();
-    let ranks: Vec<_> = gates.iter().map(|(gate, _)| gate.await_sole_process(0)).collect();
+    let ranks: Vec<_> = outage_gates.iter().map(|(gate, _)| gate.await_sole_process(0)).collect();
 
     let should_stop = AtomicBool::new(false);
     let acked_jobs = Mutex::new(Vec::new());
     let acked_count = || acked_jobs.lock().expect("the lock is not poisoned").len();
     std::thread::scope(|scope| {
         let _stop_guard = StopOnDrop(&should_stop);
-        let client = scope
-            .spawn(|| submit_until_stopped(&cluster, &start_records, &should_stop, &acked_jobs));
-        for (kill_index, (gate, _)) in gates.iter().enumerate() {
-            let acked_before = acked_count();
+        let submit_thread =
+            scope.spawn(|| submit_until_stopped(&cluster, &starts_dir, &should_stop, &acked_jobs));
+        for (kill_index, (gate, _)) in outage_gates.iter().enumerate() {
+            let acked_count_before = acked_count();
             await_true("a submission is acknowledged", || {
-                acked_count() > acked_before || client.is_finished()
+                acked_count() > acked_count_before || submit_thread.is_finished()
             });
             // The delay is deliberately random: the kill must be harmless at any moment.
             std::thread::sleep(Duration::from_micros(
@@ -158,21 +159,21 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
         let job = jobs.get(&name).unwrap_or_else(|| panic!("{name} was acknowledged as {job_id}"));
         assert_eq!(job["id"], job_id, "{job}");
         assert_first_attempt_exited(job, expected_exit_code(sequence_number));
-        let starts = fs::read_to_string(start_records.join(&name)).unwrap_or_default();
-        assert_eq!(starts.lines().count(), 1, "{name} ran once");
+        let starts = fs::read_to_string(starts_dir.join(&name)).unwrap_or_default();
+        assert_eq!(starts.lines().count(), 1, "{name} must run once");
     }
-    for (kill_index, (gate, job)) in gates.iter().enumerate() {
-        assert_eq!(gate.await_starts(0, 1).len(), 1, "job {job} was started again");
+    for (kill_index, (gate, job)) in outage_gates.iter().enumerate() {
+        assert_eq!(gate.await_starts(0, 1).len(), 1, "job {job} must not restart");
         assert_eq!(
             cluster.wait(*job),
             i32::from(FIRST_GATE_EXIT_CODE) + kill_index as i32,
-            "an exit during the outage is preserved"
+            "an exit during the outage must be preserved"
         );
     }
     assert_eq!(
         [0, 1].map(|rank| long_gate.await_sole_process(rank)),
         long_ranks,
-        "the long job's ranks were replaced"
+        "the long job's ranks must not be replaced"
     );
     assert_eq!(cluster.job(long_job)["state"], "Running");
     long_gate.open(7);
@@ -196,5 +197,5 @@ fn yard_run_resumes_after_a_coordinator_restart() {
     gate.open(3);
     let result = client.wait();
     assert_eq!(result.exit_code, 3, "{result}");
-    assert_eq!(result.stdout, "before\n", "no log line is lost or repeated: {result}");
+    assert_eq!(result.stdout, "before\n", "no log line may be lost or repeated: {result}");
 }

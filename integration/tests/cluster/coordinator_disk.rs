@@ -58,10 +58,10 @@ impl LoneCoordinator {
     /// Starts the coordinator, and waits until it serves requests.
     fn start(&self) -> RunningCommand {
         let config_file = self.config_path().display().to_string();
-        let running =
+        let process =
             self.home.yard(&self.with_config_flag(&["coordinator", "run"], &config_file)).spawn();
         self.await_ready();
-        running
+        process
     }
 
     fn await_ready(&self) {
@@ -107,32 +107,32 @@ fn second_process_cannot_open_the_data_directory() {
         .yard(&args)
         .exits(1)
         .assert_stderr_has(&["another process uses this data directory"]);
-    assert_eq!(coordinator.submit("after"), Ok(0), "the first process keeps serving");
+    assert_eq!(coordinator.submit("after"), Ok(0), "the first process must keep serving");
 }
 
 #[test]
 fn damaged_or_foreign_files_are_refused_and_not_modified() {
     let coordinator = LoneCoordinator::new();
     coordinator.init();
-    let running = coordinator.start();
+    let process = coordinator.start();
     for index in 0..5 {
         coordinator.submit(&format!("job-{index}")).expect("the job is accepted");
     }
-    drop(running);
-    let log = coordinator.data_file("log-00000000000000000001");
-    let bytes = fs::read(&log).expect("the log can be read");
+    drop(process);
+    let log_path = coordinator.data_file("log-00000000000000000001");
+    let bytes = fs::read(&log_path).expect("the log can be read");
     let middle_offset = bytes.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
-    write_at(&log, middle_offset as u64, &[!bytes[middle_offset]]);
+    write_at(&log_path, middle_offset as u64, &[!bytes[middle_offset]]);
     coordinator.assert_start_fails(
         BAD_DATA_EXIT_CODE,
         &["[Y3002]", "log-00000000000000000001", "byte", "yard coordinator reset"],
     );
-    assert_ne!(fs::read(&log).expect("the log exists"), bytes, "nothing was repaired");
-    write_at(&log, middle_offset as u64, &[bytes[middle_offset]]);
+    assert_ne!(fs::read(&log_path).expect("the log exists"), bytes, "the log must not be modified");
+    write_at(&log_path, middle_offset as u64, &[bytes[middle_offset]]);
     // A truncated log, as after an incomplete copy of the disk.
-    fs::write(&log, &bytes[..middle_offset]).expect("the log can be written");
+    fs::write(&log_path, &bytes[..middle_offset]).expect("the log can be written");
     coordinator.assert_start_fails(BAD_DATA_EXIT_CODE, &["[Y3002]", "log-00000000000000000001"]);
-    fs::write(&log, &bytes).expect("the log can be written");
+    fs::write(&log_path, &bytes).expect("the log can be written");
     // A metadata file from another cluster.
     let other_coordinator = LoneCoordinator::new();
     other_coordinator.init();
@@ -142,7 +142,7 @@ fn damaged_or_foreign_files_are_refused_and_not_modified() {
     coordinator
         .assert_start_fails(BAD_DATA_EXIT_CODE, &["[Y3003]", "belongs to member 1 of cluster"]);
     fs::write(coordinator.data_file("meta"), original_meta).expect("the file can be written");
-    let _running = coordinator.start();
+    let _process = coordinator.start();
     let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).run_ok().stdout;
     assert_eq!(jobs.lines().count(), 5, "{jobs}");
 }
@@ -194,15 +194,16 @@ fn full_disk_rejects_new_jobs_loses_none_and_recovers_as_root() {
         .spawn();
     coordinator.await_ready();
     let first_job = coordinator.submit("first").expect("the job is accepted");
-    // The disk's path through the coordinator's mount namespace.
+    // The tmpfs exists only in the coordinator's mount namespace, so the test reaches it through
+    // `/proc`.
     let root = PathBuf::from(format!("/proc/{}/root", process.pid()));
     let disk =
         root.join(coordinator.home.path("disk").strip_prefix("/").expect("the path is absolute"));
-    let reserve = disk.join("coordinator/data/reserve");
-    await_true("the reserve file exists", || reserve.exists());
+    let reserve_file = disk.join("coordinator/data/reserve");
+    await_true("the reserve file exists", || reserve_file.exists());
     assert_eq!(coordinator.alarms(), [] as [Value; 0]);
-    let filler = disk.join("filler");
-    fill_disk(&filler);
+    let filler_file = disk.join("filler");
+    fill_disk(&filler_file);
     let mut acked_jobs = vec![first_job];
     let refusal = await_some("new work is refused", || match coordinator.submit("more") {
         Ok(id) => {
@@ -222,7 +223,7 @@ fn full_disk_rejects_new_jobs_loses_none_and_recovers_as_root() {
     }
     coordinator.home.yard(&["cancel", &first_job.to_string()]).run_ok();
     assert!(coordinator.submit("still").is_err());
-    fs::remove_file(&filler).expect("the file can be removed");
+    fs::remove_file(&filler_file).expect("the file can be removed");
     let later_job = await_some("new work is accepted again", || coordinator.submit("after").ok());
     await_true("the alarm is cleared", || coordinator.alarms().is_empty());
     acked_jobs.push(later_job);

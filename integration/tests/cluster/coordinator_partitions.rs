@@ -53,16 +53,17 @@ impl PartitionedCluster {
     fn spawn_submit(&mut self) -> (String, RunningCommand) {
         self.submit_count += 1;
         let name = format!("j{}", self.submit_count);
-        let running = self.coordinators.yard(&["submit", "--name", &name, "--", "true"]).spawn();
-        (name, running)
+        let submit_process =
+            self.coordinators.yard(&["submit", "--name", &name, "--", "true"]).spawn();
+        (name, submit_process)
     }
 
     /// Submits jobs until one is acknowledged, and returns how long that took.
-    fn await_ack(&mut self, context: &str) -> Duration {
+    fn await_ack(&mut self, situation: &str) -> Duration {
         let started_at = Instant::now();
-        let (name, job_id) = await_some(&format!("a submit is acknowledged {context}"), || {
-            let (name, running) = self.spawn_submit();
-            let result = running.wait();
+        let (name, job_id) = await_some(&format!("a submit is acknowledged {situation}"), || {
+            let (name, submit_process) = self.spawn_submit();
+            let result = submit_process.wait();
             (result.exit_code == 0).then(|| (name, result.stdout.trim().parse().expect("a job id")))
         });
         self.acked_jobs.insert(name, job_id);
@@ -70,12 +71,12 @@ impl PartitionedCluster {
     }
 
     /// Asserts that a submit is not acknowledged.
-    fn assert_no_ack(&mut self, context: &str) {
-        let (_, mut running) = self.spawn_submit();
+    fn assert_no_ack(&mut self, situation: &str) {
+        let (_, mut submit_process) = self.spawn_submit();
         let deadline = Instant::now() + NO_ACK_PERIOD;
         while Instant::now() < deadline {
-            let exit_code = running.try_exit_code();
-            assert_ne!(exit_code, Some(0), "a submit was acknowledged {context}");
+            let exit_code = submit_process.try_exit_code();
+            assert_ne!(exit_code, Some(0), "a submit was acknowledged {situation}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -86,7 +87,7 @@ fn bit_position(link: (u8, u8)) -> usize {
     LINKS.iter().position(|candidate| *candidate == link).expect("a link")
 }
 
-/// Whether some two coordinators are connected in both directions.
+/// Whether at least one pair of coordinators is connected in both directions.
 fn has_majority(partition: Partition) -> bool {
     let is_blocked = |link: (u8, u8)| partition >> bit_position(link) & 1 == 1;
     [(1, 2), (1, 3), (2, 3)].into_iter().any(|(a, b)| !is_blocked((a, b)) && !is_blocked((b, a)))
@@ -123,40 +124,40 @@ fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
     let should_test_all = std::env::var_os("YARD_ALL_CUTS").is_some();
     let partitions = if should_test_all { (0..64).collect() } else { distinct_partitions() };
     let mut cluster = PartitionedCluster::start();
-    let mut longest_with_majority = Duration::ZERO;
-    let mut longest_after_healing = Duration::ZERO;
+    let mut longest_wait_with_majority = Duration::ZERO;
+    let mut longest_wait_after_healing = Duration::ZERO;
     for partition in partitions {
         let leader = cluster.coordinators.await_leader();
         let blocked_links = LINKS.iter().enumerate().filter(|(bit, _)| partition >> bit & 1 == 1);
         let blocked_links: Vec<String> =
             blocked_links.map(|(_, (from, to))| format!("{from}>{to}")).collect();
-        let context = format!("with {} blocked, and leader {leader}", blocked_links.join(" "));
+        let situation = format!("with {} blocked, and leader {leader}", blocked_links.join(" "));
         cluster.set_partition(partition);
         if has_majority(partition) {
-            let elapsed = cluster.await_ack(&context);
-            println!("{context}: {elapsed:?}");
-            longest_with_majority = longest_with_majority.max(elapsed);
+            let elapsed = cluster.await_ack(&situation);
+            println!("{situation}: {elapsed:?}");
+            longest_wait_with_majority = longest_wait_with_majority.max(elapsed);
         } else {
-            cluster.assert_no_ack(&context)
+            cluster.assert_no_ack(&situation)
         }
         cluster.set_partition(0);
-        longest_after_healing =
-            longest_after_healing.max(cluster.await_ack(&format!("after it healed, {context}")));
+        longest_wait_after_healing = longest_wait_after_healing
+            .max(cluster.await_ack(&format!("after it healed, {situation}")));
         cluster.coordinators.await_caught_up();
     }
     println!(
-        "longest with a majority {longest_with_majority:?}, \
-         longest after healing {longest_after_healing:?}"
+        "longest with a majority {longest_wait_with_majority:?}, \
+         longest after healing {longest_wait_after_healing:?}"
     );
     assert!(
-        longest_with_majority.max(longest_after_healing) < RECOVERY_TIME_MAX,
-        "{longest_with_majority:?} with a majority, {longest_after_healing:?} after"
+        longest_wait_with_majority.max(longest_wait_after_healing) < RECOVERY_TIME_MAX,
+        "{longest_wait_with_majority:?} with a majority, {longest_wait_after_healing:?} after"
     );
     let jobs = cluster.coordinators.yard(&["ls", "--all", "-o", "json"]).run_ok().json();
     let jobs = jobs["items"].as_array().cloned().unwrap_or_default();
     for (name, job_id) in &cluster.acked_jobs {
         let jobs_with_name: Vec<&Value> = jobs.iter().filter(|job| job["name"] == **name).collect();
-        assert_eq!(jobs_with_name.len(), 1, "{name} was acknowledged once");
+        assert_eq!(jobs_with_name.len(), 1, "{name} must exist exactly once");
         assert_eq!(jobs_with_name[0]["id"], *job_id);
     }
 }

@@ -24,10 +24,15 @@ impl Trace {
     fn start(cluster: &Cluster, flags: &[&str]) -> Trace {
         require_root();
         let file = cluster.home.path("trace");
-        let agent = cluster.daemon("n1").pid;
-        let pids = descendants(agent).into_iter().chain([agent]).map(|pid| format!("-p{pid}"));
-        let strace =
-            Command::new("strace").args(["-fqq", "-o"]).arg(&file).args(flags).args(pids).spawn();
+        let agent_pid = cluster.daemon("n1").pid;
+        let pid_flags =
+            descendants(agent_pid).into_iter().chain([agent_pid]).map(|pid| format!("-p{pid}"));
+        let strace = Command::new("strace")
+            .args(["-fqq", "-o"])
+            .arg(&file)
+            .args(flags)
+            .args(pid_flags)
+            .spawn();
         let trace = Trace { strace: strace.expect("strace is installed"), file };
         await_true("strace is attached", || trace.text().contains("writev("));
         trace
@@ -60,8 +65,8 @@ struct TaskCost {
     journal_bytes: usize,
 }
 
-/// The cost of the cheapest task in a trace. A task's calls extend to the start of its shim's next
-/// task, so each shim's last task is not counted.
+/// The cost of the cheapest task in a trace. A task's calls are those between its start and the
+/// start of its shim's next task, so each shim's last task is not counted.
 fn cheapest_task(trace: &str) -> Option<TaskCost> {
     // Each line is a pid and a system call.
     let lines: Vec<(&str, &str)> = trace.lines().filter_map(|line| line.split_once(' ')).collect();
@@ -94,8 +99,8 @@ fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &[]);
     let task_range = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
-    // On a busy machine a shim runs shorter chains, in which every task may include start-up work.
-    // So the array runs up to four times.
+    // On a busy machine a shim runs shorter chains of tasks, so even the cheapest task may include
+    // the shim's start-up work. The array therefore runs up to four times.
     let is_cheap = (0..4).any(|_| {
         assert_eq!(cluster.wait(cluster.submit(&["--array", &task_range, "--", "/bin/true"])), 0);
         matches!(

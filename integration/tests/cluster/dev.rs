@@ -48,7 +48,7 @@ fn first_start_creates_a_cluster_and_reset_removes_it() {
     home.yard(&["dev", "reset", "--yes"]).run_ok();
     assert!(!home.path("data/yard/dev").exists());
     home.yard(&["dev", "status"]).exits(exit_code::NOT_FOUND);
-    assert_eq!(process::processes_with_path(&home.path("data")), [], "processes are left");
+    assert_eq!(process::processes_with_path(&home.path("data")), [], "no process may remain");
     home.yard(&["ls"]).exits(exit_code::UNREACHABLE);
 }
 
@@ -63,21 +63,21 @@ fn stop_leaves_no_process_and_the_next_start_retries_the_job() {
 
     let stop_result = cluster.yard(&["dev", "stop"]).run_ok();
     stop_result.assert_stderr_has(&["the development cluster is stopped"]);
-    assert!(ranks.iter().all(|rank| !rank.is_alive()), "ranks survived `yard dev stop`");
+    assert!(ranks.iter().all(|rank| !rank.is_alive()), "`yard dev stop` must kill the ranks");
     // The gates and all of the cluster's files are under the home directory.
     let home = cluster.home.path("");
-    assert_eq!(process::processes_with_path(&home), [], "processes are left");
+    assert_eq!(process::processes_with_path(&home), [], "no process may remain");
     assert_eq!(daemon_states(&cluster.home, 1), all_stopped());
 
     cluster.restart_stopped();
     assert_eq!(daemon_states(&cluster.home, 0), all_running());
     for rank in [0, 1] {
-        assert_eq!(gate.await_starts(rank, 2).len(), 2, "rank {rank} was started once more");
+        assert_eq!(gate.await_starts(rank, 2).len(), 2, "rank {rank} must start once more");
     }
     gate.open(5);
     assert_eq!(cluster.wait(job), 5);
     assert_eq!(cluster.job(job)["attempt"], 2);
-    assert_eq!(cluster.wait(finished_job), 9, "a finished job keeps its result");
+    assert_eq!(cluster.wait(finished_job), 9, "a finished job must keep its result");
 }
 
 #[test]
@@ -104,11 +104,11 @@ fn reset_leaves_no_cgroup_as_root() {
     let cgroup_name = settings.split("cgroup = \"").nth(1).and_then(|rest| rest.split('"').next());
     let cgroup_name = cgroup_name.expect("the agent has a cgroup").to_string();
     let find_cgroups = || {
-        let find = std::process::Command::new("find")
+        let find_output = std::process::Command::new("find")
             .args(["/sys/fs/cgroup", "-type", "d", "-name", &cgroup_name])
             .output()
             .expect("find can be run");
-        String::from_utf8_lossy(&find.stdout).into_owned()
+        String::from_utf8_lossy(&find_output.stdout).into_owned()
     };
     let log = std::fs::read_to_string(cluster.dev_path("n1.log")).expect("there is a log");
     assert_ne!(find_cgroups(), "", "this test needs a writable /sys/fs/cgroup: {log}");

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// The start of a YAML block that is a complete job file.
 const JOB_FILE_MARKER: &str = "# job";
-/// A lower limit on the job files found, so that a broken search cannot pass by finding none.
+/// The fewest job files that the test must find, so that broken extraction cannot pass by finding
+/// none.
 const JOB_FILES_MIN: usize = 12;
 
 /// The root of the repository.
@@ -82,10 +83,13 @@ fn every_job_file_in_the_documentation_is_valid() {
 #[test]
 fn invalid_block_is_extracted_and_rejected() {
     let text = "a\n```yaml\n# job: x\nndoes: 1\n```\n```\n# job\n```\n```yaml\nb: 1\n```\n";
-    let extracted = yaml_blocks(text);
-    assert_eq!(extracted, [(3, "# job: x\nndoes: 1\n".to_string()), (10, "b: 1\n".to_string())]);
+    let extracted_blocks = yaml_blocks(text);
+    assert_eq!(
+        extracted_blocks,
+        [(3, "# job: x\nndoes: 1\n".to_string()), (10, "b: 1\n".to_string())]
+    );
     let home = Home::new();
-    let (_, invalid_job_file) = &extracted[0];
+    let (_, invalid_job_file) = &extracted_blocks[0];
     fs::write(home.work_dir().join("job.yaml"), invalid_job_file).expect("a file can be written");
     home.yard(&["submit", "--dry-run", "job.yaml"]).exits(exit_code::USAGE);
 }

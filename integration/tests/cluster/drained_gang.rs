@@ -1,6 +1,7 @@
-//! A gang that saves its state and exits with 0 because one of its nodes is drained must never be
-//! reported as `Succeeded`, even if its chief, whose exit code decides the result, is on another
-//! node. `YARD_ALL_MOMENTS=1` drains the gang 200 times.
+//! When one of a gang's nodes is drained, its ranks may save their state and exit with 0. The job
+//! must then run again, and not be reported as `Succeeded`. This holds even if the `chief` role,
+//! whose exit code decides the result, is on another node. `YARD_ALL_MOMENTS=1` drains the gang 200
+//! times.
 
 use crate::world::{Cluster, await_some, await_true};
 use std::fs;
@@ -37,8 +38,8 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
             assert_ne!(cluster.job(job)["state"], "Succeeded", "before attempt {attempt}");
             let is_running =
                 |role, node| shared_dir.join(format!("{role}.{attempt}.{node}")).exists();
-            let mut node_orders = [("n1", "n2"), ("n2", "n1")].into_iter();
-            node_orders.find(|(chief_node, other_node)| {
+            let mut node_pairs = [("n1", "n2"), ("n2", "n1")].into_iter();
+            node_pairs.find(|(chief_node, other_node)| {
                 is_running("chief", *chief_node)
                     && is_running("worker", *chief_node)
                     && is_running("worker", *other_node)
@@ -47,8 +48,8 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
     };
     for attempt in 1..=drain_count {
         let (chief_node, other_node) = await_attempt(attempt);
-        // In every other round, the chief's agent is frozen, so that the stop reaches the worker
-        // first. In the remaining rounds, the two race.
+        // For odd attempts, the chief's agent is frozen, so that the stop reaches the worker first.
+        // For even attempts, the stop may reach either node first.
         let frozen_agent = (attempt % 2 == 1).then(|| cluster.daemon(chief_node));
         frozen_agent.iter().for_each(|agent| agent.freeze());
         cluster.yard(&["node", "drain", other_node, "--evict"]).run_ok();

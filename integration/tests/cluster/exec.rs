@@ -16,7 +16,8 @@ const DESCRIBE_PROCESS_SCRIPT: &str = "id -u; id -G; pwd; umask; \
     echo $YARD_RANK $YARD_JOB_ID $YARD_JOB_TEMP; \
                    cat /proc/self/cgroup; ulimit -n";
 
-/// Starts a one-rank job that waits at its gate. Returns the gate, the job's id and the rank.
+/// Starts a one-rank job that runs until its gate is opened. Returns the gate, the job's id and the
+/// rank.
 fn start_gated_job(cluster: &Cluster, name: &str) -> (Gate, String, Process) {
     let gate = Gate::new(cluster, name);
     let job = gate.submit(cluster, &[]).to_string();
@@ -121,7 +122,7 @@ fn exec_program_exits_with_its_client_its_agent_or_its_job() {
     assert!(matches!(result.exit_code, 1 | exit_code::NO_STATUS), "{result}");
     program.await_exit();
     cluster.restart_stopped();
-    assert!(rank.is_alive(), "the rank is not affected");
+    assert!(rank.is_alive(), "the rank must not be affected");
     // The job is cancelled.
     let (client, program) = await_some("the agent has restarted", || {
         let probe_result = cluster.yard(&["exec", &job, "--", "true"]).run();
@@ -184,7 +185,7 @@ fn unread_input_is_limited_and_does_not_block_a_disconnect() {
     // Other exec sessions are not blocked.
     assert_eq!(cluster.yard(&["exec", &job, "--", "cat"]).input("hello").run_ok().stdout, "hello");
     assert!(program.is_alive());
-    // The unread input does not delay the hang-up until the job ends.
+    // The program must exit as soon as its client is killed, despite the unread input.
     client.kill();
     program.await_exit();
     assert!(rank.is_alive());
@@ -232,8 +233,8 @@ fn round_trip(port: u16, request: &[u8]) -> Vec<u8> {
 fn forward_reaches_only_the_ports_of_the_job() {
     let cluster = Cluster::start(1);
     let port_file = cluster.home.path("port");
-    let echo = PathBuf::from(env!("CARGO_BIN_EXE_yard-echo")).display().to_string();
-    let job_id = cluster.submit(&["--", &echo, &port_file.display().to_string()]);
+    let echo_program = PathBuf::from(env!("CARGO_BIN_EXE_yard-echo")).display().to_string();
+    let job_id = cluster.submit(&["--", &echo_program, &port_file.display().to_string()]);
     let job = job_id.to_string();
     let port: u16 =
         await_some("the server listens", || fs::read_to_string(&port_file).ok()?.parse().ok());
@@ -244,7 +245,7 @@ fn forward_reaches_only_the_ports_of_the_job() {
         TcpStream::connect(("127.0.0.1", local_port.number)).is_ok()
     });
     let payload: Vec<u8> = (0..3_000_000u32).map(|index| index as u8).collect();
-    let connections: Vec<_> = (0..8usize)
+    let connection_threads: Vec<_> = (0..8usize)
         .map(|index| {
             let payload = payload[index * 1_000..].to_vec();
             let port_number = local_port.number;
@@ -253,7 +254,7 @@ fn forward_reaches_only_the_ports_of_the_job() {
             })
         })
         .collect();
-    connections
+    connection_threads
         .into_iter()
         .for_each(|connection| connection.join().expect("the payload is echoed"));
     assert_eq!(client.try_exit_code(), None);
@@ -266,8 +267,8 @@ fn forward_reaches_only_the_ports_of_the_job() {
     stalled_connection.set_write_timeout(write_timeout).expect("a timeout can be set");
     let mut sent_bytes = 0;
     // Writes until all buffers on the path are full.
-    while let Ok(count) = stalled_connection.write(&payload) {
-        sent_bytes += count;
+    while let Ok(written_bytes) = stalled_connection.write(&payload) {
+        sent_bytes += written_bytes;
         assert!(sent_bytes < 100_000_000, "{sent_bytes} unread bytes were accepted");
     }
     let result = cluster.yard(&["exec", &job, "--", "cat"]).input("hello").run_ok();
@@ -288,7 +289,7 @@ fn forward_reaches_only_the_ports_of_the_job() {
     cluster.yard(&["cancel", &job]).run_ok();
     assert_eq!(cluster.wait(job_id), exit_code::NO_STATUS);
     drop(client);
-    assert!(processes_with_path(&port_file).is_empty(), "the server has exited");
+    assert!(processes_with_path(&port_file).is_empty(), "the server must have exited");
 }
 
 #[test]
@@ -323,16 +324,16 @@ fn forward_waits_until_the_job_opens_the_port() {
     let start_file = cluster.home.path("go");
     let local_port = crate::world::Port::reserve();
     let job_port = crate::world::Port::reserve();
-    let echo = env!("CARGO_BIN_EXE_yard-echo");
+    let echo_program = env!("CARGO_BIN_EXE_yard-echo");
     let port = job_port.number;
-    let server = format!("{echo} {} {port}", port_file.display());
+    let server_command = format!("{echo_program} {} {port}", port_file.display());
     let start_path = start_file.display();
-    let script = format!("until [ -e {start_path} ]; do sleep 0.1; done; exec {server}");
+    let script = format!("until [ -e {start_path} ]; do sleep 0.1; done; exec {server_command}");
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
     let stderr_file = cluster.home.path("stderr");
-    let redirect = format!("exec \"$@\" 2> {}", stderr_file.display());
+    let redirect_script = format!("exec \"$@\" 2> {}", stderr_file.display());
     let args = ["forward", &job, &format!("{}:{port}", local_port.number)];
-    let client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect, "sh"]).spawn();
+    let client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
     let stderr_contains =
         |text: &str| fs::read_to_string(&stderr_file).is_ok_and(|stderr| stderr.contains(text));
     await_true("the client reports that it is waiting", || {
@@ -372,8 +373,8 @@ fn run_with_pty_exits_with_the_status_of_its_command() {
         .yard(&["run", "--pty", "--", "true"])
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["needs a terminal"]);
-    // A gang with `--pty` runs only one process, on its first node, because no other rank would
-    // ever be stopped.
+    // With `--pty`, a gang runs only one process, on its first node, because ranks without the
+    // terminal would never exit.
     let result = run_pty_with_flags("--nodes 2", "sh -c 'wc -l < $YARD_HOSTFILE'").run_ok();
     assert!(result.stdout.contains('2'), "{result}");
     assert_eq!(cluster.json(&["show", "last"])["state"], "Succeeded");
@@ -408,7 +409,8 @@ fn forward_waits_for_the_requested_port_without_using_up_its_first_connection() 
     let stderr_file = cluster.home.path("notes");
     let local_port = crate::world::Port::reserve();
     let job_port = crate::world::Port::reserve();
-    // Like debugpy, this server accepts only one connection.
+    // Like debugpy, this server accepts only one connection, so `yard forward` must not probe the
+    // port by connecting.
     let script = format!(
         "import os, socket, time\n\
          other = socket.create_server(('127.0.0.1', 0))\n\
@@ -419,9 +421,9 @@ fn forward_waits_for_the_requested_port_without_using_up_its_first_connection() 
         job_port.number
     );
     let job = cluster.submit(&["--", "/usr/bin/python3", "-c", &script]).to_string();
-    let redirect = format!("exec \"$@\" 2> {}", stderr_file.display());
+    let redirect_script = format!("exec \"$@\" 2> {}", stderr_file.display());
     let args = ["forward", &job, &format!("{}:{}", local_port.number, job_port.number)];
-    let _client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect, "sh"]).spawn();
+    let _client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
     let stderr_contains =
         |text: &str| fs::read_to_string(&stderr_file).is_ok_and(|stderr| stderr.contains(text));
     await_true("forward names the other port", || stderr_contains("the job listens on "));

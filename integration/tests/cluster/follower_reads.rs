@@ -8,12 +8,13 @@ use serde_json::Value;
 #[test]
 fn every_coordinator_shows_what_the_agents_report_as_root() {
     let cluster = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
-    let hostname = |member| -> Value {
+    // `facts` is the node's inventory, which its agent reports only to the leader.
+    let hostname_shown_by = |member| -> Value {
         cluster.yard_at(member, "node show n1 -o json").run_ok().json()["facts"]["hostname"].take()
     };
-    await_true("the agent has reported", || hostname(cluster.await_leader()).is_string());
+    await_true("the agent has reported", || hostname_shown_by(cluster.await_leader()).is_string());
     for member in MEMBERS {
-        assert!(hostname(member).is_string(), "coordinator {member}");
+        assert!(hostname_shown_by(member).is_string(), "coordinator {member}");
         cluster.yard_at(member, "node show n2").exits(exit_code::NOT_FOUND);
     }
 

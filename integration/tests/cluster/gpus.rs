@@ -45,17 +45,17 @@ impl GpuCluster {
         health_settings: &str,
         configure: impl FnOnce(&mut Vec<Gpu>),
     ) -> GpuCluster {
-        let devices_per_gpu = |gpu: &Gpu| gpu.mig_profiles.len().max(1);
+        let device_count_of = |gpu: &Gpu| gpu.mig_profiles.len().max(1);
         let fixture =
             GpuCluster::with_nvml(gpu_count, health_settings, |script| configure(&mut script.gpus));
-        let device_count: usize = fixture.nvml.gpus.iter().map(devices_per_gpu).sum();
+        let device_count: usize = fixture.nvml.gpus.iter().map(device_count_of).sum();
         await_true("the node has its GPUs", || fixture.gpus().len() == device_count);
         await_true("the agent listens for GPU errors", || fixture.nvml.has_had_xid_listener());
         fixture
     }
 
-    /// Lets `configure` modify the whole fake library's state, and does not wait for the agent's
-    /// probe.
+    /// Like `with_modified_gpus`, but `configure` may modify the fake library's whole state, and
+    /// this does not wait for the agent's probe.
     fn with_nvml(
         gpu_count: u32,
         health_settings: &str,
@@ -251,7 +251,7 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
     fixture.nvml.raise_xid(0, 79).expect("a file can be written");
     affected_rank.await_exit();
     fixture.await_condition("GpuFault", Some(0));
-    assert!(neighbor_rank.is_alive(), "the job on the other GPU keeps running");
+    assert!(neighbor_rank.is_alive(), "the job on the other GPU must keep running");
     let node = fixture.node_json();
     assert_eq!(node["health"][0]["until_boot"], true);
     assert!(json_string(&node["health"][0]["why"]).contains("XID 79"), "{node}");
@@ -289,7 +289,7 @@ fn contained_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
     fixture.cluster.wait(job);
     let job_json = fixture.cluster.job(job);
     assert_eq!(json_string(&job_json["cause"]["text"]), "GpuFault(94)", "{job_json}");
-    assert_eq!(fixture.gpus()[0]["healthy"], true, "the GPU stays usable until its reset");
+    assert_eq!(fixture.gpus()[0]["healthy"], true, "the GPU must stay usable until its reset");
 
     // XID 119 is a timeout of the GPU's firmware.
     fixture.nvml.raise_xid(0, 119).expect("a file can be written");
@@ -302,7 +302,7 @@ fn contained_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
 #[test]
 fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
     let mut fixture = GpuCluster::new(2, "");
-    // GPU 0 has a pending row remapping, and GPU 1 needs a reset.
+    // In NVML's codes, GPU 0 has a pending row remapping (1), and GPU 1 needs a reset (1).
     fixture.update_gpus(|gpus| (gpus[0].row_remap_state, gpus[1].recovery_action) = (1, 1));
     fixture.await_condition("GpuResetDue", Some(0));
     fixture.await_condition("GpuFault", Some(1));
@@ -312,7 +312,7 @@ fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
     );
     fixture.update_gpus(|gpus| (gpus[0].row_remap_state, gpus[1].recovery_action) = (0, 0));
     fixture.await_healthy();
-    // The row remapping has failed.
+    // State 2 means that the row remapping has failed.
     fixture.update_gpus(|gpus| gpus[0].row_remap_state = 2);
     fixture.await_condition("GpuFault", Some(0));
     assert_eq!(
@@ -359,7 +359,8 @@ fn xids_are_also_read_from_the_kernel_log_and_counted_once() {
         std::io::Write::write_all(&mut file.expect("the file exists"), line.as_bytes())
             .expect("a line");
     };
-    // Both sources report the same XID 74. Counting it twice within a day would disable the GPU.
+    // The kernel log and NVML report the same XID 74. Counting it twice within a day would disable
+    // the GPU. GPU 0 is on PCI bus 10, and GPU 1 on bus 11.
     log_kernel_xid(10, 74);
     fixture.nvml.raise_xid(0, 74).expect("a file can be written");
     fixture.nvml.raise_xid(0, 94).expect("a file can be written");
@@ -409,10 +410,10 @@ fn drivers_before_510_work_and_an_unusable_driver_is_reported() {
 /// Regular files substitute for the device files, and a script for `nvidia-modprobe`.
 #[test]
 fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
-    let fake_dev = Home::new();
-    let directory = fake_dev.path("");
-    let modprobe = fake_dev.path("nvidia-modprobe");
-    fs::write(fake_dev.path("nvidiactl"), "").expect("a file can be written");
+    let fake_dev_dir = Home::new();
+    let directory = fake_dev_dir.path("");
+    let modprobe = fake_dev_dir.path("nvidia-modprobe");
+    fs::write(fake_dev_dir.path("nvidiactl"), "").expect("a file can be written");
     let settings = format!("dev_dir = {directory:?}\nnvidia_modprobe = {modprobe:?}\n");
     let fixture = GpuCluster::new(1, &settings);
     fixture.await_condition("Driver", None);
@@ -421,17 +422,17 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
         "{}",
         fixture.condition_reason("Driver")
     );
-    let device = fake_dev.path("nvidia-uvm").display().to_string();
+    let device = fake_dev_dir.path("nvidia-uvm").display().to_string();
     let args =
         [&["submit", "--gpus", "1"][..], &SMALL_JOB_FLAGS, &["test", "-e", &device]].concat();
     let job = fixture.cluster.yard(&args).run_ok().stdout;
     assert_eq!(fixture.run_job(&[], "echo no GPU"), "no GPU\n");
 
-    let script = fake_dev.path("script");
+    let script = fake_dev_dir.path("script");
     fs::write(&script, format!("#!/bin/sh\n[ \"$*\" = '-u -c 0' ] && : >{device}\n"))
         .expect("a file can be written");
-    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    fs::set_permissions(&script, executable).expect("the script can be made executable");
+    let executable_mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    fs::set_permissions(&script, executable_mode).expect("the script can be made executable");
     fs::rename(script, modprobe).expect("the script can be renamed");
     fixture.cluster.yard(&["wait", job.trim()]).run_ok();
     fixture.await_healthy();
@@ -525,7 +526,7 @@ fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
     fixture.update_gpus(|gpus| gpus[0].pids.push(foreign_process.pid()));
     fixture.await_condition("GpuForeign", Some(0));
     gate.open(0);
-    assert_eq!(fixture.cluster.wait(job), 0, "the running job is not affected");
+    assert_eq!(fixture.cluster.wait(job), 0, "the running job must not be affected");
     let next_job = fixture.cluster.submit(&["--gpus", "1", "--", "true"]);
     assert_eq!(fixture.cluster.job(next_job)["state"], "Queued");
     drop(foreign_process);
@@ -559,6 +560,7 @@ fn node_check_keeps_jobs_off_an_unhealthy_node() {
     fixture.await_condition("CheckFailed", None);
     let node = fixture.node_json();
     assert!(json_string(&node["health"][0]["why"]).ends_with("bad fan"), "{node}");
+    // `Unwell` is the API's name for an unhealthy node.
     assert_eq!(node["conditions"][0], "Unwell");
     fs::remove_file(&failure_file).expect("a file can be removed");
     fixture.cluster.yard(&["node", "check", "n1"]).run_ok();
@@ -619,6 +621,7 @@ fn busy_gpu_prevents_a_stall_warning() {
         items.as_array()?.iter().find(|item| item["gpu_busy_percent"] == 90).cloned()
     });
     assert_eq!((&top_row["gpus"], &top_row["gpu_memory_bytes"]), (&1.into(), &(3u64 << 30).into()));
+    // `silent_attempts` is the number of stalled attempts.
     await_true("the job counts as active", || fixture.cluster.job(job)["silent_attempts"] == 0);
     fixture.update_gpus(|gpus| gpus[0].pids.clear());
     await_true("the job counts as stalled", || fixture.cluster.job(job)["silent_attempts"] == 1);
@@ -644,7 +647,7 @@ int cuMemsetD8_v2() { return 0; }
 int cuCtxSynchronize() { return 0; }
 "#;
 
-/// Runs `scripts/gpu-check`. NVML and CUDA are mocks, and the script must notice that there are no
+/// Runs `scripts/gpu-check`. NVML and CUDA are mocks, and the script must detect that there are no
 /// device files.
 #[test]
 #[ignore = "slow: jobs hold their GPUs for several seconds; needs cc and python3"]
@@ -717,16 +720,18 @@ fn a_job_with_idle_gpus_is_warned_and_then_held() {
     let GpuCluster { cluster, .. } = &GpuCluster::new(1, "");
     let gate = Gate::new(cluster, "notebook");
     let job = gate.submit(cluster, &["--gpus=1", "--set=stall.warn=9s"]).to_string();
-    let await_text = |command, text| {
-        await_true(text, || cluster.yard(&[command, job.as_str()]).run_ok().stdout.contains(text));
+    let await_stdout_has = |subcommand, text| {
+        await_true(text, || {
+            cluster.yard(&[subcommand, job.as_str()]).run_ok().stdout.contains(text)
+        });
     };
     cluster.yard(&["queue", "set", "default", "--idle-gpu-warn=1s"]).run_ok();
-    await_text("why", "GPU utilization has been below 5%");
-    await_text("show", "0% of 1 GPU");
+    await_stdout_has("why", "GPU utilization has been below 5%");
+    await_stdout_has("show", "0% of 1 GPU");
     gate.await_sole_process(0);
 
     cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=2s"]).run_ok();
-    await_text("why", "its GPUs were idle");
+    await_stdout_has("why", "its GPUs were idle");
     cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=none"]).run_ok();
     cluster.yard(&["release", &job]).run_ok();
     gate.await_starts(0, 2);

@@ -67,7 +67,7 @@ fn cached_input_is_copied_again_only_when_its_source_changes() {
     };
     let first_inode = inode_of_copy();
     assert_eq!(run_job_file(&cluster, &job_yaml).stdout, first_run.stdout);
-    assert_eq!(inode_of_copy(), first_inode, "the input is copied once");
+    assert_eq!(inode_of_copy(), first_inode, "the input must be copied only once");
     write_with_parents(&datasets.join("a/one"), "another\n");
     let stdout_after_change = run_job_file(&cluster, &job_yaml).stdout;
     assert!(
@@ -83,22 +83,22 @@ fn jobs_prefer_the_node_with_a_cached_input_while_it_has_capacity() {
     let cluster = Cluster::start(3);
     let dataset = cluster.home.path("sets");
     fs::write(&dataset, vec![7; INPUT_BYTES as usize]).expect("the disk has space");
-    let node_of_job = |extra_fields: &str| {
+    let run_and_get_node = |extra_fields: &str| {
         let inputs = format!("inputs: {{sets: {{path: {}, cache: true}}}}", dataset.display());
         run_job_file(&cluster, &format!("{inputs}\ncommand: echo $YARD_NODE_NAME\n{extra_fields}"))
             .stdout
     };
-    assert_eq!(node_of_job("place: {only_nodes: n3}"), "n3\n");
+    assert_eq!(run_and_get_node("place: {only_nodes: n3}"), "n3\n");
     await_true("the leader knows of the copy", || {
         cluster.json(&["node", "show", "n3"])["kept_bytes"].as_u64() >= Some(INPUT_BYTES)
     });
     // The nodes are identical, and a job without inputs is placed on the first one.
     assert_eq!(run_job_file(&cluster, "command: echo $YARD_NODE_NAME\n").stdout, "n1\n");
-    assert_eq!([node_of_job(""), node_of_job("")], ["n3\n", "n3\n"]);
+    assert_eq!([run_and_get_node(""), run_and_get_node("")], ["n3\n", "n3\n"]);
     let gate = Gate::new(&cluster, "whole");
     gate.submit(&cluster, &["--set", "exclusive=true", "--set", "place.only_nodes=n3"]);
     gate.await_starts(0, 1);
-    assert_eq!(node_of_job(""), "n1\n");
+    assert_eq!(run_and_get_node(""), "n1\n");
     gate.open(0);
 }
 
@@ -136,8 +136,8 @@ fn cached_input_from_a_public_volume_is_shared_by_all_accounts_as_root() {
     let settings = format!("volume_programs = [\"copy={}\"]\n", program.display());
     let hosts = Hosts::start_with_settings(1, &settings);
     let source = datasets.display().to_string();
-    let create = ["mount", "create", "sets", "custom", &source, "-O", "program=copy"];
-    hosts.yard(&[&create[..], &["--read-only", "--public"]].concat()).run_ok();
+    let create_args = ["mount", "create", "sets", "custom", &source, "-O", "program=copy"];
+    hosts.yard(&[&create_args[..], &["--read-only", "--public"]].concat()).run_ok();
     let read_input = |path: &str| {
         let job_yaml = format!(
             "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\nworkdir: /\n\
@@ -169,7 +169,7 @@ fn cached_input_from_a_public_volume_is_shared_by_all_accounts_as_root() {
     }
     let (nobody_uid, copy_for_nobody) = read_input("open");
     assert_ne!(nobody_uid, root_uid);
-    assert_eq!(copy_for_nobody, public_copy, "both accounts read the same copy");
+    assert_eq!(copy_for_nobody, public_copy, "both accounts must read the same copy");
     // An account other than root reads the output of another job, which root has downloaded.
     let small_job_fields = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\nworkdir: /\n";
     hosts

@@ -15,26 +15,26 @@ fn assert_stdout_contains(result: &CommandResult, parts: &[&str]) {
 #[test]
 fn job_isolation_defaults_to_that_of_its_pool() {
     let cluster = Cluster::start_with_short_lease(1);
-    // Submits a job, and returns its isolation class and how long its ranks outlive a partition, in
-    // milliseconds.
-    let isolation_for = |flags: &[&str]| {
+    // Submits a job, and returns its isolation class and its `cut_off_ms`: how long its ranks
+    // outlive a partition.
+    let submit_and_get_isolation = |flags: &[&str]| {
         let job = cluster.job(cluster.submit(&[flags, &["--", "true"]].concat()));
         json!([job["isolation"], job["cut_off_ms"]])
     };
-    assert_eq!(isolation_for(&[]), json!(["Fenced", 3_600_000]));
+    assert_eq!(submit_and_get_isolation(&[]), json!(["Fenced", 3_600_000]));
     cluster.yard(&["pool", "set", "default", "--isolation", "tolerant", "--fence", "20s"]).run_ok();
     assert_stdout_contains(
         &cluster.yard(&["pool", "show", "default"]).run_ok(),
         &["are tolerant", "killed within 20s"],
     );
-    assert_eq!(isolation_for(&[]), json!(["Tolerant", 6 * 3_600_000]));
-    assert_eq!(isolation_for(&["--set", "isolation=fenced"]), json!(["Fenced", 20_000]));
+    assert_eq!(submit_and_get_isolation(&[]), json!(["Tolerant", 6 * 3_600_000]));
+    assert_eq!(submit_and_get_isolation(&["--set", "isolation=fenced"]), json!(["Fenced", 20_000]));
     assert_eq!(
-        isolation_for(&["--set", "isolation.lease=13s"]),
+        submit_and_get_isolation(&["--set", "isolation.lease=13s"]),
         json!(["Tolerant", 6 * 3_600_000 + 10_000])
     );
     let lease_and_class = ["--set", "isolation.lease=3s", "--set", "isolation.class=fenced"];
-    assert_eq!(isolation_for(&lease_and_class), json!(["Fenced", 20_000]));
+    assert_eq!(submit_and_get_isolation(&lease_and_class), json!(["Fenced", 20_000]));
     assert_stdout_contains(
         &cluster.yard(&["show", "last"]).run_ok(),
         &["fenced; on a partitioned node", "20s"],
@@ -63,8 +63,8 @@ fn job_on_an_unreachable_majority_of_nodes_is_requeued_only_after_confirm_dead_a
     };
     await_true("each node has two arbiters", || (1..=3).all(has_arbiters));
     let submit_args = ["submit", "--nodes", "2", "--cpus", "0.1", "--memory", "64MiB"];
-    let placement_and_command = ["--set", "place.only_nodes=n2,n3", "--", "sleep", "1000"];
-    hosts.yard(&[&submit_args[..], &placement_and_command].concat()).run_ok();
+    let selector_and_command = ["--set", "place.only_nodes=n2,n3", "--", "sleep", "1000"];
+    hosts.yard(&[&submit_args[..], &selector_and_command].concat()).run_ok();
     let job_state = |hosts: &Hosts| {
         hosts.yard(&["show", "last", "-o", "json"]).run_ok().json()["state"].clone()
     };
@@ -73,6 +73,7 @@ fn job_on_an_unreachable_majority_of_nodes_is_requeued_only_after_confirm_dead_a
     hosts.switch_off(3);
     let unreachable_nodes = await_some("both nodes are reported as unreachable", || {
         let why = hosts.yard(&["why", "last", "-o", "json"]).run_ok().json();
+        // `progress.unheard` describes the job's unreachable nodes.
         Some(why["progress"]["unheard"].clone())
             .filter(|unreachable_nodes| unreachable_nodes["count"] == 2)
     });

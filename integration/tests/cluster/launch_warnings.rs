@@ -19,7 +19,7 @@ fn nodes_that_never_connect_are_reported_by_run_show_and_why() {
         result.stderr.contains(NEVER_CONNECTED_WARNING) && result.stderr.contains("num_nodes"),
         "{result}"
     );
-    assert!(!result.stderr.contains("[r"), "the findings of single nodes are not logs: {result}");
+    assert!(!result.stderr.contains("[r"), "warnings must not appear as rank logs: {result}");
     for command in ["show", "why"] {
         let details = cluster.yard(&[command, "last"]).run_ok();
         assert!(details.stdout.contains(NEVER_CONNECTED_WARNING), "{details}");

@@ -7,7 +7,8 @@
 //! A missing prerequisite fails a test. Tests that need root end in `_as_root`, or are in the
 //! modules [`faults`], [`images`], [`multi_host`], [`training`] and [`volumes`].
 //!
-//! [`checkers`] and [`turmoil`] start no process. They share this binary to save compile time.
+//! [`checkers`] and [`turmoil`] are not end-to-end tests, and start no process. They are part of
+//! this binary only to save compile time.
 
 mod addresses;
 mod agent;

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// The examples' `PATH`, after the directory of `yard`. It has the same system Python that jobs
-/// use.
+/// The examples' `PATH`, apart from the directory of `yard`, which is prepended. It gives the
+/// examples the same system Python that jobs use.
 const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// The deadline for one block, which may run several training jobs.
@@ -124,7 +124,7 @@ impl Reader {
         self.follow_markdown(page, &read_page(page));
     }
 
-    /// Like [`Self::follow_page`], for the given Markdown. `page` only names it in failure messages.
+    /// Like [`Self::follow_page`], for the Markdown `text`. `page` only labels failure messages.
     fn follow_markdown(&self, page: &str, text: &str) {
         let steps = page::parse_steps(text);
         assert!(steps.iter().any(|step| matches!(step, Step::Run(_))), "{page} runs nothing");
@@ -160,7 +160,7 @@ impl Reader {
             None => shell.replaced_by(&["bash", &script_file]),
         };
         let location = format!("{page}:{}", script.line_number);
-        // A timeout panics without naming the block.
+        // Names the block in advance, because a timeout panics without naming it.
         eprintln!("running {location}");
         let result = shell.timeout(BLOCK_TIMEOUT).run();
         assert!(result.exit_code == 0, "{location} failed:\n{}{result}", script.text);
@@ -172,8 +172,8 @@ impl Reader {
     }
 }
 
-/// Returns the argument parser's error for a command, if any. `--help` keeps the command from
-/// running.
+/// Returns the argument parser's error for a command, if any. `--help` is appended, so that the
+/// command does not run.
 fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
     let result = home.yard(&[arguments, &["--help".to_string()]].concat()).run();
     (result.exit_code != 0).then(|| result.to_string())
@@ -188,9 +188,9 @@ fn readme() {
 #[test]
 fn tutorial() {
     require_python_modules(&["torch"]);
-    let reader = Reader::new(Cluster::start_with_short_lease(2));
-    reader.follow_page("docs/tutorial.md");
-    let attempts = reader.cluster.yard(&["show", "adder", "--attempts"]).run_ok();
+    let user = Reader::new(Cluster::start_with_short_lease(2));
+    user.follow_page("docs/tutorial.md");
+    let attempts = user.cluster.yard(&["show", "adder", "--attempts"]).run_ok();
     assert!(attempts.stdout.contains("NodeLost"), "{attempts}");
 }
 
@@ -206,8 +206,8 @@ fn huggingface_and_lightning() {
     let configured_environment = std::env::var_os("YARD_TRAINING");
     let environment =
         configured_environment.map_or_else(|| installed_path("training"), PathBuf::from);
-    let reader = Reader::with_two_nodes().with_examples().with_python_environment(&environment);
-    reader.follow_page("docs/huggingface-lightning.md");
+    let user = Reader::with_two_nodes().with_examples().with_python_environment(&environment);
+    user.follow_page("docs/huggingface-lightning.md");
 }
 
 #[test]

@@ -41,8 +41,8 @@ fn start_head_node() -> HeadNode {
     home.yard(&init_args)
         .run_ok()
         .assert_stderr_has(&["you are its administrator ann; the context is prod"]);
-    let run_coordinator = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
-    let coordinator = home.yard(&run_coordinator).spawn();
+    let run_args = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
+    let coordinator = home.yard(&run_args).spawn();
     await_true("the coordinator leads", || home.yard(&["cluster", "status"]).run().exit_code == 0);
     HeadNode { home, port, job_account: account, _coordinator: coordinator }
 }
@@ -67,15 +67,16 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     assert!(token.starts_with("yard-join-"), "{token}");
     home.yard(&join_args).input(&token).run_ok().assert_stderr_has(&["this machine is node n1"]);
     // A token is valid only once, for one machine.
-    let second_join = ["agent", "join", &address, "-", "--name", "n2", "--patience", "1s"];
+    let second_join_args = ["agent", "join", &address, "-", "--name", "n2", "--patience", "1s"];
     let second_directory = home.path("data/elsewhere").display().to_string();
-    let second_join = [&second_join[..], &["--directory", &second_directory]].concat();
-    let rejection = home.yard(&second_join).input(&token).run();
+    let second_join_args = [&second_join_args[..], &["--directory", &second_directory]].concat();
+    let rejection = home.yard(&second_join_args).input(&token).run();
     assert_ne!(rejection.exit_code, 0, "{rejection}");
 
     let agent = home.yard(&["agent", "run", "--config", &config_file]).spawn();
     await_true("n1 is up", || {
         let node = home.yard(&["node", "show", "n1", "-o", "json"]).run_ok().json();
+        // `silent_ms`, the age of the last heartbeat, is set once the agent has connected.
         node["state"] == "Up" && node["silent_ms"].is_number()
     });
     let nodes = home.yard(&["node", "ls", "-o", "name"]).run_ok();

@@ -17,8 +17,8 @@ pub(crate) struct ReplicatedCluster {
 }
 
 impl ReplicatedCluster {
-    fn start(nodes: u16) -> ReplicatedCluster {
-        ReplicatedCluster::from_cluster(Cluster::start_with_short_lease(nodes), "")
+    fn start(node_count: u16) -> ReplicatedCluster {
+        ReplicatedCluster::from_cluster(Cluster::start_with_short_lease(node_count), "")
     }
 
     /// Adds two coordinators to `cluster`, with the extra configuration lines in `settings`.
@@ -95,7 +95,7 @@ fn killing_leaders_disturbs_no_job_or_client() {
         acked_jobs.push(cluster.submit(&["--", "true"]));
         let new_leader = replicated.await_leader();
         assert_ne!(new_leader, leader);
-        assert!(rank.is_alive(), "the rank died with the leader");
+        assert!(rank.is_alive(), "the rank must survive the leader");
         cluster.restart_stopped();
         let has_caught_up =
             || coordinator_status(cluster, leader).is_some_and(|status| status["lag_entries"] == 0);
@@ -109,7 +109,7 @@ fn killing_leaders_disturbs_no_job_or_client() {
     acked_jobs.sort_unstable();
     acked_jobs.dedup();
     assert_eq!(acked_jobs.len(), 8, "duplicate job ids: {acked_jobs:?}, {killed_leaders:?}");
-    assert_eq!(gate.await_sole_process(0), rank, "the rank was restarted");
+    assert_eq!(gate.await_sole_process(0), rank, "the rank must not restart");
     gate.open(3);
     let result = attached_run.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (3, "before\n"), "{result}");
@@ -121,7 +121,7 @@ fn a_rolling_restart_fails_no_command() {
     let cluster = &replicated.cluster;
     let is_restart_done = AtomicBool::new(false);
     let acked_jobs = std::thread::scope(|scope| {
-        let client = scope.spawn(|| {
+        let submit_thread = scope.spawn(|| {
             let mut acked_jobs = Vec::new();
             while !is_restart_done.load(Ordering::Relaxed) {
                 // This panics if no coordinator answers before the client's retry deadline.
@@ -141,7 +141,7 @@ fn a_rolling_restart_fails_no_command() {
             });
         }
         is_restart_done.store(true, Ordering::Relaxed);
-        client.join().expect("every command is answered")
+        submit_thread.join().expect("every command is answered")
     });
     let distinct_jobs: BTreeSet<u64> = acked_jobs.iter().copied().collect();
     assert_eq!(distinct_jobs.len(), acked_jobs.len(), "duplicate job ids: {acked_jobs:?}");
@@ -149,7 +149,7 @@ fn a_rolling_restart_fails_no_command() {
         assert_eq!(cluster.wait(job), 0);
     }
     let log = fs::read_to_string(cluster.dev_path("coordinator.log")).expect("there is a log");
-    assert!(log.contains("before shutdown"), "the first leader handed over: {log}");
+    assert!(log.contains("before shutdown"), "the first leader must hand over: {log}");
 }
 
 #[test]
@@ -181,14 +181,14 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     let gate = Gate::new(cluster, "held");
     let job = gate.submit(cluster, &[]);
     let rank = gate.await_sole_process(0);
-    let leader_id = leader.to_string();
+    let leader_arg = leader.to_string();
     let removed_process = cluster.daemon(&coordinator_process_name(leader));
     cluster
-        .yard(&["cluster", "remove", &leader_id])
+        .yard(&["cluster", "remove", &leader_arg])
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["--yes"]);
     cluster
-        .yard(&["cluster", "remove", &leader_id, "--yes"])
+        .yard(&["cluster", "remove", &leader_arg, "--yes"])
         .run_ok()
         .assert_stderr_has(&["YARD_ADDR"]);
     assert_ne!(replicated.await_leader(), leader);
@@ -206,7 +206,7 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     gate.open(4);
     assert_eq!(cluster.wait(job), 4);
     // Removal is idempotent, but an id that never existed is an error.
-    cluster.yard(&["cluster", "remove", &leader_id, "--yes"]).run_ok();
+    cluster.yard(&["cluster", "remove", &leader_arg, "--yes"]).run_ok();
     cluster.yard(&["cluster", "remove", "9", "--yes"]).exits(exit_code::NOT_FOUND);
     cluster
         .yard(&["cluster", "remove", "9"])
@@ -274,11 +274,11 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     // If the token names another cluster's certificate authority, its secret is not sent.
     let (token_prefix, ca_hash) = token.rsplit_once('.').expect("a token has three parts");
     let foreign_ca_hash: String = ca_hash.chars().rev().collect();
-    let foreign_join = cluster
+    let foreign_join_result = cluster
         .yard(&join_args)
         .input(&format!("{token_prefix}.{foreign_ca_hash}"))
         .exits(exit_code::DENIED);
-    foreign_join.assert_stderr_has(&["the secret was not sent"]);
+    foreign_join_result.assert_stderr_has(&["the secret was not sent"]);
     let node_token = cluster.yard(&["node", "invite"]).run_ok().stdout;
     cluster.yard(&join_args).input(&node_token).exits(exit_code::USAGE);
     assert!(!cluster.home.path("second").exists());
@@ -288,8 +288,8 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     assert_joins_as(&cluster, &join_args, &token, 2);
     let third_directory = cluster.home.path("third").display().to_string();
     let third_flags = ["--address", "127.0.0.1:1", "--folder", &third_directory];
-    let third_join = [join_command, third_flags].concat();
-    cluster.yard(&third_join).input(&token).exits(exit_code::DENIED);
+    let third_join_args = [join_command, third_flags].concat();
+    cluster.yard(&third_join_args).input(&token).exits(exit_code::DENIED);
     assert!(!cluster.home.path("third").exists());
 
     let second_coordinator = spawn_coordinator(&cluster, &data_directory, &address);

@@ -11,7 +11,8 @@ const HIDE_SHARE_SCRIPT: &str = r#"mount -t tmpfs none "$SHARE" && exec "$0" "$@
 /// A wrapper script that runs its arguments without mounting anything.
 const PASSTHROUGH_SCRIPT: &str = r#"exec "$0" "$@""#;
 
-/// A cluster whose node `n1` has its own mount namespace.
+/// A cluster whose node `n1` has its own mount namespace, and a directory that acts as a network
+/// share.
 struct ShareFixture {
     cluster: Cluster,
     share: PathBuf,
@@ -19,15 +20,19 @@ struct ShareFixture {
 
 impl ShareFixture {
     /// Starts a cluster, and restarts `n1` through `wrapper_script`, in a new mount namespace.
-    fn new(nodes: u16, wrapper_script: &str) -> ShareFixture {
+    fn new(node_count: u16, wrapper_script: &str) -> ShareFixture {
         require_root();
-        let cluster = Cluster::start(nodes);
+        let cluster = Cluster::start(node_count);
         let share = cluster.home.path("share");
         fs::create_dir_all(share.join("ann")).expect("a directory can be created");
         cluster.kill("n1");
-        let unshare =
+        let unshare_wrapper =
             ["unshare", "--mount", "--propagation", "private", "sh", "-c", wrapper_script];
-        cluster.yard(&["dev", "--detach"]).env("SHARE", &share).wrapped_in(&unshare).run_ok();
+        cluster
+            .yard(&["dev", "--detach"])
+            .env("SHARE", &share)
+            .wrapped_in(&unshare_wrapper)
+            .run_ok();
         ShareFixture { cluster, share }
     }
 
@@ -91,9 +96,9 @@ fn node_without_the_share_is_avoided_until_the_share_appears_as_root() {
 fn job_is_retried_on_a_node_that_has_its_input_as_root() {
     let fixture = ShareFixture::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
-    let submit = |subdirectory: &str, placement: &str| {
+    let submit = |subdirectory: &str, node_selector: &str| {
         let input = format!("inputs.sets={}/{subdirectory}", fixture.share.display());
-        cluster.submit(&["--set", &input, "--set", placement, "--", "true"])
+        cluster.submit(&["--set", &input, "--set", node_selector, "--", "true"])
     };
     let jobs: Vec<u64> = (0..6).map(|_| submit("ann", "place.only_nodes=[]")).collect();
     for job in &jobs {
@@ -101,7 +106,11 @@ fn job_is_retried_on_a_node_that_has_its_input_as_root() {
     }
     let misspelled_job = submit("tpyo", "place.only_nodes=[]");
     assert_ne!(cluster.wait(misspelled_job), 0);
-    assert_eq!(fixture.attempt_count(misspelled_job), 1, "no node has the input");
+    assert_eq!(
+        fixture.attempt_count(misspelled_job),
+        1,
+        "an input that no node has must cause no retry"
+    );
 }
 
 #[test]
@@ -109,8 +118,8 @@ fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
     let fixture = ShareFixture::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let image = Image::busybox().write_layout(&cluster.home.path("layout"));
-    let submit = |directory: &str, placement: &str| {
-        fixture.submit(directory, &["--image", &image, "--set", placement])
+    let submit = |directory: &str, node_selector: &str| {
+        fixture.submit(directory, &["--image", &image, "--set", node_selector])
     };
     // While n2 is busy, the first attempt starts on the node without the share.
     let exclusive_on_n2 = ["--set", "place.only_nodes=[n2]", "--set", "exclusive=true"];

@@ -25,8 +25,8 @@ const LARGE_WORKLOAD: Workload = Workload { tasks: 200, kills: 120 };
 const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(1_200);
 const KILL_INTERVAL_MS_MIN: u64 = 100;
 const KILL_INTERVAL_MS_MAX: u64 = 700;
-/// The command of each task. It lists its process id in `$RANKS` while it runs, and uses all of its
-/// volumes.
+/// The command of each task. While it runs, the directory `$RANKS` has a file named after its
+/// process id. It uses all of its volumes.
 const TASK_SCRIPT: &str = r#"
 set -e
 cd "$YARD_JOB_MOUNT_ROOT"
@@ -55,8 +55,8 @@ impl Node<'_> {
         Node { cluster, data_directory, volumes_root }
     }
 
-    /// Lists the mounts, volume client processes and files that must be gone once all jobs have
-    /// ended.
+    /// Lists the mounts, volume client processes (such as `sshfs`) and files that must be gone once
+    /// all jobs have ended.
     fn leftovers(&self) -> Vec<String> {
         let node_paths =
             [&self.data_directory, &self.volumes_root].map(|path| path.display().to_string());
@@ -133,19 +133,20 @@ fn is_marker_file(path: &Path) -> bool {
 #[test]
 fn volumes_are_cleaned_up_despite_random_kills_as_root() {
     let is_large = std::env::var_os("YARD_ALL_MOMENTS").is_some();
-    let Workload { tasks, kills } = if is_large { LARGE_WORKLOAD } else { DEFAULT_WORKLOAD };
+    let Workload { tasks: task_count, kills: kill_count_max } =
+        if is_large { LARGE_WORKLOAD } else { DEFAULT_WORKLOAD };
     let seed = std::env::var("YARD_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let mut rng = SeededRng::new(seed, "kills of volumes");
     let cluster = Cluster::start(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
-    let [share, datasets, pid_directory] =
+    let [share_dir, datasets, pid_directory] =
         ["share", "sets", "ranks"].map(|name| cluster.home.path(name));
-    [&share, &datasets, &pid_directory]
+    [&share_dir, &datasets, &pid_directory]
         .into_iter()
         .for_each(|path| fs::create_dir(path).expect("the path is writable"));
     fs::write(datasets.join("one"), "1").expect("the path is writable");
-    server.create_volume(&cluster, "share", &share, &[]);
+    server.create_volume(&cluster, "share", &share_dir, &[]);
     server.create_volume(&cluster, "sets", &datasets, &["--read-only"]);
     let local_source = datasets.display().to_string();
     cluster.yard(&["mount", "create", "local", "local", &local_source]).run_ok();
@@ -160,16 +161,16 @@ fn volumes_are_cleaned_up_despite_random_kills_as_root() {
         pid_directory.display()
     );
     fs::write(cluster.home.work_dir().join("job.yaml"), job_yaml).expect("the path is writable");
-    let job = cluster.submit(&["--array", &format!("0-{}", tasks - 1), "job.yaml"]);
-    let mut wait_command = cluster.yard(&["wait", &job.to_string()]).spawn();
+    let job = cluster.submit(&["--array", &format!("0-{}", task_count - 1), "job.yaml"]);
+    let mut wait_process = cluster.yard(&["wait", &job.to_string()]).spawn();
     let deadline = Instant::now() + WORKLOAD_TIMEOUT;
     let mut kill_count = 0;
     let job_exit_code = loop {
-        if let Some(job_exit_code) = wait_command.try_exit_code() {
+        if let Some(job_exit_code) = wait_process.try_exit_code() {
             break job_exit_code;
         }
         assert!(Instant::now() < deadline, "{}", cluster.yard(&["why", &job.to_string()]).run());
-        if kill_count < kills {
+        if kill_count < kill_count_max {
             let victim = node.kill_random_process(rng.in_range(0, 8), &pid_directory, &mut rng);
             println!("killed: {victim}");
             kill_count += 1;
@@ -179,8 +180,8 @@ fn volumes_are_cleaned_up_despite_random_kills_as_root() {
         ));
     };
     assert_eq!(job_exit_code, 0, "{}", cluster.yard(&["why", &job.to_string()]).run());
-    let written_file_count = fs::read_dir(&share).expect("the share can be listed").count();
-    assert_eq!(written_file_count, tasks as usize);
+    let written_file_count = fs::read_dir(&share_dir).expect("the share can be listed").count();
+    assert_eq!(written_file_count, task_count as usize);
     node.await_clean();
 }
 
@@ -199,15 +200,15 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     let cluster = Cluster::start_with_short_lease(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
-    let share = cluster.home.path("share");
-    fs::create_dir(&share).expect("the path is writable");
-    server.create_volume(&cluster, "share", &share, &[]);
+    let share_dir = cluster.home.path("share");
+    fs::create_dir(&share_dir).expect("the path is writable");
+    server.create_volume(&cluster, "share", &share_dir, &[]);
     let hanging_job =
         submit_with_share(&cluster, "touch started; while ls >/dev/null; do sleep 0.05; done", &[]);
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
-    await_true("the job uses the share", || share.join("started").exists());
-    let rank = neighbor_gate.await_sole_process(0);
+    await_true("the job uses the share", || share_dir.join("started").exists());
+    let neighbor_rank = neighbor_gate.await_sole_process(0);
     server.freeze();
     let mut heartbeat_age_ms_max = 0;
     let node_details = await_some("the node reports the unresponsive server", || {
@@ -223,7 +224,7 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
         "no heartbeat for {heartbeat_age_ms_max} ms: {node_details}"
     );
     println!("the longest heartbeat gap was {heartbeat_age_ms_max} ms");
-    let source = format!("root@127.0.0.1:{}", share.display());
+    let source = format!("root@127.0.0.1:{}", share_dir.display());
     let why = cluster.yard(&["why", &hanging_job.to_string()]).run_ok().stdout;
     assert!(why.contains(&format!("share: {source} does not answer on n1, for ")), "{why}");
     // Once the hang has lasted for a while, new jobs that need the volume wait. Other jobs still
@@ -240,7 +241,7 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     assert_eq!(cluster.job(waiting_job)["state"], "Queued");
     server.thaw();
     assert_eq!(cluster.wait(waiting_job), 0);
-    assert!(rank.is_alive() && !share.join("started").exists());
+    assert!(neighbor_rank.is_alive() && !share_dir.join("started").exists());
     neighbor_gate.open(0);
     assert_eq!(cluster.wait(neighbor_job), 0);
     node.await_clean();
@@ -251,16 +252,16 @@ fn every_job_gets_the_volumes_of_its_pool_as_root() {
     let cluster = Cluster::start(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
-    let [tools, job_volume, mount_point] =
+    let [tools_dir, job_volume_dir, mount_point] =
         ["tools", "own", "place"].map(|name| cluster.home.path(name));
-    for directory in [&tools, &job_volume, &mount_point] {
+    for directory in [&tools_dir, &job_volume_dir, &mount_point] {
         fs::create_dir(directory).expect("the path is writable");
         fs::write(directory.join("name"), format!("{}\n", directory.display()))
             .expect("the path is writable");
     }
     cluster.yard(&["workspace", "create", "team"]).run_ok();
     server.set_key_secret(&cluster, "team");
-    server.create_volume(&cluster, "tools", &tools, &["--workspace", "team", "--read-only"]);
+    server.create_volume(&cluster, "tools", &tools_dir, &["--workspace", "team", "--read-only"]);
     let mount_point = mount_point.display().to_string();
     cluster
         .yard(&["pool", "set", "default", "--mount", &format!("team/tools:{mount_point}")])
@@ -270,10 +271,12 @@ fn every_job_gets_the_volumes_of_its_pool_as_root() {
         let args = [&["run"][..], flags, &["--", "cat", &name_file]].concat();
         cluster.yard(&args).run_ok().stdout
     };
-    assert_eq!(read_name_file(&[]), format!("{}\n", tools.display()));
-    cluster.yard(&["mount", "create", "own", "local", &job_volume.display().to_string()]).run_ok();
+    assert_eq!(read_name_file(&[]), format!("{}\n", tools_dir.display()));
+    cluster
+        .yard(&["mount", "create", "own", "local", &job_volume_dir.display().to_string()])
+        .run_ok();
     let mounts = format!("mounts=[{{name: own, path: '{mount_point}'}}]");
-    assert_eq!(read_name_file(&["--set", &mounts]), format!("{}\n", job_volume.display()));
+    assert_eq!(read_name_file(&["--set", &mounts]), format!("{}\n", job_volume_dir.display()));
     // Killing the volume's client process breaks the mount for running jobs. The next job mounts
     // the volume again.
     let neighbor_gate = Gate::new(&cluster, "neighbour");
@@ -284,7 +287,7 @@ fn every_job_gets_the_volumes_of_its_pool_as_root() {
         let node_details = cluster.json(&["node", "show", "n1"]);
         node_details["facts"]["mounts"][0]["problem"] == "has lost its client"
     });
-    assert_eq!(read_name_file(&[]), format!("{}\n", tools.display()));
+    assert_eq!(read_name_file(&[]), format!("{}\n", tools_dir.display()));
     neighbor_gate.open(0);
     assert_eq!(cluster.wait(neighbor_job), 0);
     let rejection = cluster.yard(&["secret", "rm", "ssh-key", "--workspace", "team"]).run();

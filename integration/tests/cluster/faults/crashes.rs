@@ -41,7 +41,7 @@ fn leaders_are_killed_under_load() {
         fault_periods.push((killed_at_ms, load.now_ms()));
         cluster.restart(leader);
         cluster.await_caught_up();
-        assert!(rank.is_alive(), "killing the leader killed a rank");
+        assert!(rank.is_alive(), "the rank must survive the leader");
     }
     finish_and_verify(&cluster, load, &gate, job, &fault_periods);
 }
@@ -58,13 +58,14 @@ fn coordinators_are_frozen_under_load() {
     let leader_frozen_at_ms = load.now_ms();
     cluster.process(leader).freeze();
     let new_leader = await_some("another leader", || {
-        cluster.current_leader().filter(|current| *current != leader)
+        cluster.current_leader().filter(|current_leader| *current_leader != leader)
     });
     keep_running_for(FREEZE_DURATION);
     let mut fault_periods = vec![(leader_frozen_at_ms, load.now_ms())];
     cluster.process(leader).thaw();
     let followed_leader = await_some("the old leader follows", || {
-        leader_according_to(&cluster, leader).filter(|current| *current != u64::from(leader))
+        leader_according_to(&cluster, leader)
+            .filter(|current_leader| *current_leader != u64::from(leader))
     });
     println!("{new_leader} led while {leader} was frozen; {leader} now follows {followed_leader}");
     cluster.await_caught_up();
@@ -96,8 +97,9 @@ fn coordinators_are_frozen_under_load() {
     );
 }
 
-/// Checks that the gated job kept its original process, that the history is valid, and that no
-/// outage was too long in `fault_periods`, each a start and an end time in milliseconds.
+/// Lets the job at `gate` exit, and stops the load. Checks that the job kept its original process,
+/// that the history is valid, and that no outage in `fault_periods` was too long. Each period is a
+/// start and an end time in milliseconds.
 fn finish_and_verify(
     cluster: &Trio,
     load: ClientLoad,
@@ -117,7 +119,7 @@ fn finish_and_verify(
         .iter()
         .map(|(start_at_ms, end_at_ms)| longest_write_gap_ms(&history, *start_at_ms, *end_at_ms));
     let gaps_ms: Vec<u64> = gaps_ms.collect();
-    println!("no change was answered for {gaps_ms:?} ms");
+    println!("no write was answered for {gaps_ms:?} ms");
     assert!(gaps_ms.iter().all(|gap_ms| *gap_ms < OUTAGE_MAX_MS), "{gaps_ms:?}");
     history
 }

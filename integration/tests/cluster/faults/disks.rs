@@ -31,20 +31,22 @@ fn one_disk_and_then_a_majority_fill_up_under_load() {
     let load = ClientLoad::start(&cluster, SEED);
     load.await_more_answers(100);
     let first_leader = cluster.await_leader();
-    let mut fillers = vec![fill_disk(&cluster.disk_path(first_leader))];
+    let mut filler_files = vec![fill_disk(&cluster.disk_path(first_leader))];
     let second_leader = await_some("a leader with free space", || {
         cluster.current_leader().filter(|leader| *leader != first_leader)
     });
     load.await_more_answers(50);
     // So far a majority had free space, so writes were refused only briefly. Filling a second disk
     // leaves only a minority with free space.
-    fillers.push(fill_disk(&cluster.disk_path(second_leader)));
-    let refusals_before = load.disk_full_error_count();
-    await_true("new work is refused", || load.disk_full_error_count() > refusals_before);
+    filler_files.push(fill_disk(&cluster.disk_path(second_leader)));
+    let refusal_count_before = load.disk_full_error_count();
+    await_true("new work is refused", || load.disk_full_error_count() > refusal_count_before);
     // Calls that add no work, such as cancels, are still answered.
     load.await_more_answers(10);
     let freed_at = Instant::now();
-    fillers.iter().for_each(|filler| fs::remove_file(filler).expect("the file can be removed"));
+    filler_files
+        .iter()
+        .for_each(|filler_file| fs::remove_file(filler_file).expect("the file can be removed"));
     await_true("no alarm is left", || {
         cluster.status().is_some_and(|status| status.alarms.is_empty())
     });

@@ -16,7 +16,7 @@ fn current_term(cluster: &Trio) -> u64 {
     status.leader.expect("there is a leader").term
 }
 
-/// `round_trip_ms` is raised, as an operator would do for such links.
+/// The test raises the setting `round_trip_ms`, as an operator would for such links.
 #[test]
 fn slow_links_keep_their_leader() {
     let settings = "round_trip_ms = 300\n";
@@ -31,12 +31,8 @@ fn slow_links_keep_their_leader() {
     let initial_term = current_term(&cluster);
     let steady_start_at_ms = load.now_ms();
     keep_running_for(Duration::from_secs(3));
-    assert_eq!(
-        current_term(&cluster),
-        initial_term,
-        "the leader was deposed though nothing had failed"
-    );
-    let steady_ms = load.now_ms() - steady_start_at_ms;
+    assert_eq!(current_term(&cluster), initial_term, "slow links must not cause an election");
+    let steady_duration_ms = load.now_ms() - steady_start_at_ms;
     let leader = cluster.await_leader();
     let killed_at_ms = load.now_ms();
     cluster.kill(leader);
@@ -48,11 +44,11 @@ fn slow_links_keep_their_leader() {
     let history =
         load.stop_and_check(&cluster, HistoryRequirements { answered_min: 60, ..REQUIREMENTS });
     let steady_gap_ms =
-        longest_write_gap_ms(&history, steady_start_at_ms, steady_start_at_ms + steady_ms);
+        longest_write_gap_ms(&history, steady_start_at_ms, steady_start_at_ms + steady_duration_ms);
     let failover_gap_ms = longest_write_gap_ms(&history, killed_at_ms, killed_at_ms + recovery_ms);
     println!(
-        "no change was answered for {steady_gap_ms} ms while nothing failed, \
-         {failover_gap_ms} ms when one died"
+        "no write was answered for {steady_gap_ms} ms while nothing failed, \
+         {failover_gap_ms} ms after the leader was killed"
     );
     assert!(
         steady_gap_ms < 8_000 && failover_gap_ms < 15_000,

@@ -1,8 +1,8 @@
 //! Faults of real processes, disks and links, under a load whose history is checked.
 //!
-//! Each test injects faults into three coordinators while clients call them, and then runs both
-//! checkers: the history must match the Raft log, and must be linearizable. A history with too few
-//! answered calls fails the test.
+//! Each test injects faults into three coordinators while clients call them, and records a history
+//! of the calls. It then runs both checkers of `yard_integration`: the history must match the Raft
+//! log, and must be linearizable. A history with too few answered calls fails the test.
 
 mod crashes;
 mod disks;
@@ -15,14 +15,14 @@ use yard_integration::replay::HistoryRequirements;
 
 /// The seed of the tests that have a fixed fault schedule.
 const SEED: u64 = 1;
-/// Calls with an unknown outcome come from client timeouts. These are rare, but affect all clients
-/// at the same time.
+/// The evidence that each history must contain. Unknown outcomes come from client timeouts, which
+/// are rare but affect all clients at the same time.
 const REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_min: 200, unknown_max: 40 };
 /// The time within which the cluster must recover after a fault.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Keeps the current conditions for `duration`, while the load continues.
+/// Sleeps for `duration`, while the load continues and any injected fault stays in effect.
 fn keep_running_for(duration: Duration) {
     std::thread::sleep(duration);
 }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 /// The length of the fault schedule, unless `YARD_FAULTS_MS` is set.
 const DEFAULT_DURATION_MS: u64 = 6_000;
-/// Calls that must be answered before the faults, and again after them.
+/// The number of calls that must be answered before the faults, and again after them.
 const CALLS_WITHOUT_FAULTS: usize = 100;
-/// Calls that must be answered during the faults.
+/// The number of calls that must be answered during the faults.
 const CALLS_DURING_FAULTS: usize = 20;
 
 /// The start or the end of a fault.
@@ -109,10 +109,12 @@ fn random_faults_lose_nothing() {
     });
     let load = ClientLoad::start(&cluster, seed);
     load.await_more_answers(CALLS_WITHOUT_FAULTS);
-    let answered_before = load.answered_count();
+    let answer_count_before = load.answered_count();
     let mut killed_members = Vec::new();
     // The schedule is repeated if needed, because a busy machine answers too few calls in one pass.
-    for _ in (0..5).take_while(|_| load.answered_count() - answered_before < CALLS_DURING_FAULTS) {
+    for _ in
+        (0..5).take_while(|_| load.answered_count() - answer_count_before < CALLS_DURING_FAULTS)
+    {
         let started_at = Instant::now();
         for (at_ms, fault) in fault_schedule(seed, duration_ms) {
             let due_at = started_at + Duration::from_millis(at_ms);
@@ -121,7 +123,7 @@ fn random_faults_lose_nothing() {
             inject_fault(&mut cluster, &mut killed_members, fault);
         }
     }
-    let answered_during_faults = load.answered_count() - answered_before;
+    let answered_during_faults = load.answered_count() - answer_count_before;
     let faults_ended_at = Instant::now();
     await_service(&load);
     cluster.await_caught_up();
@@ -140,8 +142,8 @@ fn random_faults_lose_nothing() {
     load.stop_and_check(&cluster, REQUIREMENTS);
 }
 
-fn inject_fault(cluster: &mut Trio, killed_members: &mut Vec<u8>, fault: FaultEvent) {
-    match fault {
+fn inject_fault(cluster: &mut Trio, killed_members: &mut Vec<u8>, event: FaultEvent) {
+    match event {
         FaultEvent::Kill(victim) => {
             let victim = victim.or_else(|| cluster.current_leader());
             if let Some(member) = victim.filter(|member| !killed_members.contains(member)) {

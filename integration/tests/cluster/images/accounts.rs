@@ -96,24 +96,24 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     for (reference, path) in
         [(Image::busybox().write_layout(&layout), layout), (squashfs_reference, squashfs_path)]
     {
-        let field = format!("image: '{reference}'");
-        assert_eq!(jobs.run(&field, "id -un"), "ann\n");
+        let image_field = format!("image: '{reference}'");
+        assert_eq!(jobs.run(&image_field, "id -un"), "ann\n");
         // The permissions are checked even though the node has cached the image by now.
         set_mode(&path, 0o700);
-        jobs.assert_fails(&jobs.submit(&field, "true"), IMAGE_REFUSED, "is not readable");
+        jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_REFUSED, "is not readable");
     }
 
     let reference = registry.put_image("app:1", &Image::named("ours"));
-    let field = format!("image: {{ref: '{reference}', docker_config: true}}");
+    let image_field = format!("image: {{ref: '{reference}', docker_config: true}}");
     let config = home.join(".docker/config.json");
     let credentials = json!({"username": REGISTRY_USER, "password": registry.password});
     let login = json!({"auths": {&registry.host: credentials}});
     fs::create_dir(home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
-    jobs.assert_fails(&jobs.submit(&field, "true"), IMAGE_REFUSED, "is not readable");
+    jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_REFUSED, "is not readable");
     chown(&config, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
-    assert_eq!(jobs.run(&field, "cat /name"), "ours\n");
+    assert_eq!(jobs.run(&image_field, "cat /name"), "ours\n");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn image_file_can_be_stored_on_a_volume() {
     let temp_dir = tempfile::tempdir().expect("a directory can be created");
     let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
     // Jobs start as soon as the mount appears, so the files are copied before that.
-    let program = r#"#!/bin/sh -e
+    let mount_script = r#"#!/bin/sh -e
 staged="$(dirname "$0")/staged"
 mkdir -p "$staged"
 mount -t tmpfs -o nosuid,nodev tmpfs "$staged"
@@ -177,7 +177,7 @@ cp -r "$YARD_VOLUME_SOURCE" "$staged"
 mount --bind "$staged" "$1"
 umount "$staged"
 "#;
-    fs::write(temp_path("copy"), program).expect("a file can be written");
+    fs::write(temp_path("copy"), mount_script).expect("a file can be written");
     set_mode(temp_path("copy").as_ref(), 0o755);
     Image::named("layout").write_layout(temp_path("images/layout").as_ref());
     let files = Layer::busybox().text_file("name", "squashed\n").into_tar();
@@ -210,13 +210,18 @@ fn files_in_the_working_directory_are_collected_as_the_user() {
     let jobs = JobRunner(&hosts.home);
     let image = Image::busybox().with_config(json!({"WorkingDir": "/workspace"}));
     let reference = image.write_layout(&hosts.home.path("layout"));
-    let cat = |location: &str| hosts.home.yard(&["files", "cat", location]).run_ok().stdout;
+    let read_job_file =
+        |location: &str| hosts.home.yard(&["files", "cat", location]).run_ok().stdout;
     let user_image_field = format!("image: '{reference}'");
     let root_image_field = format!("image: {{ref: '{reference}', root: true}}");
     for fields in ["code: .", &user_image_field, &root_image_field] {
         let fields = format!("{fields}\noutputs: {{model: {{path: out}}}}");
         jobs.run(&fields, "mkdir out logs; echo w > out/w; echo l > logs/l");
-        assert_eq!(cat("last:model/w") + &cat("last:workdir/logs/l"), "w\nl\n", "{fields}");
+        assert_eq!(
+            read_job_file("last:model/w") + &read_job_file("last:workdir/logs/l"),
+            "w\nl\n",
+            "{fields}"
+        );
     }
     // A symlink gives the job no access to a file that its user cannot read.
     let root_only_file = hosts.home.path("closed");

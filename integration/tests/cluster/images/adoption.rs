@@ -9,15 +9,15 @@ use crate::world::{Cluster, await_true};
 use std::fs;
 use std::path::PathBuf;
 
-/// Jobs that run throughout the test.
+/// The number of jobs that run throughout the test.
 const LONG_RUNNING_JOBS: u8 = 10;
 /// How many times the agent is killed by default.
 const KILLS: u8 = 3;
 /// How many times the agent is killed under `scripts/test --all`.
 const KILLS_IN_SLOW_TIER: u8 = 50;
 
-/// Submits a job that exits with its gate's code, provided that its image and the file that it
-/// wrote there are still intact.
+/// Submits a job that runs until `gate` is opened with an exit code. The job exits with 1 instead
+/// if its image, or the file that it wrote there, is no longer intact.
 fn submit_gated_job(jobs: JobRunner<'_>, reference: &str, gate: &Gate) -> String {
     let fields =
         format!("{}\nworkdir: {}", private_image_field(reference), gate.directory().display());
@@ -49,7 +49,7 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
         let gate = Gate::new(&cluster, &format!("short-{kill_index}"));
         let short_job = submit_gated_job(jobs, &reference, &gate);
         let rank = (kill_index % 2 == 0).then(|| gate.await_sole_process(0));
-        let is_reader = |child: &Process| child.command_line().contains("image-reader");
+        let is_image_reader = |child: &Process| child.command_line().contains("image-reader");
         let image_readers: Vec<_> =
             cluster.daemon("n1").children().into_iter().filter(is_image_reader).collect();
         cluster.kill("n1");
@@ -59,8 +59,8 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
         cluster.restart_stopped();
         let wait_result = jobs.wait(&short_job);
         assert_eq!(wait_result.exit_code, i32::from(50 + kill_index), "{wait_result}");
-        assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank was restarted");
-        assert_eq!(current_ranks(), original_ranks, "the long jobs' ranks were replaced");
+        assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank must not restart");
+        assert_eq!(current_ranks(), original_ranks, "the long jobs' ranks must not be replaced");
     }
     let exec_result = cluster.yard(&["exec", &long_jobs[0], "--", "cat", "/copy"]).run_ok();
     assert_eq!(exec_result.stdout, "whole\n");

@@ -16,36 +16,40 @@ fn layers_are_applied_as_the_oci_specification_requires() {
     let long_path = format!("a/{}", "long".repeat(40));
     let files =
         ["a/kept", "a/gone", "a/tree/deep", "a/back", "a/changed", "a/emptied/old", &long_path];
-    let lowest = files.iter().fold(Layer::new(), |layer, path| layer.text_file(path, "1\n"));
-    let lowest = lowest.text_file("a/kind/below", "1\n").hard_link("a/twin", "a/kept");
+    let lowest_layer = files.iter().fold(Layer::new(), |layer, path| layer.text_file(path, "1\n"));
+    let lowest_layer = lowest_layer.text_file("a/kind/below", "1\n").hard_link("a/twin", "a/kept");
     let whiteouts = ["a/.wh.gone", "a/.wh.tree", "a/.wh.back", "a/emptied/.wh..wh..opq"];
-    let middle = Layer::new().text_file("a/emptied/new", "2\n").text_file("a/kind", "2\n");
-    let middle = whiteouts.iter().fold(middle, |layer, path| layer.text_file(path, ""));
-    let highest = Layer::new()
+    let middle_layer = Layer::new().text_file("a/emptied/new", "2\n").text_file("a/kind", "2\n");
+    let middle_layer = whiteouts.iter().fold(middle_layer, |layer, path| layer.text_file(path, ""));
+    let highest_layer = Layer::new()
         .text_file("a/back", "3\n")
         .text_file("a/changed", "3\n")
         .directory("a/tree", 0o755);
-    let image = Image::busybox().with_layer(lowest).with_layer(middle).with_layer(highest);
+    let image = Image::busybox()
+        .with_layer(lowest_layer)
+        .with_layer(middle_layer)
+        .with_layer(highest_layer);
     let script = "cd /; grep -r '' a | sort; ls -A a/tree; stat -c %h a/twin";
     let expected = format!(
         "a/back:3\na/changed:3\na/emptied/new:2\na/kept:1\na/kind:2\n{long_path}:1\na/twin:1\n2\n"
     );
-    let field = private_image_field(&registry.put_image("app:layers", &image));
-    assert_eq!(jobs.run(&field, &format!("{script}; rm /a/kept; echo 4 >/a/back")), expected);
-    assert_eq!(jobs.run(&field, script), expected, "a job's writes do not outlive it");
+    let image_field = private_image_field(&registry.put_image("app:layers", &image));
+    assert_eq!(jobs.run(&image_field, &format!("{script}; rm /a/kept; echo 4 >/a/back")), expected);
+    assert_eq!(jobs.run(&image_field, script), expected, "a job's writes must not outlive it");
 
     // These layers omit parent directories, and refer to the files of lower layers.
-    let lower = Layer::new().directory_owned_by(7, "spool", 0o1777).symlink("sbin", "bin");
-    let upper = Layer::new()
+    let lower_layer = Layer::new().directory_owned_by(7, "spool", 0o1777).symlink("sbin", "bin");
+    let upper_layer = Layer::new()
         .text_file("spool/x", "")
         .text_file("sbin/new", "2\n")
         .text_file("only/.wh.none", "");
-    let image =
-        Image::busybox().with_layer(lower).with_layer(upper.hard_link("echo", "bin/busybox"));
+    let image = Image::busybox()
+        .with_layer(lower_layer)
+        .with_layer(upper_layer.hard_link("echo", "bin/busybox"));
     let script = "touch /spool/new; stat -c '%a %u' /spool; cat /bin/new; /sbin/ls -A /only 2>&1; \
                   /echo linked";
-    let field = private_image_field(&registry.put_image("app:dependent", &image));
-    assert_eq!(jobs.run(&field, script), "1777 7\n2\nlinked\n");
+    let image_field = private_image_field(&registry.put_image("app:dependent", &image));
+    assert_eq!(jobs.run(&image_field, script), "1777 7\n2\nlinked\n");
 
     let numbered_layer = |number: u32| {
         Layer::new()
@@ -53,8 +57,8 @@ fn layers_are_applied_as_the_oci_specification_requires() {
             .text_file("last", &format!("{number}\n"))
     };
     let deep_image = (2..=100).map(numbered_layer).fold(Image::busybox(), Image::with_layer);
-    let field = private_image_field(&registry.put_image("app:deep", &deep_image));
-    assert_eq!(jobs.run(&field, "ls /all | wc -l; cat /last"), "99\n100\n");
+    let image_field = private_image_field(&registry.put_image("app:deep", &deep_image));
+    assert_eq!(jobs.run(&image_field, "ls /all | wc -l; cat /last"), "99\n100\n");
 }
 
 #[test]
@@ -81,8 +85,8 @@ fn image_env_and_workdir_apply_and_its_entrypoint_is_optional() {
     assert!(jobs.prepare_log(&job).contains("USER 4711 is ignored"), "{}", jobs.prepare_log(&job));
     let hidden_files_note = "empty /tmp, which hides the image's files there (model)";
     assert!(jobs.prepare_log(&job).contains(hidden_files_note), "{}", jobs.prepare_log(&job));
-    let with_entrypoint = private_image_field_with(&reference, "entrypoint: true");
-    assert_eq!(jobs.run(&with_entrypoint, "echo command"), "entered first\ncommand\n");
+    let entrypoint_image_field = private_image_field_with(&reference, "entrypoint: true");
+    assert_eq!(jobs.run(&entrypoint_image_field, "echo command"), "entered first\ncommand\n");
 
     let plain_image_field =
         private_image_field(&registry.put_image("app:plain", &Image::busybox()));
@@ -96,8 +100,8 @@ fn image_env_and_workdir_apply_and_its_entrypoint_is_optional() {
     }
 
     // A job's default shell is bash, which this image lacks.
-    let file = format!("{plain_image_field}\nretry: none\ncommand: echo never\n");
-    fs::write(cluster.home.work_dir().join("bash.yaml"), file).expect("a file can be written");
+    let job_yaml = format!("{plain_image_field}\nretry: none\ncommand: echo never\n");
+    fs::write(cluster.home.work_dir().join("bash.yaml"), job_yaml).expect("a file can be written");
     let job = cluster.submit(&["bash.yaml"]);
     assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
     let logs = cluster.yard(&["logs", &job.to_string()]).run_ok().to_string();

@@ -23,37 +23,37 @@ fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces()
 
     let jobs = JobRunner(&cluster.home);
     let image = Image::named("helped");
-    let push_image = |name: &str| format!("image: {}", registry.put_image(name, &image));
-    assert_eq!(jobs.run(&push_image("ours/app:1"), "cat /name"), "helped\n");
+    let push_and_get_field = |name: &str| format!("image: {}", registry.put_image(name, &image));
+    assert_eq!(jobs.run(&push_and_get_field("ours/app:1"), "cat /name"), "helped\n");
     cluster.yard(&["workspace", "create", "other"]).run_ok();
     let cached_image_field = format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host);
     let other_workspace_job =
         jobs.submit(&format!("workspace: other\n{cached_image_field}"), "true");
     jobs.assert_fails(&other_workspace_job, IMAGE_REFUSED, "image.pull is never");
     jobs.assert_fails(
-        &jobs.submit(&push_image("theirs/app:1"), "true"),
+        &jobs.submit(&push_and_get_field("theirs/app:1"), "true"),
         IMAGE_REFUSED,
         "set image.login",
     );
     let expected_error = "images.helpers.broken failed (exit status: 1) with \"no such role\"";
     jobs.assert_fails(
-        &jobs.submit(&push_image("broken/app:1"), "true"),
+        &jobs.submit(&push_and_get_field("broken/app:1"), "true"),
         IMAGE_FAILED,
         expected_error,
     );
-    let calls = fs::read_to_string(cluster.home.path("calls")).expect("the helper has run");
-    assert_eq!(calls, format!("get {} ours\n", registry.host));
+    let helper_calls = fs::read_to_string(cluster.home.path("calls")).expect("the helper has run");
+    assert_eq!(helper_calls, format!("get {} ours\n", registry.host));
 }
 
 /// Writes a fake credential helper, and returns agent settings with three helper entries that run
 /// it. Each entry covers the repositories below its own name.
 fn helper_settings(cluster: &Cluster, registry: &Registry) -> String {
     let program = cluster.home.path("helper");
-    let calls = cluster.home.path("calls");
+    let calls_file = cluster.home.path("calls");
     let answer = json!({"Username": REGISTRY_USER, "Secret": registry.password});
     let script = format!(
         "#!/bin/sh\n[ $PROFILE = broken ] && echo no such role && exit 1\n\
-         echo $1 $(cat) $PROFILE >>{calls:?}\necho '{answer}'\n"
+         echo $1 $(cat) $PROFILE >>{calls_file:?}\necho '{answer}'\n"
     );
     fs::write(&program, script).expect("a file can be written");
     set_mode(&program, 0o700);
@@ -73,12 +73,12 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
     let work_dir = cluster.home.work_dir();
     jobs.store_credentials(registry);
     let reference = registry.put_image("app:1", &Image::named("first"));
-    let file = format!(
+    let job_yaml = format!(
         "{}\nworkdir: {work_dir:?}\nshell: [/bin/sh, -c]\nretry: {{infra: 0, backoff: 1s}}\n\
          command: cat /name >>ran; [ $YARD_ATTEMPT -gt 2 ] || exec sleep 600\n",
         private_image_field(&reference)
     );
-    fs::write(work_dir.join("long.yaml"), file).expect("a file can be written");
+    fs::write(work_dir.join("long.yaml"), job_yaml).expect("a file can be written");
     let job = cluster.yard(&[&["submit", "long.yaml"][..], &SMALL_JOB].concat()).run_ok().stdout;
     let job = job.trim();
     let executed_image_names = || fs::read_to_string(work_dir.join("ran")).unwrap_or_default();

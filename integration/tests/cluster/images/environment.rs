@@ -30,8 +30,12 @@ fn ranks_have_no_privileges_and_see_only_the_required_parts_of_the_node() {
         jobs.run(&image_field, &format!("id -u; {PRINT_PRIVILEGES}")),
         format!("0\n{NO_PRIVILEGES}\n")
     );
-    let devices = "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero\n";
-    assert_eq!(jobs.run(&image_field, "ls /dev | xargs; head -c 1 /dev/zero >/dev/null"), devices);
+    let expected_devices =
+        "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero\n";
+    assert_eq!(
+        jobs.run(&image_field, "ls /dev | xargs; head -c 1 /dev/zero >/dev/null"),
+        expected_devices
+    );
     let print_mount_options =
         "for at in /sys /proc/sys; do grep \" $at \" /proc/mounts | tail -n 1; done";
     assert_eq!(jobs.run(&image_field, print_mount_options).matches(" ro,").count(), 2);
@@ -52,8 +56,8 @@ fn ranks_have_no_privileges_and_see_only_the_required_parts_of_the_node() {
         "32\n",
         "the default size is the job's memory"
     );
-    let with_shm_size = format!("image: {{ref: '{reference}', shm_size: 8MiB}}");
-    assert_eq!(jobs.run(&with_shm_size, print_shm_size), "8\n");
+    let shm_size_image_field = format!("image: {{ref: '{reference}', shm_size: 8MiB}}");
+    assert_eq!(jobs.run(&shm_size_image_field, print_shm_size), "8\n");
 }
 
 #[test]
@@ -138,6 +142,7 @@ fn exec_checkpoint_reports_and_the_disk_limit_work_in_an_image() {
     let job = jobs.submit(&fields, "head -c 8000000 /dev/zero >/large; sleep 1000");
     jobs.wait(&job);
     assert_eq!(jobs.show(&job)["cause"]["kind"], "DiskFull");
+    // A shim keeps the writable layer in its directory `top`.
     await_true("the writable layer is removed", || {
         directory_entries(&cluster.dev_path("n1/shims"))
             .iter()

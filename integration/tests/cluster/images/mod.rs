@@ -34,8 +34,8 @@ impl JobRunner<'_> {
     /// Writes the job file, and returns the `yard` command that runs or submits it.
     fn job_command(self, subcommand: &str, fields: &str, script: &str) -> YardCommand {
         let command = Value::from(script);
-        let file = format!("shell: [/bin/sh, -c]\nretry: none\ncommand: {command}\n{fields}\n");
-        fs::write(self.0.work_dir().join("job.yaml"), file).expect("a file can be written");
+        let job_yaml = format!("shell: [/bin/sh, -c]\nretry: none\ncommand: {command}\n{fields}\n");
+        fs::write(self.0.work_dir().join("job.yaml"), job_yaml).expect("a file can be written");
         self.0.yard(&[&[subcommand, "job.yaml"][..], &SMALL_JOB].concat())
     }
 
@@ -70,8 +70,8 @@ impl JobRunner<'_> {
         self.0.yard(&["logs", job, "--prepare"]).run().stderr
     }
 
-    /// Asserts that the job fails with `cause` and the matching fault, and that its prepare log is
-    /// one line that contains `message`.
+    /// Asserts that the job fails with `cause`, that the failure is blamed on the user only for
+    /// [`IMAGE_USER_FAULT`], and that the prepare log is one line that contains `message`.
     pub(crate) fn assert_fails(self, job: &str, cause: &str, message: &str) {
         let wait_result = self.wait(job);
         let job_json = self.show(job);
@@ -103,7 +103,7 @@ pub(crate) fn private_image_field(reference: &str) -> String {
     private_image_field_with(reference, "")
 }
 
-/// The same field, with an additional `key: value` option.
+/// Like [`private_image_field`], with an additional `key: value` option.
 fn private_image_field_with(reference: &str, option: &str) -> String {
     format!("image: {{ref: '{reference}', login: {REGISTRY_SECRET}, {option}}}")
 }

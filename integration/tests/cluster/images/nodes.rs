@@ -46,9 +46,9 @@ fn join_other_node(
     agent_command(&["join", &cluster.port.address(), "-", "--name", "other"])
         .input(&token)
         .run_ok();
-    let running = agent_command(&["run"]).spawn();
+    let agent_process = agent_command(&["run"]).spawn();
     await_true("the node is up", || cluster.json(&["node", "show", "other"])["state"] == "Up");
-    running
+    agent_process
 }
 
 #[test]
@@ -70,11 +70,12 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
         &gpu_settings,
     );
     jobs.run_as("nobody");
-    let lower = Layer::new().text_file("a/gone", "").text_file("a/emptied/old", "");
+    let lower_layer = Layer::new().text_file("a/gone", "").text_file("a/emptied/old", "");
     // Even its owner cannot write to such a directory.
-    let lower = lower.directory("a/sealed", 0o555).text_file("a/sealed/kept", "");
-    let upper = Layer::new().text_file("a/.wh.gone", "").text_file("a/emptied/.wh..wh..opq", "");
-    let image = Image::busybox().with_layer(lower).with_layer(upper);
+    let lower_layer = lower_layer.directory("a/sealed", 0o555).text_file("a/sealed/kept", "");
+    let upper_layer =
+        Layer::new().text_file("a/.wh.gone", "").text_file("a/emptied/.wh..wh..opq", "");
+    let image = Image::busybox().with_layer(lower_layer).with_layer(upper_layer);
     let reference = image.write_layout(&cluster.home.path("layout"));
     let script =
         format!("id -u; {PRINT_PRIVILEGES}; touch /a/new; find /a -type f | sort; cat /hooked");
@@ -84,6 +85,7 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
         let stdout = jobs.run(&fields, &script);
         assert_eq!(stdout, format!("{uid}\n{NO_PRIVILEGES}\n/a/new\n/a/sealed/kept\nran\n"));
     }
+    // A shim keeps the writable layer in its directory `top`.
     await_true("the writable layers are removed", || {
         directory_entries(&node_dir.join("agent/shims"))
             .iter()
@@ -220,7 +222,7 @@ fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
     assert_eq!(fs::read_to_string(cdi_dir.join("driver")).expect("the driver exists"), "driver\n");
     let script = "ls /dev /usr/lib / | grep -E 'nvidia|cuda|hooked'; echo \"[$OF_CDI]\"; \
                   test -c /dev/fuse";
-    assert_eq!(jobs.run(&image_field, script), "[]\n", "a job without GPUs sees no driver");
+    assert_eq!(jobs.run(&image_field, script), "[]\n", "a job without GPUs must see no driver");
 }
 
 #[test]
@@ -230,13 +232,13 @@ fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
     let empty_dir = cluster.home.path("empty");
     fs::create_dir(&empty_dir).expect("a directory can be created");
     cluster.yard(&["mount", "create", "empty", "local", &empty_dir.to_string_lossy()]).run_ok();
-    let with_volume_at = |path: &Path| {
+    let fields_with_volume_at = |path: &Path| {
         format!("{image_field}\nresources: {{gpus: 1}}\nmounts: [{{name: empty, path: {path:?}}}]")
     };
     // The volume hides the CDI file, the driver and the hook from the job, but not from root.
     let script = "cat /usr/lib/libcuda.so.1 /hooked /tmp/nvidia-mps/driver";
     assert_eq!(
-        jobs.run(&with_volume_at(&cluster.home.path("cdi")), script),
+        jobs.run(&fields_with_volume_at(&cluster.home.path("cdi")), script),
         "driver\nran\ndriver\n"
     );
     let default_shims_mount = "mounts=[{name: empty, path: /var/lib/yard/agent/shims}]";
@@ -246,7 +248,7 @@ fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
         refusal.exit_code != 0 && refusal.stderr.contains("the agent's own files"),
         "{refusal}"
     );
-    let job = jobs.submit(&with_volume_at(&cluster.dev_path("n1").join("shims")), "true");
+    let job = jobs.submit(&fields_with_volume_at(&cluster.dev_path("n1").join("shims")), "true");
     jobs.wait(&job);
     assert!(jobs.prepare_log(&job).contains("would hide the agent's own files"));
 }

@@ -53,10 +53,11 @@ fn operators_can_pull_and_remove_images_on_a_node() {
         .assert_stderr_has(&["n1 has"]);
     assert_eq!(cluster.json(&["image", "ls"])["items"].as_array().map(Vec::len), Some(2));
     assert_eq!(cached_references(&cluster), [&*first_reference, &second_reference]);
-    let first_listed = &cached_images(&cluster)[0];
+    let first_cached_image = &cached_images(&cluster)[0];
     assert!(
-        first_listed["layers"] == 2 && first_listed["size_bytes"].as_u64() > Some(1 << 20),
-        "{first_listed}"
+        first_cached_image["layers"] == 2
+            && first_cached_image["size_bytes"].as_u64() > Some(1 << 20),
+        "{first_cached_image}"
     );
 
     let gate = Gate::new(&cluster, "held");
@@ -78,10 +79,10 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     });
     assert_eq!(cached_references(&cluster), [&*second_reference]);
     // The layer that the two images shared is still cached.
-    let never_pull = |reference: &str| format!("image: {{ref: '{reference}', pull: never}}");
-    assert_eq!(jobs.run(&never_pull(&second_reference), "cat /name"), "second\n");
+    let never_pull_field = |reference: &str| format!("image: {{ref: '{reference}', pull: never}}");
+    assert_eq!(jobs.run(&never_pull_field(&second_reference), "cat /name"), "second\n");
     jobs.assert_fails(
-        &jobs.submit(&never_pull(&first_reference), "true"),
+        &jobs.submit(&never_pull_field(&first_reference), "true"),
         IMAGE_REFUSED,
         "yard image pull",
     );
@@ -126,11 +127,12 @@ fn pool_has_a_default_image_and_preloads_images() {
     assert_eq!(jobs.run("", script), "usual\n");
     assert_eq!(jobs.run(&format!("image: {other_reference}"), script), "other\n");
     assert_eq!(jobs.run("image: host", script), "none\n");
+    // Each of the two jobs with an image only resolves the tag `1`.
     assert_eq!(registry.take_request_summaries(), ["HEAD 1", "HEAD 1"]);
     let args = ["run", "--set", "inherit_env=all", "--", "sh", "-c", "echo $OURS $PYTHONHOME"];
-    let inherit_env_job =
+    let inherit_env_command =
         cluster.yard(&args).env("OURS", "ours".as_ref()).env("PYTHONHOME", "/here".as_ref());
-    assert_eq!(inherit_env_job.run_ok().stdout, "ours\n");
+    assert_eq!(inherit_env_command.run_ok().stdout, "ours\n");
     let remove_image = || cluster.yard(&["image", "rm", &other_reference, "--node", "n1"]).run();
     assert_eq!(remove_image().assert_stderr_has(&["--preload"]).exit_code, 1);
     cluster
@@ -183,11 +185,11 @@ fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
     );
     let job = jobs.submit(&fields, &format!("({}); cat /name", gate.script()));
     gate.await_sole_process(0);
-    let store = cluster.dev_path("n1/cache/images/0");
+    let image_cache_dir = cluster.dev_path("n1/cache/images/0");
     let large_image = Image::busybox().with_layer(Layer::new().random_file("large", 1 << 20));
     jobs.run(&private_image_field(&registry.put_image("large:1", &large_image)), "test -s /large");
     await_true("the unused layer is evicted", || {
-        directory_entries(&store).iter().all(|entry| !entry.join("root/large").exists())
+        directory_entries(&image_cache_dir).iter().all(|entry| !entry.join("root/large").exists())
     });
     assert_eq!(cached_references(&cluster), [used_reference]);
     gate.open(0);
@@ -204,7 +206,8 @@ fn preloaded_image_survives_a_full_cache_and_an_agent_restart() {
     cluster.yard(&["pool", "set", "default", "--preload", &reference]).run_ok();
     await_true("the node has the image", || cached_references(&cluster) == [&*reference]);
     registry.kill();
+    // Restarts the agent with unchanged settings.
     reconfigure_agent(&cluster, |settings| settings);
-    let never_pull = format!("image: {{ref: '{reference}', pull: never}}");
-    assert_eq!(jobs.run(&never_pull, "cat /name"), "kept\n");
+    let never_pull_field = format!("image: {{ref: '{reference}', pull: never}}");
+    assert_eq!(jobs.run(&never_pull_field, "cat /name"), "kept\n");
 }

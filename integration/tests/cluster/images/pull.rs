@@ -35,14 +35,15 @@ fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
     jobs.await_success(
         &jobs.submit(&format!("{enroot_style_field}\narray: 0-5"), "grep -q first /name"),
     );
-    assert_eq!(registry.take_request_summaries(), ["HEAD 1"], "one request serves all tasks");
+    // A summary has the request's method, and the tag or digest that it names.
+    assert_eq!(registry.take_request_summaries(), ["HEAD 1"], "all tasks share one request");
 
     // The tag moves to an image with the same base layer, which several tasks then need
     // concurrently.
     let second_image = Image::named("second");
     registry.put_image("team/app:1", &second_image);
-    let never_pull = private_image_field_with(&reference, "pull: never");
-    assert_eq!(jobs.run(&never_pull, "cat /name"), "first\n");
+    let never_pull_field = private_image_field_with(&reference, "pull: never");
+    assert_eq!(jobs.run(&never_pull_field, "cat /name"), "first\n");
     assert_eq!(registry.take_request_summaries(), [""; 0]);
     jobs.await_success(
         &jobs.submit(&format!("{enroot_style_field}\narray: 0-3"), "grep -q second /name"),
@@ -114,33 +115,33 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
     assert_eq!(
         jobs.run(&private_image_field(&valid_reference), "echo ok"),
         "ok\n",
-        "the node still runs jobs"
+        "the node must still run jobs"
     );
 }
 
 #[test]
 fn plain_http_registry_is_used_only_on_loopback_or_if_allowed() {
     let remote_address = Network::address(hosts::USER_MACHINE);
-    let [mut allowed_remote, mut forbidden_remote, mut loopback] =
+    let [mut allowed_registry, mut forbidden_registry, mut loopback_registry] =
         [&*remote_address, &remote_address, "127.0.0.1"].map(Registry::new_insecure);
     let hosts = Hosts::start_with_settings(
         1,
-        &format!("[images]\nplain_http = [{:?}]\n", allowed_remote.host),
+        &format!("[images]\nplain_http = [{:?}]\n", allowed_registry.host),
     );
-    allowed_remote.start();
-    forbidden_remote.start();
+    allowed_registry.start();
+    forbidden_registry.start();
     hosts.network.enter(hosts.host_machine(1));
-    loopback.start();
+    loopback_registry.start();
     hosts.network.enter(hosts::USER_MACHINE);
     let jobs = JobRunner(&hosts.home);
     let image = Image::named("open");
-    let push_image =
+    let push_and_get_field =
         |registry: &Registry| format!("image: {}", registry.put_image("app:1", &image));
-    for registry in [&allowed_remote, &loopback] {
-        assert_eq!(jobs.run(&push_image(registry), "cat /name"), "open\n");
+    for registry in [&allowed_registry, &loopback_registry] {
+        assert_eq!(jobs.run(&push_and_get_field(registry), "cat /name"), "open\n");
     }
     jobs.assert_fails(
-        &jobs.submit(&push_image(&forbidden_remote), "true"),
+        &jobs.submit(&push_and_get_field(&forbidden_registry), "true"),
         IMAGE_FAILED,
         "images.plain_http",
     );
@@ -174,13 +175,13 @@ fn late_tasks_of_an_array_do_not_revert_the_cached_tag_to_their_pinned_image() {
 fn job_cancelled_during_its_pull_reports_no_missing_output() {
     let cluster = Cluster::start(1);
     let hanging_registry = TcpListener::bind("127.0.0.1:0").expect("there is a port");
-    let field =
+    let image_field =
         format!("image: {}/app", hanging_registry.local_addr().expect("the socket is bound"));
-    let running = JobRunner(&cluster.home).job_command("run", &field, "true").spawn();
+    let run_process = JobRunner(&cluster.home).job_command("run", &image_field, "true").spawn();
     hanging_registry.set_nonblocking(true).expect("the socket can be configured");
     let _connection = await_some("the node connects", || hanging_registry.accept().ok());
     cluster.yard(&["cancel", "last"]).run_ok();
-    let result = running.wait();
+    let result = run_process.wait();
     assert!(
         result.stderr.contains("is Cancelled") && !result.stderr.contains("output"),
         "{result}"
@@ -226,10 +227,10 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
     // While the registry is down, only a job with the original credentials gets the cached image.
     registry.kill();
     let authorized_job = jobs.submit(&private_image_field(&reference), "cat /name");
-    let always_pull = private_image_field_with(&reference, "pull: always");
+    let always_pull_field = private_image_field_with(&reference, "pull: always");
     let failing_jobs: Vec<_> = unauthorized_fields
         .iter()
-        .chain([&always_pull])
+        .chain([&always_pull_field])
         .map(|fields| jobs.submit(fields, "true"))
         .collect();
     assert_eq!(jobs.await_success(&authorized_job), "ours\n");

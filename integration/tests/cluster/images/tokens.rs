@@ -1,6 +1,6 @@
 //! A registry with bearer token authentication, behind an HTTP proxy. One small fake server acts as
-//! both. It redirects authorized requests to a real registry, as large registries redirect to their
-//! storage.
+//! both the proxy and the registry. It redirects authorized requests to a real registry, as large
+//! registries redirect to their storage.
 
 use super::{IMAGE_REFUSED, JobRunner, private_image_field, reconfigure_agent};
 use crate::world::Cluster;
@@ -24,7 +24,7 @@ enum ServerFault {
     TokenServiceDown,
     /// Like Docker Hub over its rate limit, the registry resolves tags but serves no manifests.
     RateLimited,
-    /// Issuing a token takes longer than a coordinator waits in one call.
+    /// Issuing a token takes longer than the timeout of one call to a coordinator.
     SlowTokens,
 }
 
@@ -90,39 +90,43 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     registry.put_image("app:1", &Image::named("ours"));
     let fault = Arc::new(Mutex::new(ServerFault::None));
     let set_fault = |new_fault| *fault.lock().expect("the lock is not poisoned") = new_fault;
-    let proxy = start_fake_server(registry.host.clone(), Arc::clone(&fault));
+    let proxy_address = start_fake_server(registry.host.clone(), Arc::clone(&fault));
     reconfigure_agent(&cluster, |settings| {
         format!(
-            "{settings}\n[images]\nproxy = 'http://{proxy}'\nno_proxy = '127.0.0.1'\n\
+            "{settings}\n[images]\nproxy = 'http://{proxy_address}'\nno_proxy = '127.0.0.1'\n\
              plain_http = ['{REGISTRY_HOST}']\n"
         )
     });
     let jobs = JobRunner(&cluster.home);
-    let field = private_image_field(&format!("{REGISTRY_HOST}/app:1"));
+    let image_field = private_image_field(&format!("{REGISTRY_HOST}/app:1"));
     let set_credentials =
         |credentials| drop(cluster.yard(&["secret", "set", "hub"]).input(credentials).run_ok());
     set_credentials("ann:guess");
-    jobs.assert_fails(&jobs.submit(&field, "true"), IMAGE_REFUSED, "rejected the credentials");
+    jobs.assert_fails(
+        &jobs.submit(&image_field, "true"),
+        IMAGE_REFUSED,
+        "rejected the credentials",
+    );
     set_credentials("ann:secret");
-    assert_eq!(jobs.run(&field, "cat /name"), "ours\n");
+    assert_eq!(jobs.run(&image_field, "cat /name"), "ours\n");
 
-    // A restarted agent has no cached token.
+    // Restarts the agent with unchanged settings, which discards its cached token.
     reconfigure_agent(&cluster, |settings| settings);
     set_fault(ServerFault::SlowTokens);
     // Discards the requests recorded so far.
     registry.take_requests();
-    jobs.await_success(&jobs.submit(&format!("{field}\narray: 0-1"), "true"));
+    jobs.await_success(&jobs.submit(&format!("{image_field}\narray: 0-1"), "true"));
     assert_eq!(registry.take_request_summaries(), ["HEAD 1"], "one request serves both tasks");
 
     set_fault(ServerFault::RateLimited);
     registry.put_image("app:1", &Image::named("newer"));
-    let job = jobs.submit(&field, "cat /name");
+    let job = jobs.submit(&image_field, "cat /name");
     assert_eq!(jobs.await_success(&job), "ours\n");
     assert!(jobs.prepare_log(&job).contains("the node's copy"), "{}", jobs.prepare_log(&job));
 
     set_fault(ServerFault::TokenServiceDown);
     reconfigure_agent(&cluster, |settings| settings);
-    let job = jobs.submit(&field, "cat /name");
+    let job = jobs.submit(&image_field, "cat /name");
     assert_eq!(jobs.await_success(&job), "ours\n");
     assert!(
         jobs.prepare_log(&job).contains("cannot get an access token"),

@@ -100,7 +100,7 @@ fn a_download_merges_all_nodes_with_links_and_modes_even_from_copies() {
 #[test]
 fn a_lost_node_without_a_copy_fails_the_download_and_the_next_job() {
     let cluster = Cluster::start_with_short_lease(2);
-    // The second node's part is too large to be copied.
+    // The second node's part of the output is too large to be copied to a coordinator.
     let command = "cd $YARD_OUTPUT_MODEL; echo $YARD_RANK > log; touch $'bad\\xff'; \
                    [ $YARD_RANK = 0 ] || truncate -s 300M big";
     let job_yaml = format!("name: train\nnodes: 2\noutputs: [model]\ncommand: |\n  {command}\n");

@@ -87,13 +87,14 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     fs::write(local_directory.join("sub/big"), &big_content).expect("the disk has space");
     fs::write(local_directory.join("a"), "small").expect("the disk has space");
     let job_path = |path: &str| format!("{job}:{path}");
-    let put = |destination: &str| cluster.yard(&["files", "put", "data", &job_path(destination)]);
+    let put_data_dir =
+        |destination: &str| cluster.yard(&["files", "put", "data", &job_path(destination)]);
     // Repeating an upload reuses the same destination, instead of nesting a second copy in it.
     for _ in 0..2 {
-        put("scratch/in").run_ok().assert_stderr_has(&["2 files"]);
+        put_data_dir("scratch/in").run_ok().assert_stderr_has(&["2 files"]);
         cluster.yard(&["files", "ls", &job_path("scratch/in/data")]).exits(exit_code::NOT_FOUND);
     }
-    put("scratch/in/").run_ok();
+    put_data_dir("scratch/in/").run_ok();
     for path in ["scratch/in/sub/big", "scratch/in/data/sub/big"] {
         assert!(
             cluster.yard(&["files", "cat", &job_path(path)]).run_ok().stdout == big_content,
@@ -102,17 +103,17 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     }
     cluster.yard(&["files", "put", "data/a", &job_path("scratch/b")]).run_ok();
     assert_eq!(cluster.yard(&["files", "cat", &job_path("scratch/b")]).run_ok().stdout, "small");
-    put("logs/a").exits(exit_code::DENIED);
-    put("scratch/../a").exits(exit_code::DENIED);
-    put("scratch/none/a").exits(exit_code::NOT_FOUND);
-    put("").exits(exit_code::USAGE);
+    put_data_dir("logs/a").exits(exit_code::DENIED);
+    put_data_dir("scratch/../a").exits(exit_code::DENIED);
+    put_data_dir("scratch/none/a").exits(exit_code::NOT_FOUND);
+    put_data_dir("").exits(exit_code::USAGE);
 
     let growing_file = cluster.home.work_dir().join("grown");
     let followed_path = job_path("scratch/in/grown");
     let stdout_file = cluster.home.path("printed");
     let redirect_script = format!("exec \"$@\" >{}", stdout_file.display());
-    let follow = cluster.yard(&["files", "follow", &followed_path]);
-    let follower = follow.wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
+    let follow_command = cluster.yard(&["files", "follow", &followed_path]);
+    let follower = follow_command.wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
     let await_printed = |text: &str| {
         await_true(text, || fs::read_to_string(&stdout_file).is_ok_and(|printed| printed == text));
     };
@@ -126,18 +127,18 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     upload("two\n");
     await_printed("one\ntwo\n");
     let job_directory = cluster.dev_path("n1").join(format!("jobs/{job}"));
-    let scratch = fs::read_dir(job_directory)
+    let scratch_dir = fs::read_dir(job_directory)
         .expect("the job has a directory")
         .flatten()
         .next()
         .expect("the job has an attempt");
-    let file = fs::OpenOptions::new().append(true).open(scratch.path().join("in/grown"));
+    let file = fs::OpenOptions::new().append(true).open(scratch_dir.path().join("in/grown"));
     std::io::Write::write_all(&mut file.expect("the file exists"), b"three\n")
         .expect("a file can be written");
     await_printed("one\ntwo\nthree\n");
     gate.open(0);
     assert_eq!(follower.wait().exit_code, 0);
-    put("scratch/in").exits(1).assert_stderr_has(&["a running job"]);
+    put_data_dir("scratch/in").exits(1).assert_stderr_has(&["a running job"]);
 }
 
 #[test]
@@ -188,18 +189,18 @@ fn volume_files_are_accessed_with_the_permissions_of_the_caller_as_root() {
 fn symlinks_and_special_files_of_a_job_are_not_read() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "planted");
-    let secret = cluster.home.path("secret");
-    fs::write(&secret, "secret").expect("a file can be written");
+    let secret_file = cluster.home.path("secret");
+    fs::write(&secret_file, "secret").expect("a file can be written");
     let script = format!(
-        "cd $YARD_JOB_TEMP; ln -s {secret} link; mkfifo pipe; ln -s / root; mkdir sub; \
+        "cd $YARD_JOB_TEMP; ln -s {secret_file} link; mkfifo pipe; ln -s / root; mkdir sub; \
          mknod zero c 1 5 || true; ln -s sub/../../../../identity/identity.pem key; \
          python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind(\"sock\")' || true; {}",
         gate.script(),
-        secret = secret.display()
+        secret_file = secret_file.display()
     );
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
     gate.await_starts(0, 1);
-    let secret_path = secret.display().to_string();
+    let secret_path = secret_file.display().to_string();
     for path in [
         "link",
         "pipe",
@@ -217,19 +218,19 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
     }
     // While the file is repeatedly swapped with a symlink, a read returns the plain file or fails.
     // It never returns the symlink's target.
-    let attempts = fs::read_dir(cluster.dev_path("n1").join(format!("jobs/{job}")))
+    let attempt_dirs = fs::read_dir(cluster.dev_path("n1").join(format!("jobs/{job}")))
         .expect("the job has a directory");
-    let scratch = attempts.flatten().next().expect("the job has an attempt").path();
-    let swapped_file = scratch.join("f");
-    let plain_file = scratch.join("g");
-    let link = scratch.join("l");
-    let is_done = std::sync::atomic::AtomicBool::new(false);
+    let scratch_dir = attempt_dirs.flatten().next().expect("the job has an attempt").path();
+    let swapped_file = scratch_dir.join("f");
+    let plain_file = scratch_dir.join("g");
+    let link = scratch_dir.join("l");
+    let should_stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !is_done.load(std::sync::atomic::Ordering::Relaxed) {
+            while !should_stop.load(std::sync::atomic::Ordering::Relaxed) {
                 fs::write(&plain_file, "plain").expect("a file can be written");
                 fs::rename(&plain_file, &swapped_file).expect("a file can be renamed");
-                std::os::unix::fs::symlink(&secret, &link).expect("a link can be made");
+                std::os::unix::fs::symlink(&secret_file, &link).expect("a link can be made");
                 fs::rename(&link, &swapped_file).expect("a link can be renamed");
             }
         });
@@ -241,7 +242,7 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
                 "{result}"
             );
         }
-        is_done.store(true, std::sync::atomic::Ordering::Relaxed);
+        should_stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
     gate.open(0);
     await_true("the job has succeeded", || cluster.json(&["show", &job])["state"] == "Succeeded");

@@ -14,7 +14,7 @@ fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
     let stop_file = cluster.home.path("stop");
     let job = cluster.submit(&["--", "bash", "-c", &counting_script(&stop_file)]).to_string();
     await_true("the job runs", || cluster.json(&["show", &job])["state"] == "Running");
-    let follower = cluster.yard(&["logs", &job, "-f"]).spawn();
+    let log_follower = cluster.yard(&["logs", &job, "-f"]).spawn();
     for round in 0..6 {
         if round % 3 == 2 {
             let leader = replicated.await_leader();
@@ -30,7 +30,7 @@ fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
         });
     }
     std::fs::write(&stop_file, "").expect("a file can be written");
-    let result = follower.wait();
+    let result = log_follower.wait();
     assert_eq!(result.exit_code, 0, "{}", result.stderr);
     assert_complete_count(&result.stdout);
     // A reader that starts after the job has ended gets the same lines.
@@ -45,20 +45,20 @@ fn the_next_attempt_is_announced_and_followed() {
         "echo out $YARD_ATTEMPT; echo err $YARD_ATTEMPT >&2; [ $YARD_ATTEMPT = 2 ] || exit 3; {}",
         gate.script()
     );
-    let retry = "retry={user: 1, backoff: 1s}";
-    let job = cluster.submit(&["--set", retry, "--", "bash", "-c", &script]).to_string();
-    let follower = cluster.yard(&["logs", &job, "-f"]).spawn();
+    let retry_field = "retry={user: 1, backoff: 1s}";
+    let job = cluster.submit(&["--set", retry_field, "--", "bash", "-c", &script]).to_string();
+    let log_follower = cluster.yard(&["logs", &job, "-f"]).spawn();
     gate.await_starts(0, 1);
     gate.open(0);
-    let result = follower.wait();
+    let result = log_follower.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (0, "out 1\nout 2\n"), "{result}");
     result.assert_stderr_has(&[
         "note: attempt 1 finished; following attempt 2",
         "err 1\n",
         "err 2\n",
     ]);
-    let previous_attempt = cluster.yard(&["logs", &job, "--previous"]).run_ok();
-    assert_eq!(previous_attempt.stdout, "out 1\n");
+    let previous_attempt_logs = cluster.yard(&["logs", &job, "--previous"]).run_ok();
+    assert_eq!(previous_attempt_logs.stdout, "out 1\n");
     let stderr_logs = cluster.yard(&["logs", &job, "--stderr"]).run_ok();
     assert_eq!((stderr_logs.stdout.as_str(), stderr_logs.stderr.as_str()), ("", "err 2\n"));
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+/// The value of `logs.max_per_rank` for the job that floods its log.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 #[test]
@@ -55,10 +56,7 @@ fn export_is_complete_despite_the_size_limit_and_an_agent_crash() {
     await_true("stdout is exported completely", || {
         read_export(flood_job, "0.out").len() >= full_log.len()
     });
-    assert!(
-        read_export(flood_job, "0.out") == full_log,
-        "the export differs from the rank's stdout"
-    );
+    assert!(read_export(flood_job, "0.out") == full_log, "the export must equal the rank's stdout");
     await_true("stderr is exported", || read_export(flood_job, "0.err") == "warning\n");
     await_true("the last line is exported", || {
         read_export(counting_job, "0.out")
@@ -78,18 +76,21 @@ fn export_is_complete_despite_the_size_limit_and_an_agent_crash() {
 #[test]
 fn missing_export_directory_is_reported_and_filled_when_it_returns() {
     let cluster = Cluster::start(1);
-    let [export_directory, moved_directory, print_trigger, exit_trigger] =
+    let [export_directory, moved_directory, print_trigger_file, exit_trigger_file] =
         ["share", "away", "go", "end"].map(|name| cluster.home.path(name));
     let logs_dir_field = format!("logs.dir={}", export_directory.display());
     let wait_for_file =
         |path: &std::path::Path| format!("until [ -e {} ]; do sleep 0.1; done", path.display());
-    let script =
-        format!("{}; echo hello; {}", wait_for_file(&print_trigger), wait_for_file(&exit_trigger));
+    let script = format!(
+        "{}; echo hello; {}",
+        wait_for_file(&print_trigger_file),
+        wait_for_file(&exit_trigger_file)
+    );
     let job = cluster.submit(&["--set", &logs_dir_field, "--", "bash", "-c", &script]);
     await_true("the job runs", || cluster.job(job)["state"] == "Running");
     fs::rename(&export_directory, &moved_directory).expect("a directory can be renamed");
     fs::write(&export_directory, "something else").expect("a file can be written");
-    fs::write(&print_trigger, "").expect("a file can be written");
+    fs::write(&print_trigger_file, "").expect("a file can be written");
     let job_id = job.to_string();
     await_true("the export error is reported", || {
         let result = cluster.yard(&["logs", &job_id, "--prepare"]).run();
@@ -97,7 +98,7 @@ fn missing_export_directory_is_reported_and_filled_when_it_returns() {
     });
     // The rank is unaffected, and its logs are read from the node.
     assert_eq!(cluster.yard(&["logs", &job_id]).run_ok().stdout, "hello\n");
-    fs::write(&exit_trigger, "").expect("a file can be written");
+    fs::write(&exit_trigger_file, "").expect("a file can be written");
     assert_eq!(cluster.wait(job), 0);
     fs::remove_file(&export_directory).expect("a file can be removed");
     fs::rename(&moved_directory, &export_directory).expect("a directory can be renamed");
@@ -120,11 +121,11 @@ fn export_does_not_write_through_symlinks_or_special_files() {
         "cd {attempt_pattern}; ln -s {} 0.out; mkfifo 1.out; mkdir 2.out",
         outside_file.display()
     );
-    let prepare = format!("prepare={script}");
+    let prepare_field = format!("prepare={script}");
     let ranks_field = "ranks_per_node=4";
-    let flags = ["--set", &logs_dir_field, "--set", &prepare, "--set", ranks_field];
-    let echo = ["--", "bash", "-c", "echo rank $YARD_RANK"];
-    let job = cluster.submit(&[&flags[..], &echo[..]].concat());
+    let flags = ["--set", &logs_dir_field, "--set", &prepare_field, "--set", ranks_field];
+    let echo_args = ["--", "bash", "-c", "echo rank $YARD_RANK"];
+    let job = cluster.submit(&[&flags[..], &echo_args[..]].concat());
     assert_eq!(cluster.wait(job), 0);
     let attempt_directory = export_directory.join(format!("{job}/attempt-1"));
     let read_export =
@@ -137,6 +138,7 @@ fn export_does_not_write_through_symlinks_or_special_files() {
         cluster.yard(&["logs", &job_id, "--prepare"]).run().stderr.contains(&expected_warning)
     });
     let node_details = || cluster.json(&["node", "show", "n1"]);
+    // `facts.late` lists the node's log exports that are behind.
     await_true("the node lists the delayed export", || {
         node_details()["facts"]["late"][0]["job_id"] == job
     });
@@ -159,8 +161,8 @@ fn export_does_not_write_through_symlinks_or_special_files() {
 #[test]
 fn prepare_logs_and_export_setup_errors_are_shown() {
     let cluster = Cluster::start(1);
-    let prepare = "prepare=echo prepares; echo loudly >&2";
-    let job = cluster.submit(&["--set", prepare, "--", "echo", "ran"]).to_string();
+    let prepare_field = "prepare=echo prepares; echo loudly >&2";
+    let job = cluster.submit(&["--set", prepare_field, "--", "echo", "ran"]).to_string();
     cluster.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
     let result = cluster.yard(&["logs", &job, "--prepare"]).run_ok();
     assert_eq!((result.stdout.as_str(), result.stderr.as_str()), ("prepares\n", "loudly\n"));

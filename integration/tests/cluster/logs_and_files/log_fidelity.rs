@@ -98,7 +98,7 @@ fn truncation_joins_no_partial_lines_and_a_closed_pipe_is_no_error() {
     let job = cluster.submit(&["--set", size_limit, "--", "bash", "-c", &script]);
     gate.await_starts(0, 1);
     let truncation_marker = await_log_file(&cluster, "n1", job, "0.out.cut");
-    assert!(truncation_marker.exists(), "the log was truncated");
+    assert!(truncation_marker.exists(), "the log must be truncated");
     let job_id = job.to_string();
     let logs = cluster.yard(&["logs", &job_id]).run_ok();
     logs.assert_stderr_has(&["bytes of rank 0 is missing"]);

@@ -5,6 +5,7 @@ use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
 use std::os::unix::fs::MetadataExt;
 
+/// The value of `logs.max_per_rank` in the test.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 #[test]
@@ -23,7 +24,7 @@ fn oversized_log_keeps_its_head_and_tail() {
         metadata().blocks() * 512 <= LOG_BYTES_MAX
     });
     let full_log: String = (1..=3_000_000).map(|line| format!("{line}\n")).collect();
-    assert_eq!(metadata().len(), full_log.len() as u64, "offsets are preserved");
+    assert_eq!(metadata().len(), full_log.len() as u64, "offsets must be preserved");
     let logs = cluster.yard(&["logs", &job.to_string()]).run_ok();
     logs.assert_stderr_has(&["bytes of rank 0 is missing", "logs.max_per_rank"]);
     let retained_bytes = logs.stdout.len();
@@ -54,13 +55,13 @@ fn reader_over_the_per_node_limit_reports_the_limit_and_waits() {
     let job = cluster.submit(&["--", "bash", "-c", &format!("echo hello; {}", gate.script())]);
     gate.await_starts(0, 1);
     let notes_file = cluster.home.path("notes");
-    let redirect = ["sh", "-c", "exec \"$@\" 2>>\"$NOTES\"", "sh"];
-    let follow = |_| {
+    let redirect_wrapper = ["sh", "-c", "exec \"$@\" 2>>\"$NOTES\"", "sh"];
+    let spawn_reader = |_| {
         let logs = cluster.yard(&["logs", "-f", &job.to_string()]);
-        logs.wrapped_in(&redirect).env("NOTES", &notes_file).spawn()
+        logs.wrapped_in(&redirect_wrapper).env("NOTES", &notes_file).spawn()
     };
     // One reader more than the 64 that a user may have on a node.
-    let readers: Vec<_> = (0..65).map(follow).collect();
+    let readers: Vec<_> = (0..65).map(spawn_reader).collect();
     await_true("a reader names the limit", || {
         let notes = std::fs::read_to_string(&notes_file).unwrap_or_default();
         notes.contains("note: waiting: node n1") && notes.contains("you have 64 open there")

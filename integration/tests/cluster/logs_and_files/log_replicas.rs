@@ -9,7 +9,8 @@ use crate::world::trio::{COORDINATOR_PORT, MEMBERS, NODE_MACHINE, Trio, TrioOpti
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::path::Path;
 
-/// The offset in a replica file of the low byte of the stream's final size.
+/// A replica file's header records the size of the finished stream. This is the offset of that
+/// size's low byte.
 const FINAL_SIZE_OFFSET: usize = 64;
 
 /// Waits until a coordinator's replica of the stdout of a job's first rank contains `tail`.
@@ -26,18 +27,18 @@ fn logs_of_a_task_range_skip_the_tasks_whose_logs_were_lost() {
     let cluster = Cluster::start_with_short_lease(1);
     let job = cluster.submit(&["--array", "0-3", "--", "sh", "-c", "echo task$YARD_TASK_INDEX"]);
     assert_eq!(cluster.wait(job), 0);
-    let replica = |task| cluster.dev_path(&format!("coordinator/copies/{job}.{task}.1.0.out"));
+    let replica_path = |task| cluster.dev_path(&format!("coordinator/copies/{job}.{task}.1.0.out"));
     let final_size = "task0\n".len() as u8;
     await_true("all replicas record their final size", || {
         (0..4).all(|task| {
-            std::fs::read(replica(task))
+            std::fs::read(replica_path(task))
                 .is_ok_and(|bytes| bytes.get(FINAL_SIZE_OFFSET) == Some(&final_size))
         })
     });
     cluster.kill("n1");
     await_true("the node is Lost", || cluster.json(&["node", "show", "n1"])["state"] == "Lost");
     for task in [0, 2] {
-        std::fs::remove_file(replica(task)).expect("the replica exists");
+        std::fs::remove_file(replica_path(task)).expect("the replica exists");
     }
     let logs = cluster.yard(&["logs", &format!("{job}[0-5]")]).exits(exit_code::UNREACHABLE);
     assert_eq!(logs.stdout, "task1\ntask3\n");
@@ -56,12 +57,13 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     await_log_file(&cluster, &node, job, "0.out");
     await_replica_containing(&cluster.dev_path(crate::world::COORDINATOR), job, b"900000\nready\n");
-    let placement = format!("place.only_nodes={node}");
-    let finished_job = cluster.submit(&["--set", &placement, "--", "echo", "done"]);
-    let replica = cluster.dev_path(&format!("coordinator/copies/{finished_job}.0.1.0.out"));
+    let node_selector = format!("place.only_nodes={node}");
+    let finished_job = cluster.submit(&["--set", &node_selector, "--", "echo", "done"]);
+    let replica_path = cluster.dev_path(&format!("coordinator/copies/{finished_job}.0.1.0.out"));
     let final_size = "done\n".len() as u8;
     await_true("the replica records the final size of its stream", || {
-        std::fs::read(&replica).is_ok_and(|bytes| bytes.get(FINAL_SIZE_OFFSET) == Some(&final_size))
+        std::fs::read(&replica_path)
+            .is_ok_and(|bytes| bytes.get(FINAL_SIZE_OFFSET) == Some(&final_size))
     });
     // Simulate the loss of the machine, including the logs on its disk.
     cluster.kill(&node);
@@ -115,7 +117,7 @@ fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
         trio.network.block_one_way(NODE_MACHINE, member);
         trio.network.block_one_way(member, NODE_MACHINE);
     }
-    let follower = trio.yard(&["logs", &job, "--attempt", "1", "-f"]).spawn();
+    let log_follower = trio.yard(&["logs", &job, "--attempt", "1", "-f"]).spawn();
     await_true("the node is Lost", || {
         let node_result = trio.yard(&["node", "show", "n1", "-o", "json"]).run();
         node_result.exit_code == 0 && node_result.json()["state"] == "Lost"
@@ -126,7 +128,7 @@ fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
         assert_eq!(result.stdout, "first\nlast\n", "coordinator {member}: {result}");
         result.assert_stderr_has(&["the node is unreachable"]);
     }
-    let result = follower.wait();
+    let result = log_follower.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (0, "first\nlast\n"), "{result}");
     // A restarted coordinator can still find the replicas of the first attempt.
     trio.kill(1);

@@ -33,6 +33,7 @@ fn assert_complete_count(text: &str) {
 /// Waits until the log file `name` of a job's first attempt on a node is not empty, and returns its
 /// path.
 fn await_log_file(cluster: &Cluster, node: &str, job: u64, name: &str) -> PathBuf {
+    // `0.1` is task 0, attempt 1.
     let path = cluster.dev_path(node).join(format!("logs/{job}/0.1/{name}"));
     await_true("the rank wrote something", || {
         path.metadata().is_ok_and(|metadata| metadata.len() > 0)

@@ -1,6 +1,6 @@
 //! Extracts the examples and the `yard` commands from a Markdown page.
 
-/// One thing that the reader of a page does.
+/// One action of a user who follows a page.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Write { name: String, text: String },

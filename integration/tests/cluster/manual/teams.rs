@@ -11,7 +11,7 @@ use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::fs;
 use std::path::Path;
 
-/// A job that writes an output, and keeps running.
+/// The script of a job that writes an output, and keeps running.
 const WRITE_OUTPUT_AND_SLEEP: &str = "echo weights > $YARD_OUTPUT_MODEL/file; sleep 3600";
 
 /// Builds a `yard` command that uses the credential which the guide created for `user`.
@@ -27,9 +27,9 @@ fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
 
 #[test]
 fn two_teams_are_isolated_and_can_be_administered() {
-    let reader = Reader::new(Cluster::start(1));
-    reader.follow_page("docs/operating/teams.md");
-    let cluster = &reader.cluster;
+    let manual_user = Reader::new(Cluster::start(1));
+    manual_user.follow_page("docs/operating/teams.md");
+    let cluster = &manual_user.cluster;
 
     fs::create_dir(cluster.home.work_dir().join("code")).expect("a directory can be created");
     fs::write(cluster.home.work_dir().join("code/speech.py"), "").expect("a file can be written");
@@ -55,14 +55,15 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
     set_guest_role("operator").run_ok();
     let file = format!("{job}:model/file");
     await_true("the file exists", || cluster.yard(&["files", "cat", &file]).run().exit_code == 0);
-    let follow = yard_as_user(cluster, "guest", &["files", "follow", &file]);
-    let follower = follow.wrapped_in(&["bash", "-c", r#"exec "$0" "$@" > followed"#]).spawn();
+    let follow_command = yard_as_user(cluster, "guest", &["files", "follow", &file]);
+    let follow_process =
+        follow_command.wrapped_in(&["bash", "-c", r#"exec "$0" "$@" > followed"#]).spawn();
     let followed_file = cluster.home.work_dir().join("followed");
     await_true("the stream is open", || {
         fs::read(&followed_file).is_ok_and(|bytes| !bytes.is_empty())
     });
     set_guest_role("viewer").run_ok();
-    assert_eq!(follower.wait().exit_code, exit_code::DENIED);
+    assert_eq!(follow_process.wait().exit_code, exit_code::DENIED);
 }
 
 fn check_only_newest_credential_is_valid(cluster: &Cluster) {
@@ -99,14 +100,16 @@ fn check_quota_display_and_warnings(cluster: &Cluster) {
         workspace_details.stdout.contains("quota: GPUs 32\nin use: unfinished jobs 1,"),
         "{workspace_details}"
     );
-    let dry_run_gang =
-        |nodes| ["submit", "--dry-run", "--gpus", "8", "--nodes", nodes, "--", "true"];
-    yard_as_user(cluster, "ben", &dry_run_gang("5")).run_ok().assert_stderr_has(&[
+    let dry_run_gang_args =
+        |node_count| ["submit", "--dry-run", "--gpus", "8", "--nodes", node_count, "--", "true"];
+    yard_as_user(cluster, "ben", &dry_run_gang_args("5")).run_ok().assert_stderr_has(&[
         "can never start",
         "32",
         "needs 40",
     ]);
-    assert!(!yard_as_user(cluster, "ben", &dry_run_gang("4")).run_ok().stderr.contains("quota"));
+    assert!(
+        !yard_as_user(cluster, "ben", &dry_run_gang_args("4")).run_ok().stderr.contains("quota")
+    );
 }
 
 fn check_removals_list_affected_objects(cluster: &Cluster, running_job: u64) {
@@ -120,16 +123,16 @@ fn check_removals_list_affected_objects(cluster: &Cluster, running_job: u64) {
             "{job_list}"
         );
     }
-    let create_volume = ["mount", "create", "bucket", "s3", "data", "--secret", "speech-hub"];
-    cluster.yard(&[&create_volume[..], &["--workspace", "speech"]].concat()).run_ok();
+    let create_volume_args = ["mount", "create", "bucket", "s3", "data", "--secret", "speech-hub"];
+    cluster.yard(&[&create_volume_args[..], &["--workspace", "speech"]].concat()).run_ok();
     yard_as_user(cluster, "ben", &["secret", "rm", "speech-hub"]).run_ok().assert_stderr_has(&[
         "volume bucket:",
         &format!("waiting job {queued_job}:"),
         &format!("running job {running_job}:"),
     ]);
 
-    let grant_role = ["user", "set", "ann", "--workspace", "speech", "--role", "user"];
-    yard_as_user(cluster, "ben", &grant_role)
+    let grant_role_args = ["user", "set", "ann", "--workspace", "speech", "--role", "user"];
+    yard_as_user(cluster, "ben", &grant_role_args)
         .exits(exit_code::NOT_FOUND)
         .assert_stderr_has(&["only cluster-wide"]);
     let widening_result = cluster.yard(&["user", "set", "ben", "--role", "viewer"]).run_ok();

@@ -1,4 +1,4 @@
-//! The history database: archived jobs, usage, audit records, and who may see them.
+//! The history database: archived jobs, usage, audit records, and who may read them.
 
 use super::{json_items, metric_points, run_script_job, submit_script_job};
 use crate::exit_code;
@@ -44,6 +44,22 @@ fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
     .run_ok();
     cluster.restart_stopped();
     jobs
+}
+
+/// Asserts that `outsider` can neither read `job` nor find a trace of it in any list.
+fn assert_job_is_hidden_from(outsider: &User<'_>, job: &str) {
+    for command in ["show", "metrics", "results"] {
+        outsider.yard(&[command, job]).exits(exit_code::NOT_FOUND);
+    }
+    for list_command in
+        [&["ls", "--all", "-a"][..], &["usage"], &["experiment", "ls"], &["audit", "job", job]]
+    {
+        assert_eq!(
+            outsider.yard(&[list_command, &["-o", "name"]].concat()).run_ok().stdout,
+            "",
+            "{list_command:?}"
+        );
+    }
 }
 
 #[test]
@@ -96,21 +112,7 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
     );
     colleague.yard(&["rm", &archived_job]).exits(exit_code::DENIED);
     colleague.yard(&["audit", "--user", "admin"]).exits(exit_code::DENIED);
-    for command in ["show", "metrics", "results"] {
-        outsider.yard(&[command, &archived_job]).exits(exit_code::NOT_FOUND);
-    }
-    for list_command in [
-        &["ls", "--all", "-a"][..],
-        &["usage"],
-        &["experiment", "ls"],
-        &["audit", "job", &archived_job],
-    ] {
-        assert_eq!(
-            outsider.yard(&[list_command, &["-o", "name"]].concat()).run_ok().stdout,
-            "",
-            "{list_command:?}"
-        );
-    }
+    assert_job_is_hidden_from(&outsider, &archived_job);
 
     yard_from_line(&cluster, "experiment rm e --yes")
         .exits(1)
@@ -136,8 +138,8 @@ fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
     let (job, order_before_archiving) = run_and_archive(&cluster, || {
         let job =
             run_script_job(&cluster, "retry: {user: 1, backoff: 0s..0s}", "test $YARD_ATTEMPT = 2");
-        let order = attempt_numbers(&job);
-        (job, order)
+        let attempt_order = attempt_numbers(&job);
+        (job, attempt_order)
     });
     assert_eq!(order_before_archiving, [2, 1]);
     assert_eq!(attempt_numbers(&job), order_before_archiving);
@@ -220,7 +222,8 @@ async fn crash_loses_no_record_before_or_after_the_recorder_checkpoint() {
             client.submit(SubmitRequest { spec, ..SubmitRequest::default() }).await.unwrap();
         }
     };
-    // Submit enough jobs for the recorder to store its checkpoint: its position in the Raft log.
+    // Submit enough jobs for the recorder to store its position in the Raft log. That position is
+    // called its checkpoint, and is unrelated to the checkpoints of jobs.
     submit_held_jobs(260).await;
     await_true("the database has a checkpoint", || {
         let database = Database::open_existing(&cluster.dev_path("coordinator/history")).unwrap();

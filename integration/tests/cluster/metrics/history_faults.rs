@@ -201,20 +201,20 @@ fn damaged_records_are_fetched_from_another_coordinator_as_root() {
     let command = [&["run"][..], &SMALL_JOB, &["--", "yard", "report", "loss=1"]].concat();
     trio.yard(&command).run_ok();
     let follower = trio.await_leader() % 3 + 1;
-    let query_history = |trio: &Trio| -> [CommandResult; 3] {
+    let run_history_queries = |trio: &Trio| -> [CommandResult; 3] {
         ["audit -o csv", "metrics last -o csv", "usage -o csv"]
             .map(|line| trio.yard_at(follower, line).run())
     };
     await_true("the follower has the metrics", || {
-        let [_audit, metrics, _usage] = query_history(&trio);
+        let [_audit, metrics, _usage] = run_history_queries(&trio);
         metrics.stdout.contains("loss")
     });
-    let intact_stdouts = query_history(&trio).map(|result| result.stdout);
+    let intact_stdouts = run_history_queries(&trio).map(|result| result.stdout);
     trio.kill(follower);
     assert!(flip_bits(&trio.data_dir(follower), "true") >= 4);
     trio.restart(follower);
     await_true("the records are repaired", || {
-        let results = query_history(&trio);
+        let results = run_history_queries(&trio);
         results.iter().all(|result| !result.stderr.contains("warning"))
             && results.map(|result| result.stdout) == intact_stdouts
     });

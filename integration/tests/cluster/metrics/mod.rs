@@ -24,7 +24,7 @@ pub(crate) fn submit_script_job(cluster: &Cluster, fields: &str, script: &str) -
     cluster.yard(&[&["submit", "job.yaml"], resource_flags].concat()).run_ok().stdout.trim().into()
 }
 
-/// Like [`submit`], but also waits for the job, and asserts that it succeeds.
+/// Like [`submit_script_job`], but also waits for the job, and asserts that it succeeds.
 pub(crate) fn run_script_job(cluster: &Cluster, fields: &str, script: &str) -> String {
     let job = submit_script_job(cluster, fields, script);
     let wait_result =
@@ -181,7 +181,7 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
         &format!("yard report a=1; ({}); python3 many.py", gate.script()),
     );
     await_true("the first value is visible", || metric_points(&cluster, &[&job]) == "a@0=1.0");
-    let follow_command = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
+    let follow_process = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
     ["n1", "coordinator"].iter().for_each(|process_name| cluster.kill(process_name));
     gate.open(0);
     let spool_files = || {
@@ -198,7 +198,7 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
         "{stored_points}"
     );
     cluster.yard(&["metrics", &job]).run_ok().assert_stderr_has(&["downsampled"]);
-    let follow_result = follow_command.wait();
+    let follow_result = follow_process.wait();
     assert_eq!(
         (follow_result.exit_code, follow_result.stdout.lines().count()),
         (0, 2),

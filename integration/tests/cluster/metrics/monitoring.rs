@@ -23,18 +23,18 @@ fn prometheus_evaluates_every_rule_and_panel() {
     cluster
         .yard(&["pool", "create", "vms", "--provider=local", "--shape=1cpu-512mb", "--max=1"])
         .run_ok();
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/monitoring");
+    let examples_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/monitoring");
     let context_directory = cluster.home.path("config/yard/contexts/dev");
-    let ca = context_directory.join("ca.pem");
-    let identity = context_directory.join("identity.pem");
+    let ca_file = context_directory.join("ca.pem");
+    let pem_file = context_directory.join("identity.pem");
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": [examples.join("alerts.yaml")],
+        "rule_files": [examples_dir.join("alerts.yaml")],
         "scrape_configs": [{
             "job_name": "yard",
             "scheme": "https",
             "params": {"deprecated": ["false"]},
-            "tls_config": {"ca_file": ca, "cert_file": identity, "key_file": identity},
+            "tls_config": {"ca_file": ca_file, "cert_file": pem_file, "key_file": pem_file},
             "static_configs": [{"targets": [cluster.port.address()]}],
         }],
     });
@@ -49,7 +49,7 @@ fn prometheus_evaluates_every_rule_and_panel() {
     };
 
     let dashboard: Value =
-        serde_json::from_slice(&fs::read(examples.join("dashboard.json")).unwrap()).unwrap();
+        serde_json::from_slice(&fs::read(examples_dir.join("dashboard.json")).unwrap()).unwrap();
     for panel in dashboard["panels"].as_array().unwrap() {
         panel["targets"]
             .as_array()

@@ -60,8 +60,8 @@ fn event_files_of_other_writers_are_ignored_with_a_warning() {
     fs::write(workdir.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat())
         .unwrap();
     fs::write(workdir.join("events.out.tfevents.1.old"), "").unwrap();
-    // An event file's name ends in its writer's host and process id. Only the last two of these
-    // five files appear to be this job's.
+    // An event file's name ends in its writer's host and process id. The script writes five files,
+    // and only the names of the last two match this job's host and process.
     let script = "h=$(uname -n); for end in old far.1.0 $h.$(cat pid).0 $h.$$.0 $h.$$.1; do
                     cat data >> events.out.tfevents.1.$end
                   done";

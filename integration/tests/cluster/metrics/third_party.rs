@@ -47,7 +47,8 @@ trainer = t.Trainer(model, args, train_dataset=data, eval_dataset=data)
 trainer.train()
 json.dump(trainer.state.log_history, open('history.json', 'w'))";
 
-/// Runs a program as a job, in one of the Python environments of `scripts/test`.
+/// Runs a program as a job, in one of the Python environments of `scripts/test`. Returns the job's
+/// id.
 fn run_python(
     cluster: &Cluster,
     python_environment: &str,

@@ -19,6 +19,7 @@ const CHECKSUM_JOB: &str = "nodes: 6\nranks_per_node: 1\n\
 fn write_random_file(hosts: &Hosts, seed: u64) -> String {
     let mut rng_state = seed;
     let next_byte = |_| {
+        // A linear congruential generator, whose high bits are the most random.
         rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (rng_state >> 56) as u8
     };
@@ -28,7 +29,8 @@ fn write_random_file(hosts: &Hosts, seed: u64) -> String {
     hex(&hash_file(&path).expect("the file can be read").sha256)
 }
 
-/// Returns how many code downloads a coordinator has served, and how many another node has served.
+/// Returns how many code downloads the coordinator has served, and how many the nodes have served
+/// to each other.
 fn download_counts(hosts: &Hosts) -> [u64; 2] {
     ["coordinator", "node"]
         .map(|source| hosts.metric(&format!("yard_code_reads_total{{from=\"{source}\"}}")))

@@ -10,7 +10,7 @@ use crate::world::registry::Registry;
 use crate::world::{await_true, require_python_modules};
 use std::net::{TcpListener, UdpSocket};
 
-/// Prints whether a child process in its own session can use TCP and UDP to each address.
+/// Prints whether TCP and UDP can be used to each address in its arguments.
 const PROBE_SCRIPT: &str = r#"
 import socket, sys
 def reaches(host, kind):
@@ -66,6 +66,7 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     std::thread::spawn(move || server.incoming().for_each(drop));
     let script = hosts.home.work_dir().join("probe.py");
     std::fs::write(&script, PROBE_SCRIPT).unwrap();
+    // `setsid` shows that the restrictions also apply to a child process in its own session.
     let probe_command = format!("setsid -w python3 {} {PROBED_ADDRESSES}", script.display());
     let run_probe = || hosts.yard_run(&format!("command: {probe_command}")).run_ok().stdout;
     let set_pool =
@@ -74,14 +75,14 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
 
     // The nodes and the registry are in the denied subnet.
     set_pool(&["--deny-networks", "10.77.0.0/25,fd77::/64"]);
-    let command = format!(
+    let command_field = format!(
         "command={probe_command} && /usr/bin/python3 train_torch.py --out $YARD_OUTPUT_MODEL"
     );
-    let prepare = format!("prepare={probe_command} | grep '00 00 00 11'");
+    let prepare_field = format!("prepare={probe_command} | grep '00 00 00 11'");
     let stdout = train_digits_on(
         &hosts,
         "job-torch.yaml",
-        &["--ranks-per-node", "1", "--set", &command, "--set", &prepare],
+        &["--ranks-per-node", "1", "--set", &command_field, "--set", &prepare_field],
     );
     assert_eq!(stdout.matches("reached 00 00 00 11").count(), 2, "{stdout}");
 

@@ -49,13 +49,14 @@ print("met on", split_address(own_address or leader)[0].rsplit(".", 1)[0])
 "#;
 
 /// Runs a job on two hosts, and returns the lines of its stdout, sorted.
-fn run_on_two_hosts(hosts: &Hosts, launch: &str, command: &str) -> Vec<String> {
+fn run_on_two_hosts(hosts: &Hosts, launcher: &str, command: &str) -> Vec<String> {
     let job_yaml = format!(
-        "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launch}\n\
+        "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launcher}\n\
          command: {command}\n"
     );
     let result = hosts.yard_run(&job_yaml).timeout(JOB_TIMEOUT).run_ok();
     // Ranks that connected to each other must get no warning, however short the connections were.
+    // The fake framework prints "met on" once its ranks have connected.
     assert!(
         !(result.stdout.contains("met on") && result.stderr.contains("never connected")),
         "{result}"
@@ -70,9 +71,9 @@ fn ranks_rendezvous_through_the_variables_of_each_launcher() {
     let hosts = Hosts::start(2);
     std::fs::write(hosts.home.work_dir().join("meet.py"), RENDEZVOUS_SCRIPT)
         .expect("a file can be written");
-    for launch in ["torch", "jax", "tensorflow"] {
-        let lines = run_on_two_hosts(&hosts, launch, "python3 meet.py");
-        assert_eq!(lines, ["[r0] met on 10.77.0", "[r1] met on 10.77.0"], "{launch}");
+    for launcher in ["torch", "jax", "tensorflow"] {
+        let lines = run_on_two_hosts(&hosts, launcher, "python3 meet.py");
+        assert_eq!(lines, ["[r0] met on 10.77.0", "[r1] met on 10.77.0"], "{launcher}");
     }
 }
 
@@ -86,14 +87,14 @@ fn mpi_frameworks_get_their_arguments_ranks_and_host_file() {
     let build = compiler.arg(source).arg("-o").arg(&program).output();
     assert!(build.as_ref().is_ok_and(|output| output.status.success()), "{build:?}");
     let program = program.display();
-    for (launch, args) in [
+    for (launcher, args) in [
         ("horovod", "--batch-size=32 'a b'"),
         ("chainer", "-g"),
         ("cntk", "configFile=a.cntk parallelTrain=true"),
         ("caffe", "train --solver=s.prototxt"),
     ] {
         let command = format!("{program} {args}; cat $AZ_BATCHAI_MPI_HOST_FILE");
-        let lines = run_on_two_hosts(&hosts, &format!("{launch}\nranks_per_node: 2"), &command);
+        let lines = run_on_two_hosts(&hosts, &format!("{launcher}\nranks_per_node: 2"), &command);
         // The program prints each argument in angle brackets. A no-break space temporarily protects
         // the space inside the quoted argument.
         let args = args.replace("'a b'", "a\u{a0}b").replace(' ', "> <").replace('\u{a0}', " ");
@@ -104,7 +105,7 @@ fn mpi_frameworks_get_their_arguments_ranks_and_host_file() {
             expected.push(format!("[r{rank}] {rank}/4, {local_rank}/2 on n{host}: <{args}>"));
             expected.extend([1, 2].map(|host| format!("[r{rank}] n{host} slots=2")));
         }
-        assert_eq!(lines, expected, "{launch}");
+        assert_eq!(lines, expected, "{launcher}");
     }
 }
 
@@ -139,7 +140,7 @@ fn all_reduce_example_runs_with_each_framework() {
     let current_python = python_of("today");
     let chainer_python = python_of("chainer");
     let hosts = Hosts::start(2);
-    for (launch, python, script) in [
+    for (launcher, python, script) in [
         ("torch", "/usr/bin/python3", "with_torch"),
         ("jax", &current_python, "with_jax"),
         ("tensorflow", &current_python, "with_tensorflow"),
@@ -147,10 +148,10 @@ fn all_reduce_example_runs_with_each_framework() {
         ("chainer", &chainer_python, "with_chainermn"),
     ] {
         let command = format!("{python} {}/allreduce/{script}.py", examples_directory());
-        let lines = run_on_two_hosts(&hosts, launch, &command);
+        let lines = run_on_two_hosts(&hosts, launcher, &command);
         for rank in 0..2 {
             let line = format!("[r{rank}] rank {rank} of 2: the sum is 3");
-            assert!(lines.contains(&line), "{launch}: {lines:?}");
+            assert!(lines.contains(&line), "{launcher}: {lines:?}");
         }
     }
 }

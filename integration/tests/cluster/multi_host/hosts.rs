@@ -29,8 +29,8 @@ pub(crate) const COORDINATOR_MACHINE: u8 = 1;
 /// The machine number of the user. The test itself runs there.
 pub(crate) const USER_MACHINE: u8 = 2;
 const FIRST_HOST_MACHINE: u8 = 3;
-/// The default cgroup setting of agents. It is omitted if a test's settings begin with `cgroup`; in
-/// that value, `NODE` is replaced by the host's name.
+/// The default cgroup setting of agents. A test overrides it with settings that begin with
+/// `cgroup`, in which `NODE` is replaced by the host's name.
 const NO_CGROUP: &str = "cgroup = \"none\"";
 const COORDINATOR_PORT: u16 = 7100;
 
@@ -154,8 +154,8 @@ impl Hosts {
             self.coordinator_command(1, &["init", &address, "--name", "hosts"]).run_ok();
         } else {
             let token = self.yard(&["cluster", "token"]).run_ok().stdout;
-            let join = ["join", &self.coordinator_address(1), "-", "--address", &address];
-            self.coordinator_command(coordinator, &join).input(&token).run_ok();
+            let join_args = ["join", &self.coordinator_address(1), "-", "--address", &address];
+            self.coordinator_command(coordinator, &join_args).input(&token).run_ok();
         }
         self.start_coordinator(coordinator);
         await_true("a coordinator leads", || {
@@ -209,14 +209,14 @@ impl Hosts {
         await_some("all coordinators are up to date", || {
             let result = self.yard(&["cluster", "status", "-o", "json"]).run();
             let status = (result.exit_code == 0).then(|| result.json())?;
-            let is_current_voter = |member: &&Value| {
+            let is_up_to_date_voter = |member: &&Value| {
                 let is_voter = member["role"] == "Leader" || member["role"] == "Follower";
                 is_voter && member["reachable"] == true && member["lag_entries"] == 0
             };
-            let current_voters =
-                status["members"].as_array()?.iter().filter(is_current_voter).count();
+            let up_to_date_voter_count =
+                status["members"].as_array()?.iter().filter(is_up_to_date_voter).count();
             let leader = u8::try_from(status["leader"].as_u64()?).ok()?;
-            (current_voters == self.coordinator_processes.len()).then_some(leader)
+            (up_to_date_voter_count == self.coordinator_processes.len()).then_some(leader)
         })
     }
 
@@ -244,7 +244,7 @@ impl Hosts {
         let wrapper = self.network.exec_prefix(machine);
         let wrapper = wrapper.each_ref().map(String::as_str);
         let token = self.yard(&["node", "invite"]).run_ok().stdout;
-        let join = [
+        let join_args = [
             "agent",
             "join",
             &self.coordinator_address(1),
@@ -254,7 +254,7 @@ impl Hosts {
             "--config",
             &config_file,
         ];
-        self.yard(&join).wrapped_in(&wrapper).input(&token).run_ok();
+        self.yard(&join_args).wrapped_in(&wrapper).input(&token).run_ok();
         self.boot_host(host);
     }
 
@@ -266,15 +266,16 @@ impl Hosts {
         let wrapper = wrapper.each_ref().map(String::as_str);
         let namespace_flags = ["--uts", "--ipc", "--mount", "--pid", "--fork", "--kill-child"];
         let address = Network::address(machine);
-        let init = ["--mount-proc", "sh", "-c", INIT_SCRIPT, &name, &address];
+        let init_args = ["--mount-proc", "sh", "-c", INIT_SCRIPT, &name, &address];
         // `ip netns exec` mounts a new /sys without cgroups, so a host with cgroups uses `nsenter`.
         let netns_flag = format!("--net=/run/netns/{}", self.network.namespace(machine));
         let has_cgroup =
             fs::read_to_string(&config_file).is_ok_and(|config| !config.contains(NO_CGROUP));
         let wrapper = if has_cgroup { &["nsenter", &netns_flag] } else { &wrapper[..] };
-        let wrapper = [wrapper, &["unshare"], &namespace_flags, &init].concat();
-        let run_agent = self.yard(&["agent", "run", "--config", &config_file]).wrapped_in(&wrapper);
-        self.host_processes[usize::from(host) - 1] = self.spawn_daemon(run_agent, &name);
+        let wrapper = [wrapper, &["unshare"], &namespace_flags, &init_args].concat();
+        let agent_command =
+            self.yard(&["agent", "run", "--config", &config_file]).wrapped_in(&wrapper);
+        self.host_processes[usize::from(host) - 1] = self.spawn_daemon(agent_command, &name);
     }
 
     /// Returns a host's machine number.
@@ -439,7 +440,8 @@ impl Drop for Hosts {
     }
 }
 
-fn process_tree(running: Option<&RunningCommand>) -> Vec<Process> {
-    let root = running.and_then(|running| Process::find(running.pid().cast_signed()));
+fn process_tree(root_command: Option<&RunningCommand>) -> Vec<Process> {
+    let root =
+        root_command.and_then(|root_command| Process::find(root_command.pid().cast_signed()));
     root.map_or(Vec::new(), Process::tree)
 }

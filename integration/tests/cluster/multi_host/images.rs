@@ -27,7 +27,7 @@ fn start_hosts_and_registry(host_count: u8) -> (Hosts, Registry) {
 /// Builds a layer with these files of the test machine, and the shared libraries that they need.
 fn layer_with_libraries(paths: &[String]) -> Layer {
     let ldd_output = run_tool("ldd", &paths.iter().map(String::as_str).collect::<Vec<_>>());
-    let is_library_path = |word: &&str| word.starts_with('/') && !word.ends_with(':');
+    let is_library_path = |token: &&str| token.starts_with('/') && !token.ends_with(':');
     let libraries = ldd_output.split_whitespace().filter(is_library_path);
     let files: BTreeSet<&str> = libraries.chain(paths.iter().map(String::as_str)).collect();
     let add_file = |layer: Layer, path: &str| {
@@ -107,12 +107,14 @@ fn layer_download_resumes_after_the_registry_restarts() {
     hosts.network.limit_bandwidth(USER_MACHINE, 1);
     let job = jobs.submit(&image_field, "true");
     await_true("part of the layer is downloaded", || {
-        let store = directory_entries(&hosts.home.path("n1/agent/cache/images/0"));
-        let incomplete_entries = store.iter().filter(|entry| !entry.join("whole").exists());
+        let cache_entries = directory_entries(&hosts.home.path("n1/agent/cache/images/0"));
+        // A cache entry gets the file `whole` once it is complete.
+        let incomplete_entries = cache_entries.iter().filter(|entry| !entry.join("whole").exists());
         incomplete_entries
             .filter_map(|entry| entry.join("blob").metadata().ok())
             .any(|metadata| metadata.len() > 100_000)
     });
+    // "of 7." is the beginning of the download's total size.
     await_true("`yard why` shows the download's progress", || {
         hosts.yard(&["why", &job]).run().stdout.contains("of 7.")
     });
@@ -137,10 +139,11 @@ fn layer_download_resumes_after_the_registry_restarts() {
 #[test]
 #[ignore = "slow: needs an image of Debian with PyTorch"]
 fn torch_all_reduce_runs_in_a_debian_image() {
-    let debian = installed_path("images/debian.tar");
+    let debian_archive = installed_path("images/debian.tar");
     let (hosts, mut registry) = start_hosts_and_registry(2);
     let script = include_str!("../../../../examples/allreduce/with_torch.py");
-    let image = Image::empty().with_tar(fs::read(debian).expect("scripts/test built the image"));
+    let image =
+        Image::empty().with_tar(fs::read(debian_archive).expect("scripts/test built the image"));
     let image = image.with_layer(Layer::new().text_file("app/with_torch.py", script));
     let image_field = private_image_field(&registry.put_image("torch:1", &image));
     let job_yaml = format!(
@@ -150,9 +153,9 @@ fn torch_all_reduce_runs_in_a_debian_image() {
     fs::write(hosts.home.work_dir().join("job.yaml"), job_yaml).expect("a file can be written");
     let job = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
     // On a busy machine, pulling gigabytes can exceed the timeout of a single test command.
-    let has_ended =
+    let wait_for_end =
         |_| hosts.yard(&["wait", &job, "--timeout", "50s"]).run().exit_code != exit_code::TIMED_OUT;
-    assert!((0..4).any(has_ended), "{}", hosts.yard(&["why", &job]).run());
+    assert!((0..4).any(wait_for_end), "{}", hosts.yard(&["why", &job]).run());
     let stdout = JobRunner(&hosts.home).await_success(&job);
     let expected = [0, 1].map(|rank| format!("[r{rank}] rank {rank} of 2: the sum is 3"));
     assert_eq!(sorted_lines(&stdout), expected);

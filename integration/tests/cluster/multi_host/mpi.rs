@@ -17,7 +17,7 @@ const JOB_WITHOUT_COMMAND: &str = "nodes: 4\nranks_per_node: 2\n\
 
 /// How many times in a row a gang is started.
 const GANG_STARTS: usize = 3;
-/// Replaces [`GANG_STARTS`] in `scripts/test --all`, which sets `YARD_ALL_MOMENTS`.
+/// Replaces [`GANG_START_COUNT`] in `scripts/test --all`, which sets `YARD_ALL_MOMENTS`.
 const GANG_STARTS_SLOW_TIER: usize = 200;
 
 /// Builds `ring.c`, which passes a number around a ring of ranks, with one of the MPI libraries.
@@ -74,6 +74,7 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
                 Command::new("ip").args(["-n", &namespace]).args(ip_arguments.split(' ')).status();
             assert!(result.is_ok_and(|status| status.success()), "{ip_arguments}");
         }
+        // The host's init process restarts the agent, which then detects the new addresses.
         hosts.agent(host).kill();
         await_true("the agent reports its new address", || {
             let node_json =
@@ -87,7 +88,8 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
     for (launch, command) in [
         ("mpi", open_mpi_ring.display().to_string()),
         ("mpi", mpich_ring.display().to_string()),
-        // The lookup of `control` proves that the name server records queries.
+        // The lookup of the name `control` is a positive control: it proves that the name server
+        // records queries.
         ("custom", format!("getent hosts control; mpirun.openmpi {}", open_mpi_ring.display())),
     ] {
         let resources = "resources: {cpus: 0.2, memory: 512MiB}";

@@ -1,5 +1,6 @@
-//! Recovery of running jobs when hosts die, reboot, freeze or are partitioned. The ranks run
-//! `yard-witness`, which records when each of them ran.
+//! Recovery of running jobs when hosts die, reboot, freeze or are partitioned. Each test runs fault
+//! trials; see [`super::trials`]. The ranks run `yard-witness`, which records when each of them
+//! ran.
 //!
 //! These tests assert order and outcome; `scripts/bench resume` measures durations. The ignored
 //! tests combine each host fault with each simultaneous failure, for `strict` and `fenced` jobs.
@@ -28,7 +29,7 @@ fn run_and_check(fleet: &mut Fleet, trial: FaultTrial) -> Vec<Outcome> {
         assert!(outcome.violations.is_empty(), "{trial:?}: {outcome:#?}");
         let rank_counts = [&outcome.old_ranks, &outcome.new_ranks].map(Vec::len);
         let (node_count, _) = trial.total_and_failed_nodes;
-        assert_eq!(rank_counts, [node_count; 2], "no rank starts twice: {trial:?}: {outcome:#?}");
+        assert_eq!(rank_counts, [node_count; 2], "no rank may restart: {trial:?}: {outcome:#?}");
         // After a freeze, a host's ranks run briefly before it can kill them, even if they are
         // strict.
         let is_strictly_isolated = trial.isolation == "strict" && trial.fault != Fault::Freeze;
@@ -75,7 +76,7 @@ fn replaced_attempt_of_a_fenced_job_has_no_effect() {
         ..FaultTrial::new(Fault::FullPartition, ExtraFailure::Nothing)
     };
     let outcome = run_and_check(&mut fleet, trial).remove(0);
-    assert!(outcome.overlap_ms > 0.0, "the attempts overlap: {outcome:#?}");
+    assert!(outcome.overlap_ms > 0.0, "the attempts must overlap: {outcome:#?}");
     run_and_check(&mut fleet, FaultTrial::new(Fault::Freeze, ExtraFailure::Nothing));
 }
 
@@ -116,16 +117,16 @@ fn ranks_survive_a_coordinator_outage_longer_than_the_fence_time() {
 fn packet_loss_and_short_freezes_mark_no_node_lost() {
     let job_count = 4;
     let minutes = 1;
-    let (report, freezes_ms) =
+    let (report, freeze_durations_ms) =
         resilience::run_packet_loss_and_freezes(&Fleet::start(8), job_count, minutes);
     assert_eq!(
         (report.disturbed_rank_count, report.lost_event_count),
         (0, 0),
-        "{report:?} after freezes of {freezes_ms:?} ms"
+        "{report:?} after freezes of {freeze_durations_ms:?} ms"
     );
     assert!(
         report.pause_ms_max > 1_000.0 && report.suspect_event_count > 0,
-        "the freezes had an effect: {report:?}"
+        "the freezes must have an effect: {report:?}"
     );
 }
 

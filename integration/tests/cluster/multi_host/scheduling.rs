@@ -27,17 +27,18 @@ fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
         submit_gpu_job(&hosts, &["--time-limit=5m"], "true")
     });
     let short_jobs: Vec<String> = short_jobs.collect();
-    let gang = submit_gpu_job(&hosts, &["--nodes=4", "--priority=high", "--time-limit=1h"], "true");
+    let gang_job =
+        submit_gpu_job(&hosts, &["--nodes=4", "--priority=high", "--time-limit=1h"], "true");
     hosts.yard(&["queue", "set", "default", "--starts=true"]).run_ok();
 
     for job in &short_jobs {
         hosts.yard(&["wait", job]).run_ok();
     }
-    let why = hosts.yard(&["why", &gang]).run_ok().stdout;
+    let why = hosts.yard(&["why", &gang_job]).run_ok().stdout;
     assert!(why.contains("by the time limits of the jobs ahead"), "{why}");
     // The long jobs never end, so the gang runs only if it waits for nothing but the blocker.
     blocker_gate.open(0);
-    hosts.yard(&["wait", &gang]).run_ok();
+    hosts.yard(&["wait", &gang_job]).run_ok();
 }
 
 #[test]

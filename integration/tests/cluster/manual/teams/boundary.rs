@@ -16,8 +16,8 @@ const FOREIGN_NAMES: [&str; 2] = ["speech", "ben"];
 ///
 /// `job` is a running job of Ben in `speech`, with code and outputs.
 pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
-    // The guest is the control. As a viewer of `speech`, the guest gets different answers than Ann
-    // does, which proves that a request names an existing object.
+    // The user `guest` is the experiment's control. As a viewer of `speech`, the guest gets
+    // different answers than Ann does, which proves that a request names an existing object.
     cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).run_ok();
     cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).run_ok();
@@ -39,7 +39,7 @@ pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
     };
     let checks_with_timeout = async { tokio::time::timeout(HANG_TIMEOUT, checks).await };
     runtime.expect("a runtime can be built").block_on(checks_with_timeout).expect("no call hangs");
-    assert_eq!(cluster.job(job)["state"], "Running", "a call changed the job");
+    assert_eq!(cluster.job(job)["state"], "Running", "no call may change the job");
 }
 
 async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
@@ -94,8 +94,8 @@ fn normalize_target(error: &str) -> String {
     error.replace(|character: char| character.is_ascii_digit(), "")
 }
 
-/// Returns whether `client` sees the id of the running `job` in each of four places: the details of
-/// its node, the list of nodes, the explanation of `blocked_job`, and the events of all jobs.
+/// Returns whether `client` sees the id of the running `job` in each of four responses: the details
+/// of its node, the list of nodes, the explanation of `blocked_job`, and the events of all jobs.
 async fn job_id_visibility(client: &RawClient, job: u64, blocked_job: u64) -> [bool; 4] {
     let request = v1::GetNodeRequest { node: "n1".into() };
     let node: v1::GetNodeResponse = client.call_and_decode("NodeService/Get", request).await;
@@ -104,7 +104,7 @@ async fn job_id_visibility(client: &RawClient, job: u64, blocked_job: u64) -> [b
         client.call_and_decode("NodeService/List", v1::ListNodesRequest::default()).await;
     let request = v1::ExplainRequest { job_id: blocked_job, task_index: None };
     let why: v1::ExplainResponse = client.call_and_decode("JobService/Explain", request).await;
-    let is_held_by_job = |constraint: v1::Constraint| match constraint.what {
+    let is_blocked_by_job = |constraint: v1::Constraint| match constraint.what {
         Some(v1::constraint::What::HeldBy(held_by)) => {
             held_by.holders.iter().any(|holder| holder.job_id == job)
         }
@@ -119,7 +119,7 @@ async fn job_id_visibility(client: &RawClient, job: u64, blocked_job: u64) -> [b
             .expect("a waiting job has an explanation")
             .constraints
             .into_iter()
-            .any(is_held_by_job),
+            .any(is_blocked_by_job),
         events.contains(&format!("job_id: {job},")),
     ]
 }

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1::{self, get_references_request};
 
-/// Objects for which the caller has no role: either the other team's, or nonexistent ones.
+/// The objects that a request names, and for which the caller has no role: either the other team's,
+/// or nonexistent ones.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) workspace: String,
@@ -108,11 +109,12 @@ pub(super) fn cases(target: &Target) -> Vec<Case> {
 
 /// Cases that name the target job.
 fn job_cases(&Target { job, .. }: &Target) -> Vec<Case> {
-    let place = Some(v1::RankPlace { job_id: job, ..Default::default() });
-    let exec = v1::ExecStart { place, words: vec!["true".into()], ..Default::default() };
-    let exec = Some(v1::exec_input::What::Start(exec));
-    let forward = v1::ForwardStart { place, port: 8888, ..Default::default() };
-    let forward = Some(v1::forward_input::What::Start(forward));
+    let rank_location = Some(v1::RankPlace { job_id: job, ..Default::default() });
+    let exec_start =
+        v1::ExecStart { place: rank_location, words: vec!["true".into()], ..Default::default() };
+    let exec_start = Some(v1::exec_input::What::Start(exec_start));
+    let forward_start = v1::ForwardStart { place: rank_location, port: 8888, ..Default::default() };
+    let forward_start = Some(v1::forward_input::What::Start(forward_start));
     vec![
         case!(Hidden "JobService/Get" GetJobRequest { job_id: job }),
         case!(Hidden "JobService/ListTasks" ListTasksRequest { job_id: job }),
@@ -147,18 +149,18 @@ fn job_cases(&Target { job, .. }: &Target) -> Vec<Case> {
         case!(Filtered "MetricService/Latest" LatestMetricsRequest { job_ids: vec![job] }),
         case!(Hidden "SampleService/Latest" LatestSamplesRequest { job_ids: vec![job] }),
         case!(Hidden "InteractiveService/Checkpoint" CheckpointRequest { job_id: job }),
-        case!(Hidden "InteractiveService/Exec" ExecInput { what: exec }),
-        case!(Hidden "InteractiveService/Forward" ForwardInput { what: forward }),
+        case!(Hidden "InteractiveService/Exec" ExecInput { what: exec_start }),
+        case!(Hidden "InteractiveService/Forward" ForwardInput { what: forward_start }),
     ]
 }
 
 fn file_cases(target: &Target) -> Vec<Case> {
     let Target { workspace, job, .. } = target.clone();
-    let job_place =
+    let job_location =
         |root: v1::FileRoot| v1::FilePlace { job_id: job, root: root.into(), ..Default::default() };
-    let volume_place =
+    let volume_location =
         v1::FilePlace { volume: "speech-sets".into(), workspace, ..Default::default() };
-    let cases_for_place = |place: v1::FilePlace| {
+    let cases_for_location = |place: v1::FilePlace| {
         let directory = Some(v1::write_files_request::What::Directory(place.clone()));
         [
             case!(Hidden "JobService/ListFiles" ListFilesRequest { place: Some(place.clone()) }),
@@ -166,8 +168,9 @@ fn file_cases(target: &Target) -> Vec<Case> {
             case!(Hidden "JobService/WriteFiles" WriteFilesRequest { what: directory }),
         ]
     };
-    let places = [job_place(v1::FileRoot::Output), job_place(v1::FileRoot::Code), volume_place];
-    places.into_iter().flat_map(cases_for_place).collect()
+    let locations =
+        [job_location(v1::FileRoot::Output), job_location(v1::FileRoot::Code), volume_location];
+    locations.into_iter().flat_map(cases_for_location).collect()
 }
 
 fn submission_cases(target: &Target) -> Vec<Case> {

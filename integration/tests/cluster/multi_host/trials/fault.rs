@@ -44,8 +44,8 @@ pub(crate) enum ExtraFailure {
     LeaderPoweredOff,
 }
 
-/// The fate of a partitioned attempt, once its successor runs and the partitioned attempt has
-/// reported one more checkpoint.
+/// What the test does with a partitioned attempt, after the next attempt has started and the
+/// partitioned one has reported one more checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OldAttemptFate {
     /// The attempt runs until its node kills it.
@@ -117,8 +117,8 @@ impl FaultTrial {
         }
     }
 
-    /// Runs the trial, and returns one outcome per job. The fleet has no jobs before and
-    /// afterwards.
+    /// Runs the trial, and returns one outcome per job. The fleet must have no jobs before the
+    /// call, and has none after it.
     pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<Outcome> {
         let leader = fleet.await_idle_and_healthy();
         let (node_count, failed_node_count) = self.total_and_failed_nodes;
@@ -153,8 +153,9 @@ impl FaultTrial {
         let new_attempts: Vec<u32> = jobs.iter().map(await_new_attempt).collect();
         self.exercise_old_attempts(fleet, &jobs);
         self.revert_fault(fleet, &failed_hosts, leader);
-        // Once the failed hosts are free, they have sent all reports about the old attempts. A
-        // rebooted host may already run a new attempt, so it is not awaited.
+        // Once the failed hosts hold no allocation, they have sent all reports about the old
+        // attempts. A rebooted host may already run a new attempt, so the trial does not wait for
+        // it.
         let new_ranks = jobs
             .iter()
             .zip(&new_attempts)
@@ -192,7 +193,8 @@ impl FaultTrial {
     fn start_jobs(&self, fleet: &Fleet) -> Vec<u64> {
         let (node_count, _) = self.total_and_failed_nodes;
         // Drain the first hosts, so that a gang starts on the last ones. The scheduler prefers the
-        // first hosts anyway, so reusing those would not show that a repair keeps the survivors.
+        // first hosts anyway, so a gang that resumed on them would not prove that surviving hosts
+        // are kept.
         let unused_host_count = if node_count > 1 {
             fleet.hosts.host_numbers().len() - node_count * self.job_count
         } else {
@@ -279,8 +281,8 @@ impl FaultTrial {
         }
     }
 
-    /// Makes the old attempts try to affect their jobs, and waits for those that exit before the
-    /// fault is reverted.
+    /// Makes the old attempts try to affect their jobs, with a checkpoint or an exit code. Then
+    /// waits for those attempts that are expected to end before the fault is reverted.
     fn exercise_old_attempts(&self, fleet: &Fleet, jobs: &[u64]) {
         let is_partition = !matches!(self.fault, Fault::PowerOff | Fault::Reboot | Fault::Freeze);
         let is_old_attempt_running = is_partition

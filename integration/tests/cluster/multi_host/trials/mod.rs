@@ -20,7 +20,7 @@ pub(crate) const SHORT_FENCE_S: u32 = 10;
 /// waits for the checkpoint, in seconds.
 const CHECKPOINT_NOTICE_S: u32 = 3;
 
-/// Hosts with one GPU each, so that no two jobs share a host.
+/// A cluster for fault trials. Its hosts have one GPU each, so that no two jobs share a host.
 pub(crate) struct Fleet {
     pub(crate) hosts: Hosts,
     pub(crate) witness: Witness,

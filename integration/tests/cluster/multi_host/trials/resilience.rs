@@ -11,12 +11,12 @@ const FREEZE_DURATION: Duration = Duration::from_secs(2);
 /// The time between two freezes of the same machine.
 const FREEZE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The effects that such a trial had on jobs and nodes.
+/// The effects that an outage or a packet-loss trial had on jobs and nodes.
 #[derive(Debug)]
 pub(crate) struct DisturbanceReport {
     pub(crate) rank_count: usize,
-    /// The ranks of those jobs in which a rank died or was replaced, or that did not succeed in
-    /// their first attempt.
+    /// The number of ranks in disturbed jobs. A job is disturbed if one of its ranks died or was
+    /// replaced, or if its first attempt did not succeed.
     pub(crate) disturbed_rank_count: usize,
     /// The longest time between two consecutive timestamps of any rank.
     pub(crate) pause_ms_max: f64,
@@ -64,18 +64,18 @@ pub(crate) fn run_packet_loss_and_freezes(
     let freeze_spacing = FREEZE_INTERVAL / machines.len() as u32;
     hosts.network.set_packet_loss(1);
     let started_at = Instant::now();
-    let mut freezes_ms = Vec::new();
+    let mut freeze_durations_ms = Vec::new();
     for (freeze_count, machine) in (1..).zip((0..minutes).flat_map(|_| &machines)) {
         let frozen_at = Instant::now();
         let frozen_at_ms = now_ms();
         hosts.freeze(*machine);
         std::thread::sleep(FREEZE_DURATION.saturating_sub(frozen_at.elapsed()));
         hosts.thaw(*machine);
-        freezes_ms.push(now_ms() - frozen_at_ms);
+        freeze_durations_ms.push(now_ms() - frozen_at_ms);
         std::thread::sleep((freeze_spacing * freeze_count).saturating_sub(started_at.elapsed()));
     }
     hosts.network.set_packet_loss(0);
-    (finish_jobs(fleet, &jobs), freezes_ms)
+    (finish_jobs(fleet, &jobs), freeze_durations_ms)
 }
 
 /// Starts one job for each gang size, and returns each job's id with its ranks. The ranks do not
@@ -83,9 +83,9 @@ pub(crate) fn run_packet_loss_and_freezes(
 fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)> {
     fleet.await_idle_and_healthy();
     let should_ignore_sigterm = false;
-    let start_job = |nodes: &usize| {
-        let job = fleet.submit(&format!("nodes: {nodes}\n"), should_ignore_sigterm);
-        (job, fleet.await_running(job, *nodes))
+    let start_job = |node_count: &usize| {
+        let job = fleet.submit(&format!("nodes: {node_count}\n"), should_ignore_sigterm);
+        (job, fleet.await_running(job, *node_count))
     };
     gang_sizes.iter().map(start_job).collect()
 }
@@ -93,7 +93,8 @@ fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)
 /// Lets the jobs finish, and reports whether they or their nodes were disturbed.
 fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceReport {
     fleet.hosts.await_coordinators();
-    // A new leader gets enough time to mark nodes `Lost` if it receives no heartbeat from them.
+    // Gives a new leader enough time to mark nodes `Lost`, in case it receives no heartbeat from
+    // them.
     std::thread::sleep(Duration::from_secs(5));
     let mut report = DisturbanceReport {
         rank_count: 0,

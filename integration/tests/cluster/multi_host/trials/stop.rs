@@ -1,4 +1,4 @@
-//! A trial of a planned stop: the cluster stops a healthy job, which then resumes from its
+//! A fault trial with a planned stop: the cluster stops a healthy job, which then resumes from its
 //! checkpoint.
 
 use super::{CHECKPOINT_NOTICE_S, Fleet};

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::PathBuf;
 
-/// Reads the monotonic clock of all timestamps, in milliseconds.
+/// Reads the monotonic clock, which `yard-witness` also uses for its timestamps, in milliseconds.
 pub(crate) fn now_ms() -> f64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec as f64 * 1e3 + now.tv_nsec as f64 / 1e6
@@ -105,8 +105,8 @@ impl Witness {
     }
 
     /// Waits until `rank_count` ranks of an attempt later than `attempt` have started, and returns
-    /// them. That need not be the next attempt, which may have been placed on a host whose failure
-    /// was not yet detected.
+    /// them. They need not belong to the very next attempt, because that one may have been placed
+    /// on a host whose failure was not yet detected.
     pub(crate) fn await_later_attempt(
         &self,
         job: u64,
